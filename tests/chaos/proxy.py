@@ -16,7 +16,8 @@ class Way(Enum):
 
     OPEN = "open"
     CUT = "cut"
-    """They vanish; connections stay, as behind a firewall that drops packets."""
+    """Nothing arrives, and connections stay, as behind a firewall that drops packets. TCP sends those again, so a
+    connection that outlasts the cut misses no byte."""
     REFUSED = "refused"
     """Connections are closed, and new ones too."""
     LOSING_REPLIES = "losing replies"
@@ -108,10 +109,8 @@ class Proxy:
     async def _pump(self, source: asyncio.StreamReader, target: asyncio.StreamWriter, *, is_reply: bool) -> None:
         deaf = False
         while data := await source.read(65536):
-            while self.way is Way.HOLDING and not is_reply:
+            while self.way is Way.CUT or (self.way is Way.HOLDING and not is_reply):
                 await self._changed.wait()
-            if self.way is Way.CUT:
-                continue
             if self.way is Way.LOSING_REPLIES and is_reply and self._random.random() < self.loss:
                 deaf = True  # the rest of a stream cannot arrive when a part of it did not
             if not deaf:
