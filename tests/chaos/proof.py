@@ -118,7 +118,9 @@ class Run:
 
 
 @asynccontextmanager
-async def a_world(setting: Setting, postgres: str, lease: str, seed: int) -> AsyncIterator[World]:
+async def a_world(
+    setting: Setting, postgres: str, lease: str, seed: int, pause_s: float = PAUSE_S
+) -> AsyncIterator[World]:
     """A cluster under load."""
     accounts = WITH_THE_LOOKUP if setting.store == "Redis" else postgres
     async with AsyncExitStack() as stack:
@@ -135,15 +137,23 @@ async def a_world(setting: Setting, postgres: str, lease: str, seed: int) -> Asy
             servers.url, redis_ports=ports, lease=lease, lookup=setting.lookup, identities=IDENTITIES,
             accounts=accounts, seed=seed, anywhere=True,
         )  # fmt: skip
-        world.servers, world.pause_s = servers, PAUSE_S
+        world.servers, world.pause_s = servers, pause_s
         stack.callback(shutil.rmtree, world.folder, ignore_errors=True)
         yield await stack.enter_async_context(world)
 
 
-async def run(setting: Setting, postgres: str, lease: str, seed: int, minutes: float, porcupine: Path | None) -> Run:
+async def run(
+    setting: Setting,
+    postgres: str,
+    lease: str,
+    seed: int,
+    minutes: float,
+    porcupine: Path | None,
+    pause_s: float = PAUSE_S,
+) -> Run:
     """Hurt one cluster for so long, and judge what it answered."""
     draw = random.Random(f"{seed} {setting}")
-    async with a_world(setting, postgres, lease, seed) as world:
+    async with a_world(setting, postgres, lease, seed, pause_s) as world:
         done = Run(setting, now())
         while now() < done.began + 60 * minutes:
             await _one_round(world, draw, done)
@@ -235,7 +245,9 @@ async def prove(options: argparse.Namespace) -> bool:
     with PostgresServer() as postgres:
         for number, setting in enumerate(settings * times):
             say(f"{setting}: {60 * minutes:.0f} s")
-            done = await run(setting, postgres.dsn, options.lease, options.seed + number, minutes, porcupine)
+            done = await run(
+                setting, postgres.dsn, options.lease, options.seed + number, minutes, porcupine, options.pause
+            )
             say(f"  {len(done.faults)} faults, {len(done.calls):,} calls, {'right' if done.is_right else 'WRONG'}")
             runs.append(done)
             encoder = msgspec.json.Encoder()
@@ -252,6 +264,7 @@ def main() -> int:
     made.add_argument("--seed", type=int, default=1)
     made.add_argument("--lookup", default=",".join(LOOKUPS), help="some of these, comma separated")
     made.add_argument("--lease", default="default", choices=["fast", "default"])
+    made.add_argument("--pause", type=float, default=PAUSE_S, help="seconds between a client's calls to one grain")
     made.add_argument("--folder", type=Path, default=FOLDER)
     options = made.parse_args()
     if unknown := set(options.lookup.split(",")) - set(LOOKUPS):
