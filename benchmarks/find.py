@@ -1,8 +1,9 @@
 """How long does it take to find a page of grains among a million, and what does an index cost those that save?
 
-The grains are stored before anybody looks, and then added to their indexes as `dbgrains index` does it. The floor of a
-page is one ZRANGEBYLEX of the same entries by redis-py, that of a save the same save of a class without an index.
-`DBGRAINS_BENCH_GRAINS` sets another number of grains.
+The grains are stored before anybody looks, and then added to their indexes as `dbgrains index` does it: in Redis all of
+them, in PostgreSQL one in fifty, while the others are copied into its tables with their entries. The floor of a page is
+one bare read of as many entries, that of a save the same save of a class without an index. PostgreSQL doesn't wait for
+its disk, and is left out where it isn't installed. `DBGRAINS_BENCH_GRAINS` sets another number of grains.
 """
 
 from __future__ import annotations
@@ -10,27 +11,33 @@ from __future__ import annotations
 import asyncio
 import os
 import time
-from typing import Final
+from collections.abc import Awaitable, Callable
+from typing import Any, Final
 
 import msgspec
 from redis.asyncio import Redis
 
 from benchmarks.questions import Effort
 from benchmarks.report import Row, Target
-from benchmarks.runner import Case, Sample, interleave, measured
-from dbgrains import Cluster, ClusterConfig, Grain, State
+from benchmarks.runner import interleave, one_by_one
+from dbgrains import Cluster, ClusterConfig, Grain, PostgresStateStore, State
 from dbgrains.cluster.find import AddToIndexes, add_to_indexes
+from dbgrains.grains.state_index import entry_of
 from dbgrains.grains.state_store import Write
 from dbgrains.lookups.db.storage import Claimed, LeaseTerms
+from dbgrains.state.declaration import indexes_of
 from dbgrains.storage.redis import RedisIdentityStorage
+from dbgrains.testing.postgres_server import PostgresServer, binaries
 from dbgrains.testing.redis_server import EmbeddedRedis
 
 GRAINS: Final = int(os.environ.get("DBGRAINS_BENCH_GRAINS", "1000000"))
 PAGE: Final = 100
 AT_ONCE: Final = 200
+COPIED_AT_ONCE: Final = 50_000
 COMMAND_MS_MAX: Final = 5.0
 FORMER: Final = "former.01K9ZZZZZZZZZZZZZZZZZZZZZZ"
 SLOW_LOG: Final = {"slowlog-log-slower-than": "1000", "slowlog-max-len": "10000"}
+CONFIG: Final = ClusterConfig(request_timeout_s=60.0)
 
 
 class Order(Grain, listed=True):
@@ -54,64 +61,101 @@ class Note(Grain):
 
 
 async def rows(effort: Effort) -> list[Row]:
-    """Pages and saves, one after the other, with the longest command of the server."""
+    """Pages and saves, one after the other, in each database."""
     grains = effort.operations(GRAINS)
+    return [*await _in_redis(effort, grains), *(await _in_postgres(effort, grains) if binaries() else ())]
+
+
+async def _in_redis(effort: Effort, grains: int) -> list[Row]:
     async with EmbeddedRedis(options=SLOW_LOG) as server, Redis.from_url(server.url) as bare:
-        await _store(server.url, grains)
+        await _store_in_redis(server.url, grains)
         stored = (await bare.info("memory"))["used_memory"]
-        config = ClusterConfig(request_timeout_s=60.0)
-        async with Cluster("bench", redis=server.url, kinds=[Order, Note], config=config) as cluster:
-            await asyncio.gather(cluster.grain(Order, "a").be(1), cluster.grain(Note, "a").be(1))
+        async with Cluster("bench", redis=server.url, kinds=[Order, Note], config=CONFIG) as cluster:
             await bare.slowlog_reset()
-            began = time.perf_counter()
-            progress = await add_to_indexes(cluster, AddToIndexes("order"))
-            while progress.is_running:
-                await asyncio.sleep(0.1)
-            added_per_s = progress.added / (time.perf_counter() - began)
+            added_per_s = await _add_to_indexes(cluster)
             each = ((await bare.info("memory"))["used_memory"] - stored) / grains
-            count = effort.operations(2_000)
-
-            async def page(number: int) -> None:
-                least = number * 997 % max(1, grains - PAGE)
-                found = [order async for order in cluster.find(Order, Order.number >= least, limit=PAGE)]
-                assert len(found) == PAGE, f"{len(found)} after {least}: {progress}"
-
-            results = await interleave(
-                [
-                    _one_by_one(
-                        "floor", count, lambda _: bare.zrangebylex("{dg:bench:0}:X", "[order/number/", "+", 0, PAGE)
-                    ),
-                    _one_by_one("page", count, page),
-                    _one_by_one("save", count, lambda number: cluster.grain(Order, "a").be(number)),
-                    _one_by_one("save without", count, lambda number: cluster.grain(Note, "a").be(number)),
-                ],
-                rounds=effort.rounds,
+            found = await _pages_and_saves(
+                "Redis", cluster, effort, lambda _: bare.zrangebylex("{dg:bench:0}:X", "[order/number/", "+", 0, PAGE)
             )
-        slow = max((entry["duration"] for entry in await bare.slowlog_get(10_000)), default=0) / 1000
-    page_ms, floor_ms = (1e3 * results[name].latency_s(0.5) for name in ("page", "floor"))
+        slow = [entry["duration"] / 1000 for entry in await bare.slowlog_get(10_000)]
+    return [
+        *found,
+        Row.of("Redis: grains added to two indexes", added_per_s, "/s", Target(), note=f"{each:.0f} B each"),
+        Row.of(
+            "Redis: longest command meanwhile",
+            max(slow, default=0.0),
+            "ms",
+            Target(at_most=COMMAND_MS_MAX),
+            note=f"{sum(one > COMMAND_MS_MAX for one in slow)} above {COMMAND_MS_MAX:g} ms",
+        ),
+    ]
+
+
+async def _in_postgres(effort: Effort, grains: int) -> list[Row]:
+    with PostgresServer() as server:
+        states = PostgresStateStore(server.dsn, timeout_s=60.0)
+        cluster = Cluster("bench", kinds=[Order, Note], extensions=[states], config=CONFIG)
+        async with cluster, states.pool.connection() as bare:
+            await _store_in_postgres(bare, grains)
+            each = await bare.fetchval("SELECT pg_total_relation_size('dbgrains_index_entries')") / grains
+            added_per_s = await _add_to_indexes(cluster)
+            read = f"SELECT entry FROM dbgrains_index_entries WHERE cluster = 'bench' ORDER BY entry LIMIT {PAGE}"
+            found = await _pages_and_saves("PostgreSQL", cluster, effort, lambda _: bare.fetch(read))
+    added = Row.of("PostgreSQL: grains added to two indexes", added_per_s, "/s", Target(), note=f"{each:.0f} B each")
+    return [*found, added]
+
+
+async def _add_to_indexes(cluster: Cluster) -> float:
+    """Make the indexes of orders complete. Returns the grains that were added per second."""
+    await asyncio.gather(cluster.grain(Order, "a").be(1), cluster.grain(Note, "a").be(1))
+    began = time.perf_counter()
+    progress = await add_to_indexes(cluster, AddToIndexes("order"))
+    while progress.is_running:
+        await asyncio.sleep(0.1)
+    assert not progress.problem, progress.problem
+    return progress.added / (time.perf_counter() - began)
+
+
+async def _pages_and_saves(
+    database: str, cluster: Cluster, effort: Effort, bare_page: Callable[[int], Awaitable[object]]
+) -> list[Row]:
+    grains, count = effort.operations(GRAINS), effort.operations(2_000)
+
+    async def page(number: int) -> None:
+        least = number * 997 % max(1, grains - PAGE)
+        found = [order async for order in cluster.find(Order, Order.number >= least, limit=PAGE)]
+        assert len(found) == PAGE, f"{len(found)} after {least}"
+
+    results = await interleave(
+        [
+            one_by_one("floor", count, bare_page),
+            one_by_one("page", count, page),
+            one_by_one("save", count, cluster.grain(Order, "a").be),
+            one_by_one("save without", count, cluster.grain(Note, "a").be),
+        ],
+        rounds=effort.rounds,
+    )
     return [
         Row.of(
-            f"find {PAGE} of {grains:,} grains, in order",
-            page_ms,
+            f"{database}: find {PAGE} of {grains:,} grains, in order",
+            1e3 * results["page"].latency_s(0.5),
             "ms",
             Target(at_most=5.0),
-            floor=floor_ms,
+            floor=1e3 * results["floor"].latency_s(0.5),
             note=f"p99 {1e3 * results['page'].latency_s(0.99):.2f} ms",
         ),
         Row.of(
-            "saves of a state with an index",
+            f"{database}: saves of a state with an index",
             results["save"].rate,
             "/s",
             Target(ratio_at_least=0.8),
             floor=results["save without"].rate,
             ratio=results["save"].ratio_to(results["save without"]),
         ),
-        Row.of("grains added by `dbgrains index`", added_per_s, "/s", Target(), note=f"{each:.0f} B each, two indexes"),
-        Row.of("longest command of Redis meanwhile", slow, "ms", Target(at_most=COMMAND_MS_MAX)),
     ]
 
 
-async def _store(url: str, grains: int) -> None:
+async def _store_in_redis(url: str, grains: int) -> None:
     """Store grains as a member without indexes has left them."""
     storage = RedisIdentityStorage(url, shards=1)
     await storage.start("bench", LeaseTerms(600, 600, 0), operation_timeout_s=30)
@@ -131,17 +175,17 @@ async def _store(url: str, grains: int) -> None:
     await storage.stop()
 
 
-def _one_by_one(name: str, operations: int, operation: object) -> Case:
-    async def run() -> Sample:
-        latencies: list[float] = []
-
-        async def all_of_them() -> None:
-            for number in range(operations):
-                began = time.perf_counter()
-                await operation(number)  # type: ignore[operator]
-                latencies.append(time.perf_counter() - began)
-
-        sample = await measured(all_of_them(), operations)
-        return Sample(sample.operations, sample.seconds, sample.cpu_s, latencies_s=latencies)
-
-    return Case(name, run)
+async def _store_in_postgres(connection: Any, grains: int) -> None:
+    """Copy grains into the tables: one in fifty as a member without indexes has left it, the others with entries."""
+    indexes = indexes_of(Order)
+    for first in range(0, grains, COPIED_AT_ONCE):
+        records, values, entries = [], [], []
+        for number in range(first, min(first + COPIED_AT_ONCE, grains)):
+            key, index = f"order/user-{number:08}", indexes.of(lambda _, number=number: number)  # type: ignore[misc]
+            records.append(("bench", key, 1, 1, index.versions if number % 50 else ""))
+            values.append(("bench", key, "number", msgspec.msgpack.encode(number)))
+            if number % 50:
+                entries += [("bench", key, name, entry_of(key, name, one or b"")) for name, one in index.values.items()]
+        for table, copied in (("grains", records), ("values", values), ("index_entries", entries)):
+            await connection.copy_records_to_table(f"dbgrains_{table}", records=copied)
+    await connection.execute("VACUUM ANALYZE")

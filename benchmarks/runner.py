@@ -12,7 +12,7 @@ import statistics
 import sys
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 
@@ -96,6 +96,23 @@ async def measured(
     seconds, cpu_s = time.perf_counter() - start, time.process_time() - cpu
     peer_after = await peer_cpu_s() if peer_cpu_s else 0.0
     return Sample(operations, seconds, cpu_s, peer_after - peer_before)
+
+
+def one_by_one(name: str, operations: int, operation: Callable[[int], Awaitable[object]]) -> Case:
+    """A case that awaits `operation` for each number from 0 on, and notes how long each took."""
+
+    async def run() -> Sample:
+        latencies: list[float] = []
+
+        async def all_of_them() -> None:
+            for number in range(operations):
+                began = time.perf_counter()
+                await operation(number)
+                latencies.append(time.perf_counter() - began)
+
+        return replace(await measured(all_of_them(), operations), latencies_s=latencies)
+
+    return Case(name, run)
 
 
 async def interleave(cases: Sequence[Case], *, rounds: int) -> dict[str, Result]:

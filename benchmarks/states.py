@@ -6,14 +6,13 @@ redis-py alone.
 
 from __future__ import annotations
 
-from time import perf_counter
 from typing import Final
 
 from redis.asyncio import Redis
 
 from benchmarks.questions import Effort
 from benchmarks.report import Row, Target
-from benchmarks.runner import Case, Sample, interleave, measured
+from benchmarks.runner import interleave, one_by_one
 from dbgrains import Cluster, ClusterConfig, DbIdentityLookup, Grain, RedisIdentityStorage, StateMap
 from dbgrains.testing.redis_server import EmbeddedRedis
 
@@ -61,22 +60,6 @@ async def rows(effort: Effort) -> list[Row]:
         for first in range(0, entries, 10_000):
             await large.fill(first, min(first + 10_000, entries))
         bare = Redis.from_url(server.url)
-
-        def one_by_one(name: str, operations: int, operation: object) -> Case:
-            async def run() -> Sample:
-                latencies: list[float] = []
-
-                async def all_of_them() -> None:
-                    for number in range(operations):
-                        began = perf_counter()
-                        await operation(number)  # type: ignore[operator]
-                        latencies.append(perf_counter() - began)
-
-                sample = await measured(all_of_them(), operations)
-                return Sample(sample.operations, sample.seconds, sample.cpu_s, latencies_s=latencies)
-
-            return Case(name, run)
-
         count = effort.operations(2_000)
         try:
             results = await interleave(
