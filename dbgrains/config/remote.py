@@ -89,10 +89,10 @@ class RemoteConfig:
     longer."""
 
     outbox_count_max: int = 50_000
-    """Messages waiting for one peer. Full: the newest is refused with OverloadedError."""
+    """Messages waiting for one peer. Full: requests stand in the waiting line, other messages are dead letters."""
 
     outbox_bytes_max: int = 64 * 1024 * 1024
-    """Bytes waiting for one peer. Full: the newest message is refused with OverloadedError."""
+    """Bytes waiting for one peer. Full: as with `outbox_count_max`."""
 
     frame_count_max: int = 128
     """Messages in one frame at most. Enough to share the price of a frame (some 50 µs a side), and so little
