@@ -217,8 +217,8 @@ log = get_logger(__name__)
 class Topics:
     """Topics for one cluster object.
 
-    Without a store it hosts none: for clients, and members that only take part. A cluster of one process keeps them in
-    memory then.
+    Without a store it uses the Redis of `Cluster(redis=...)`, or memory in a cluster of one process. Otherwise it hosts
+    none: for clients, and members that only take part.
 
     `keep` names the topics that keep their messages, and for how long. A name may end with a star, which stands for any
     characters; the longest one that fits a topic counts. All members that host topics need the same.
@@ -256,8 +256,8 @@ class Topics:
 
     @property
     def lacks_store(self) -> bool:
-        """True if topics are to keep their messages, and it was not said where."""
-        return bool(self._keep) and self._store is None
+        """True if it was not said where subscribers and messages are kept."""
+        return self._store is None
 
     def use(self, store: SubscriberStore) -> None:
         """Host topics with this store."""

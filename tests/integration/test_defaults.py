@@ -17,6 +17,7 @@ from dbgrains import (
     RedisGrainState,
     Reminders,
     Topics,
+    TopicsConfig,
 )
 from dbgrains.providers.in_memory import InMemoryProvider
 from dbgrains.testing.redis_server import EmbeddedRedis, RedisServer
@@ -91,6 +92,15 @@ async def test_the_address_of_a_redis_makes_members_that_share_grains_and_topics
 
     async with Cluster("shop", kinds=[Counter], redis=server.url, config=config) as later:
         assert await later.grain(Counter, "clicks-0").increment() == 2
+
+
+async def test_topics_with_settings_and_without_a_store_are_kept_in_the_redis_of_the_cluster(server: RedisServer):
+    topics, config = Topics(config=TopicsConfig(deliveries_max=3)), ClusterConfig.for_tests()
+
+    async with Cluster("settings", redis=server.url, extensions=[topics], config=config) as cluster:
+        result = await cluster.publisher().publish("news", "open")
+
+    assert result.accepted == 1
 
 
 def test_parts_that_are_passed_stay_as_they_are():
