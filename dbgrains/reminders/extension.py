@@ -322,7 +322,11 @@ class Reminders:
         """
         store = self._store
         if not isinstance(store, MemoryReminderStore):
-            raise ConfigError(f"pass_time: {store!r} has a clock of its own; expected a MemoryReminderStore")
+            found = "this client keeps no reminders" if store is None else f"{store!r} has a clock of its own"
+            raise ConfigError(
+                f"pass_time: {found}; expected reminders in memory, as in a Cluster without `redis=`, or in cluster_of"
+            )
+        await store.start(self.cluster.name)  # a client has not, and would move the clock of no cluster
         until_us = store.now_us + time // timedelta(microseconds=1)
         while True:
             next_us = store.table.next_us

@@ -21,7 +21,7 @@ from typing import Any, Protocol, cast
 from dbgrains.actor.system import ActorSystem
 from dbgrains.cluster.cluster import Cluster
 from dbgrains.cluster.interfaces import ClusterProvider, Extension, IdentityLookup
-from dbgrains.config import ActorSystemConfig, ClusterConfig, RemoteConfig
+from dbgrains.config import ActorSystemConfig, ClusterConfig, RemoteConfig, check_function
 from dbgrains.errors import StorageUnavailableError
 from dbgrains.grains.kind import HasClusterKind
 from dbgrains.lookups.db.lookup import DbIdentityLookup
@@ -54,13 +54,20 @@ async def cluster_of(
 ) -> AsyncIterator[ClusterFixture]:
     """Start a cluster of `count` members that know each other, and end it after the context.
 
-    With `topics` members can publish and subscribe. `extensions()` makes the extensions of each member or client. The
-    first members take their names from `node_names`, in the order in which they start.
+    With `topics` members can publish and subscribe. `extensions()` makes the extensions of each member or client;
+    `Topics` without a store among them share one in memory. The first members take their names from `node_names`, in
+    the order in which they start.
     """
+    check_function("cluster_of: extensions", extensions, "nothing, and makes them for one member: lambda: [...]")
     store = MemorySubscriberStore()
 
     def all_extensions() -> Sequence[Extension]:
-        return [*extensions(), Topics(store)] if topics else extensions()
+        made = extensions()
+        own = [extension for extension in made if isinstance(extension, Topics)]
+        for extension in own:
+            if extension.lacks_store:
+                extension.use(store)
+        return [*made, Topics(store)] if topics and not own else made
 
     site = site or MemorySite()
     fixture = ClusterFixture(

@@ -9,7 +9,7 @@
             ...
         return run()
 
-    Simulation(seed=7, kinds=lambda sim: [...], messages=[Add]).run(story)
+    Simulation(Stage(kinds=lambda sim: [...], messages=(Add,)), seed=7).run(story)
 
 The members are the product as it runs in production: cluster, router, activator, lookup with its lease loop,
 links. Three things are replaced, through the same parameters that a user has: the clock and the event loop, the
@@ -30,7 +30,7 @@ from typing import Any, Final, TypeVar
 from dbgrains.actor.system import ActorSystem
 from dbgrains.cluster.cluster import Cluster, ClusterState
 from dbgrains.cluster.interfaces import Extension, IdentityLookup
-from dbgrains.config import ActorSystemConfig, ClusterConfig, LeaseConfig, RemoteConfig
+from dbgrains.config import ActorSystemConfig, ClusterConfig, LeaseConfig, RemoteConfig, check_function
 from dbgrains.grains.kind import HasClusterKind
 from dbgrains.lookups.db.lookup import DbIdentityLookup
 from dbgrains.sansio.identity import ulid
@@ -100,6 +100,10 @@ class Stage:
 
     is_open: bool = True
     """The database has been in use before: it grants at once. False: empty, it begins with a quarantine."""
+
+    def __post_init__(self) -> None:
+        for name in ("kinds", "extensions"):
+            check_function(f"Stage: {name}", getattr(self, name), "the simulation: lambda sim: [...]")
 
 
 class Simulation:

@@ -392,6 +392,13 @@ async def test_a_class_may_have_reminders_of_its_own():
         assert await cluster.grain(Calendar, "x").reminders() == 3  # type: ignore[operator]
 
 
+async def test_time_cannot_pass_in_redis_and_the_error_says_where_it_can():
+    cluster = Cluster("test", kinds=[Booking], redis="redis://127.0.0.1:1")  # is never started
+
+    with pytest.raises(ConfigError, match=r"has a clock of its own; .* a Cluster without `redis=`"):
+        await cluster.reminders.pass_time(DAY)
+
+
 def test_reminders_of_several_members_without_a_database_are_refused():
     from dbgrains.lookups.partition.lookup import PartitionIdentityLookup
     from dbgrains.providers.in_memory import InMemoryProvider

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import inspect
+from datetime import timedelta
 from typing import Any
 
 import pytest
 
-from dbgrains import Grain, State
+from dbgrains import ConfigError, Grain, State, Topics
 from dbgrains.storage.memory import MemoryIdentityStorage
 from dbgrains.storage.memory_database import MemoryDatabase
 from dbgrains.testing.cluster_fixture import UnpluggableStorage, cluster_of
+from dbgrains.testing.simulation.simulation import Stage
 
 
 async def test_members_that_have_topics_hear_each_other():
@@ -28,12 +30,55 @@ async def test_members_that_have_topics_hear_each_other():
     assert heard == ["open"]
 
 
+@pytest.mark.parametrize("topics", [False, True])
+async def test_members_share_the_messages_that_their_own_topics_keep(topics: bool):
+    async with cluster_of(2, topics=topics, extensions=lambda: [Topics(keep={"news": timedelta(days=1)})]) as cluster:
+        first, second = cluster.members
+        await first.publisher().publish("news", "open")
+
+        async for message in second.messages("news", start="first"):
+            assert message.value == "open"
+            break
+
+
+async def test_a_list_in_the_place_of_a_function_that_makes_one_is_refused_with_an_example():
+    with pytest.raises(ConfigError, match=r"cluster_of: extensions: got .*lambda: \[\.\.\.\]"):
+        async with cluster_of(2, extensions=[Topics()]):
+            pass
+    with pytest.raises(ConfigError, match=r"Stage: kinds: got .*lambda sim: \[\.\.\.\]"):
+        Stage(kinds=[Score])
+
+
 class Score(Grain):
     points = State(int, default=0)
 
     async def win(self) -> int:
         await self.points.save(self.points.value + 1)
         return self.points.value
+
+    async def win_tomorrow(self) -> None:
+        await self.reminders.set("win", self.win, after=timedelta(days=1))
+
+
+async def test_time_that_a_client_lets_pass_brings_the_reminders_of_the_members():
+    async with cluster_of(2, kinds=[Score], client=True) as cluster:
+        score = cluster.client.grain(Score, "ada")
+        await score.win_tomorrow()
+
+        await cluster.client.reminders.pass_time(timedelta(days=2))
+
+        assert await score.win() == 2
+
+
+async def test_an_idempotency_key_is_forgotten_with_the_member_of_its_grain():
+    """The pages say so wherever they offer a key, and name what counts once all the same."""
+    async with cluster_of(2, kinds=[Score], client=True) as cluster:
+        score = cluster.client.grain(Score, "ada", idempotency_key="game 1")
+        assert [await score.win(), await score.win()] == [1, 1]
+
+        await cluster.kill(cluster.owner_of("ada", "score"))
+
+        assert await score.win() == 2
 
 
 async def test_states_outlive_a_killed_member():
