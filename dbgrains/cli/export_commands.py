@@ -70,6 +70,7 @@ def import_(
         known = f" {found.known:,} were there already." if found.known else ""
         say(f"{counted(found.grains, 'grain')} {'was' if found.grains == 1 else 'were'} imported.{known}")
         _name("These run or have saved something else, and were left alone", found.others)
+        say("Topics and indexes are not in the file. When members run: `dbgrains index KIND` for kinds with an index.")
     sys.exit(EXIT_BAD_NEWS if found.others else EXIT_GOOD)
 
 

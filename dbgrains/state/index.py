@@ -93,6 +93,13 @@ _FORMS: Final[Mapping[type, Callable[[Any], bytes]]] = {
 }
 """A class stands before those of which it is a subclass: a bool is an int for Python, and a datetime a date."""
 
+_EXAMPLES: Final[Mapping[type, str]] = {
+    datetime.datetime: "2026-12-24T18:00:00Z",
+    datetime.date: "2026-12-24",
+    datetime.timedelta: "PT90S",
+}
+"""Texts for times, which people write in many ways."""
+
 
 class IndexCodec:
     """Encodes the values of one state for its index. `what` names the state in errors."""
@@ -143,7 +150,9 @@ class IndexCodec:
         try:
             return msgspec.convert(text, self._enum or self._cls, strict=False)
         except ValueError as error:
-            raise TypeError(f"{self._what}: got {text!r:.80}: {error}") from None
+            example = None if self._enum else _EXAMPLES.get(self._cls)
+            why = error if example is None else f"expected a {self.form}, such as {example}"
+            raise TypeError(f"{self._what}: got {text!r:.80}: {why}") from None
 
     def encode_part(self, value: Any) -> bytes:
         if self._enum is not None:

@@ -260,7 +260,9 @@ async def page(concert: str) -> HTMLResponse:
 
 
 @app.exception_handler(DbgrainsError)
-async def failed(_: Request, error: DbgrainsError) -> JSONResponse:
+async def failed(request: Request, error: DbgrainsError) -> JSONResponse:
     code = error.code if isinstance(error, GrainError) else ""
     status = STATUSES.get(code) or http_status(error)
+    if status >= HTTPStatus.INTERNAL_SERVER_ERROR:  # the client isn't told why, so the log must say it
+        log.warning("%r failed: %r", request.url.path, error)
     return JSONResponse({"error": http_body(error)["error"], "code": code}, status, http_headers(error))

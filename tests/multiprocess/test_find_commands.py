@@ -132,6 +132,7 @@ async def test_grains_that_a_released_version_has_stored_move_to_another_redis(r
 
         written = await run("export", "--out", file, "--redis", old.url, "--cluster", stored_orders.NAME)
         moved = await run("import", file, "--redis", new.url, "--cluster", stored_orders.NAME, "--json")
+        again = await run("import", file, "--redis", new.url, "--cluster", stored_orders.NAME)
 
         async with stored_orders.orders(StoredOrder, new.url) as cluster:
             await run("index", "order", "--redis", new.url, "--cluster", stored_orders.NAME)
@@ -142,4 +143,5 @@ async def test_grains_that_a_released_version_has_stored_move_to_another_redis(r
 
     assert written[0] == 0, written
     assert json.loads(moved[1])["grains"] == len(names), moved
+    assert "`dbgrains index KIND`" in " ".join(again[1].split()), again
     assert sorted(found) == sorted(names)

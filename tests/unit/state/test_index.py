@@ -371,3 +371,13 @@ def test_programs_that_are_not_async_find_grains_in_a_loop():
         cluster.grain(Order, "a").fill("open", None)
 
         assert list(cluster.find(Order, Order.status == "open")) == [cluster.grain(Order, "a")]
+
+
+@pytest.mark.parametrize("cls", [datetime.datetime, datetime.date, datetime.timedelta])
+def test_a_time_that_a_person_wrote_in_another_way_is_refused_with_an_example_that_works(cls: type):
+    codec = IndexCodec("Order.due", cls)
+
+    with pytest.raises(TypeError, match=f"Order.due: got 'monday': expected a {cls.__name__}, such as ") as refused:
+        codec.typed("monday")
+
+    assert codec.encode(codec.typed(str(refused.value).rpartition(" ")[2]))
