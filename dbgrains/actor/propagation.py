@@ -105,7 +105,7 @@ class Propagation:
     def __init__(self, propagators: Sequence[Propagator]) -> None:
         self._propagators = tuple(propagators)
         self.traces = any(getattr(propagator, "traces", False) for propagator in propagators)
-        """True if one of them lets requests name their trace."""
+        """True if a propagator lets requests name their trace."""
 
     def carried(self) -> Headers | None:
         """Return the headers for what follows from the running code."""

@@ -236,7 +236,7 @@ class UnevenKind:
         self.handed_over = 0
         self._member_id = member_id
         self.transfers: dict[str, Transfers] = {}
-        """By member id."""
+        """Grains on their way to each other member, by its id."""
         self._cells: list[GrainCell] = []
         """Activations that were not looked at in this pass."""
         self._next_pass_at = 0.0

@@ -94,7 +94,7 @@ class ActivationStopper:
         self._give_back = lookup.give_back if isinstance(lookup, BulkRelease) else None
         self._releases_at_once = handling_of(lookup.release) is Handling.ASYNC_CANNOT_WAIT
         self.summary = LogSummary(log)
-        """For what happens to all activations of a member at the same time."""
+        """Joins the log lines of activations that all end at the same time."""
         self._slices = Slices(activator.system)
         """Thousands of activations are dropped at the same time, and have the same time to end."""
         self._hooks_logged: set[str] = set()

@@ -75,7 +75,7 @@ class RemoteConfig:
     """None: the port that was bound."""
 
     tls: TlsConfig | None = None
-    """None: plain text."""
+    """Certificates for the connections between processes. With None they are not encrypted."""
 
     insecure: bool = False
     """Permit plain text on an address that is not loopback. Logged at start."""

@@ -278,7 +278,7 @@ class _Dump:
 
 
 dump: Final = _Dump()
-"""For arguments."""
+"""Turns arguments that msgspec does not know into plain values; nothing of a model is hidden."""
 
 dump_result: Final = _Dump(hides=True)
 """For results, which web clients may see."""

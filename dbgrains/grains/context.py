@@ -53,7 +53,7 @@ class OwnReminders:
 
 
 class OwnOutbox:
-    """Gives each grain its outbox, unless its class has the name for something else, likewise."""
+    """Gives each grain its outbox, unless its class has the name for something else."""
 
     @overload
     def __get__(self, grain: None, owner: type) -> OwnOutbox: ...

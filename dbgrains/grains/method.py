@@ -172,7 +172,7 @@ class ResultCodec(Protocol):
 
     @property
     def decode_in_parts(self) -> Callable[[bytes], Awaitable[Any]] | None:
-        """Decodes a large value likewise."""
+        """Decodes a large value in parts, so that the event loop does other work in between."""
         ...
 
     def pack(self, value: Any) -> bytes: ...

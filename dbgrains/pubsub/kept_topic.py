@@ -148,7 +148,7 @@ class KeptTopic:
         self._moved: dict[str, Position | None] = {}
         """Positions that are not stored yet."""
         self._saved: asyncio.Future[None] = runtime.system.loop.create_future()
-        """Done when those are."""
+        """Done when the positions that have moved are stored."""
         self._saver: asyncio.Task[None] | None = None
         self._hurries = asyncio.Event()
         self._under_way: dict[int, UnderWay] = {}

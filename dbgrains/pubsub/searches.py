@@ -23,7 +23,7 @@ Found = TypeVar("Found")
 SEARCHES_MAX: Final = 500
 
 LONG_S: Final = 0.25
-"""A search counts for this long at most; likewise a subscriber that gets old messages."""
+"""Longest time for which a search counts, or a subscriber that gets old messages."""
 
 
 class Searches:

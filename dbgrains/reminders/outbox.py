@@ -62,13 +62,13 @@ class Outbox:
     def call_later(
         self, delay: timedelta, method: Callable[P, Awaitable[Any]], /, *args: P.args, **kwargs: P.kwargs
     ) -> Coroutine[Any, Any, None]:
-        """Have `method` called after `delay`, likewise."""
+        """Have `method` called after `delay`, until it has succeeded."""
         return self._store(self._stored_call(method, args, kwargs), None, checked_delay(delay, "outbox", "delay"))
 
     def call_at(
         self, moment: datetime, method: Callable[P, Awaitable[Any]], /, *args: P.args, **kwargs: P.kwargs
     ) -> Coroutine[Any, Any, None]:
-        """Have `method` called at `moment`, which has a time zone, likewise."""
+        """Have `method` called at `moment`, which has a time zone, until it has succeeded."""
         return self._store(self._stored_call(method, args, kwargs), checked_moment("moment", moment, None, "outbox"), 0)
 
     async def _store(self, call: StoredCall, due_us: int | None, delay_us: int) -> None:

@@ -20,7 +20,7 @@ _ARRAY_32: Final = b"\xdd"
 _MAP_32: Final = b"\xdf"
 
 _HEADER_BYTES: Final = 5
-"""Length of these two with their number."""
+"""Length of the header of a large array or map: its type, and the number of its items."""
 
 
 class _First(msgspec.Struct, array_like=True):

@@ -29,7 +29,7 @@ class FlappingMembers:
     def __init__(self) -> None:
         self._lost_at: dict[str, list[float]] = {}
         self._proven_at: dict[str, float] = {}
-        """By member id."""
+        """Time from which a flapping member gets grains again, by its id."""
 
     def lost(self, member: Member, now: float) -> None:
         """Note that a member was lost: it left without a word."""

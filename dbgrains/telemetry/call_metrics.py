@@ -38,7 +38,7 @@ METHODS_MAX: Final = 1_000
 """Methods with figures of their own. Those of further kinds are counted together, as `OTHER`."""
 
 ERROR_TYPES_MAX: Final = 100
-"""Types of errors that listeners are told, likewise."""
+"""Types of errors that listeners are told by name. Further ones are told as `OTHER`."""
 
 OTHER: Final = "_OTHER"
 

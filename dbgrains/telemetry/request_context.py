@@ -37,7 +37,7 @@ VALUES_BYTES_MAX: Final = 8_192
 
 
 VALUES_MAX: Final = 32
-"""Number of values, for the same reason."""
+"""Values in one request context; each call carries all of them."""
 
 
 class CurrentRequest:

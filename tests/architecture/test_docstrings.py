@@ -19,6 +19,9 @@ RIDDLE = re.compile(
 PERSON = re.compile(r"\b((some|no|any|every)(body|one)|who(so)?ever)\b", re.IGNORECASE)
 """Words that leave open which part of the system is meant: a peer, a caller, a member, a subscriber."""
 
+ELSEWHERE = re.compile(r"\b(likewise|for the same reason|as above)\b", re.IGNORECASE)
+"""Words that lean on another docstring, which an editor doesn't show."""
+
 FILE = re.compile(r"`([a-z_]+(?:/[a-z_0-9]+)+(?:\.[a-z]+)?)[`:]")
 """A file in backticks, such as `cluster/retry`, with or without its ending."""
 
@@ -63,6 +66,17 @@ def test_a_docstring_names_the_part_of_the_system_that_acts():
     ]
 
     assert not unnamed, listed("write `peer`, `caller`, `member`, `subscriber`, ... instead:", unnamed)
+
+
+def test_a_docstring_of_one_line_leans_on_no_other():
+    leaning = [
+        f"{source.name}:{line} {text}"
+        for source in sources(PACKAGE)
+        for line, text in _docstrings(source)
+        if "\n" not in text and ELSEWHERE.search(text)
+    ]
+
+    assert not leaning, listed("say it in this line:", leaning)
 
 
 def test_each_file_that_a_text_names_exists():

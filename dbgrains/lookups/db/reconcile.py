@@ -35,7 +35,7 @@ AUDITED_PER_S_MAX: Final = 1_000
 """Records that are read per second. So idle grains take little of the processor, however many they are."""
 
 PAGE_PAUSE_S: Final = 0.1
-"""Pause between pages of a few hundred keys, for the same reason."""
+"""Pause between pages of a few hundred keys, so that reading them takes little of the processor."""
 
 ACTIVATIONS_PER_STEP: Final = 2_000
 """Activations that are grouped without a pause. They take about half a millisecond of the event loop's time."""

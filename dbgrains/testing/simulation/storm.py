@@ -49,7 +49,7 @@ class Storm:
     """Calls that must succeed once all faults are over; each is repeated until it does, or time is up."""
 
     checks: Callable[[Simulation], Iterable[Checker]] = lambda sim: ()
-    """Beside those that hold for every grain."""
+    """Checkers of this storm, which run beside the checkers that every storm has."""
 
     faults: Sequence[str] = ALL_FAULTS
     every_s: tuple[float, float] = (0.1, 1.6)
