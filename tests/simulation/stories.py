@@ -51,7 +51,7 @@ INTRODUCTION: Final = """# Ten stories
 What happens, in which order and why, when something goes wrong. `make docs` writes this page: whole members run in
 virtual time with the default lease, and each line is something that one of them, its client or Redis did. Members are
 called `a`, `b` and `c`. The grain is an account that saves its balance in Redis in each turn. Tokens are numbered from
-1 here; real ones are larger. [Fencing](../fencing.md) has the terms.
+1 here; real ones are larger. [Leases](../leases.md) explains lease, record and token on one page.
 """
 
 OUTCOMES: Final = {
@@ -301,7 +301,10 @@ def _name(member_id: str) -> str:
 
 async def a_member_is_paused_for_longer_than_its_lease(story: Story) -> None:
     """A process can stand still in the middle of a method: its machine was suspended, or had no processor to give. When
-    it goes on it believes that nothing has happened. Its clock knows better, and so does Redis."""
+    it goes on it believes that nothing has happened. Two checks keep it from writing. The member counts its lease by
+    its own clock, and it ends there earlier than in Redis: so here the member itself refuses the save. A write that
+    was on its way already would be refused by Redis, because it has token 1 and the record has token 2. The member
+    then gets a lease again, but not the grains that have moved."""
     await story.deposit(10)
     await story.b_joins()
     first = story.begin(5, takes_s=1)
