@@ -90,9 +90,9 @@ nav:
       - leases.md
       - fencing.md
       - membership.md
-      - faults.md
-      - redis-keys.md
       - remote.md
+      - redis-keys.md
+      - faults.md
   - Inside:
       - design/README.md
       - design/calls.md

@@ -31,13 +31,13 @@ def test_each_page_of_the_docs_is_in_the_menu_once_and_nothing_else_is():
 
 def test_the_readme_names_the_pages_in_the_order_of_the_menu():
     menu = yaml.safe_load((ROOT / "mkdocs.yml").read_text(encoding="utf-8"))["nav"]
-    groups = [(name, set(_pages(pages))) for entry in menu if isinstance(entry, dict) for name, pages in entry.items()]
+    groups = [(name, list(_pages(pages))) for entry in menu if isinstance(entry, dict) for name, pages in entry.items()]
     tables = re.findall(r"^\| ([\w ]+) \| \|\n\|---\|---\|\n((?:\|.*\n)+)", _more(), flags=re.MULTILINE)
 
     assert [name for name, _ in tables] == [name for name, _ in groups if name != "Inside"]
     for (name, pages), (_, table) in zip(groups, tables, strict=False):
-        linked = set(re.findall(r"\(docs/([\w./-]+\.md)\)", table)) - {"design/README.md"}
-        assert linked == pages - {"reference.md"}, name
+        linked = [page for page in re.findall(r"\(docs/([\w./-]+\.md)\)", table) if page != "design/README.md"]
+        assert linked == [page for page in pages if page != "reference.md"], name
 
 
 @pytest.mark.thorough
