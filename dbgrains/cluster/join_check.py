@@ -10,6 +10,7 @@ other one stays.
     a process that came later                               nothing                     nothing
     a member that was here before, others accept it         it joins                    it stays
     more than half of the members that were here before     it doesn't join             it stops
+    a member that it didn't find when it joined             it doesn't join             it stops if most members refuse
     a process that the provider doesn't list                it doesn't join             nothing
 
 Processes that join at the same time may all have the same wrong settings. So it doesn't count that they accept each
@@ -67,10 +68,14 @@ class JoinCheck:
     def reason_to_stop(self, earlier: Collection[str], members: Collection[str]) -> str | None:
         """The reason why this process must stop although it has joined; None if it may stay.
 
-        `earlier` are the members that it found when it joined, `members` those of now.
+        `earlier` are the members that it found when it joined, `members` the others of now. A member that it
+        didn't find has joined apart from it, so neither came first: that refusal is one vote among all members.
         """
         self._refusals = {id: reason for id, reason in self._refusals.items() if id in members}
-        return self._reason_of_majority([id for id in earlier if id in members], self._refusals)
+        if 2 * len(self._refusals) > len(members):
+            return next(iter(self._refusals.values()))
+        of_earlier = {id: reason for id, reason in self._refusals.items() if id in earlier}
+        return self._reason_of_majority([id for id in earlier if id in members], of_earlier)
 
     def _reason_of_majority(self, earlier: Collection[str], refusals: dict[str, str]) -> str | None:
         # A member that this process didn't find when it joined may have been there before all the same.

@@ -753,7 +753,7 @@ class Node:
         self._join_check.refused(event.peer.member_id, event.reason)
         self._answered.set()
         if self._has_joined and not self._leaving and not self._lost:
-            members = {member.id for member in self.members.topology.members}
+            members = {member.id for member in self.members.topology.members} - {self.member.id}
             if (reason := self._join_check.reason_to_stop(self._earlier_members, members)) is not None:
                 self._on_incompatible(reason)
 

@@ -8,6 +8,7 @@ from dataclasses import replace
 import pytest
 
 from dbgrains import HandshakeError, PartitionIdentityLookup
+from dbgrains.cluster.cluster import ClusterState
 from dbgrains.testing.simulation.ordered_membership import OrderedRegistry
 from dbgrains.testing.simulation.simulation import Simulation
 from dbgrains.testing.simulation.storm import quiet
@@ -56,3 +57,27 @@ def test_a_process_with_other_settings_is_refused_before_the_list_of_members_has
 
     with quiet():
         Simulation(stage).run(story)
+
+
+@pytest.mark.parametrize("members", ["ab", "abc"])
+def test_one_member_with_the_former_settings_that_comes_back_stops_none_of_those_that_started_meanwhile(members: str):
+    config = replace(STAGE.config, lease=replace(LEASE, quarantine_s=LEASE.quarantine_s + 1))
+
+    async def story(sim: Simulation) -> None:
+        await sim.open_database()
+        former = await sim.add_member("x")
+        former.pause(3.0)
+        await sim.sleep(1.5)  # until it is not listed
+        there = []
+        for name in members:
+            there.append(sim.make_member(name, config=config))
+            await there[-1].process.run(there[-1].cluster.start_member())
+        ids, former_id = [one.id for one in there], former.id
+
+        await sim.until(lambda: any(one.cluster.state is not ClusterState.RUNNING for one in (*there, former)))
+
+        assert [one.id for one in there if one.is_running] == ids
+        assert any(former_id in one.cluster.block_list for one in there)
+
+    with quiet():
+        Simulation(STAGE).run(story)

@@ -44,12 +44,15 @@ def test_a_process_joins_unless_those_that_were_there_refuse_it(refused, accepte
         ("ab", "abc", "abc", True),
         ("a", "abc", "a", True),
         ("x", "", "abc", False),
-        ("a", "", "abc", True),
+        ("a", "", "abc", False),
+        ("a", "", "a", True),
+        ("ab", "", "abc", True),
         ("ax", "abc", "abc", False),
     ],
     ids=[
         "one of three", "most of them", "the others have left", "by a process that is not listed",
-        "by one that it did not find when it joined", "one of three, and one that is not listed",
+        "by one of three that it did not find when it joined", "by the only other one, which it did not find",
+        "by most of those that it did not find", "one of three, and one that is not listed",
     ],
 )  # fmt: skip
 def test_a_member_stops_only_if_the_majority_of_the_earlier_members_refuses_it(refused, earlier, members, stops):
