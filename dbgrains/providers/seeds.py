@@ -4,7 +4,8 @@
 
 A process asks at each of these addresses which member is there, and which others that one knows. One answer is enough
 to find them all. From then on it asks every member, again and again, and no longer reports one that has not answered
-for one `ttl_s`. Gossip mostly gives up a dead member earlier.
+for one `ttl_s`. Gossip mostly gives up a dead member earlier. While it knows no seed, or no other member, it also asks
+at the addresses of former members: they may be the other part of a split cluster.
 
 A process of another cluster that answers at a seed counts as no answer: addresses are given to other machines. Only a
 process that finds no member, and is no seed itself, takes it for its own error and doesn't start.
@@ -39,6 +40,9 @@ SERVICE: Final = "@introduction"
 TIMEOUT_S: Final = 1.0
 """Longest time for an answer, and for the lookup of a name."""
 
+FORMER_MAX: Final = 16
+"""Addresses of former members that are remembered: the latest. One that answers is enough to find all."""
+
 log = get_logger(__name__)
 
 
@@ -64,8 +68,8 @@ class SeedProvider:
         self._seeds = tuple(dict.fromkeys(addresses))
         self._interval_s = check_positive("SeedProvider: poll_interval_s", poll_interval_s, maximum=60)
         self._services: ClusterServices | None = None
-        self._last_addresses: frozenset[str] = frozenset()
-        """Addresses of the other members when one of them last answered, also before this process joined again."""
+        self._addresses: list[str] = []
+        """Addresses of the other members, then of former ones, the latest first. Kept when this process joins again."""
         self._reset()
 
     def _reset(self) -> None:
@@ -78,8 +82,8 @@ class SeedProvider:
         """Seeds and members that gave no answer the last time, and why."""
         self._strangers: dict[str, str] = {}
         """Seeds at which a process of another cluster answered the last time, and what was said."""
-        self._is_seed = False
-        """True if the own address is one of the seeds."""
+        self._seed_addresses: set[str] = set()
+        """Addresses that the seeds stood for the last time."""
         self._alone_until = math.inf
         """Time until which this process may find no other member without a warning."""
         self._reported: frozenset[Member] | None = None
@@ -98,7 +102,7 @@ class SeedProvider:
             services.serve(SERVICE, lambda question, asker: _introduce(services))
         try:
             await self._ask_all(services)
-            is_seed = self._is_seed or services.member.id in self._found.values()
+            is_seed = services.member.address in self._seed_addresses or services.member.id in self._found.values()
             if self._strangers and not self._answered and not is_seed:
                 reason = "; ".join(self._strangers.values())
                 raise HandshakeError(f"this process cannot join cluster {services.cluster_name!r}: {reason}")
@@ -112,16 +116,12 @@ class SeedProvider:
         await self._refreshing.stop()
 
     async def _ask_all(self, services: ClusterServices) -> bool:
-        """Ask all members, and the seeds at which no member is known. Report those that have answered lately.
-
-        A process that knows no member any more asks at their last addresses too: the seeds may be gone, or itself.
-        """
+        """Ask all members, and the seeds at which no member is known. Report those that have answered lately."""
         me, ttl_s = services.member.id, services.config.lease.ttl_s
         others = [member for member in services.topology.members if member.id != me]
         self._silent = {}
         self._strangers = {}
         asking, asked = [*others, *await self._unknown_seeds(services, others)], {me}
-        has_answer = False
         while asking:
             answers = await asyncio.gather(*(self._ask(services, one) for one in asking))
             named: dict[str, Member] = {}
@@ -136,15 +136,15 @@ class SeedProvider:
                     self._found[one.address] = id
                 if id != me:
                     self._answered[id] = (members[id], services.clock.now())
-                    has_answer = True
                 named |= members
             # Members that only others name are asked as well: what others say proves nothing, they may have it from us.
             asking = [member for id, member in named.items() if id not in asked]
         now = services.clock.now()
         self._answered = {id: (member, at) for id, (member, at) in self._answered.items() if now - at < ttl_s}
         found = frozenset(member for member, _ in self._answered.values())
-        if has_answer:
-            self._last_addresses = frozenset(member.address for member in found)
+        present = {member.address for member in found}
+        former = [address for address in self._addresses if address not in present]
+        self._addresses = [*sorted(present), *former[:FORMER_MAX]]
         if not services.is_client:
             found |= {services.member}
         if found != self._reported:
@@ -162,11 +162,10 @@ class SeedProvider:
         known = {services.member.id, *(member.id for member in others)}
         theirs = {services.member.address, *(member.address for member in others)}
         resolved = await asyncio.gather(*map(self._resolve, self._seeds))
-        addresses = {address for some in resolved for address in some}
-        self._is_seed = services.member.address in addresses
-        if not others:
-            addresses |= self._last_addresses
+        addresses = self._seed_addresses = {address for some in resolved for address in some}
         self._found = {address: id for address, id in self._found.items() if address in addresses and id in known}
+        if not others or not (self._found or addresses & theirs):
+            addresses = addresses.union(self._addresses)
         return [Member("", address) for address in sorted(addresses - theirs - self._found.keys())]
 
     async def _resolve(self, seed: str) -> list[str]:
@@ -188,7 +187,8 @@ class SeedProvider:
         try:
             answer = msgspec.convert(await services.ask(member, SERVICE, {}, TIMEOUT_S), _Introduction)
         except (DbgrainsError, msgspec.ValidationError) as error:
-            if isinstance(error, HandshakeRefusedError) and error.code is RefusalCode.CLUSTER:
+            is_stranger = isinstance(error, HandshakeRefusedError) and error.code is RefusalCode.CLUSTER
+            if is_stranger and member.address in self._seed_addresses:
                 self._strangers[member.address] = str(error)
             return str(error) or type(error).__name__
         members, unreadable = read_members({id: msgspec.Raw(data.encode()) for id, data in answer.members.items()})

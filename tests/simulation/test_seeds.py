@@ -39,9 +39,13 @@ SEEDED = replace(STAGE, config=CONFIG, registry=Seeds, lookup=lambda sim, proces
         ("ab", FORGOTTEN_S, "", ""),
         ("b", 5.0, "", "ac"),
         ("b", FORGOTTEN_S, "a", ""),
+        ("bc", FORGOTTEN_S, "a", ""),
     ],
-    ids=["the seed", "some with the seed", "one, while the others are replaced", "one, and the seed is gone"],
-)
+    ids=[
+        "the seed", "some with the seed", "one, while the others are replaced", "one, and the seed is gone",
+        "some, and the seed is gone",
+    ],
+)  # fmt: skip
 def test_parts_of_a_cluster_with_seeds_find_together_after_a_cut(cut_off: str, for_s: float, gone: str, replaced: str):
     names = "abc" if len(cut_off + gone) == 1 else "abcde"
 
