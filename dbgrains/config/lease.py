@@ -117,6 +117,14 @@ class LeaseConfig:
             tight=True,
         )
 
+    def left_after_break_s(self) -> float:
+        """Time that a member must have left when it learns that the database may have been replaced.
+
+        The old primary may serve other members for `quarantine_s - ttl_s` more. If the lease ends there meanwhile, they
+        take the grains of this member, whatever the new primary says.
+        """
+        return max(0.0, self.quarantine_s - self.ttl_s - self.margin_s)
+
     def describe(self) -> str:
         """The values that all members must share, for the handshake."""
         return (

@@ -540,10 +540,15 @@ class OwnerLookup:
         self._active_here = here
 
     def owner_of(self, identity: ClusterIdentity) -> Member | None:
-        """The owner by the newest view, or by the plain list of members until there is a view."""
-        view = self._services.view
-        if not view.topology.members:
-            view = View(0, self._services.topology)
+        """The owner by the newest view, or by the plain list of members until there is a view.
+
+        A client also goes by the plain list when all members of its view are gone: a registry that was set up anew
+        knows nothing of that view, and may give smaller numbers.
+        """
+        view, topology = self._services.view, self._services.topology
+        members = view.topology.members
+        if not members or (self._services.is_client and not any(member.id in topology for member in members)):
+            view = View(0, topology)
         ownership = self._ownership
         if view is not ownership.view and view != ownership.view:
             ownership = self._ownership = Ownership(view, ownership.slots, base=ownership)

@@ -9,6 +9,7 @@ the last list stays: that Redis can't be reached says nothing about members.
     Redis away, slow, its clock set forward     the last list stays; rows don't run out while no member could renew
     the list, or a part of it, may be lost      members register again under their ids; the last list stays
     (a restart, a fail-over, FLUSHALL)          for one quarantine, until all had the time to do so
+    the same, and we missed some renewals       if the lookup decides by views, our time is not extended until then
     our row was removed, the list is intact     this incarnation is lost: `services.lost`; if the row had run out, and
                                                 the lookup doesn't decide by views, it registers again
     another process registered with our id      this process doesn't start, or is lost as above
@@ -262,9 +263,10 @@ class RedisProvider:
                 raise _no_answer(other)
 
     def _standing(self, services: ClusterServices, generation: str, number: int, largest_before: int) -> Standing:
-        if not services.uses_views or services.clock.boottime() < self._registered_until:
-            return Standing.GOES_ON
         is_anew = self._reported is not None and generation != self._generation
+        sure_until = self._registered_until - (services.config.lease.left_after_break_s() if is_anew else 0.0)
+        if not services.uses_views or (services.clock.boottime() < sure_until and not self._waits):
+            return Standing.GOES_ON
         return standing(
             is_anew=is_anew, waited=self._waits, number=number, last=self._view, largest_before=largest_before
         )

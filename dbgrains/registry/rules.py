@@ -276,7 +276,7 @@ def explain_change(snapshot: Snapshot, own: OwnRegistration) -> RegistrationChan
 
 
 class Standing(Enum):
-    """Fate of a member whose own time was over before it could renew its registration."""
+    """Fate of a member whose own time was over, or nearly so, before it could renew its registration."""
 
     GOES_ON = "goes on"
     WAITS = "waits"

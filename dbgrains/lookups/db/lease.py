@@ -32,7 +32,7 @@ The rules that keep this safe and make it end, each named where it is applied:
         between
     R2  lapsed *and* history broken: dropped. Even an exact match may come from an old copy of the data. So claims
         and re-assertions name the generation that the member knows, and the database grants and confirms nothing in any
-        other generation
+        other generation. A lease that is nearly over counts as lapsed: it may end on an old primary that still serves
     R3  restoring ends when the shard opens: a record that is missing after that is lost
     R4  unconfirmed activations stop at `confirm_by`, even though the lease is renewed
     R5  after every renewal the member asks again about activations that wait; after twice the quarantine they are
@@ -464,7 +464,8 @@ def renewed(
     # REVIVED (the row had run out) proves a lapse only within one history. In another history the row may be an older
     # picture of a row that was renewed in time.
     has_broken = reply.generation != lease.generation
-    has_lapsed = now >= lease.valid_until or (reply.code is LeaseCode.REVIVED and not has_broken)
+    sure_until = lease.valid_until - (config.left_after_break_s() if has_broken else 0.0)  # R2
+    has_lapsed = now >= sure_until or (reply.code is LeaseCode.REVIVED and not has_broken)
     if has_broken:
         renewal = replace(renewal, first_token=reply.token_floor)
     if has_lapsed and has_broken:

@@ -234,7 +234,7 @@ def test_a_clock_that_was_set_forward_shortens_the_time_by_as_much():
 
 
 def test_the_end_of_a_gap_window_is_no_promise_for_unconfirmed_grains():
-    step = renewed(joined(100.0), 103.0, reply(103.0, LeaseCode.REGEN, generation=2, open_in=8.0), 103.0, CONFIG)
+    step = renewed(joined(100.0), 101.9, reply(101.9, LeaseCode.REGEN, generation=2, open_in=8.0), 101.9, CONFIG)
 
     assert step.actions == (Restore(pytest.approx(100.0 + 8.0 - 1.25)),)
 
