@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from dbgrains.actor.props import Props
     from dbgrains.actor.system import ActorSystem
     from dbgrains.actor.timers import Timers
+    from dbgrains.actor.turn import SharedRequest
 
 T = TypeVar("T")
 
@@ -26,13 +27,15 @@ T = TypeVar("T")
 class CapturedContext:
     """Message with its sender and headers, kept for later: `context.capture()`, `context.apply(captured)`."""
 
-    __slots__ = ("headers", "is_answered", "message", "sender")
+    __slots__ = ("headers", "message", "request", "sender")
 
-    def __init__(self, message: object, sender: Sender, headers: Headers | None, *, is_answered: bool = False) -> None:
+    def __init__(
+        self, message: object, sender: Sender, headers: Headers | None, request: SharedRequest | None = None
+    ) -> None:
         self.message = message
         self.sender = sender
         self.headers = headers
-        self.is_answered = is_answered
+        self.request = request
 
     def __repr__(self) -> str:
         return f"CapturedContext({type(self.message).__name__})"
@@ -141,8 +144,8 @@ class Context(Protocol):
         The current turn ends meanwhile, and other messages are handled.
 
         `callback` gets the finished future. In its turn message, sender and headers are those of the current turn, and
-        its return value is the response. It is not called if the actor stops or restarts first. A coroutine is run in a
-        Task, which is cancelled then.
+        its return value is the response, unless there was one before. It is not called if the actor stops or restarts
+        first. A coroutine is run in a Task, which is cancelled then.
         """
 
     def stop(self, target: PID) -> None:

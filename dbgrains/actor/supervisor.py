@@ -31,6 +31,7 @@ from dbgrains.actor.failure_text import repr_of
 from dbgrains.actor.messages import STARTED
 from dbgrains.actor.pid import PID
 from dbgrains.actor.process import Headers, Sender
+from dbgrains.actor.turn import SharedRequest
 from dbgrains.config import check_count, check_function, check_positive
 from dbgrains.errors import ConfigError
 from dbgrains.logger import get_logger
@@ -257,8 +258,8 @@ class Continuation:
     headers: Headers | None
     is_tie: bool = True
     """False if it doesn't matter when the actor ends before this turn."""
-    is_answered: bool = False
-    """True if the message was answered before."""
+    request: SharedRequest | None = None
+    """None if the message has no sender."""
 
 
 class Supervising:

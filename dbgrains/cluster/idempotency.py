@@ -169,7 +169,7 @@ class _Run(ReplyTo):
 
     def reply(self, message: object, headers: Headers | None = None) -> None:
         if not self.ended_at:
-            self._reply, self._headers, self.size = message, headers, _size_of(message)
+            self._reply, self._headers, self.size = copied(message), headers, _size_of(message)
             for sender in self._end(is_remembered=True):
                 sender.reply(copied(message), headers)
 

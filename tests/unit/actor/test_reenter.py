@@ -220,3 +220,63 @@ async def test_captured_messages_can_be_answered_in_any_later_turn(system: Actor
     system.root.send(pid, "release")
 
     assert [await request for request in requests] == ["late 0", "late 1", "late 2"]
+
+
+def _first_turn_returns(context: Context) -> object:
+    context.reenter_after(asyncio.sleep(0), lambda _: "second")
+    return "first"
+
+
+def _first_turn_responds(context: Context) -> None:
+    context.reenter_after(asyncio.sleep(0), lambda _: context.respond("second"))
+    context.respond("first")
+
+
+def _two_callbacks_answer(context: Context) -> None:
+    context.reenter_after(asyncio.sleep(0), lambda _: "first")
+    context.reenter_after(asyncio.sleep(0), lambda _: "second")
+
+
+def _only_the_last_callback_answers(context: Context) -> None:
+    context.reenter_after(asyncio.sleep(0), lambda _: None)
+    context.reenter_after(asyncio.sleep(0), lambda _: "first")
+
+
+def _a_captured_message_is_answered_again(context: Context) -> object:
+    captured = context.capture()
+    context.reenter_after(asyncio.sleep(0), lambda _: context.apply(captured) or "second")
+    return "first"
+
+
+def _another_actor_answers_after_the_callback(context: Context) -> None:
+    async def slowly(child: Context) -> object:
+        await asyncio.sleep(0.01)
+        return "first"
+
+    context.forward(context.spawn(Props.from_function(slowly)))
+    context.reenter_after(asyncio.sleep(0), lambda _: None)
+
+
+@pytest.mark.parametrize(
+    "handle",
+    [
+        _first_turn_returns,
+        _first_turn_responds,
+        _two_callbacks_answer,
+        _only_the_last_callback_answers,
+        _a_captured_message_is_answered_again,
+        _another_actor_answers_after_the_callback,
+    ],
+)
+async def test_all_turns_for_one_request_give_one_answer(system: ActorSystem, handle: Any) -> None:
+    answers: list[object] = []
+    asker = system.root.spawn(
+        Props.from_function(lambda context: answers.append(context.message) if type(context.message) is str else None)
+    )
+    pid = system.root.spawn(Props.from_function(lambda context: handle(context) if context.message == "ask" else None))
+
+    system.root.request(pid, "ask", asker)
+    answer = await system.root.request_async(pid, "ask")
+    await until(lambda: answers and cell_of(system, pid).is_idle and not cell_of(system, pid)._rare.reentering)
+
+    assert (answer, answers) == ("first", ["first"])
