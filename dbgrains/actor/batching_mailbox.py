@@ -74,6 +74,11 @@ class BatchReply(ReplyTo):
         for sender in self._waiting:
             sender.kept()
 
+    @property
+    def callers(self) -> Sequence[ReplyTo]:
+        """Senders of the requests in the batch."""
+        return self._waiting
+
     def pid(self) -> PID:
         senders: list[PID | ReplyTo] = [*self._askers, *self._waiting]
         if len(senders) == 1:

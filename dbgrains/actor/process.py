@@ -29,7 +29,7 @@ class ReplyTo:
     Both never raise: they are called at the end of a turn, which must not fail because of its caller.
     """
 
-    __slots__ = ()
+    __slots__ = ("__weakref__",)
 
     def reply(self, message: object, headers: Headers | None = None) -> None:
         """Answer with `message`."""

@@ -152,7 +152,7 @@ class HostedKind:
             del self.starts_without_turn[identity]
 
     def receiver(self, identity: str) -> GrainCell | None:
-        """Return the activation that takes messages: the started one, or the one that is starting.
+        """Return the activation that takes messages: it has started, is starting, or gives its last answers.
 
         Messages to an activation that is starting wait until its Started turn has ended.
         """
@@ -160,7 +160,7 @@ class HostedKind:
         if (
             cell is None
             and (pending := self.pending.get(identity)) is not None
-            and pending.phase is PendingPhase.STARTING
+            and (pending.phase is PendingPhase.STARTING or pending.answers_until is not None)
         ):
             cell = pending.cell
         return cell
@@ -219,8 +219,8 @@ class PendingActivation:
     """An identity between two states, with the requests that wait for its next activation."""
 
     __slots__ = (
-        "cell", "dropped", "error", "has_started", "hosted", "identity", "inline", "is_late", "parked", "phase",
-        "ran_short", "timer",
+        "answers_until", "cell", "dropped", "error", "has_started", "hosted", "identity", "inline", "is_late", "parked",
+        "phase", "ran_short", "timer",
     )  # fmt: skip
 
     def __init__(self, hosted: HostedKind, identity: str, phase: PendingPhase, cell: GrainCell | None = None) -> None:
@@ -241,6 +241,8 @@ class PendingActivation:
         """True if the activation was active before."""
         self.inline = False
         """True if the start runs within one step; that step then delivers the waiting requests."""
+        self.answers_until: float | None = None
+        """Time until which the activation may go on to give the answers that it owes; None if it stops without that."""
         self.is_late = False
         """True if the activation is started while its member leaves, because another one needs it for its own end."""
         self.ran_short = False

@@ -93,6 +93,9 @@ MIN_STEP_S: Final = 0.25
 
 AFTER_DRAIN_SHARE: Final = 0.05
 
+MOVING_ANSWERS_MAX_S: Final = 3.0
+"""Time for the answers that a grain owes when its lookup moves it from a leaving member: it is dropped after 5 s."""
+
 AFTER_DRAIN_MAX_S: Final = 0.5
 """Last part of the budget, in which no activation ends any more: the lease does, so that other members can have at once
 what is left."""
@@ -571,7 +574,9 @@ class Node:
 
     def passivate(self, activation: Activation) -> None:
         if isinstance(activation, GrainCell) and not activation.is_stopped:
-            self.activator.passivate(activation)
+            now = self.system.clock.now()
+            answers_until = now + min(MOVING_ANSWERS_MAX_S, (self._stop_by - now) / 3) if self._leaving else None
+            self.activator.passivate(activation, answers_until)
 
     def drop(self, activation: Activation, reason: str) -> None:
         self.activator.drop(activation, reason)

@@ -9,9 +9,9 @@ order. So this process never has two activations of one identity. An activation 
 instead: its effects are blocked at once, and there is nothing to release.
 
 A member that leaves calls `drain`: it starts nothing new, stops all activations side by side within a limit, and lets
-running turns finish. Callers that still wait are told that nothing was run for them, and which member to ask. A member
-that the others have blocked has nothing to finish: `fence` blocks the effects of all its activations in one step,
-and `drop` ends them in many.
+running turns finish. An activation that owes answers goes on until it has given them (`lets_answer`). Callers that
+still wait are told that nothing was run for them, and which member to ask. A member that the others have blocked has
+nothing to finish: `fence` blocks the effects of all its activations in one step, and `drop` ends them in many.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from dbgrains.actor.messages import PoisonPill
 from dbgrains.actor.process import ReplyTo
 from dbgrains.actor.slices import Slices
 from dbgrains.actor.turn import step_to_end
-from dbgrains.cluster.hosted_kind import PendingActivation, PendingPhase, cells_of, refuse
+from dbgrains.cluster.hosted_kind import PendingActivation, PendingPhase, cells_of, deliver, refuse
 from dbgrains.cluster.interfaces import BulkRelease
 from dbgrains.errors import ActivationFailedError, DbgrainsError, FencedError, Outcome, RequestCancelledError
 from dbgrains.grains.cell import GrainCell
@@ -51,6 +51,14 @@ STOPS_PER_STEP: Final = 32
 
 CANCEL_SHARE: Final = 0.25
 """Last part of the time, reserved for turns that had to be cancelled."""
+
+ANSWERS_SHARE: Final = 0.5
+"""First part of the time, in which activations give the answers that they owe. They need the rest to stop."""
+
+ANSWERS_POLL_MIN_S: Final = 0.01
+
+ANSWERS_POLL_MAX_S: Final = 0.1
+"""Pause between two checks of an activation that owes answers; it doubles up to this."""
 
 LATE_ROUNDS_MAX: Final = 4
 """Rounds in which a leaving member ends activations that others needed for their own end: they may need more."""
@@ -102,11 +110,71 @@ class ActivationStopper:
         self._decision_s = lease.renew_interval_s + lease.storage_timeout_s
         self._doubt_began = self._doubt_seen = float("-inf")
         self.count = 0
+        self._answering: set[PendingActivation] = set()
+        """Activations that go on to give their last answers. They are part of `count`."""
 
-    def passivate(self, cell: GrainCell) -> None:
-        if not cell.end_without_turns():
-            self._begin(cell)
+    @property
+    def room(self) -> int:
+        """Number of activations that may begin to stop now."""
+        return STOPPING_MAX - self.count + len(self._answering)
+
+    def passivate(self, cell: GrainCell, answers_until: float | None = None) -> None:
+        if cell.end_without_turns():
+            return
+        is_active = cell.hosted.active.get(cell.identity) is cell
+        pending = self._begin(cell)
+        if pending is not None and (is_active or answers_until is None):
+            pending.answers_until = answers_until
+        cell.stop_cell()
+
+    def lets_answer(self, cell: GrainCell) -> bool:
+        """Called by the cell before it stops. True if it goes on for now, because callers wait for its answers.
+
+        It runs what is in its mailbox, its continuations and timers, and what is sent to its PID. New calls wait for
+        the next activation, so that it comes to an end.
+        """
+        pending = cell.hosted.pending.get(cell.identity)
+        if pending is None or pending.cell is not cell or not self._may_answer(pending, cell):
+            return False
+        if pending not in self._answering:
+            self._answering.add(pending)
+            self._tasks.made_progress()
+            self._check_answers(pending, cell, ANSWERS_POLL_MIN_S, None)
+        return True
+
+    def _may_answer(self, pending: PendingActivation, cell: GrainCell) -> bool:
+        until = pending.answers_until
+        return until is not None and self._system.clock.now() < until and cell.is_awaited
+
+    def _check_answers(
+        self, pending: PendingActivation, cell: GrainCell, pause_s: float, held_since: float | None
+    ) -> None:
+        """Stop `cell` when it owes no answer any more. `held_since`: the time since which new calls have waited.
+
+        An answer may depend on a new call, or take longer than that can wait. So the activation gets these calls
+        after all when one of them has waited for half of its time.
+        """
+        if pending not in self._answering:
+            return
+        if not self._may_answer(pending, cell):
+            self._answering.remove(pending)
             cell.stop_cell()
+            return
+        now = self._system.clock.now()
+        if not pending.parked:
+            held_since = None
+        elif held_since is None:
+            held_since = now
+        elif any(deadline is not None and deadline - now <= now - held_since for *_, deadline in pending.parked):
+            held_since = None
+            for item in pending.take_wanted(now):
+                deliver(item, cell, self._activator.config)
+        check = partial(self._check_answers, pending, cell, min(2 * pause_s, ANSWERS_POLL_MAX_S), held_since)
+        self._system.loop.call_later(pause_s, self._slices.add, check)
+
+    def _end_answers(self, pending: PendingActivation) -> None:
+        pending.answers_until = None
+        self._answering.discard(pending)
 
     def drop(self, activation: Activation, reason: str) -> None:
         """Stop an activation at once, because its grant is lost."""
@@ -117,6 +185,7 @@ class ActivationStopper:
         if pending is None or pending.dropped:
             return
         pending.dropped = True
+        self._end_answers(pending)
         about = {"identity": cell.identity}
         self.summary.warning("activation dropped", about, member=self._system.id, kind=cell.kind, reason=reason)
         self._warn_of_skipped_hook(cell)
@@ -129,7 +198,10 @@ class ActivationStopper:
     def cell_stopping(self, cell: GrainCell) -> None:
         """Called by the cell before its Stopping turn, whose time is limited."""
         pending = self._begin(cell)
-        if pending is not None and pending.timer is None:
+        if pending is None:
+            return
+        self._end_answers(pending)
+        if pending.timer is None:
             pending.timer = self._system.loop.call_later(self._timeout_s, self._is_late, cell)
 
     async def lease_decided(self, cell: GrainCell) -> None:
@@ -169,6 +241,7 @@ class ActivationStopper:
         if pending is None:
             return
         pending.end_timer()
+        self._end_answers(pending)
         left = self._activator.closed is not None
         if pending.has_started:
             reason = "handed over" if cell.identity in cell.hosted.failures else "released"
@@ -318,6 +391,7 @@ async def drain(
     cut_off_until, time_s = until, until - now()
     until -= min(max(CUT_OFF_SHARE * time_s, CUT_OFF_MIN_S), time_s / 2)
     cancel_at = until - (until - now()) * CANCEL_SHARE
+    answers_until = now() + (until - now()) * ANSWERS_SHARE
     activator.close(reason, successor)
     activator.starts_late = True
     running: deque[GrainCell] = deque()
@@ -335,10 +409,9 @@ async def drain(
                 activator.starts_late = rounds < LATE_ROUNDS_MAX
                 activator.late.clear()
                 running.extend(active)
-        room = STOPPING_MAX - activator.stopping.count
-        for _ in range(min(len(running), room, STOPS_PER_STEP)):
-            activator.passivate(running.popleft())
-        if running and activator.stopping.count < STOPPING_MAX:
+        for _ in range(min(len(running), activator.stopping.room, STOPS_PER_STEP)):
+            activator.passivate(running.popleft(), answers_until)
+        if running and activator.stopping.room > 0:
             await asyncio.sleep(0)
         elif not activator.is_quiet:
             await activator.progress(left_s if cancelled else min(left_s, max(0.0, cancel_at - now())))

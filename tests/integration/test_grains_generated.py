@@ -20,7 +20,9 @@ from dbgrains import Cluster, ConfigError, GrainError, Outcome, RequestTimeoutEr
 from dbgrains.codegen.command import Job, write
 from dbgrains.grains import generated
 from dbgrains.sansio.grain_contract import differences
+from dbgrains.testing.cluster_fixture import cluster_of
 from tests.integration.typed_grains import WORLDS, caller_in
+from tests.waiting import until
 
 PROTOS = Path(__file__).parents[1] / "typing" / "protos"
 
@@ -240,6 +242,30 @@ async def test_a_method_that_answers_later_needs_no_other_form(protos: SimpleNam
 
     async with caller_in(WORLDS[0], [protos.counter.CounterGrainActor.kind(OnlyLate)]) as caller:
         assert (await protos.counter.get_counter_grain(caller, "late").get_current_value()).value == 4
+
+
+async def test_a_method_that_answers_later_may_do_so_while_its_member_leaves(protos: SimpleNamespace):
+    is_asked, door = asyncio.Event(), asyncio.Event()
+
+    class Late(protos.counter.CounterGrainBase):  # type: ignore[misc,name-defined]
+        async def increment(self) -> None: ...
+
+        def get_current_value_reenter(self, respond: Any, on_error: Any) -> None:
+            is_asked.set()
+            self.context.reenter_after(door.wait(), lambda _: respond(protos.counter_messages.CounterValue(value=4)))
+
+    async with cluster_of(1, kinds=[protos.counter.CounterGrainActor.kind(Late)], client=True) as cluster:
+        late = asyncio.ensure_future(protos.counter.get_counter_grain(cluster.client, "late").get_current_value())
+        await is_asked.wait()
+        activator = cluster.members[0]._node.activator
+        leaving = asyncio.create_task(cluster.leave(cluster.members[0]))
+        await until(lambda: activator.closed)
+        await asyncio.wait((leaving,), timeout=0.1)
+
+        door.set()
+
+        assert (await late).value == 4
+        await leaving
 
 
 async def test_dispatch_is_by_name(protos: SimpleNamespace, grains: SimpleNamespace):
