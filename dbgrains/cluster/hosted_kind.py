@@ -16,9 +16,11 @@ from __future__ import annotations
 import asyncio
 from collections import OrderedDict
 from enum import Enum
+from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from dbgrains.actor.future import Future
 from dbgrains.actor.mailbox import Overflow, bounded
 from dbgrains.actor.process import CHAIN_HEADER, GIVEN_UP, ReplyTo, has_given_up
 from dbgrains.actor.task_set import TaskSet
@@ -365,6 +367,7 @@ def deliver(item: Queued, cell: GrainCell, config: ClusterConfig) -> None:
                 config.idempotency_ttl_s,
                 cell.system.clock.now,
                 cell.system.loop.call_later,
+                partial(Future, cell.system),
             )
         digest = message.digest() if isinstance(message, CallMessage) else headers.get(DIGEST_HEADER)
         sender = cache.enter(key, sender, deadline, digest)

@@ -24,6 +24,7 @@ from typing import Any, Final
 
 import msgspec
 
+from dbgrains.actor.future import Future
 from dbgrains.actor.message_copy import copied
 from dbgrains.actor.pid import PID
 from dbgrains.actor.process import Headers, ReplyTo
@@ -43,7 +44,7 @@ WHILE_RUNNING: Final = "dbgrains-while-running "
 class IdempotencyCache:
     """Runs of one activation by idempotency key."""
 
-    __slots__ = ("_bytes", "_call_later", "_count_max", "_ended", "_now", "_running", "_timer", "_ttl_s")
+    __slots__ = ("_bytes", "_call_later", "_count_max", "_ended", "_now", "_running", "_timer", "new_future", "ttl_s")
 
     def __init__(
         self,
@@ -51,9 +52,11 @@ class IdempotencyCache:
         ttl_s: float,
         now: Callable[[], float],
         call_later: Callable[[float, Callable[[], None]], asyncio.TimerHandle],
+        new_future: Callable[[], Future],
     ) -> None:
+        self.new_future = new_future
         self._count_max = count_max
-        self._ttl_s = ttl_s
+        self.ttl_s = ttl_s
         self._now = now
         self._call_later = call_later
         self._timer: asyncio.TimerHandle | None = None
@@ -100,7 +103,7 @@ class IdempotencyCache:
             self._bytes -= old.size
             old.forget_answer()
         if self._timer is None:
-            self._timer = self._call_later(self._ttl_s, self._time_is_over)
+            self._timer = self._call_later(self.ttl_s, self._time_is_over)
 
     def forget(self, key: str) -> None:
         """Let a call with this key run: the last one was answered when it was accepted, and has not begun."""
@@ -122,11 +125,11 @@ class IdempotencyCache:
         self._timer = None
         self._forget_old()
         if self._ended:
-            left_s = next(iter(self._ended.values())).ended_at + self._ttl_s - self._now()
+            left_s = next(iter(self._ended.values())).ended_at + self.ttl_s - self._now()
             self._timer = self._call_later(max(left_s, 0.01), self._time_is_over)
 
     def _forget_old(self) -> None:
-        oldest_allowed = self._now() - self._ttl_s
+        oldest_allowed = self._now() - self.ttl_s
         while self._ended and next(iter(self._ended.values())).ended_at <= oldest_allowed:
             self._make_room()
 
@@ -142,7 +145,7 @@ class IdempotencyCache:
 class _Run(ReplyTo):
     """One run, and the callers that wait for its answer."""
 
-    __slots__ = ("_book", "_error", "_headers", "_reply", "_waiting", "digest", "ended_at", "key", "size")
+    __slots__ = ("_book", "_by_pid", "_error", "_headers", "_reply", "_waiting", "digest", "ended_at", "key", "size")
 
     def __init__(
         self, book: IdempotencyCache, key: str, sender: ReplyTo, deadline: float | None, digest: bytes | str | None
@@ -158,6 +161,8 @@ class _Run(ReplyTo):
         self._reply: object = None
         self._headers: Headers | None = None
         self._error: DbgrainsError | None = None
+        self._by_pid: Future | None = None
+        """Takes an answer that is sent to `pid()`."""
 
     def join(self, sender: ReplyTo, deadline: float | None) -> None:
         if not self.ended_at:
@@ -189,7 +194,23 @@ class _Run(ReplyTo):
             self._error = NoReplyError("the call has run, and its answer was too large to be remembered")
 
     def pid(self) -> PID:
-        return self._waiting[0][0].pid()
+        if self._by_pid is None:
+            waits_s = (self.waits_until or 0.0) - self._book.now()
+            self._by_pid = self._book.new_future()
+            self._by_pid.expire_after(max(waits_s, self._book.ttl_s))
+            self._by_pid.copies = True
+            self._by_pid.asyncio_future.add_done_callback(self._answered_by_pid)
+            if self.ended_at:
+                self._by_pid.cancel()
+        return self._by_pid.pid()
+
+    def _answered_by_pid(self, answer: asyncio.Future[Any]) -> None:
+        if self._by_pid is None or answer.cancelled():
+            return
+        if isinstance(error := answer.exception(), DbgrainsError):
+            self.fail(error)
+        else:
+            self.reply(answer.result(), self._by_pid.headers)
 
     @property
     def abandoned(self) -> bool:
@@ -208,6 +229,8 @@ class _Run(ReplyTo):
     def _end(self, *, is_remembered: bool) -> list[ReplyTo]:
         self.ended_at = self._book.now() or 1e-9
         self._book.ended(self, is_remembered=is_remembered and not self.key.startswith(WHILE_RUNNING))
+        if self._by_pid is not None:
+            self._by_pid.cancel()
         waiting, self._waiting = self._waiting, []
         return [sender for sender, _ in waiting]
 

@@ -42,7 +42,7 @@ class Book(IdempotencyCache):
     def __init__(self, count_max: int = 2) -> None:
         self.time = 0.0
         self.timers: list[tuple[float, Callable[[], None]]] = []
-        super().__init__(count_max, 10.0, lambda: self.time, lambda *timer: self.timers.append(timer))
+        super().__init__(count_max, 10.0, lambda: self.time, lambda *timer: self.timers.append(timer), pytest.fail)
 
 
 @pytest.fixture
