@@ -107,6 +107,7 @@ class StreamSource:
         self.id = context.system.random.getrandbits(62)
         self.is_over = False
         """True if the generator has ended: no more items will come."""
+        self._is_closed = False
         self._context = context
         self._method = method
         self._turn = turn
@@ -141,6 +142,7 @@ class StreamSource:
 
     def close(self) -> None:
         """End the generator, because its reader has gone or its grain ends."""
+        self._is_closed = True
         self._task.cancel()
         reader = self._take_reader()
         if reader is not None:
@@ -154,7 +156,8 @@ class StreamSource:
         try:
             async with aclosing(generator):
                 async for item in generator:
-                    if self._task.cancelling():  # the generator has swallowed it
+                    # Not `cancelling()`: before Python 3.13 a TaskGroup with a failed task leaves that set.
+                    if self._is_closed:  # the generator has swallowed the cancellation
                         break
                     payload = result.pack(item)
                     self._items.append(payload)
@@ -172,7 +175,9 @@ class StreamSource:
             self._error = self._context.method_error(self._method, error)
 
     def _ended(self, task: asyncio.Task[None]) -> None:
-        if not task.cancelled() and (error := task.exception()) is not None:
+        if task.cancelled():
+            self._error = _lost(self._context)
+        elif (error := task.exception()) is not None:
             self._error = _lost(self._context)
             self._context.stop_after(error)
         self.is_over = True
@@ -309,7 +314,11 @@ class StreamReader:
             if self._exchange is exchange:  # otherwise another reader has taken what it brought
                 self._exchange = None
                 self._take(exchange)
-        return self._unpack(self._payloads.popleft())
+        try:
+            return self._unpack(self._payloads.popleft())
+        except Exception as error:  # noqa: BLE001 - it is for the reader, whatever it is
+            self._payloads.clear()
+            self._fail(error)
 
     async def aclose(self) -> None:
         """End the stream: its generator is closed, and `anext` gives nothing more."""
@@ -412,5 +421,6 @@ def _show_presence(reference: weakref.ref[StreamReader]) -> None:
 
 def _lost(context: TypedCell) -> StreamLostError:
     return StreamLostError(
-        f"{context.describe()} has closed the stream: the activation ended, or no reader asked for items for too long"
+        f"{context.describe()} has closed the stream: the activation ended, the stream's task was cancelled, or no "
+        "reader asked for items for too long"
     )

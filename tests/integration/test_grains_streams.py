@@ -5,11 +5,12 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import aclosing, suppress
+from dataclasses import dataclass
 from typing import Any
 
 import pytest
 
-from dbgrains import Cluster, ClusterConfig, Grain, GrainError, StreamLostError
+from dbgrains import Cluster, ClusterConfig, Grain, GrainError, SerializationError, StreamLostError
 from dbgrains.actor.process import ReplyTo
 from dbgrains.grains import streams as grain_streams
 from dbgrains.testing.cluster_fixture import cluster_of
@@ -286,3 +287,62 @@ async def test_a_reader_that_says_nothing_for_long_is_taken_for_gone(
 async def test_wrong_arguments_are_told_before_anything_is_streamed(caller: Cluster):
     with pytest.raises(TypeError):
         caller.grain(Feed, "f").numbers()  # type: ignore[call-arg]
+
+
+@dataclass
+class Row:
+    number: int
+
+    def __post_init__(self) -> None:
+        if self.number < 0:
+            raise ValueError("no row has a negative number")
+
+
+class Export(Grain):
+    async def after_a_failed_task(self) -> AsyncIterator[int]:
+        async def fail() -> None:
+            raise ValueError("one source is away")
+
+        yield 0
+        with suppress(ExceptionGroup):  # before Python 3.13 the task counts as cancelled from here on
+            async with asyncio.TaskGroup() as group:
+                group.create_task(fail())
+        yield 1
+        yield 2
+
+    async def cancelled(self) -> AsyncIterator[int]:
+        yield 0
+        task: Any = asyncio.current_task()
+        task.cancel()
+        await asyncio.sleep(0)
+        yield 1
+
+    async def rows(self) -> AsyncIterator[Row]:
+        wrong = Row(0)
+        wrong.number = -1
+        yield wrong
+        yield Row(1)
+
+
+async def test_a_stream_goes_on_after_a_task_group_whose_error_it_has_handled():
+    async with cluster_of(1, kinds=[Export]) as fixture:
+        assert [number async for number in fixture.members[0].grain(Export, "1").after_a_failed_task()] == [0, 1, 2]
+
+
+async def test_a_stream_whose_task_was_cancelled_does_not_look_complete():
+    async with cluster_of(1, kinds=[Export]) as fixture:
+        numbers = fixture.members[0].grain(Export, "1").cancelled()
+        assert await anext(numbers) == 0
+
+        with pytest.raises(StreamLostError):
+            await anext(numbers)
+
+
+async def test_a_stream_does_not_go_on_behind_an_item_that_could_not_be_read():
+    async with cluster_of(1, kinds=[Export]) as fixture:
+        rows = fixture.members[0].grain(Export, "1").rows()
+        with pytest.raises(SerializationError):
+            await anext(rows)
+
+        with pytest.raises(StreamLostError):
+            await anext(rows)
