@@ -22,7 +22,7 @@ from types import TracebackType
 from typing import Any, Concatenate, Final, Generic, ParamSpec, Self, TypeVar, cast
 
 from dbgrains.cluster.cluster import Cluster
-from dbgrains.errors import ClusterNotRunningError, DbgrainsError, StreamLostError, WrongLoopError
+from dbgrains.errors import ClusterNotRunningError, DbgrainsError, Outcome, StreamLostError, WrongLoopError
 from dbgrains.grains.client import GrainReference, contract_of
 from dbgrains.grains.kind import HasClusterKind
 from dbgrains.member_process import loop_factory
@@ -89,7 +89,7 @@ class ClusterThread:
         except BaseException as error:
             work.close()
             if type(error) is RuntimeError:  # the event loop has ended
-                raise self._closed() from None
+                raise self._closed(Outcome.NOT_STARTED) from None
             raise
         self._calls.add(running)
         try:
@@ -123,8 +123,10 @@ class ClusterThread:
                 "a grain, use self.context.cluster"
             )
 
-    def _closed(self) -> ClusterNotRunningError:
-        return ClusterNotRunningError(f"cluster {self.cluster.name!r} was closed while a call was under way")
+    def _closed(self, outcome: Outcome = Outcome.MAY_HAVE_RUN) -> ClusterNotRunningError:
+        error = ClusterNotRunningError(f"cluster {self.cluster.name!r} was closed while a call was under way")
+        error.outcome = outcome
+        return error
 
     def _serve(self) -> None:
         """Run the event loop; the body of the thread."""

@@ -20,6 +20,7 @@ from dbgrains import (
     DbgrainsError,
     Grain,
     GrainError,
+    Outcome,
     PartitionIdentityLookup,
     StorageUnavailableError,
     StreamLostError,
@@ -218,6 +219,24 @@ def test_a_stream_that_is_read_when_the_cluster_is_closed_ends_with_an_error(clu
 
     with pytest.raises(ClusterNotRunningError, match="was closed"):
         list(numbers)
+
+
+def test_work_that_has_begun_when_the_cluster_is_closed_may_have_run(cluster: SyncCluster):
+    has_begun = threading.Event()
+
+    async def work() -> None:
+        await cluster.cluster.grain(Counter, "clicks").increment()
+        has_begun.set()
+        await asyncio.Event().wait()
+
+    with ThreadPoolExecutor(1) as threads:
+        running = threads.submit(cluster.run, work())
+        assert has_begun.wait(10)
+        cluster.close()
+
+    error = running.exception()
+    assert isinstance(error, ClusterNotRunningError)
+    assert error.outcome is Outcome.MAY_HAVE_RUN
 
 
 def test_a_stream_that_has_failed_never_looks_complete(cluster: SyncCluster):
