@@ -5,12 +5,14 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator
+from typing import Any, ClassVar
 
 import pytest
 
 from dbgrains import Cluster, ClusterConfig, Grain, Outcome, QueueTimeoutError, oneway
 from dbgrains.testing.cluster_fixture import cluster_of
 from tests.integration.worlds import LEASE, WORLDS, AloneSite
+from tests.waiting import until
 
 COUNT = 600
 
@@ -19,8 +21,10 @@ class Ledger(Grain):
     """Writes entries, one after another. `door` holds the first one up."""
 
     door = asyncio.Event()
+    latest: ClassVar[Any]
 
     def __init__(self) -> None:
+        Ledger.latest = self
         self.entries: list[int] = []
 
     async def add(self, entry: int) -> int:
@@ -78,6 +82,8 @@ async def test_a_call_that_finds_no_room_in_its_time_hears_which_queue_was_full(
     ledger = caller.grain(Ledger, "a", timeout=1)
 
     answers = await asyncio.gather(*(ledger.add(number) for number in range(20)), return_exceptions=True)
+    # On another member the time of a call is over later than for its caller, by as long as the call was on its way.
+    await until(lambda: not Ledger.latest.context.box)
     Ledger.door.set()
 
     late = [answer for answer in answers if isinstance(answer, QueueTimeoutError)]
