@@ -26,7 +26,7 @@ from dbgrains.errors import DbgrainsError, MessageError
 from dbgrains.logger import get_logger
 from dbgrains.membership.heartbeat import GossipKeys
 from dbgrains.sansio.grain_contract import ContractShape, Fingerprints, differences
-from dbgrains.sansio.topology import is_older
+from dbgrains.sansio.topology import by_age, is_older
 
 if TYPE_CHECKING:
     from dbgrains.cluster.node import Node
@@ -85,6 +85,8 @@ class ContractCheck:
         self._asking: asyncio.Task[None] | None = None
         self._reminder: asyncio.TimerHandle | None = None
         """Timer while versions are side by side."""
+        self._rolled_back: set[str] = set()
+        """Kinds for which the newest member has gone back to the version of this one."""
 
     def start(self) -> None:
         """Answer questions about contracts, and publish the fingerprints of the hosted kinds."""
@@ -110,6 +112,7 @@ class ContractCheck:
         """Compare again after a change: of members, of their fingerprints, or of the kinds called from here."""
         questions = self._questions()
         self._note_versions({question.kind for _, question in questions}.intersection(self._node.kinds))
+        self._note_roll_back()
         self._reported.intersection_update(questions)
         for member_id, question in questions:
             found = self._known.get(question)
@@ -121,10 +124,25 @@ class ContractCheck:
             self._asking.add_done_callback(self._asking_ended)
 
     def outdated_kinds(self) -> list[str]:
-        """Kinds that this member hosts in another version than a member that was started later."""
+        """Kinds that this member hosts in another version than the member that was started last."""
+        return sorted(kind for kind in self._changed_later() if not self._is_as_newest(kind))
+
+    def _changed_later(self) -> set[str]:
+        """Kinds that this member hosts in another version than any member that was started later."""
         me = self._node.member.id
         newer = {question.kind for member_id, question in self._questions() if is_older(me, member_id)}
-        return sorted(newer.intersection(self._node.kinds))
+        return newer.intersection(self._node.kinds)
+
+    def _is_as_newest(self, kind: str) -> bool:
+        known = (member.id for member in self._node.topology.members if kind in self._fingerprints_of(member.id))
+        return self.is_same(max(known, key=by_age), kind)
+
+    def _note_roll_back(self) -> None:
+        """Tell operators when a member with this version has joined after members with another one."""
+        before, self._rolled_back = self._rolled_back, set(filter(self._is_as_newest, self._changed_later()))
+        if kinds := self._rolled_back - before:
+            names = ", ".join(sorted(kinds)[:KINDS_NAMED_MAX])
+            self._tell("back to an earlier version", f"the newest member has this member's version of {names} again")
 
     def _note_versions(self, kinds: set[str]) -> None:
         """Tell operators when versions begin to run side by side, and when that is over."""

@@ -7,8 +7,10 @@ import asyncio
 import pytest
 
 from dbgrains import Grain
-from dbgrains.testing.simulation.simulation import Simulation, Stage
+from dbgrains.cluster import contract_check
+from dbgrains.testing.simulation.simulation import SimulatedMember, Simulation, Stage
 from dbgrains.testing.simulation.storm import quiet
+from tests.simulation.told import events_of, logged
 
 
 class Assistant(Grain):
@@ -48,3 +50,69 @@ def test_a_grain_moves_after_its_turn_although_that_is_long_and_others_wait_for_
 
     with quiet():
         Simulation(Stage(kinds=lambda sim: [Newer if sim.clients else Assistant]), seed=seed).run(story)
+
+
+def is_outdated(member: SimulatedMember) -> bool:
+    """True if the dashboard names the member as one with an older version."""
+    return bool(member.cluster._running_node("test").contract_check.outdated_kinds())
+
+
+def test_operators_see_a_roll_back_and_which_members_are_still_to_be_replaced():
+    async def story(sim: Simulation) -> None:
+        await sim.open_database()
+        events = events_of(await sim.add_member("first"))
+        await sim.sleep(1.0)
+        newer = await sim.add_member("newer")
+        await sim.until(lambda: "versions side by side" in events)
+        assert [is_outdated(member) for member in sim.members] == [True, False]
+
+        await sim.add_member("last")
+
+        await sim.until(lambda: [is_outdated(member) for member in sim.members] == [False, True, False])
+        await newer.leave()
+        await sim.until(lambda: "one version again" in events)
+        assert events == ["versions side by side", "back to an earlier version", "one version again"]
+
+    with logged() as lines:
+        Simulation(Stage(kinds=lambda sim: [Newer if len(sim.members) == 1 else Assistant])).run(story)
+    assert lines.count("back to an earlier version") == 1
+
+
+def test_an_older_member_warns_less_and_less_often_while_two_versions_stay(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(contract_check, "LONG_S", 2.0)
+
+    async def story(sim: Simulation) -> None:
+        await sim.open_database()
+        await sim.add_member("older")
+        await sim.sleep(1.0)
+        await sim.add_member("newer")
+
+        await sim.sleep(20.0)
+
+    with logged() as lines:
+        Simulation(Stage(kinds=lambda sim: [Newer if sim.members else Assistant])).run(story)
+    assert lines.count("this member still runs an older version") == 3  # after 2, 6 and 14 s
+
+
+def test_operators_are_told_when_grains_do_not_start_in_a_new_version():
+    class Broken(Newer, kind="assistant"):
+        async def on_started(self) -> None:
+            raise RuntimeError("a column is missing")
+
+    async def story(sim: Simulation) -> None:
+        await sim.open_database()
+        older = await sim.add_member("older")
+        await older.process.run(older.cluster.get("ada", "assistant"))
+        await sim.sleep(1.0)
+        newer = await sim.add_member("newer")
+        events, machine = events_of(newer), newer.cluster._running_node("test").gossiper.machine
+        await sim.until(lambda: machine.loads("assistant").get(older.id))
+
+        for number in range(10):
+            assert (await older.process.run(older.cluster.get(str(number), "assistant"))).member_id == older.id
+
+        assert events.count("grains do not start") == 1
+
+    with logged() as lines:
+        Simulation(Stage(kinds=lambda sim: [Broken if sim.members else Assistant])).run(story)
+    assert lines.count("grains do not start in this version, older members run them") == 1

@@ -155,7 +155,7 @@ class ActivityReport(msgspec.Struct, frozen=True):
     """The topics with the most unfinished messages."""
 
     outdated_kinds: list[str] = []
-    """Kinds of which a member that was started later has another version."""
+    """Kinds of which the member that was started last has another version."""
 
 
 class ReportActivation(msgspec.Struct, frozen=True):
