@@ -22,8 +22,10 @@ from dbgrains.logger import get_logger
 from dbgrains.membership.heartbeat import MemberState
 from dbgrains.sansio.limits import TokenBucket
 from dbgrains.sansio.load_balance import (
+    CLEARLY,
     JOINED_S,
     RELIEF_S,
+    UNEVEN,
     QuietTime,
     Transfers,
     has_clearly_more,
@@ -52,6 +54,9 @@ PASS_MAX_S: Final = 300.0
 
 LOOKED_AT_MAX: Final = 200
 """Activations that are looked at in one round, which takes two milliseconds."""
+
+GOSSIP_ROUNDS: Final = 4
+"""Rounds of gossip after which all members have a heartbeat."""
 
 FAILED_S: Final = 30.0
 """Pause after an error, such as one of a strategy."""
@@ -145,9 +150,9 @@ class Balancer:
         counts, weights = node.gossiper.machine.loads(name), weights_of(hosts, node.gossiper.machine.reliefs)
         own_weight = weights.get(node.member.id, 1.0)
 
-        def has_fewer(id_: str, coming: int = 0) -> bool:
+        def has_fewer(id_: str, coming: int = 0, by: float = CLEARLY) -> bool:
             share = share_of(counts.get(id_, 0) + coming, weights.get(id_, 1.0))
-            return has_clearly_more(share_of(len(hosted.active), own_weight), share)
+            return has_clearly_more(share_of(len(hosted.active), own_weight), share, by)
 
         unwanted = {node.member.id, *node.flapping.ids(now)}
         others = [host.id for host in hosts if host.id not in unwanted]
@@ -156,44 +161,54 @@ class Balancer:
         if not fewer:
             if uneven is not None:
                 del self._uneven[name]
-                self._tell(hosted, uneven, counts)
+                self._tell_even(hosted, uneven, counts)
             return
         if uneven is None:
-            uneven = self._uneven[name] = UnevenKind(node.member.id)
+            uneven = self._uneven[name] = UnevenKind()
+        gossip = node.config.gossip
         for id_ in fewer:
-            uneven.transfers.setdefault(id_, Transfers(counts.get(id_, 0))).saw(counts.get(id_, 0))
+            if id_ not in uneven.transfers:
+                uneven.transfers[id_] = Transfers(gossip.heartbeat_interval_s + GOSSIP_ROUNDS * gossip.interval_s)
 
         def takes_more(id_: str) -> bool:
             transfers = uneven.transfers[id_]
             # The other members hand over as much to that one as this one does.
-            return transfers.has_room(now) and has_fewer(id_, transfers.on_the_way * (len(hosts) - 1))
+            return transfers.has_room(now) and has_fewer(id_, transfers.uncounted(now) * (len(hosts) - 1))
+
+        def tell_end() -> None:
+            if any(has_fewer(id_, by=UNEVEN) for id_ in fewer):
+                self._tell_uneven(hosted, counts)
+            else:
+                self._tell_even(hosted, uneven, counts)
 
         ready = {id_ for id_ in fewer if takes_more(id_)}
         if not ready or bucket.wait_s(now):
             return
-        for cell in uneven.next_cells(hosted, now):
+        for cell in uneven.next_cells(hosted, now, tell_end):
             to = node.choose_member(name, cell.identity) if self._may_move(cell, now) else None
             if to is None or to.id not in ready:
                 continue
             bucket.take(now)
             self._hand_over(cell, to, uneven)
-            uneven.transfers[to.id].begin(now)
             if not takes_more(to.id):
                 ready.remove(to.id)
             if not ready or bucket.wait_s(now):
                 return
 
     def _hand_over(self, cell: GrainCell, to: Member, uneven: UnevenKind) -> None:
-        node, hosted = self._node, cell.hosted
+        node, hosted, transfers = self._node, cell.hosted, uneven.transfers[to.id]
         uneven.handed_over += 1
+        transfers.begin()
         node.activator.hand_over(cell, to, node.config.pid_cache_ttl_s)  # callers remember its place for so long
-        node.activator.run_until_closed(self._start_there(hosted, cell.identity, to), f"dbgrains start {hosted.name}")
+        start = self._start_there(hosted, cell.identity, to, transfers)
+        node.activator.run_until_closed(start, f"dbgrains start {hosted.name}")
 
-    async def _start_there(self, hosted: HostedKind, identity: str, to: Member) -> None:
+    async def _start_there(self, hosted: HostedKind, identity: str, to: Member, transfers: Transfers) -> None:
         """Start a grain that was handed over, before its callers need it. It goes on here if that fails."""
         try:
-            await self._requests.get(identity, hosted.name)
+            pid = await self._requests.get(identity, hosted.name)
         except DbgrainsError as error:
+            transfers.end(self._now(), has_arrived=False)
             hosted.failures.pop(identity, None)
             self._node.system.summary.warning(
                 "grain did not start where it was handed over",
@@ -202,6 +217,8 @@ class Balancer:
                 peer=to.id,
                 kind=hosted.name,
             )
+        else:
+            transfers.end(self._now(), has_arrived=pid.member_id == to.id)  # a faulty version sends it to an older one
 
     def _may_move(self, cell: GrainCell, now: float) -> bool:
         """True if an activation can end without a loss, and was not handed over to this member just now."""
@@ -219,22 +236,33 @@ class Balancer:
             )
         )
 
-    def _tell(self, hosted: HostedKind, uneven: UnevenKind, counts: Mapping[str, int]) -> None:
-        if uneven.handed_over:
-            text = f"{uneven.handed_over} grains of kind {hosted.name} were handed over to members with fewer"
+    def _tell_even(self, hosted: HostedKind, uneven: UnevenKind, counts: Mapping[str, int]) -> None:
+        if handed_over := uneven.handed_over - uneven.told:
+            uneven.told = uneven.handed_over
+            text = f"{handed_over} grains of kind {hosted.name} were handed over to members with fewer"
             self._node.notify("load evened out", text)
             log.info(
-                "load evened out", member=self._node.member.id, kind=hosted.name, handed_over=uneven.handed_over,
+                "load evened out", member=self._node.member.id, kind=hosted.name, handed_over=handed_over,
                 left=len(hosted.active), others=sorted(counts.values()),
             )  # fmt: skip
+
+    def _tell_uneven(self, hosted: HostedKind, counts: Mapping[str, int]) -> None:
+        why = "its grains are busy, would forget something elsewhere, or belong here by their strategy"
+        text = f"has {len(hosted.active)} grains of kind {hosted.name}, far more than another member: {why}"
+        self._node.notify("load stays uneven", text)
+        log.info(
+            "load stays uneven", member=self._node.member.id, kind=hosted.name, activations=len(hosted.active),
+            others=sorted(counts.values()), help=why,
+        )  # fmt: skip
 
 
 class UnevenKind:
     """Kind of which this member has clearly more grains than another one."""
 
-    def __init__(self, member_id: str) -> None:
+    def __init__(self) -> None:
         self.handed_over = 0
-        self._member_id = member_id
+        self.told = 0
+        """Grains that had been handed over when operators were told last."""
         self.transfers: dict[str, Transfers] = {}
         """Grains on their way to each other member, by its id."""
         self._cells: list[GrainCell] = []
@@ -244,15 +272,15 @@ class UnevenKind:
         self._handed_over_before = -1
         """Grains that had been handed over when this pass began."""
 
-    def next_cells(self, hosted: HostedKind, now: float) -> Iterator[GrainCell]:
-        """Go on through the activations, some in each round. After the last one the next pass begins."""
+    def next_cells(self, hosted: HostedKind, now: float, on_stuck: Callable[[], None]) -> Iterator[GrainCell]:
+        """Go on through the activations, some in each round. After the last one the next pass begins.
+
+        `on_stuck` is called after the first of the passes in which no grain could be handed over.
+        """
         if not self._cells and now >= self._next_pass_at:
             is_stuck = self.handed_over == self._handed_over_before
             if is_stuck and self._pause_s == PASS_S:
-                log.info(
-                    "load stays uneven", member=self._member_id, kind=hosted.name, activations=len(hosted.active),
-                    help="its grains are busy, would forget something elsewhere, or belong here by their strategy",
-                )  # fmt: skip
+                on_stuck()
             self._pause_s = min(PASS_MAX_S, 2 * self._pause_s) if is_stuck else PASS_S
             self._handed_over_before = self.handed_over
             self._cells = list(hosted.active.values())

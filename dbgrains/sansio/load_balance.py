@@ -11,6 +11,7 @@ usual share, and says so in its heartbeats, as if its label `weight` were smalle
 from __future__ import annotations
 
 import math
+from collections import deque
 from collections.abc import Sequence
 from statistics import fmean
 from typing import Final
@@ -25,11 +26,15 @@ that had moved there would have to move again."""
 CLEARLY: Final = 0.05
 """Part by which a member must have more than another one. Shares then end within twice that."""
 
+UNEVEN: Final = 0.2
+"""Part by which a member must have more than another one before operators are told that it stays so. A strategy that
+goes by the names of grains leaves smaller differences by chance."""
+
 TRIED_FIRST: Final = 5
-"""Grains that are handed over to a member before any of them is seen there."""
+"""Grains that are handed over to a member before any of them has started there."""
 
 TRIED_AGAIN_S: Final = 60.0
-"""Time after which a member is tried again in which none was seen."""
+"""Time after which a member is tried again on which grains did not start."""
 
 BUSY: Final = 0.7
 """Part of a processor from which an event loop counts as busy: calls begin to wait for each other."""
@@ -67,9 +72,9 @@ class QuietTime:
         return now >= self.changed_at + (REPLACED_S if is_replacement else JOINED_S)
 
 
-def has_clearly_more(one: float, other: float) -> bool:
+def has_clearly_more(one: float, other: float, by: float = CLEARLY) -> bool:
     """True if a member with `one` grains should give some to a member with `other`. One grain more is no reason."""
-    return one > other * (1 + CLEARLY) + 1
+    return one > other * (1 + by) + 1
 
 
 def share_of(count: float, weight: float) -> float:
@@ -96,34 +101,44 @@ def next_relief(relief: float, busy: float, others: Sequence[float]) -> float:
 
 
 class Transfers:
-    """Grains of one kind that were handed over to one member, and that its heartbeats don't show yet.
+    """Grains of one kind that were handed over to one member.
 
-    If none is seen, they can't start there, because that member has a faulty version for example. So only few are on
-    their way at first, and more when some have arrived.
+    They may fail to start there, because that member has a faulty version for example. So only few are on their way at
+    first: one more after each that has started there, and one less after each that has not.
+
+    The counts in heartbeats can't tell which have started, because that member may hand over grains at the same time.
     """
 
-    __slots__ = ("_at_most", "_last_at", "_seen", "on_the_way")
+    __slots__ = ("_arrived_at", "_at_most", "_counted_after_s", "_failed_at", "_on_the_way")
 
-    def __init__(self, count: int) -> None:
-        """`count`: grains that the member has now."""
-        self.on_the_way = 0
+    def __init__(self, counted_after_s: float) -> None:
+        """`counted_after_s`: time after which the heartbeats of that member show a grain that has started there."""
+        self._counted_after_s = counted_after_s
+        self._on_the_way = 0
         self._at_most = TRIED_FIRST
-        self._last_at = 0.0
-        self._seen = count
+        self._arrived_at: deque[float] = deque()
+        self._failed_at = 0.0
 
-    def saw(self, count: int) -> None:
-        """Take the number of grains that the member has by its latest heartbeat."""
-        arrived, self._seen = count - self._seen, count
-        if arrived > 0:
-            self._at_most += arrived
-            self.on_the_way = max(0, self.on_the_way - arrived)
+    def begin(self) -> None:
+        self._on_the_way += 1
 
-    def begin(self, now: float) -> None:
-        self.on_the_way += 1
-        self._last_at = now
+    def end(self, now: float, *, has_arrived: bool) -> None:
+        self._on_the_way -= 1
+        if has_arrived:
+            self._at_most += 1
+            self._arrived_at.append(now)
+        else:
+            self._at_most -= 1
+            self._failed_at = now
+
+    def uncounted(self, now: float) -> int:
+        """Return the number of grains that the heartbeats of that member may not show yet."""
+        while self._arrived_at and now >= self._arrived_at[0] + self._counted_after_s:
+            self._arrived_at.popleft()
+        return self._on_the_way + len(self._arrived_at)
 
     def has_room(self, now: float) -> bool:
         """True if another grain may be handed over."""
-        if self.on_the_way >= self._at_most and now >= self._last_at + TRIED_AGAIN_S:
-            self.on_the_way, self._at_most = 0, TRIED_FIRST
-        return self.on_the_way < self._at_most
+        if not self._at_most and now >= self._failed_at + TRIED_AGAIN_S:
+            self._at_most = TRIED_FIRST
+        return self._on_the_way < self._at_most

@@ -71,6 +71,7 @@ def rolling_restart(
     seen = Seen()
 
     async def story(sim: Simulation) -> None:
+        sim.timeline.on_round = None  # it looks at each activation after each step, for checkers that don't run here
         await sim.open_database()
         for number in range(members):
             await sim.add_member(f"m{number}")

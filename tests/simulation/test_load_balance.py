@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import AsyncIterator
 from dataclasses import replace
 from datetime import timedelta
 from typing import Any
@@ -11,9 +12,11 @@ import pytest
 
 from dbgrains import ClusterConfig, Grain, Props, Reminders, State, atomic
 from dbgrains.sansio.flapping import PROVEN_S
+from dbgrains.sansio.load_balance import BUSY, JOINED_S, TRIED_FIRST, has_clearly_more
 from dbgrains.testing.simulation.simulation import Simulation, Stage, simulated_config
 from dbgrains.testing.simulation.storm import quiet
 from tests.simulation.rolling_restart import rolling_restart
+from tests.simulation.told import events_of, logged
 
 GRAINS = 40
 CONFIG = replace(simulated_config(), request_timeout_s=5.0)
@@ -112,6 +115,81 @@ def test_grains_stay_that_would_be_missed_or_would_forget_something(kind: type[P
     assert after_a_second_member_came(kind) == (GRAINS, 0)
 
 
+class Working(Plain):
+    """Has turns and streams that take long."""
+
+    async def work(self) -> None:
+        await asyncio.sleep(60.0)
+
+    async def follow(self) -> AsyncIterator[int]:
+        for number in range(60):
+            yield number
+            await asyncio.sleep(1.0)
+
+
+@pytest.mark.parametrize("streams", [False, True], ids=["a turn", "a stream"])
+def test_grains_stay_while_they_work_and_operators_are_told(streams: bool):
+    async def story(sim: Simulation) -> None:
+        await sim.open_database()
+        first = await sim.add_member("first")
+        client, events = await sim.add_client("web"), events_of(first)
+
+        async def use(identity: str) -> None:
+            grain = client.cluster.grain(Working, identity, timeout=100.0)
+            if streams:
+                async for _ in grain.follow():
+                    pass
+            else:
+                await grain.work()
+
+        for number in range(10):
+            client.spawn(use(str(number)))
+        await sim.until(lambda: len(first.active("working")) == 10)
+        await sim.add_member("second")
+
+        await sim.until(lambda: "load stays uneven" in events)
+
+        assert len(first.active("working")) == 10
+
+    with logged() as lines:
+        Simulation(Stage(kinds=lambda sim: [Working], config=CONFIG)).run(story)
+    assert "load stays uneven" in lines
+
+
+def test_members_that_get_grains_and_hand_over_others_at_the_same_time_soon_have_their_shares():
+    """As after a rolling restart: the later a member has joined, the fewer it has."""
+
+    async def story(sim: Simulation) -> None:
+        sim.timeline.on_round = None  # it looks at each activation after each step, for checkers that don't run here
+        await sim.open_database()
+        client = await sim.add_client("web")
+
+        async def start(first: int) -> None:
+            await asyncio.gather(*(client.cluster.grain(Plain, str(first + number)).call() for number in range(400)))
+
+        for number in range(4):
+            await sim.add_member(f"m{number}")
+            await sim.until(lambda: len(client.cluster.members) == len(sim.members))
+            await client.process.run(start(400 * number))
+        await sim.add_member("last")
+        events = events_of(sim.members[0])
+
+        await sim.sleep(JOINED_S + 30.0)
+
+        counts = {member.id: len(member.active("plain")) for member in sim.members}
+        assert sum(counts.values()) == 1_600
+        for member in sim.members:
+            node = member.cluster._running_node("test")
+            places = {node.choose_member("plain", identity).id for identity in member.active("plain")}
+            assert not any(has_clearly_more(counts[member.id], counts[place]) for place in places), counts
+        await sim.until(lambda: events, timeout_s=15.0)
+        assert set(events) == {"load evened out"}
+
+    with logged() as lines:
+        Simulation(Stage(kinds=lambda sim: [Plain], config=CONFIG)).run(story)
+    assert "load evened out" in lines
+
+
 def test_grains_stay_if_their_kind_says_so():
     assert after_a_second_member_came(Plain, stays=True) == (GRAINS, 0)
 
@@ -124,11 +202,15 @@ def test_no_grain_moves_while_members_differ_in_its_methods():
 
 
 def test_grains_go_on_where_they_were_if_the_new_member_cannot_start_them():
+    tried: set[str] = set()
+
     class Faulty(Plain, kind="plain"):
         async def on_started(self) -> None:
+            tried.add(self.context.identity)
             raise RuntimeError("a bug of the new version")
 
     assert after_a_second_member_came(Plain, newer=Faulty) == (GRAINS, 0)
+    assert 0 < len(tried) <= TRIED_FIRST
 
 
 class Account(Plain):
@@ -171,6 +253,7 @@ def test_a_member_that_was_lost_again_and_again_gets_no_grains_until_it_has_stay
     async def story(sim: Simulation) -> None:
         await sim.open_database()
         steady = await sim.add_member("steady")
+        events = events_of(steady)
         for _ in range(3):
             flapping = await sim.add_member("flapping")
             await sim.sleep(1.0)
@@ -187,14 +270,17 @@ def test_a_member_that_was_lost_again_and_again_gets_no_grains_until_it_has_stay
         await sim.sleep(PROVEN_S)
         await steady.process.run(call(GRAINS))
         assert flapping.active("plain")
+        assert "a member flaps" in events
 
-    with quiet():
+    with logged() as lines:
         Simulation(Stage(kinds=lambda sim: [Plain], config=CONFIG)).run(story)
+    assert "member is lost again and again" in lines
 
 
 @pytest.mark.parametrize(("busy", "expected"), [(0.9, (10, 25)), (0.2, (25, 35))])
 def test_a_member_that_is_much_busier_than_others_gets_fewer_grains(busy: float, expected: tuple[int, int]):
     """The first of two members uses so much of a processor, whatever it has to do; the other one a tenth."""
+    much_busier = "this member is much busier than others"
 
     async def story(sim: Simulation) -> int:
         await sim.open_database()
@@ -202,7 +288,7 @@ def test_a_member_that_is_much_busier_than_others_gets_fewer_grains(busy: float,
             member = sim.make_member(name)
             member.system.clock.processor = lambda part=part, now=member.system.clock.now: part * now()
             await member.process.run(member.cluster.start_member())
-        client = await sim.add_client("web")
+        client, events = await sim.add_client("web"), events_of(sim.members[0])
 
         async def call_all() -> None:
             await asyncio.gather(*(client.cluster.grain(Plain, str(number)).call() for number in range(60)))
@@ -210,11 +296,13 @@ def test_a_member_that_is_much_busier_than_others_gets_fewer_grains(busy: float,
         for _ in range(50):
             await client.process.run(call_all())
             await sim.sleep(5.0)
+        assert (much_busier in events) == (busy > BUSY)
         return len(sim.members[0].active("plain"))
 
-    with quiet():
+    with logged() as lines:
         least, most = expected
         assert least < Simulation(Stage(kinds=lambda sim: [Plain], config=CONFIG)).run(story) < most
+    assert (much_busier in lines) == (busy > BUSY)
 
 
 @pytest.mark.thorough

@@ -5,29 +5,27 @@ from __future__ import annotations
 from types import SimpleNamespace
 from typing import Any
 
-from structlog.testing import capture_logs
-
 from dbgrains.cluster.balancer import PASS_MAX_S, PASS_S, UnevenKind
 
 
-def test_passes_become_rare_when_no_grain_may_move_and_the_log_says_so_once():
+def test_passes_become_rare_when_no_grain_may_move_and_that_is_told_once():
     hosted: Any = SimpleNamespace(name="cart", active={"a": "an activation"})
-    uneven = UnevenKind("m.1")
+    uneven = UnevenKind()
+    told: list[str] = []
 
-    with capture_logs() as lines:
-        passes = [now for now in range(1_000) if list(uneven.next_cells(hosted, now))]
+    passes = [now for now in range(1_000) if list(uneven.next_cells(hosted, now, lambda: told.append("stuck")))]
 
     assert passes[1] == PASS_S
     assert passes[-1] - passes[-2] == PASS_MAX_S
-    assert [line["event"] for line in lines] == ["load stays uneven"]
+    assert told == ["stuck"]
 
 
 def test_passes_stay_frequent_while_grains_are_handed_over():
     hosted: Any = SimpleNamespace(name="cart", active={"a": "an activation"})
-    uneven = UnevenKind("m.1")
+    uneven = UnevenKind()
     passes = []
     for now in range(60):
-        if list(uneven.next_cells(hosted, now)):
+        if list(uneven.next_cells(hosted, now, lambda: None)):
             uneven.handed_over += 1
             passes.append(now)
 

@@ -39,27 +39,44 @@ def test_grains_may_move_sooner_after_a_member_was_added_than_after_one_was_repl
     assert [quiet.is_over(205.0 + after) for after in (REPLACED_S - 1, REPLACED_S)] == [False, True]
 
 
-def test_a_member_gets_few_grains_until_some_are_seen_there():
-    transfers = Transfers(10)
+def fill(transfers: Transfers, now: float) -> int:
+    """Hand over as many grains as may be on their way, and return their number."""
+    count = 0
+    while transfers.has_room(now):
+        transfers.begin()
+        count += 1
+    return count
+
+
+def test_a_member_on_which_grains_do_not_start_gets_few_and_is_tried_again_later():
+    transfers = Transfers(2.0)
+    assert fill(transfers, 0.0) == TRIED_FIRST
+
     for _ in range(TRIED_FIRST):
-        assert transfers.has_room(0.0)
-        transfers.begin(0.0)
-    transfers.saw(10)
-    assert not transfers.has_room(TRIED_AGAIN_S - 1)
-    assert transfers.has_room(TRIED_AGAIN_S)
+        transfers.end(1.0, has_arrived=False)
+
+    assert transfers.uncounted(1.0) == 0
+    assert fill(transfers, TRIED_AGAIN_S) == 0
+    assert fill(transfers, TRIED_AGAIN_S + 1.0) == TRIED_FIRST
 
 
 def test_the_more_grains_arrive_the_more_follow():
-    transfers = Transfers(10)
-    for _ in range(TRIED_FIRST):
-        transfers.begin(0.0)
+    transfers = Transfers(2.0)
 
-    transfers.saw(10 + TRIED_FIRST)
+    for _ in range(fill(transfers, 0.0)):
+        transfers.end(0.0, has_arrived=True)
 
-    for _ in range(2 * TRIED_FIRST):
-        assert transfers.has_room(0.0)
-        transfers.begin(0.0)
-    assert not transfers.has_room(0.0)
+    assert fill(transfers, 0.0) == 2 * TRIED_FIRST
+
+
+def test_a_grain_is_uncounted_until_heartbeats_had_time_to_show_it():
+    transfers = Transfers(2.0)
+    transfers.begin()
+    assert transfers.uncounted(10.0) == 1
+
+    transfers.end(10.0, has_arrived=True)
+
+    assert [transfers.uncounted(now) for now in (11.9, 12.0)] == [1, 0]
 
 
 @pytest.mark.parametrize(
