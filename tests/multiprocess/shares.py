@@ -9,7 +9,7 @@ import asyncio
 import os
 import sys
 import time
-from collections import Counter
+from collections import Counter, defaultdict
 from contextlib import AsyncExitStack
 
 from dbgrains import Cluster, Grain, State, run
@@ -49,6 +49,7 @@ async def watch(grains: int) -> bool:
     """Do it, and print what is seen. Returns whether each share is within a tenth of the mean."""
     took_s: list[tuple[float, float]] = []
     places: dict[int, int] = {}
+    visited: defaultdict[int, set[int]] = defaultdict(set)
     failed: list[str] = []
     async with EmbeddedRedis() as redis, AsyncExitStack() as stack:
         members = [await stack.enter_async_context(await start_member(redis.url)) for _ in range(MEMBERS)]
@@ -59,6 +60,7 @@ async def watch(grains: int) -> bool:
                 began = time.monotonic()
                 try:
                     places[number] = await players[number].place()
+                    visited[number].add(places[number])
                 except Exception as error:  # noqa: BLE001  each is counted
                     failed.append(str(error))
                 took_s.append((began, time.monotonic() - began))
@@ -73,7 +75,7 @@ async def watch(grains: int) -> bool:
 
             calling = asyncio.create_task(call_all())
             await asyncio.sleep(1.5 * CALL_EVERY_S)
-            began = time.monotonic()
+            began, first_pids = time.monotonic(), set(places.values())
             for member in members:
                 await member.terminate()
                 await stack.enter_async_context(await start_member(redis.url))
@@ -88,6 +90,8 @@ async def watch(grains: int) -> bool:
     while_leaving = max(took for at, took in took_s if began <= at < replaced + 2)
     after = max(took for at, took in took_s if at >= replaced + 2)
     say(f"shares two minutes later: {shares}")
+    needless = Counter(len(pids - first_pids) - 1 for pids in visited.values())  # one of the new members is needed
+    say(f"needless moves: {dict(sorted(needless.items()))}")
     say(f"longest call: {while_leaving:.3f} s while members left, {after:.3f} s while load evened out")
     say(f"{len(took_s):,} calls, {len(failed)} failed {failed[:3]}")
     return not failed and max(abs(share * MEMBERS / grains - 1) for share in shares) < 0.1
