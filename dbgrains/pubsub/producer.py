@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from dbgrains.actor.failure_text import failure_fields, repr_of
 from dbgrains.actor.isolation import is_failure
-from dbgrains.actor.message_copy import copied
+from dbgrains.actor.message_copy import FIXED, copied
 from dbgrains.actor.task_set import is_cancelled
 from dbgrains.config import BatchingProducerConfig
 from dbgrains.config.topics import BatchAction
@@ -328,7 +328,7 @@ class BatchingProducer:
             raise self._ended()
         queue = self._queue
         queue.check_room()
-        produced = self._made(message)
+        produced = self._made(message if message.__class__ in FIXED else copied(message))
         if not produced.done():
             queue.put(produced)
         return produced
@@ -349,7 +349,6 @@ class BatchingProducer:
 
     def _made(self, message: object) -> Produced:
         """The message as it is queued; it has failed already if it cannot travel."""
-        message = copied(message)
         produced = Produced(loop=self._loop)
         produced.queue = self._queue
         produced.message = message
