@@ -37,7 +37,7 @@ def payments_on(store: str) -> Callable[[World, Outcome], Awaitable[None]]:
 
 
 async def orders_in_a_topic(_: World, seen: Outcome) -> None:
-    seen.none_of("accepted orders lost, or messages counted twice", await kept_orders.experiment(COUNT))
+    seen.none_of("accepted orders lost, or counted twice", await kept_orders.experiment(COUNT))
 
 
 ROWS = [
@@ -70,8 +70,8 @@ ROWS = [
         needs_records=True,
     ),
     Row(
-        "R6",
-        f"{COUNT:,} orders in a topic that keeps them: members and Redis are killed and stand still",
+        "R7",
+        f"{COUNT:,} orders in a kept topic: its member, that of a subscriber and Redis are each frozen and killed",
         "server only",
         orders_in_a_topic,
         needs_records=True,

@@ -1,8 +1,8 @@
-"""Orders in a topic that keeps them, whose members and Redis are killed and stand still:
+"""Orders in a topic that keeps them. Its member, that of a subscriber, and Redis are each frozen and killed:
 
     python -m tests.multiprocess.kept_orders --count 10000
 
-Each order that the topic has accepted must be in the books of all ledgers, and each message must have counted once.
+Each order that the topic has accepted must be in the books of all ledgers, and must have counted once.
 """
 
 from __future__ import annotations
@@ -36,12 +36,15 @@ from dbgrains import (
     atomic,
     run,
 )
+from dbgrains.pubsub.messages import TOPIC_KIND
 from dbgrains.testing.member_process import MemberProcess, announce, parent_gone
 from dbgrains.testing.redis_server import EmbeddedRedis
 
 LEDGERS: Final = 4
 AT_ONCE: Final = 20
-STILL_S: Final = 4.0
+FAULTS: Final = [(victim, how) for victim in ("topic", "subscriber", "Redis") for how in ("frozen", "killed")]
+FROZEN_S: Final = 7.0
+"""Longer than a lease, so that the grains of a frozen member begin elsewhere."""
 TIMEOUT_S: Final = 120.0
 
 
@@ -50,7 +53,7 @@ class Order:
     number: int
 
 
-class Ledger(Grain):
+class Ledger(Grain, kind="ledger"):
     """Counts orders, and keeps a book of them by their positions."""
 
     count = State(int, default=0)
@@ -83,7 +86,8 @@ def shop(url: str, *, client: bool = False) -> Cluster:
 async def order(redis: EmbeddedRedis, count: int) -> list[str]:
     """Publish orders while one thing after another goes wrong. Returns what is wrong in the books."""
     accepted: list[int] = []
-    numbers = iter(range(count))
+    over: list[tuple[str, str]] = []
+    numbers, share = iter(range(count)), count // (len(FAULTS) + 1)
 
     async def start() -> MemberProcess:
         return await MemberProcess.start(
@@ -99,32 +103,39 @@ async def order(redis: EmbeddedRedis, count: int) -> list[str]:
         async def customer() -> None:
             publisher = client.publisher()
             for number in numbers:
+                while len(over) < len(FAULTS) and number > (len(over) + 1.5) * share:  # orders are left for each fault
+                    await asyncio.sleep(0.02)
                 while True:
                     try:
-                        await publisher.publish("orders", Order(number), timeout=10)
+                        await publisher.publish("orders", Order(number), timeout=10, idempotency_key=str(number))
                         break
                     except DbgrainsError:
                         await asyncio.sleep(0.1)
                 accepted.append(number)
 
+        async def member_of(victim: str) -> MemberProcess:
+            """The member of the topic, or one with a ledger: another one, if there is such a one."""
+            grains = [("orders", TOPIC_KIND), *((str(number), "ledger") for number in range(LEDGERS))]
+            topic, *ledgers = [(await client.get(*grain, TIMEOUT_S)).address for grain in grains]
+            address = topic if victim == "topic" else next((one for one in ledgers if one != topic), topic)
+            return next(one for one in members if one.announcement["address"] == address)
+
         async def faults() -> None:
-            for fault in range(1, 7):
-                while len(accepted) < fault * count // 7:
+            for victim, how in FAULTS:
+                hurt = redis if victim == "Redis" else await member_of(victim)
+                while len(accepted) < (len(over) + 1) * share:
                     await asyncio.sleep(0.02)
-                match fault:
-                    case 1 | 3 | 5:  # all members once, so that of the topic as well
-                        members.pop(0).kill()
-                        members.append(await stack.enter_async_context(await start()))
-                    case 2:
-                        members[0].pause()
-                        await asyncio.sleep(STILL_S)
-                        members[0].resume()
-                    case 4:
-                        redis.pause()
-                        await asyncio.sleep(STILL_S / 2)
-                        redis.resume()
-                    case 6:
-                        await asyncio.to_thread(redis.restart, crash=True)
+                if how == "frozen":
+                    hurt.pause()
+                    await asyncio.sleep(FROZEN_S)
+                    hurt.resume()
+                elif isinstance(hurt, MemberProcess):
+                    hurt.kill()
+                else:
+                    await asyncio.to_thread(hurt.restart, crash=True)
+                if isinstance(hurt, MemberProcess):  # one that was frozen for so long ends by itself, or joins again
+                    members.append(await stack.enter_async_context(await start()))
+                over.append((victim, how))
 
         await asyncio.gather(faults(), *(customer() for _ in range(AT_ONCE)))
         until = time.monotonic() + TIMEOUT_S
@@ -141,8 +152,8 @@ async def _wrong(client: Cluster, accepted: list[int]) -> list[str]:
         except DbgrainsError as error:
             return [f"ledger {ledger}: {error}"]
         wrong += [f"order {number} is missing in ledger {ledger}" for number in set(accepted) - set(found)]
-        if count != len(found):
-            wrong.append(f"ledger {ledger} has counted {count} messages, and {len(found)} are in its book")
+        if not count == len(found) == len(accepted):
+            wrong.append(f"ledger {ledger} has counted {count} of {len(accepted)} orders, {len(found)} are in its book")
     return wrong
 
 
@@ -153,7 +164,7 @@ async def experiment(count: int) -> list[str]:
 
 
 async def _until(cluster: Any) -> None:
-    announce(member_id=cluster.system.id)
+    announce(address=cluster.system.address)
     await parent_gone()
 
 
