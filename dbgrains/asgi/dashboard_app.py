@@ -41,6 +41,7 @@ from dbgrains.cluster.operator import (
     DrainBegun,
     DrainMember,
 )
+from dbgrains.cluster.reports.messages import TopicRow
 from dbgrains.config import Action, check_flag, check_list, check_positive, check_text, described
 from dbgrains.errors import AccessDeniedError, ClusterStateError, ConfigError, DbgrainsError, InvalidIdentityError
 from dbgrains.inspection.explanation import GrainView, explain
@@ -49,6 +50,7 @@ from dbgrains.inspection.inspector import Inspector
 from dbgrains.inspection.reminders import RemindersView, ask_about_reminders, look_at_reminders
 from dbgrains.inspection.shared_answer import SharedAnswer
 from dbgrains.inspection.survey import Survey
+from dbgrains.inspection.topics import look_at_topic
 from dbgrains.reminders.messages import RetryReminder
 from dbgrains.sansio.identity import read_grain_name
 
@@ -238,6 +240,14 @@ class DashboardApp:
                 names, last = await find_for_people(cluster, search, self._timeout_s)
                 after = urlsafe_b64encode(last).decode()
                 return {"cluster": cluster.name, "kind": search.kind, "grains": names, "after": after}
+            case "topic":
+                asked = parse_qs(scope["query_string"].decode("latin-1")).get("name", [""])[-1]
+                command = shlex.join(("dbgrains", "topics", asked, "--cluster", cluster.name))
+                listed = (await self._views_of(cluster)[0].look()).topics
+                if not any(isinstance(one.row, TopicRow) and one.row.name == asked for one in listed):
+                    raise ClusterStateError(f"This topic is not among the busiest active ones. Ask it with: {command}")
+                topic = await look_at_topic(cluster, asked)  # this would start a topic that is not active
+                return {**msgspec.structs.asdict(topic), "cluster": cluster.name, "command": command}
             case "retry":
                 retry = msgspec.json.decode(await _body(receive), type=_Retry)
                 answer = await ask_about_reminders(cluster, RetryReminder(*read_grain_name(retry.name), retry.reminder))

@@ -318,7 +318,7 @@ function extensionsPage(view) {
   return [
     heading("Topics"),
     view.topics.length ? some("topics", view.topics, (part) => table([
-      ["topic", ({ row }) => grain("dbgrains.topic", row.name, row.name)],
+      ["topic", ({ row }) => h("a", { class: "name", href: `#/topic/${encodeURIComponent(row.name)}` }, row.name)],
       ["subscribers", ({ row }) => number(row.subscribers), { number: true }],
       ["unfinished messages", ({ row }) => number(row.unfinished), { number: true }],
       ["kept messages", ({ row }) => number(row.kept), { number: true, extra: true }],
@@ -337,6 +337,21 @@ function extensionsPage(view) {
 }
 
 // --- reminders ---------------------------------------------------------------------------------------------
+
+function topicPage(view) {
+  const kept = Number(view.last.split("-")[1]) - view.first + 1;
+  return [
+    heading(`Topic ${view.topic}`),
+    h("p", {}, `Subscribers: ${number(view.subscribers_count)}. Kept messages: ${view.first ? `${number(kept)}, with ${number(view.size_bytes)} bytes` : "none"}. Last position: ${view.last}. `, grain("dbgrains.topic", view.topic, "Its grain")),
+    view.subscribers.length ? some("subscribers", view.subscribers, (part) => table([
+      ["subscriber", (row) => row.name],
+      ["messages behind", (row) => number(row.behind), { number: true }],
+      ["failures in a row", (row) => number(row.attempts), { number: true }],
+      ["guarantee", (row) => row.guarantee, { extra: true }],
+    ], part)) : null,
+    view.first ? [h("p", {}, "To read its messages:"), block("Command", `${view.command} --from first`)] : null,
+  ];
+}
 
 function when(us) {
   const at = new Date(us / 1000);
@@ -466,7 +481,7 @@ async function act(name, body, question, answer) {
   }
 }
 
-const PAGES = { __proto__: null, "": clusterPage, kinds: kindsPage, extensions: extensionsPage, reminders: remindersPage, grain: grainPage, grains: grainsPage };
+const PAGES = { __proto__: null, "": clusterPage, kinds: kindsPage, extensions: extensionsPage, reminders: remindersPage, grain: grainPage, grains: grainsPage, topic: topicPage };
 
 // The page, and the name of its grain as it goes into a URL. People may have typed the address.
 function route() {
@@ -492,7 +507,7 @@ async function refresh() {
   const mine = ++turn; // an answer to an earlier question may come later
   const [page, name] = route();
   try {
-    const found = await ask(page === "grain" && name.includes("%2F") ? `grain?name=${name}` : page === "grains" ? `grains?name=${name}` : page === "reminders" ? page : "cluster");
+    const found = await ask(page === "grain" && name.includes("%2F") ? `grain?name=${name}` : page === "grains" || page === "topic" ? `${page}?name=${name}` : page === "reminders" ? page : "cluster");
     if (mine !== turn) return;
     heard = Date.now();
     cluster = found.cluster;
@@ -518,7 +533,7 @@ async function refresh() {
 function entitle() {
   const [page, name] = route();
   const link = document.querySelector("nav a[aria-current]");
-  const title = page === "grain" ? decodeURIComponent(name).slice(0, 100) : page && link ? link.textContent : "";
+  const title = page === "grain" || page === "topic" ? decodeURIComponent(name).slice(0, 100) : page && link ? link.textContent : "";
   document.title = [title, cluster, "dbgrains"].filter(Boolean).join(" · ");
 }
 

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
+from datetime import timedelta
 from html.parser import HTMLParser
 from typing import Any
 
 import httpx
 import pytest
 
-from dbgrains import AccessPolicy, Cluster, ConfigError, Grain, SingleNodeIdentityLookup, State
+from dbgrains import AccessPolicy, Cluster, ConfigError, Grain, RemoteConfig, SingleNodeIdentityLookup, State, Topics
 from dbgrains.asgi import DashboardApp, dashboard
 from dbgrains.asgi.protocols import Scope
 
@@ -52,6 +53,26 @@ async def test_the_page_with_the_token_sees_the_cluster(cluster: Cluster):
     assert view["kinds"][0]["active"] == 1
     assert grain["grains"][0]["report"]["state"] == "idle"
     assert (wrong.status_code, "they host: order" in wrong.text) == (409, True)
+
+
+@pytest.mark.parametrize("has_port", [False, True])
+async def test_the_page_of_a_topic_shows_how_far_its_subscribers_are_and_starts_no_topic(has_port: bool):
+    async def refuse(context: Any) -> None:
+        raise ValueError("not now")
+
+    topics = Topics(keep={"room/*": timedelta(hours=1)})
+    remote = RemoteConfig.bind_to_localhost() if has_port else None
+    async with Cluster("shop", lookup=SingleNodeIdentityLookup(), remote=remote, extensions=[topics]) as cluster:
+        app = dashboard(cluster)
+        await cluster.subscribe("room/7", refuse, guarantee="at_least_once")
+        await cluster.publisher().publish_batch("room/7", ["hello", "again"])
+
+        async with browser_of(app, **token_of(app)) as browser:
+            view = (await browser.get("/api/topic", params={"name": "room/7"})).json()
+            other = await browser.get("/api/topic", params={"name": "room/8"})
+
+        assert (view["first"], [row["behind"] for row in view["subscribers"]]) == (1, [2])
+        assert (other.status_code, topics.statistics().topics) == (409, 1)
 
 
 @pytest.mark.parametrize(
