@@ -33,15 +33,12 @@ async def read_topic(cluster: Cluster, topic: str, start: str) -> AsyncIterator[
     """The messages of a topic from a place on, then the new ones: plain values, each with the name of its type."""
     while True:
         found: KeptMessages = await _ask(cluster, ReadTopic(topic, start, WAIT_S), 2 * WAIT_S)
-        after = Position.of(start) if start[:1].isdecimal() else Position(0, 0)
         assert cluster.remote is not None
         for batch in found.batches:
             at = datetime.fromtimestamp(batch.at_ms / 1000, UTC)
             for number, (wire, payload) in enumerate(batch.content.payloads(cluster.remote.serializers), batch.first):
-                position = Position(batch.last.epoch, number)
-                if position > after:
-                    serializer, name = split_wire_type(wire)
-                    yield name, KeptMessage(_plain(serializer, payload), str(position), at)
+                serializer, name = split_wire_type(wire)
+                yield name, KeptMessage(_plain(serializer, payload), str(Position(batch.last.epoch, number)), at)
         start = found.position
 
 

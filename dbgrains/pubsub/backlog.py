@@ -44,6 +44,9 @@ class HeldPublish(NamedTuple):
     call_chain: str | None
     """The calls that wait for the sender."""
 
+    key: bytes = b""
+    """Stands for its idempotency key and its messages, if a topic is to keep that with them."""
+
     def has_given_up(self) -> bool:
         """True if its publisher waits no more, so that it need not be accepted.
 
@@ -188,7 +191,7 @@ class Backlog(FailureReports):
         self.accepted.append(batch)
         self._on_accepted()
         if not publish.wait_delivered:
-            return batch.published(self.epoch)
+            return Published(self.epoch, batch.sequence, count, batch.subscribers, is_only_accepted=True)
         if sender is not None:
             batch.waiting = sender
             batch.call_chain = call_chain

@@ -54,9 +54,19 @@ def register_messages(serializers: Serializers) -> None:
         serializers.register(question, f"dbgrains.{question.__name__}")
 
 
-def stored(content: Content, serializers: Serializers) -> bytes:
+def stored(content: Content, keys: Sequence[m.PublishKey], serializers: Serializers) -> bytes:
     """Messages as a database keeps them."""
-    return _Codec(serializers).messages(content).SerializeToString()
+    wire = _Codec(serializers).messages(content)
+    wire.keys.extend(pb.PublishKey(digest=one.digest, offset=one.offset, count=one.length) for one in keys)
+    return wire.SerializeToString()
+
+
+def read_stored_keys(data: bytes) -> list[m.PublishKey]:
+    """The keys that `stored` has written; none if the data is damaged."""
+    try:
+        return [m.PublishKey(one.digest, one.offset, one.count) for one in pb.Messages.FromString(data).keys]
+    except DecodeError:
+        return []
 
 
 def read_stored(data: bytes) -> Content:
@@ -99,6 +109,7 @@ class _Codec:
                 for one in value.failures
             ],
             failed=value.failed,
+            is_only_accepted=value.is_only_accepted,
         ).SerializeToString()
 
     def read_published(self, data: bytes) -> m.Published:
@@ -107,7 +118,9 @@ class _Codec:
             m.DeliveryFailure(one.subscriber, one.sequence, one.count, one.error_type, one.text)
             for one in wire.failures
         )
-        return m.Published(wire.epoch, wire.sequence, wire.accepted, wire.subscribers, failures, wire.failed)
+        return m.Published(
+            wire.epoch, wire.sequence, wire.accepted, wire.subscribers, failures, wire.failed, wire.is_only_accepted
+        )
 
     def change(self, value: m.ChangeSubscription) -> bytes:
         subscription = self._subscription(value.subscription)

@@ -22,7 +22,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Final
 
 from dbgrains.actor.pid import PID
-from dbgrains.actor.process import Headers, ReplyTo
+from dbgrains.actor.process import CHAIN_HEADER, Headers, ReplyTo
 from dbgrains.errors import ConnectionLostError, DbgrainsError, RequestTimeoutError
 from dbgrains.pubsub.backlog import Backlog, BatchSlice, PublishedBatch
 from dbgrains.pubsub.liveness import SubscriberLiveness
@@ -80,10 +80,10 @@ class FanOut:
         self._lease_timer: asyncio.TimerHandle | None = None
 
     def publish(
-        self, publish: Publish, sender: ReplyTo | None, call_chain: str | None, until: float | None
+        self, publish: Publish, sender: ReplyTo | None, headers: Headers, until: float | None
     ) -> Published | None:
         """Take a publish in the topic's turn, and return its answer. None: `sender` gets the answer later."""
-        return self.backlog.publish(publish, sender, call_chain, until)
+        return self.backlog.publish(publish, sender, headers.get(CHAIN_HEADER), until)
 
     @property
     def by_key(self) -> Mapping[str, Subscriber]:

@@ -6,6 +6,7 @@
 
 A message is accepted when it is in the log, and the positions of the subscribers are stored there as well. So nothing
 here must be handed over when the activation ends, and nothing is lost with it: the next one goes on from the positions.
+Idempotency keys are in the log with their messages, so the next one also knows a publish whose answer was lost.
 """
 
 from __future__ import annotations
@@ -15,11 +16,15 @@ from bisect import bisect_right
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
+from hashlib import blake2b
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Final
 
+from dbgrains.actor.process import CHAIN_HEADER
 from dbgrains.actor.waiting_line import FullQueue, WaitingLine
+from dbgrains.cluster.idempotency import DIGEST_HEADER
 from dbgrains.errors import (
     ConnectionLostError,
     DbgrainsError,
@@ -29,8 +34,9 @@ from dbgrains.errors import (
     StorageCorruptError,
     StorageUnavailableError,
 )
+from dbgrains.grains.idempotency_key import IDEMPOTENCY_HEADER
 from dbgrains.pubsub.backlog import FailureReports, HeldPublish, PublishedBatch
-from dbgrains.pubsub.codec import read_stored, stored
+from dbgrains.pubsub.codec import read_stored, read_stored_keys, stored
 from dbgrains.pubsub.fan_out import DRAIN_POLL_S, REPORT_GRACE_S, DeliveryReply
 from dbgrains.pubsub.message_log import Changed, LogSummary, StoredBatch
 from dbgrains.pubsub.messages import (
@@ -43,6 +49,7 @@ from dbgrains.pubsub.messages import (
     PartialDelivery,
     Publish,
     Published,
+    PublishKey,
     ReadKept,
 )
 from dbgrains.pubsub.reader import Reader
@@ -51,7 +58,7 @@ from dbgrains.pubsub.subscribers import LOCAL
 from dbgrains.sansio.limits import backoff_s
 
 if TYPE_CHECKING:
-    from dbgrains.actor.process import ReplyTo
+    from dbgrains.actor.process import Headers, ReplyTo
     from dbgrains.grains.cell import GrainCell
     from dbgrains.pubsub.message_log import MessageLog
     from dbgrains.pubsub.runtime import TopicRuntime
@@ -137,6 +144,9 @@ class KeptTopic:
         self._unwritten: deque[HeldPublish] = deque()
         self._unwritten_count = self._unwritten_bytes = 0
         self._is_writing = False
+        self._earlier: dict[bytes, tuple[int, int, int]] = {}
+        """The last publishes of earlier activations by their keys: first number, count, and moment in ms."""
+        self._key_ttl_ms = int(runtime.cluster.config.idempotency_ttl_s * 1000)
         self._line: WaitingLine[HeldPublish] = WaitingLine(runtime.system.waiting_lines, self._refuse, self._describe)
         self._recent: list[KeptBatch] = []
         """The latest batches, without a hole between them."""
@@ -160,15 +170,34 @@ class KeptTopic:
         """Find out where the messages and the subscribers are."""
         summary = await self.look()
         if summary is not None:
-            self.kept_epoch, self.sequence = summary.last.epoch, summary.last.sequence
+            # The last activation may have handed on a larger number than the log has, if the database lost some writes.
+            self.kept_epoch, self.sequence = summary.last.epoch, max(summary.last.sequence, self.sequence)
             self.failures.epoch, self._at_ms = self.kept_epoch, summary.at_ms
+            if self._is_remembered(summary.at_ms):
+                await self._read_keys(summary.size_bytes)
         self._positions = await self._log.positions(self.topic)
         await self._log.note_active(self.topic, True)
 
+    async def _read_keys(self, size_bytes: int) -> None:
+        """Read the keys of about as many of the last messages as stay in memory. The log has `size_bytes`."""
+        count = min(RECENT_COUNT_MAX, 1 + self.kept_count * RECENT_BYTES_MAX // max(1, size_bytes))
+        after = Position(self.kept_epoch, max(0, self.sequence - count))
+        while after.sequence < self.sequence and (batches := await self._log.read(self.topic, after, READ_BYTES)):
+            for batch in batches:
+                first = batch.last.sequence - batch.count + 1
+                for key in read_stored_keys(batch.data) if isinstance(batch.data, bytes) else ():
+                    self._earlier[key.digest] = first + key.offset, key.length, batch.at_ms
+            after = batches[-1].last
+
+    def _is_remembered(self, at_ms: int) -> bool:
+        """True if idempotency keys of this moment still count."""
+        return self._runtime.system.clock.wall() * 1000 - at_ms < self._key_ttl_ms
+
     async def look(self) -> LogSummary | None:
         """Find out how much is kept."""
+        last = self.sequence  # a batch may be written meanwhile
         summary = await self._log.look(self.topic)
-        self._first = self.sequence + 1 if summary is None else summary.first
+        self._first = last + 1 if summary is None else summary.first
         return summary
 
     @property
@@ -183,10 +212,18 @@ class KeptTopic:
     # --- publishing ---------------------------------------------------------------------------------------
 
     def publish(
-        self, publish: Publish, sender: ReplyTo | None, call_chain: str | None, until: float | None
+        self, publish: Publish, sender: ReplyTo | None, headers: Headers, until: float | None
     ) -> Published | None:
         """Take a publish. None: `sender` gets the answer when it is in the log."""
-        held = HeldPublish(publish, sender, call_chain if publish.wait_delivered else None)
+        key = _key_of(headers)
+        if key in self._earlier:
+            first, count, at_ms = self._earlier[key]
+            if self._is_remembered(at_ms):
+                return Published(self.kept_epoch, first, count, len(self.by_key), is_only_accepted=True)
+        if publish.wait_delivered:  # the next activation would not know who has failed, so it takes the messages again
+            held = HeldPublish(publish, sender, headers.get(CHAIN_HEADER))
+        else:
+            held = HeldPublish(publish, sender, None, key)
         if self._line or self._is_full:
             self._line.add(held, until=until, size=publish.content.size_bytes)
         else:
@@ -228,7 +265,7 @@ class KeptTopic:
                 at_ms = max(self._at_ms, int(self._runtime.system.clock.wall() * 1000))
                 last = Position(self.kept_epoch, self.sequence + len(content))
                 serializers = self._runtime.serializers
-                data = content if serializers is None else stored(content, serializers)
+                data = content if serializers is None else stored(content, _keys_of(taken), serializers)
                 batch = StoredBatch(last, len(content), at_ms, data)
                 try:
                     changed = await self._append(batch)
@@ -309,7 +346,10 @@ class KeptTopic:
                     for subscriber in subscribers.values():
                         subscriber.awaited.append(awaited)
                 else:
-                    held.sender.reply(Published(self.kept_epoch, first, len(content), len(subscribers)))
+                    is_only_accepted = not held.publish.wait_delivered
+                    held.sender.reply(
+                        Published(self.kept_epoch, first, len(content), len(subscribers), (), 0, is_only_accepted)
+                    )
             first += len(content)
         if (call_chain := taken[0].call_chain) is not None:
             for under_way in {one.reader: one for one in self._under_way.values()}.values():
@@ -362,14 +402,22 @@ class KeptTopic:
         return bool(self._recent) and self._recent[0].first <= after + 1
 
     async def after(self, after: int) -> Sequence[KeptBatch]:
-        """Some of the batches that follow message `after`; the first one may have older messages, too. Empty: all that
-        follows has expired."""
-        if self.is_recent(after):
-            return self._recent_after(after)
-        read = await self._log.read(self.topic, Position(self.kept_epoch, after), self._read_bytes)
-        # A batch may be in the log before this topic knows it. Its publishers could not be told of its deliveries yet.
-        known = [one for one in read if one.last.sequence <= self.sequence]
-        return [KeptBatch(one.last, one.at_ms, self._content(one)) for one in known] or self._recent[:1]
+        """Some of the messages that follow message `after`, without a hole between them. Empty: all have expired."""
+        batches = self._recent_after(after) if self.is_recent(after) else await self._stored_after(after)
+        if batches and (older := after + 1 - batches[0].first) > 0:
+            content = batches[0].content
+            batches[0] = replace(batches[0], content=content.part(older, len(content)))
+        return batches
+
+    async def _stored_after(self, after: int) -> list[KeptBatch]:
+        found: list[KeptBatch] = []
+        for one in await self._log.read(self.topic, Position(self.kept_epoch, after), self._read_bytes):
+            if one.last.sequence > self.sequence:
+                break  # this topic doesn't know yet that it is written, so its publishers can't be told of deliveries
+            if found and one.last.sequence - one.count != found[-1].last.sequence:
+                break  # the database has lost some writes
+            found.append(KeptBatch(one.last, one.at_ms, self._content(one)))
+        return found or self._recent[:1]
 
     def _recent_after(self, after: int) -> list[KeptBatch]:
         """The batches in memory that follow a message, as many as are read at once."""
@@ -398,10 +446,16 @@ class KeptTopic:
         if not start:
             return self.sequence
         if start == FIRST:
-            return 0
+            return self._number_of(None)
         position = await self._log.find(self.topic, int(start[1:])) if start.startswith("@") else Position.of(start)
-        # Numbers began anew after any other epoch, so all there is came later.
-        return min(position.sequence, self.sequence) if position.epoch == self.kept_epoch else 0
+        return self._number_of(position)
+
+    def _number_of(self, position: Position | None) -> int:
+        """The number after which a reader with this position goes on. All that is kept is new to one without a
+        position, or with one of another epoch."""
+        if position is None or position.epoch != self.kept_epoch:
+            return self._first - 1
+        return min(position.sequence, self.sequence)
 
     def _content(self, batch: StoredBatch) -> Content:
         data: Any = batch.data
@@ -429,9 +483,8 @@ class KeptTopic:
         if (known := self.by_key.get(key)) is not None:
             known.subscription = subscription
             return
-        if start is None:  # all that is kept is new to one without a position
-            position = self._positions.get(key, Position(0, 0))
-            start = min(position.sequence, self.sequence) if position.epoch == self.kept_epoch else 0
+        if start is None:
+            start = self._number_of(self._positions.get(key))
         self.by_key[key] = reader = Reader(self, subscription, start, self._runtime)
         reader.wake()
 
@@ -677,6 +730,22 @@ class KeptTopic:
 
     def __repr__(self) -> str:
         return f"KeptTopic({self.topic!r}, {self.kept_epoch}-{self.sequence}, {len(self.by_key)} subscribers)"
+
+
+def _key_of(headers: Headers) -> bytes:
+    """The digest of the idempotency key of a publish and of its messages; empty if it has no key."""
+    key = headers.get(IDEMPOTENCY_HEADER)
+    return blake2b(f"{headers.get(DIGEST_HEADER, '')} {key}".encode(), digest_size=16).digest() if key else b""
+
+
+def _keys_of(publishes: Sequence[HeldPublish]) -> list[PublishKey]:
+    """The keys of publishes that are written as one batch."""
+    keys, offset = [], 0
+    for held in publishes:
+        if held.key:
+            keys.append(PublishKey(held.key, offset, len(held.publish.content)))
+        offset += len(held.publish.content)
+    return keys
 
 
 class UnderWay:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from itertools import chain
-from typing import TYPE_CHECKING, Any, Final, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 
 import msgspec
 
@@ -77,7 +77,14 @@ class Content:
         if self._payloads is None or serializers is None:
             assert self._messages is not None
             return map(copied, self._messages[start:stop])
-        return (_decoded(serializers, wire, payload) for wire, payload in self._payloads[start:stop])
+        return self._decoded_again(serializers, self._payloads[start:stop], start)
+
+    def _decoded_again(self, serializers: Serializers, payloads: Sequence[Payload], start: int) -> Iterator[Any]:
+        for place, (wire, payload) in enumerate(payloads, start):
+            message = _decoded(serializers, wire, payload)
+            if message.__class__ is Unreadable and self._messages is not None:
+                message = copied(self._messages[place])  # the publisher's object, which doesn't fit its annotations
+            yield message
 
     def payloads(self, serializers: Serializers) -> Sequence[Payload]:
         """The bytes. Raises MessageError for an object that cannot be encoded."""
@@ -253,6 +260,18 @@ class Published:
     subscribers: int
     failures: tuple[DeliveryFailure, ...] = ()
     failed: int = 0
+    is_only_accepted: bool = False
+    """The topic did not wait for the deliveries. Older topics don't say so."""
+
+
+class PublishKey(NamedTuple):
+    """A publish with an idempotency key, among the messages of a batch in a log."""
+
+    digest: bytes
+    """Stands for the key and the messages."""
+
+    offset: int
+    length: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -344,7 +363,7 @@ class KeptMessages:
 
     batches: Sequence[KeptBatch]
     position: str
-    """The place to go on at. The first messages of the first batch may be older than what was asked for."""
+    """The place to go on at."""
 
 
 # --- for operators ----------------------------------------------------------------------------------------

@@ -14,8 +14,10 @@ from dbgrains.cluster.idempotency import DIGEST_HEADER, digest_of
 from dbgrains.config import REQUEST_TIMEOUT_S_MAX, check_positive
 from dbgrains.errors import (
     ConfigError,
+    GrainError,
     MessageError,
     MessageTooLargeError,
+    Outcome,
     OverloadedError,
     TopicOverloadedError,
     UnknownMessageTypeError,
@@ -94,7 +96,8 @@ class Publisher:
         `PublishResult.accepted`.
 
         With an `idempotency_key` it is also sent again when it may have been accepted; the topic takes each key
-        once, as long as it remembers it. Another message with that key fails with the code `idempotency_key_reused`.
+        once, as long as it remembers it. Another message with that key fails with the code `idempotency_key_reused`,
+        and so does `"delivered"` with the key of a publish that did not wait for that.
         """
         return self._publish(topic, copied(message), wait_for, timeout, idempotency_key)
 
@@ -233,6 +236,8 @@ class Publisher:
             raise TopicOverloadedError(str(error), retry_after_s=error.retry_after_s) from error
         if answer is None:
             return PublishResult(topic, 0, 0, 0, 0, refused)
+        if wait_delivered and answer.is_only_accepted:
+            raise _only_accepted(topic, answer)
         return PublishResult(
             topic,
             answer.epoch,
@@ -252,3 +257,15 @@ class Publisher:
 
     def __repr__(self) -> str:
         return f"Publisher({self._requests!r})"
+
+
+def _only_accepted(topic: str, answer: Published) -> GrainError:
+    """The error for a publisher that waits for deliveries, and got the answer to an earlier publish that did not."""
+    error = GrainError(
+        f'publish to {topic!r:.80}: this idempotency key was used with wait_for="accepted", and its messages are '
+        f"published as #{answer.sequence}. The topic does not remember how their deliveries end; nothing was published "
+        'again. Use wait_for="delivered" from the first attempt on',
+        code="idempotency_key_reused",
+    )
+    error.outcome = Outcome.REJECTED
+    return error

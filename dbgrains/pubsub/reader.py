@@ -150,8 +150,8 @@ class Reader:
         """Bring what comes next to the subscriber at `place`. Returns the pause after it."""
         last = self._topic.sequence
         batches = await self._topic.after(self.position)
-        if not batches or batches[-1].last.sequence <= self.position:
-            self._advance(last)  # the rest has expired
+        self._miss(batches[0].first - 1 if batches else last)
+        if not batches:
             return 0.0
         if self._call_chain is not None:  # calls that wait for different publishes have deliveries of their own
             batches = batches[:1]
@@ -163,7 +163,7 @@ class Reader:
                 self._store(min(self.position + DELIVERY_COUNT_MAX, last))
                 await self._topic.moved()
                 continue
-            offset = max(0, self.position + 1 - first)
+            offset = self.position + 1 - first
             part = content.part(offset, offset + self._count_at_once)
             pause_s = await self._hand_over(first + offset, part, place)
         return pause_s
@@ -186,11 +186,16 @@ class Reader:
         """Messages in the next delivery, at most."""
         if self.ordered:
             return 1 if self.attempts or self.losses else DELIVERY_COUNT_MAX
-        end = self._stored
-        if self.awaited:  # a report says of the first message that failed which one it was, so all are of one publish
-            begin = self.awaited[0].sequence
-            end = min(end, begin - 1 if self.position < begin - 1 else begin + len(self.awaited[0].content) - 1)
-        return end - self.position
+        return min(self._stored, self._end_of_publish) - self.position
+
+    @property
+    def _end_of_publish(self) -> int:
+        """The last message for which the same publisher waits as for the next one, or likewise none. A failure is
+        reported to the publisher of its first message."""
+        if not self.awaited:
+            return self._topic.sequence
+        begin = self.awaited[0].sequence
+        return begin - 1 if self.position < begin - 1 else begin + len(self.awaited[0].content) - 1
 
     @property
     def _call_chain(self) -> str | None:
@@ -229,6 +234,15 @@ class Reader:
         self._topic.move(self.key, position)
 
     # --- what was not handled -----------------------------------------------------------------------------
+
+    def _miss(self, last: int) -> None:
+        """Report the messages up to this one, which are kept no longer, and go on behind them."""
+        text = "the topic kept it no longer (`keep`, TopicsConfig.kept_bytes_max), or its database has lost it"
+        while self.position < last:
+            count = min(last, self._end_of_publish) - self.position
+            part = self._slice(self.position + 1, Content((), ()))
+            self._topic.failures.report_failure(self, part, count, "NotHereError", text)
+            self._advance(self.position + count)
 
     def _refused(self, error: DbgrainsError) -> float:
         """Wait for the log, or for a subscriber that can't be found or reached. Its messages are kept."""

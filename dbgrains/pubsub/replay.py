@@ -77,18 +77,14 @@ async def replay(
             await asyncio.sleep(PAUSE_S)
             continue
         away_since = None
-        after = Position(0, 0) if start[:1] in ("", "@", FIRST[0]) else Position.of(start)
         for batch in found.batches:
             at = datetime.fromtimestamp(batch.at_ms / 1000, UTC)
             values = batch.content.copies(serializers, 0, len(batch.content))
             messages: list[KeptMessage] = []
             for number, value in enumerate(values, batch.first):
-                position = Position(batch.last.epoch, number)
-                if position <= after:
-                    continue
                 if isinstance(value, Unreadable):
                     yield messages
                     raise value.error
-                messages.append(KeptMessage(value, str(position), at))
+                messages.append(KeptMessage(value, str(Position(batch.last.epoch, number)), at))
             yield messages
         start = found.position

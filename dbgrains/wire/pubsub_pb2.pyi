@@ -7,18 +7,30 @@ from typing import ClassVar as _ClassVar, Iterable as _Iterable, Mapping as _Map
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class Messages(_message.Message):
-    __slots__ = ("types", "type_of", "payloads", "contexts", "context_of")
+    __slots__ = ("types", "type_of", "payloads", "contexts", "context_of", "keys")
     TYPES_FIELD_NUMBER: _ClassVar[int]
     TYPE_OF_FIELD_NUMBER: _ClassVar[int]
     PAYLOADS_FIELD_NUMBER: _ClassVar[int]
     CONTEXTS_FIELD_NUMBER: _ClassVar[int]
     CONTEXT_OF_FIELD_NUMBER: _ClassVar[int]
+    KEYS_FIELD_NUMBER: _ClassVar[int]
     types: _containers.RepeatedCompositeFieldContainer[MessageType]
     type_of: _containers.RepeatedScalarFieldContainer[int]
     payloads: _containers.RepeatedScalarFieldContainer[bytes]
     contexts: _containers.RepeatedCompositeFieldContainer[Context]
     context_of: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, types: _Optional[_Iterable[_Union[MessageType, _Mapping]]] = ..., type_of: _Optional[_Iterable[int]] = ..., payloads: _Optional[_Iterable[bytes]] = ..., contexts: _Optional[_Iterable[_Union[Context, _Mapping]]] = ..., context_of: _Optional[_Iterable[int]] = ...) -> None: ...
+    keys: _containers.RepeatedCompositeFieldContainer[PublishKey]
+    def __init__(self, types: _Optional[_Iterable[_Union[MessageType, _Mapping]]] = ..., type_of: _Optional[_Iterable[int]] = ..., payloads: _Optional[_Iterable[bytes]] = ..., contexts: _Optional[_Iterable[_Union[Context, _Mapping]]] = ..., context_of: _Optional[_Iterable[int]] = ..., keys: _Optional[_Iterable[_Union[PublishKey, _Mapping]]] = ...) -> None: ...
+
+class PublishKey(_message.Message):
+    __slots__ = ("digest", "offset", "count")
+    DIGEST_FIELD_NUMBER: _ClassVar[int]
+    OFFSET_FIELD_NUMBER: _ClassVar[int]
+    COUNT_FIELD_NUMBER: _ClassVar[int]
+    digest: bytes
+    offset: int
+    count: int
+    def __init__(self, digest: _Optional[bytes] = ..., offset: _Optional[int] = ..., count: _Optional[int] = ...) -> None: ...
 
 class Context(_message.Message):
     __slots__ = ("headers",)
@@ -50,20 +62,22 @@ class Publish(_message.Message):
     def __init__(self, messages: _Optional[_Union[Messages, _Mapping]] = ..., wait_delivered: bool = ...) -> None: ...
 
 class Published(_message.Message):
-    __slots__ = ("epoch", "sequence", "accepted", "subscribers", "failures", "failed")
+    __slots__ = ("epoch", "sequence", "accepted", "subscribers", "failures", "failed", "is_only_accepted")
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     SEQUENCE_FIELD_NUMBER: _ClassVar[int]
     ACCEPTED_FIELD_NUMBER: _ClassVar[int]
     SUBSCRIBERS_FIELD_NUMBER: _ClassVar[int]
     FAILURES_FIELD_NUMBER: _ClassVar[int]
     FAILED_FIELD_NUMBER: _ClassVar[int]
+    IS_ONLY_ACCEPTED_FIELD_NUMBER: _ClassVar[int]
     epoch: int
     sequence: int
     accepted: int
     subscribers: int
     failures: _containers.RepeatedCompositeFieldContainer[DeliveryFailure]
     failed: int
-    def __init__(self, epoch: _Optional[int] = ..., sequence: _Optional[int] = ..., accepted: _Optional[int] = ..., subscribers: _Optional[int] = ..., failures: _Optional[_Iterable[_Union[DeliveryFailure, _Mapping]]] = ..., failed: _Optional[int] = ...) -> None: ...
+    is_only_accepted: bool
+    def __init__(self, epoch: _Optional[int] = ..., sequence: _Optional[int] = ..., accepted: _Optional[int] = ..., subscribers: _Optional[int] = ..., failures: _Optional[_Iterable[_Union[DeliveryFailure, _Mapping]]] = ..., failed: _Optional[int] = ..., is_only_accepted: bool = ...) -> None: ...
 
 class DeliveryFailure(_message.Message):
     __slots__ = ("subscriber", "sequence", "count", "error_type", "text")

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from dbgrains import ClusterState, Grain, State, Topics, atomic
+from dbgrains import BatchingProducerConfig, ClusterState, Grain, State, Topics, atomic
 from dbgrains.errors import DbgrainsError, FencedError, NoReplyError, StorageUnavailableError, UnreachableError
 from dbgrains.pubsub.message_log import Changed, StoredBatch
 from dbgrains.pubsub.messages import TOPIC_KIND
@@ -50,7 +50,7 @@ def members(store: MemorySubscriberStore, count: int = 3) -> Any:
 
 
 async def accepted(client: Any, number: int) -> None:
-    """Publish until the topic has accepted it: once, because the topic remembers the key while it lives."""
+    """Publish until the topic has accepted it: once, because the topic remembers the key."""
     while True:
         try:
             await client.publisher().publish("kept", Number(number), idempotency_key=f"number-{number}", timeout=5)
@@ -76,12 +76,49 @@ async def test_no_accepted_message_is_lost_while_members_are_killed():
         async with asyncio.timeout(30):
             while len(set(await ledger.numbers())) < 200:
                 await asyncio.sleep(0.05)
-        found = await ledger.numbers()
 
-        # A publish whose answer was lost with its topic may have been accepted twice, as two messages.
-        assert sorted(set(found)) == list(range(200))
-        assert len(found) <= 201
-        assert list(dict.fromkeys(found)) == list(range(200))
+        assert await ledger.numbers() == list(range(200))
+
+
+@pytest.mark.timeout(60)
+async def test_a_batch_is_there_once_when_the_topic_is_killed_before_it_has_answered(monkeypatch: pytest.MonkeyPatch):
+    store, is_written = MemorySubscriberStore(), asyncio.Event()
+    async with members(store, 2) as cluster:
+        await accepted(cluster.client, 1)
+        append = store.log.append
+
+        async def never_answering(*batch: Any) -> Changed:
+            changed = await append(*batch)
+            if not is_written.is_set():
+                is_written.set()
+                await asyncio.Event().wait()
+            return changed
+
+        monkeypatch.setattr(store.log, "append", never_answering)
+        async with cluster.client.batching_producer("kept", BatchingProducerConfig(publish_timeout_s=30.0)) as producer:
+            produced = [producer.produce(Number(number)) for number in (2, 3)]
+            await is_written.wait()
+            await cluster.kill(cluster.owner_of("kept", TOPIC_KIND))
+
+            assert await asyncio.gather(*produced) == [2, 3]
+            assert await producer.produce(Number(4)) == 4
+
+
+async def test_the_next_activation_of_a_topic_knows_a_key_for_the_same_messages_and_only_for_a_time(
+    monkeypatch: pytest.MonkeyPatch,
+):
+    async with members(MemorySubscriberStore(), 2) as cluster:
+        publish = cluster.client.publisher().publish
+        for number in (1, 2, 3):
+            await publish("kept", Number(number), idempotency_key=f"order {number}")
+        await cluster.leave(cluster.owner_of("kept", TOPIC_KIND))
+
+        same = await publish("kept", Number(2), idempotency_key="order 2")
+        other = await publish("kept", Number(4), idempotency_key="order 1")
+        monkeypatch.setattr(cluster.owner_of("kept", TOPIC_KIND).pubsub._runtime.fan_outs["kept"], "_key_ttl_ms", 0)
+        late = await publish("kept", Number(3), idempotency_key="order 3")
+
+        assert (same.sequence, other.sequence, late.sequence) == (2, 4, 5)
 
 
 @pytest.mark.timeout(60)

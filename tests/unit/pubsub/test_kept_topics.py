@@ -18,6 +18,7 @@ from dbgrains.errors import (
     AccessDeniedError,
     ConfigError,
     ConnectionLostError,
+    GrainError,
     StorageConfigError,
     StorageCorruptError,
     StorageUnavailableError,
@@ -351,7 +352,9 @@ async def test_a_reader_waits_for_new_messages_when_all_old_ones_have_expired(mo
             return await read(*where)
 
         monkeypatch.setattr(store.log, "read", counting)
-        reading = asyncio.create_task(numbers(cluster, "kept", 1, start="first"))
+        await cluster.subscribe("kept", ada)
+        before_all = f"{cluster.pubsub._runtime.fan_outs['kept'].kept_epoch}-0"
+        reading = asyncio.create_task(numbers(cluster, "kept", 1, after=before_all))
         await until(lambda: reads)
         for _ in range(100):
             await asyncio.sleep(0)
@@ -582,3 +585,106 @@ async def test_a_topic_that_keeps_nothing_says_so():
 def test_a_wrong_rule_is_refused(keep: Any, text: str):
     with pytest.raises(ConfigError, match=text):
         Topics(MemorySubscriberStore(), keep=keep)
+
+
+def lose(cluster: Cluster, store: MemorySubscriberStore, *numbers: int) -> None:
+    """Take the batches with these last numbers out of the log, and all out of the topic's memory."""
+    cluster.pubsub._runtime.fan_outs["kept"]._recent.clear()
+    batches = store.log._logs["kept"].batches
+    for batch in [one for one in batches if one.last.sequence in numbers]:
+        batches.remove(batch)
+
+
+async def test_messages_behind_a_hole_in_the_log_keep_their_numbers_and_come_once():
+    store, collector, gaps = MemorySubscriberStore(), Collector(), list[TopicGap]()
+    async with keeping(store) as cluster:
+        for number in range(1, 6):
+            await cluster.publisher().publish("kept", Number(number))
+        lose(cluster, store, 3)  # as a replica does that is promoted without the newest writes
+
+        await cluster.subscribe("kept", collector, guarantee="at_least_once", start="first", on_gap=gaps.append)
+        await cluster.publisher().publish("kept", Number(6), wait_for="delivered")
+
+        assert [message.value for message in collector.messages] == [1, 2, 4, 5, 6]
+        assert [origin.sequence for origin in collector.origins] == [1, 2, 4, 5, 6]
+        assert [gap.missing for gap in gaps] == [1]
+
+
+async def test_no_message_gets_the_number_of_one_that_the_log_has_lost_at_its_end():
+    store, collector = MemorySubscriberStore(), Collector()
+    async with keeping(store) as cluster:
+        await cluster.subscribe("kept", collector, guarantee="at_least_once")
+        for number in (1, 2):
+            await cluster.publisher().publish("kept", Number(number), wait_for="delivered")
+        lose(cluster, store, 2)
+        cluster.pubsub._runtime.topics["kept"]._cell.deactivate()
+        await until(lambda: not cluster.pubsub.statistics().topics)
+
+        await cluster.publisher().publish("kept", Number(3), wait_for="delivered")
+
+        assert collector.messages == [Number(1), Number(2), Number(3)]
+
+
+@pytest.mark.parametrize("guarantee", ["at_most_once", "at_least_once"])
+async def test_messages_that_were_removed_before_a_subscriber_got_them_are_reported(guarantee: Any):
+    store, slow = MemorySubscriberStore(), SlowCollector()
+    async with keeping(store, replace(QUICK, subscriber_timeout_s=60.0)) as cluster:
+        publisher = cluster.publisher()
+        await cluster.subscribe("kept", slow, guarantee=guarantee)
+        await publisher.publish("kept", Number(1))
+        await until(lambda: slow.began)
+        waiting = asyncio.create_task(publisher.publish("kept", Number(2), wait_for="delivered"))
+        await until(lambda: cluster.pubsub.statistics().published == 2)
+        await publisher.publish("kept", Number(3))
+        await publisher.publish("kept", Number(4))
+        lose(cluster, store, 1, 2, 3)
+
+        slow.go.set()
+
+        assert [(failure.sequence, failure.count) for failure in (await waiting).failures] == [(2, 1)]
+        assert cluster.pubsub.statistics().failed == 2
+
+
+async def test_messages_that_were_removed_before_a_subscriber_came_are_no_loss():
+    store, collector = MemorySubscriberStore(), Collector()
+    async with keeping(store) as cluster:
+        for number in range(1, 4):
+            await cluster.publisher().publish("kept", Number(number))
+        lose(cluster, store, 1, 2)
+    async with keeping(store) as cluster:
+        await cluster.subscribe("kept", collector, start="first")
+
+        await until(lambda: collector.messages == [Number(3)])
+        assert not cluster.pubsub.statistics().failed
+
+
+async def test_a_reader_with_a_position_of_a_later_epoch_gets_all_that_is_kept():
+    async with keeping() as cluster:
+        first = await cluster.publisher().publish("kept", Number(1))
+        messages = cluster.messages("kept", after=f"{first.epoch + 1}-7")  # the database was restored from a backup
+
+        async with asyncio.timeout(10):
+            assert (await anext(messages)).value == Number(1)
+
+
+@pytest.mark.parametrize("topic", ["kept", "other"])
+async def test_a_key_that_was_only_accepted_does_not_count_as_delivered(topic: str):
+    store, slow = MemorySubscriberStore(), SlowCollector()
+    async with cluster_of(
+        1, client=True, messages=MESSAGES, extensions=lambda: [Topics(store, QUICK, keep=KEEP)]
+    ) as cluster:
+        publisher = cluster.client.publisher()
+        await cluster.members[0].subscribe(topic, slow)
+        await publisher.publish(topic, Number(1), idempotency_key="order 1")
+
+        with pytest.raises(GrainError, match="published as #1") as refused:
+            await publisher.publish(topic, Number(1), idempotency_key="order 1", wait_for="delivered")
+        slow.go.set()
+        results = [
+            await publisher.publish(topic, Number(2), idempotency_key="order 2", wait_for=wait_for)
+            for wait_for in ("delivered", "delivered", "accepted")
+        ]
+
+        assert refused.value.code == "idempotency_key_reused"
+        assert [result.sequence for result in results] == [2, 2, 2]
+        assert slow.messages == [Number(1), Number(2)]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
 from time import perf_counter
 from typing import Any
@@ -24,6 +25,7 @@ from dbgrains import (
     Started,
     UnknownMessageTypeError,
 )
+from dbgrains.actor import inline_turns
 from dbgrains.actor.mailbox import bounded
 from dbgrains.actor.message_copy import copied
 from dbgrains.config import TopicsConfig
@@ -644,7 +646,7 @@ async def test_what_a_topic_that_ends_has_not_sent_counts_as_failed():
     async with alone() as cluster:
         await cluster.subscribe("news", Collector())
         fan_out = cluster.pubsub._runtime.fan_outs["news"]
-        fan_out.publish(Publish(Content(["not sent"], None)), None, None, None)
+        fan_out.publish(Publish(Content(["not sent"], None)), None, {}, None)
 
         for _ in fan_out.give_up("the topic ends"):
             pass
@@ -1021,3 +1023,52 @@ async def test_another_message_with_the_key_of_an_earlier_one_is_refused(is_alon
 
         assert (first.sequence, again.sequence, refused.value.code) == (1, 1, "idempotency_key_reused")
         assert member.pubsub.statistics().published == 1
+
+
+@dataclass
+class Reading:
+    degrees: int
+
+
+async def test_a_subscriber_in_the_process_of_the_publisher_gets_a_message_that_others_could_not_decode():
+    async with several(1, messages=(Reading,)) as cluster:
+        member, collector, reading = cluster.members[0], Collector(), Reading(20.5)
+        await member.subscribe("news", collector)
+
+        await member.publisher().publish("news", reading, wait_for="delivered")
+
+        assert collector.messages == [reading]
+        assert collector.messages[0] is not reading
+
+
+SEEN_BEFORE: ContextVar[object] = ContextVar("seen_before", default=None)
+
+
+@pytest.mark.skipif(not inline_turns.ENABLED, reason="all messages go through the mailbox")
+@pytest.mark.parametrize("may_wait", [False, True])
+async def test_an_idle_subscriber_gets_a_batch_as_one_series_of_separate_turns(
+    may_wait: bool, monkeypatch: pytest.MonkeyPatch
+):
+    seen: list[tuple[int, object]] = []
+    series: list[object] = []
+
+    async def at_once(context: Any) -> None:
+        seen.append((context.message, SEEN_BEFORE.get()))
+        SEEN_BEFORE.set(context.message)
+
+    async def awaiting(context: Any) -> None:
+        await at_once(context)
+
+    def counting(*arguments: Any) -> tuple[int, bool]:
+        series.append(arguments)
+        return inline_turns.run_series(*arguments)
+
+    async with alone() as cluster:
+        await cluster.subscribe("news", awaiting if may_wait else at_once)
+        await cluster.publisher().publish("news", 0, wait_for="delivered")
+        monkeypatch.setattr("dbgrains.pubsub.subscriber_queue.run_series", counting)
+
+        await cluster.publisher().publish_batch("news", range(1, 9), wait_for="delivered")
+
+        assert seen == [(number, None) for number in range(9)]
+        assert len(series) == 1
