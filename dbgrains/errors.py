@@ -85,6 +85,7 @@ class DbgrainsError(Exception):
     def again(self) -> Self:
         """Copy the error for one more caller: an exception grows with every raise."""
         new = type(self).__new__(type(self), *self.args)
+        new.args = self.args  # a TimeoutError leaves them to `__init__`
         new.__dict__.update(self.__dict__)
         new.__cause__ = self.__cause__
         return new
