@@ -17,9 +17,9 @@ from dbgrains.actor.mailbox import Envelope, Mailbox, MailboxFactory, Queued, Se
 from dbgrains.actor.mailbox_wrapper import MailboxWrapper
 from dbgrains.actor.messages import Lifecycle, PoisonPill
 from dbgrains.actor.pid import PID
-from dbgrains.actor.process import Headers, ReplyTo, has_given_up
+from dbgrains.actor.process import Headers, ReplyTo, has_given_up, turn_not_reached
 from dbgrains.config import check_count
-from dbgrains.errors import DbgrainsError, Outcome, RequestTimeoutError
+from dbgrains.errors import DbgrainsError
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,7 +118,7 @@ class BatchingMailbox(MailboxWrapper):
                 break
             if isinstance(sender, ReplyTo):
                 if has_given_up(sender, deadline, now):
-                    sender.fail(_expired(message))
+                    sender.fail(turn_not_reached(type(message).__name__, "an actor that takes batches"))
                     continue
                 if isinstance(sender, Future):
                     sender.copies = True
@@ -137,13 +137,6 @@ class BatchingMailbox(MailboxWrapper):
                 self.inner.push_front(envelope)
         else:
             self.inner.push_front(item)
-
-
-def _expired(message: object) -> RequestTimeoutError:
-    return RequestTimeoutError(
-        f"{type(message).__name__} waited for its batch until its deadline; nothing was run",
-        outcome=Outcome.NOT_STARTED,
-    )
 
 
 def batching(batch_max: int, inner: MailboxFactory = Mailbox, clock: Clock | None = None) -> SeesAll:

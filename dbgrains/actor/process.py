@@ -12,7 +12,7 @@ from typing import Final, TypeAlias
 
 from dbgrains.actor.pid import PID
 from dbgrains.config import EVERY_KIND, Action, Right
-from dbgrains.errors import DbgrainsError
+from dbgrains.errors import DbgrainsError, Outcome, RequestTimeoutError
 
 Headers: TypeAlias = Mapping[str, str]
 
@@ -88,6 +88,13 @@ def has_given_up(sender: Sender, deadline: float | None, now: float) -> bool:
     """True if a request need not begin: its caller doesn't wait any more. A plain message has no caller that could give
     up; its deadline was for the wait for room."""
     return isinstance(sender, ReplyTo) and (sender.abandoned or (deadline is not None and deadline <= now))
+
+
+def turn_not_reached(request: str, receiver: str) -> RequestTimeoutError:
+    """The error for a request whose deadline has passed while it waited for its turn, whoever sees that first."""
+    return RequestTimeoutError(
+        f"{request} waited for its turn at {receiver} until its deadline; it did not start", outcome=Outcome.NOT_STARTED
+    )
 
 
 class Process:

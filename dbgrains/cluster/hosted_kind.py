@@ -22,12 +22,12 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from dbgrains.actor.future import Future
 from dbgrains.actor.mailbox import Overflow, bounded
-from dbgrains.actor.process import CHAIN_HEADER, GIVEN_UP, ReplyTo, has_given_up
+from dbgrains.actor.process import CHAIN_HEADER, GIVEN_UP, ReplyTo, has_given_up, turn_not_reached
 from dbgrains.actor.task_set import TaskSet
 from dbgrains.cluster.call import Activate
 from dbgrains.cluster.idempotency import DIGEST_HEADER, IdempotencyCache
 from dbgrains.cluster.parked_requests import ParkedRequests
-from dbgrains.errors import DbgrainsError, Outcome, RequestTimeoutError, StorageUnavailableError
+from dbgrains.errors import DbgrainsError, StorageUnavailableError
 from dbgrains.grains.idempotency_key import IDEMPOTENCY_HEADER
 from dbgrains.grains.method import CallMessage
 from dbgrains.grains.turns import CALLS_MAX
@@ -298,13 +298,7 @@ class PendingActivation:
         """Tell the sender that its request was not run, also if it has given up: it may record which ones ran."""
         message, sender, _, _ = item
         if isinstance(sender, ReplyTo):
-            sender.fail(
-                RequestTimeoutError(
-                    f"{type(message).__name__} waited for {self.hosted.name}/{self.identity:.80} until its deadline; "
-                    "nothing was run",
-                    outcome=Outcome.NOT_STARTED,
-                )
-            )
+            sender.fail(turn_not_reached(type(message).__name__, f"{self.hosted.name}/{self.identity:.80}"))
 
     @property
     def waits_until(self) -> float | None:
