@@ -15,6 +15,7 @@ import pytest
 
 from dbgrains.actor.cell import Cell
 from dbgrains.cluster import router
+from dbgrains.config import LeaseConfig
 from dbgrains.grains.memory_states import StateRecord
 from dbgrains.grains.state_store import Write
 from dbgrains.lookups.db import lease as decide
@@ -152,6 +153,11 @@ def keep_what_lapsed(patch: pytest.MonkeyPatch) -> None:
         return renewed(lease, sent_at, reply, now, config, more=more)
 
     patch.setattr(decide, "renewed", taken)
+
+
+def keep_what_nearly_lapsed(patch: pytest.MonkeyPatch) -> None:
+    """R2: a lease that is renewed on the new primary goes on, however soon it ends on the old one."""
+    patch.setattr(LeaseConfig, "left_after_break_s", lambda _: 0.0)
 
 
 def answers_of_any_history(patch: pytest.MonkeyPatch) -> None:

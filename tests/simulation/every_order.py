@@ -42,12 +42,16 @@ TAKEN_OVER: Final = played(
 BACK: Final = played(TAKEN_OVER, "a goes on", "1 s pass")
 """`a` has just renewed its lease, and has yet to ask about its activation."""
 
+LATE: Final = played(RUNNING, "a stands still", "1 s pass", "a goes on")
+"""`a` has missed a renewal, and may still act."""
+
 THREE: Final = members_that_renew("a", "b", "c")
 
 STARTS: Final = {
     "the grain runs on a": RUNNING,
     "b has taken it over": TAKEN_OVER,
     "a is back": BACK,
+    "a has missed a renewal": LATE,
     "three members": THREE,
 }
 

@@ -35,9 +35,9 @@ from dbgrains.lookups.db.lease import (
 from dbgrains.storage.memory_database import MemoryShard, Moment, Terms
 
 CONFIG: Final = LeaseConfig(
-    ttl_s=3.0, renew_interval_s=0.5, margin_s=1.0, gap_s=1.0, quarantine_s=3.0, storage_timeout_s=0.4
+    ttl_s=3.0, renew_interval_s=0.5, margin_s=1.0, gap_s=1.0, quarantine_s=5.0, storage_timeout_s=0.4
 )
-"""The smallest lease in whole seconds."""
+"""The smallest lease in whole seconds, with a quarantine that lets a replaced primary serve for 2 s."""
 
 SECOND: Final = 1_000_000
 
@@ -82,6 +82,9 @@ class Member(Struct, frozen=True):
     away: bool = False
     """Its process stands still, or doesn't reach the database."""
 
+    is_behind: bool = False
+    """It still uses the primary that was replaced."""
+
     renewal: Question | None = None
     question: Question | None = None
     """A claim, or a question about the record of the activation."""
@@ -102,6 +105,14 @@ class Member(Struct, frozen=True):
         return now < decide.permission(self.lease, era)
 
 
+class Replaced(Struct, frozen=True):
+    """A primary that goes on serving after a replica has taken its place."""
+
+    shard: MemoryShard
+    history: int
+    until: int
+
+
 class World(Struct, frozen=True):
     """Everything at one moment. `shard` is never changed, but copied."""
 
@@ -118,6 +129,8 @@ class World(Struct, frozen=True):
     ahead_us: int = 0
     """Time by which the clock of the database was set forward."""
 
+    replaced: Replaced | None = None
+
     faults: int = 0
 
     @property
@@ -127,6 +140,14 @@ class World(Struct, frozen=True):
     def with_member(self, member: Member, shard: MemoryShard | None = None) -> World:
         members = tuple([member if one.name == member.name else one for one in self.members])
         return replace(self, members=members, shard=self.shard if shard is None else shard)
+
+    def swapped(self) -> World:
+        """The world as members see it that are behind: the two primaries have changed places. Twice is the same."""
+        old = self.replaced
+        assert old is not None
+        return replace(
+            self, shard=old.shard, history=old.history, replaced=Replaced(self.shard, self.history, old.until)
+        )
 
 
 Events: TypeAlias = Iterator[tuple[str, World]]
@@ -145,11 +166,16 @@ def members_that_renew(*names: str) -> World:
 def a_second_later(world: World) -> World:
     """The world after a second in which all members that aren't away have renewed their leases."""
     world = replace(world, now=world.now + 1, shard=world.shard.copy())
-    at, members = world.moment, []
+    if (old := world.replaced) is not None:
+        world = replace(world, replaced=replace(old, shard=old.shard.copy()) if world.now <= old.until else None)
+    members = []
     for member in world.members:
+        if member.is_behind and world.replaced is None:
+            member = replace(member, is_behind=False)
         if not member.away and member.lease.phase is not Phase.ENDED:
+            seen = world.swapped() if member.is_behind else world
             # Whatever had no answer within the second has failed.
-            member = _renewed(replace(member, question=None), world.shard, at, world.now)
+            member = _renewed(replace(member, question=None), seen.shard, seen.moment, world.now)
         members.append(member)
     return _acted(replace(world, members=tuple(members)))
 
@@ -203,17 +229,25 @@ def _events(world: World, faults: Iterable[str]) -> Events:
     for member in world.members:
         if member.lease.phase is Phase.ENDED:
             continue
-        if member.away:
-            yield from _returning(world, member)
-            continue
-        yield from _leaving(world, member)
-        if member.lease.sent_at < world.now or _has_other_history(world, member):
-            shard = world.shard.copy()
-            after = _renewed(member, shard, world.moment, world.now)
-            yield f"{member.name} renews its lease", world.with_member(after, shard)
-        yield from _asking(world, member)
+        if member.is_behind:
+            yield f"{member.name} follows the new primary", world.with_member(replace(member, is_behind=False))
+            yield from ((event, after.swapped()) for event, after in _doing(world.swapped(), member))
+        else:
+            yield from _doing(world, member)
     for fault in faults:
         yield from FAULTS[fault](world)
+
+
+def _doing(world: World, member: Member) -> Events:
+    if member.away:
+        yield from _returning(world, member)
+        return
+    yield from _leaving(world, member)
+    if member.lease.sent_at < world.now or _has_other_history(world, member):
+        shard = world.shard.copy()
+        after = _renewed(member, shard, world.moment, world.now)
+        yield f"{member.name} renews its lease", world.with_member(after, shard)
+    yield from _asking(world, member)
 
 
 def _has_other_history(world: World, member: Member) -> bool:
@@ -399,6 +433,17 @@ def _comes_back_with_older_data(world: World) -> Events:
         yield "the database restarts with what is on the disk", after
 
 
+def _fails_over(world: World) -> Events:
+    """The replica has what is on the disk, or else everything. One member doesn't hear of it yet."""
+    if world.kept is None:
+        yield "the database writes its data to the disk", replace(world, kept=world.shard)
+    old = Replaced(world.shard, world.history, world.now + round(CONFIG.quarantine_s - CONFIG.ttl_s))
+    after = _after_fault(world, shard=world.kept or world.shard, kept=None, history=world.history + 1, replaced=old)
+    for member in world.members:
+        event = f"a replica is promoted, and {member.name} stays with the old primary"
+        yield event, after.with_member(replace(member, is_behind=True))
+
+
 def _clock_jumps(world: World) -> Events:
     # Back by almost 6 s: the clock hardly ever shows the same microsecond twice.
     for seconds, way, change_us in ((1, "forward", SECOND), (3, "forward", 3 * SECOND), (6, "back", 1 - 6 * SECOND)):
@@ -414,6 +459,7 @@ FAULTS: Final[dict[str, Callable[[World], Events]]] = {
     "restart": _restarts,
     "loss": _loses_everything,
     "older data": _comes_back_with_older_data,
+    "fail-over": _fails_over,
     "clock": _clock_jumps,
 }
 
@@ -434,6 +480,8 @@ def fingerprint(world: World) -> int:
     now, moment, shards = world.now, world.moment, [world.shard]
     if world.kept is not None:
         shards.append(world.kept)
+    if world.replaced is not None:
+        shards.append(world.replaced.shard)
     tokens, generations = {0, world.newest}, {0}
     for member in world.members:
         lease = member.lease
@@ -473,6 +521,7 @@ def fingerprint(world: World) -> int:
             *members,
             *[_of_shard(shard, moment, token, generation) for shard in shards],
             token[world.newest],
+            None if world.replaced is None else world.replaced.until - now,
             world.faults,
         )
     )
@@ -484,6 +533,7 @@ def _of_member(member: Member, now: int, ahead_us: int, token: Any, generation: 
     return (
         lease.phase.value,
         member.away,
+        member.is_behind,
         now - lease.sent_at if runs else lease.sent_at == now,
         lease.valid_until - now if runs else 0,
         ahead_us / SECOND - lease.answered_at + lease.sent_at if lease.past else 0,

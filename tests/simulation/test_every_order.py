@@ -10,7 +10,7 @@ import pytest
 from tests.progress import say
 from tests.simulation import ablations, lease_world
 from tests.simulation.ablations import Ablation, without
-from tests.simulation.every_order import BACK, RUNNING, STARTS, TAKEN_OVER, THREE, walk
+from tests.simulation.every_order import BACK, LATE, RUNNING, STARTS, TAKEN_OVER, THREE, walk
 from tests.simulation.lease_world import (
     FAULTS,
     NoSuchEventError,
@@ -47,6 +47,7 @@ RULES = [
     Rule("gap", with_terms(gap=10), RUNNING, ("clock",)),
     Rule("R1 verify only", ablations.restore_what_lapsed, TAKEN_OVER, events_max=4),
     Rule("R2 drop what lapsed", ablations.keep_what_lapsed, TAKEN_OVER, ("older data",)),
+    Rule("R2 drop what nearly lapsed", ablations.keep_what_nearly_lapsed, LATE, ("fail-over",)),
     Rule("R2 one history", ablations.answers_of_any_history, BACK, ("older data",), 4),
     Rule("R4 confirm by", ablations.no_confirm_by, RUNNING, ("loss",)),
 ]
@@ -65,8 +66,15 @@ def test_without_the_rule_a_second_activation_is_found(rule: Rule):
 
 @pytest.mark.parametrize(
     ("start", "events_max", "faults"),
-    [(RUNNING, 4, []), (RUNNING, 3, FAULTS), (TAKEN_OVER, 3, FAULTS), (BACK, 3, FAULTS), (THREE, 3, [])],
-    ids=["longer", "running", "taken over", "back", "three members"],
+    [
+        (RUNNING, 4, []),
+        (RUNNING, 3, FAULTS),
+        (TAKEN_OVER, 3, FAULTS),
+        (BACK, 3, FAULTS),
+        (LATE, 3, ["fail-over"]),
+        (THREE, 3, []),
+    ],
+    ids=["longer", "running", "taken over", "back", "late", "three members"],
 )
 def test_no_order_of_events_gives_a_second_activation(start: World, events_max: int, faults: list[str]):
     seen = walk(start, events_max=events_max, faults=faults)
