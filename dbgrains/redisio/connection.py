@@ -59,7 +59,7 @@ def connection_to(target: RedisTarget, timeout_s: float) -> Redis:
 def silence_s(client: Redis) -> float:
     """The time since the server has last sent something to a client that waits for an answer; infinite if unknown."""
     for connection in getattr(getattr(client, "connection_pool", None), "_in_use_connections", ()):
-        if _TCP_INFO is not None and isinstance(connection, _DialedConnection):
+        if _TCP_INFO is not None and isinstance(connection, _DialedConnection) and connection._socket is not None:
             with suppress(OSError, struct.error):  # a unix socket, or one that is closed
                 info = connection._socket.getsockopt(socket.IPPROTO_TCP, _TCP_INFO, _LAST_DATA_AT + 4)
                 return float(struct.unpack_from("=I", info, _LAST_DATA_AT)[0] / 1000)
@@ -76,7 +76,8 @@ class _DialedConnection(Connection):
     argument twice, and that may take half a second for 30 MB.
     """
 
-    _socket: socket.socket
+    _socket: socket.socket | None = None
+    """None until the first connection is made."""
 
     def pack_command(self, *args: Any) -> list[bytes]:
         return PythonRespSerializer(_LARGE, self.encoder.encode).pack(*args)  # type: ignore[no-any-return, no-untyped-call]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import socket
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -13,7 +14,7 @@ from redis.asyncio.connection import Connection
 from redis.exceptions import DataError, TimeoutError
 
 from dbgrains.redisio.client import Command, CommandQueue
-from dbgrains.redisio.connection import connection_to
+from dbgrains.redisio.connection import connection_to, silence_s
 from dbgrains.redisio.url import RedisTarget
 
 
@@ -83,3 +84,21 @@ async def test_an_answer_that_stops_midway_is_given_up():
     async with slow_server(2, of=6) as queue:
         with pytest.raises(TimeoutError):
             await queue.send(Command(("GET", "pictures")))
+
+
+async def test_the_silence_of_a_server_is_unknown_while_the_first_connection_is_made(monkeypatch):
+    is_dialing = asyncio.Event()
+
+    async def never_connects(*_, **__):
+        is_dialing.set()
+        await asyncio.Event().wait()
+
+    monkeypatch.setattr("dbgrains.redisio.connection.open_socket", never_connects)
+    async with connection_to(RedisTarget.parse("redis://127.0.0.1:1"), 10) as client:
+        asking = asyncio.ensure_future(client.ping())
+        await is_dialing.wait()
+        try:
+            assert silence_s(client) == math.inf
+        finally:
+            asking.cancel()
+            await asyncio.wait([asking])
