@@ -57,7 +57,7 @@ from dbgrains.reminders.messages import (
 from dbgrains.reminders.outbox import GrainOutbox, Outbox, plan_of, progress_of
 from dbgrains.reminders.queue import QueueActor
 from dbgrains.reminders.rules import Progress
-from dbgrains.reminders.store import ReminderChange
+from dbgrains.reminders.store import PassesTime, ReminderChange
 from dbgrains.sansio.identity import ClusterIdentity, from_key_form, key_form, shard_of, ulid
 
 if TYPE_CHECKING:
@@ -95,6 +95,9 @@ GIVE_UP_LOOK_S: Final = 0.05
 
 CALLS_PER_COUNT: Final = 500
 """One of so many calls counts those that are stored already. So there may be some more than `CALLS_MAX`."""
+
+CALL_ENDS_S: Final = 0.05
+"""Interval at which `pass_time` looks whether a call has ended, unless the store tells it."""
 
 log = get_logger(__name__)
 
@@ -318,20 +321,21 @@ class Reminders:
         """Let time pass for the reminders: each is called when it is due, and none is waited for.
 
         For tests: a month takes as long as the calls in it. Returns when the calls have ended. Only the reminders'
-        clock moves, and only in memory; ConfigError with another store.
+        clock moves: in memory, or in PostgreSQL for a cluster of one process. ConfigError otherwise.
         """
         store = self._store
-        if not isinstance(store, MemoryReminderStore):
+        if not isinstance(store, PassesTime) or (store.has_clock_per_member and self.cluster.provider is not None):
             found = "this client keeps no reminders" if store is None else f"{store!r} has a clock of its own"
             raise ConfigError(
-                f"pass_time: {found}; expected reminders in memory, as in a Cluster without `redis=`, or in cluster_of"
+                f"pass_time: {found}; expected a Cluster without `redis=`, with reminders in memory or in PostgreSQL, "
+                "or cluster_of with reminders in memory"
             )
         await store.start(self.cluster.name)  # a client has not, and would move the clock of no cluster
         until_us = store.now_us + time // timedelta(microseconds=1)
         while True:
-            next_us = store.table.next_us
+            next_us = await store.next_us()
             if next_us is not None and next_us <= store.now_us:
-                await store.wait(0, 1.0)  # its call has not ended
+                await store.wait(0, CALL_ENDS_S)  # its call has not ended
             elif next_us is not None and next_us <= until_us:
                 store.pass_time(next_us - store.now_us)
             else:

@@ -221,6 +221,13 @@ class MemoryReminderStore:
             self._ahead_s, self._boot_s = self._ahead_s + boot_s - self._boot_s, boot_s
         return round((self._ahead_s + now) * 1_000_000) + self.table.passed_us
 
+    @property
+    def has_clock_per_member(self) -> bool:
+        return False
+
+    async def next_us(self) -> int | None:
+        return self.table.next_us
+
     def pass_time(self, microseconds: int) -> None:
         """Set the clock forward, for all members that share the reminders."""
         self.table.passed_us += microseconds

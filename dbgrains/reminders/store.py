@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Final, Protocol
+from typing import Final, Protocol, runtime_checkable
 
 import msgspec
 
@@ -152,3 +152,18 @@ class ReminderStore(Protocol):
 
     async def wait(self, queue: int, seconds: float) -> None:
         """Wait until `due` should be asked again: at the latest after `seconds`, sooner when there may be news."""
+
+
+@runtime_checkable
+class PassesTime(Protocol):
+    """A ReminderStore whose clock a test can set forward: `Reminders.pass_time`."""
+
+    @property
+    def has_clock_per_member(self) -> bool:
+        """True if other members would not see that the clock was set."""
+
+    def pass_time(self, microseconds: int) -> None:
+        """Set the clock forward."""
+
+    async def next_us(self) -> int | None:
+        """Read the first moment in all queues. What was due when it was written is not after `now_us` then."""

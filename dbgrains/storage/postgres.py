@@ -183,6 +183,8 @@ class PostgresStateStore(PostgresIndexes):
             optional=INDEX_TABLES,
         )
         self._empty = _EmptyRows(self)
+        self.passed_us = 0
+        """Time that `Reminders.pass_time` has added to the server's clock, for the reminders in this database."""
 
     def reminder_store(self) -> PostgresReminderStore:
         """The place for reminders in this database: `Reminders(states.reminder_store())`.
@@ -312,9 +314,7 @@ class PostgresStateStore(PostgresIndexes):
         except BaseException:
             await self.pool.give_back(connection)
             raise
-        return PostgresTransaction(
-            self.pool, connection, transaction, self._place(activation), self.token_of(activation)
-        )
+        return PostgresTransaction(self, connection, transaction, self._place(activation), self.token_of(activation))
 
     def keeps(self, reminders: Any) -> bool:
         """True if the reminders in this ReminderStore are kept where the states are."""
@@ -487,9 +487,10 @@ class _EmptyRows:
 
 class PostgresTransaction:
     def __init__(
-        self, pool: PostgresPool, connection: Any, transaction: Any, place: tuple[str, str], token: int
+        self, states: PostgresStateStore, connection: Any, transaction: Any, place: tuple[str, str], token: int
     ) -> None:
-        self._pool = pool
+        self._states = states
+        self._pool = states.pool
         self._transaction = transaction
         self.place = place
         """The cluster, and the grain whose state this is."""
@@ -525,7 +526,9 @@ class PostgresTransaction:
                 await self._change_map(name, change)
             if write.index is not None:
                 await change_entries(self.connection, self.place, write.index)
-            if write.reminders and not await write_with_states(self.connection, *self.place, write.reminders):
+            if write.reminders and not await write_with_states(
+                self._states, self.connection, self.place[1], write.reminders
+            ):
                 return SaveReply(SaveCode.OUTDATED, version=found)
         return SaveReply(SaveCode.OK, version=version + 1)
 
@@ -538,7 +541,7 @@ class PostgresTransaction:
         if not self._pool.lacks:
             await self.connection.execute(REMOVE_GRAIN, *self.place)
         await self.connection.execute(_SET_FORGOTTEN, *self.place, write.id)
-        is_done = await write_with_states(self.connection, *self.place, write.reminders, clears=True)
+        is_done = await write_with_states(self._states, self.connection, self.place[1], write.reminders, clears=True)
         return SaveReply(SaveCode.OK if is_done else SaveCode.OUTDATED)
 
     async def begin_part(self) -> Any:

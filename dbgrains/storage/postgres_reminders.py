@@ -81,6 +81,8 @@ _NEXT: Final = (
     "SELECT min(at_us) FROM dbgrains_reminders WHERE cluster = $1 AND queue = $2 AND NOT failed AND at_us >= $3"
 )
 
+_FIRST: Final = f"{_NOW}, min(at_us) FROM dbgrains_reminders WHERE cluster = $1 AND NOT failed"
+
 _CHANGE: Final = """
 UPDATE dbgrains_reminders AS known SET version = known.version + 1, due_us = made.due_us,
     at_us = greatest(made.at_us, $8), failed = made.at_us IS NULL, plan = made.plan, progress = made.progress
@@ -114,6 +116,7 @@ class PostgresReminderStore:
         self._cluster = ""
         self._ahead_us = 0
         """Time on the server's clock less that of the event loop, as of the latest answer."""
+        self._waiting: set[asyncio.Future[None]] = set()
 
     @property
     def queues(self) -> int:
@@ -121,7 +124,23 @@ class PostgresReminderStore:
 
     @property
     def now_us(self) -> int:
-        return _loop_us() + self._ahead_us
+        return _loop_us() + self._ahead_us + self.states.passed_us
+
+    @property
+    def has_clock_per_member(self) -> bool:
+        return True
+
+    def pass_time(self, microseconds: int) -> None:
+        """Set the clock of the reminders forward, for this member alone. The server's clock stays as it is."""
+        self.states.passed_us += microseconds
+        for waiting in self._waiting:
+            waiting.cancel()
+
+    async def next_us(self) -> int | None:
+        async with self.states.pool.connection() as connection:
+            server_us, first_us = await connection.fetchrow(_FIRST, self._cluster)
+        self._saw(server_us)
+        return None if first_us is None else int(first_us)
 
     async def start(self, cluster: str) -> None:
         if self.states.cluster != cluster:
@@ -209,34 +228,45 @@ class PostgresReminderStore:
         return self.states.names("dbgrains_reminders", kind)
 
     async def wait(self, queue: int, seconds: float) -> None:
-        await asyncio.sleep(min(max(seconds, PAUSE_S), POLL_S))
+        waiting: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._waiting.add(waiting)
+        try:
+            await asyncio.wait((waiting,), timeout=min(max(seconds, PAUSE_S), POLL_S))
+        finally:
+            self._waiting.discard(waiting)
 
     @asynccontextmanager
     async def _queue(self, queue: int) -> AsyncIterator[tuple[Any, int]]:
-        """A transaction that has the queue for itself, and the time on the server's clock."""
+        """A transaction that has the queue for itself, and the time of the reminders."""
         pool = self.states.pool
         # Whatever the database's default is: what is read has to be what others have written before the lock was free.
         async with pool.connection() as connection, connection.transaction(isolation="read_committed"):
             await pool.limit_idle_time(connection)
-            now_us = await _lock(connection, self._cluster, queue)
-            self._saw(now_us)
-            yield connection, now_us
+            server_us = await _lock(connection, self._cluster, queue)
+            self._saw(server_us)
+            yield connection, server_us + self.states.passed_us
 
-    def _saw(self, now_us: int) -> None:
-        self._ahead_us = now_us - _loop_us()
+    def _saw(self, server_us: int) -> None:
+        self._ahead_us = server_us - _loop_us()
 
     def __repr__(self) -> str:
         return f"PostgresReminderStore(cluster={self._cluster!r})"
 
 
 async def write_with_states(
-    connection: Any, cluster: str, grain: str, changes: Mapping[str, ReminderWrite], *, clears: bool = False
+    states: PostgresStateStore,
+    connection: Any,
+    grain: str,
+    changes: Mapping[str, ReminderWrite],
+    *,
+    clears: bool = False,
 ) -> bool:
     """Change reminders of a grain in the transaction of `connection`. False, and no change, when one is outdated.
 
     `clears`: all others are removed.
     """
-    now_us = await _lock(connection, cluster, shard_of(grain, QUEUES))
+    cluster = states.cluster
+    now_us = await _lock(connection, cluster, shard_of(grain, QUEUES)) + states.passed_us
     versions = {row["name"]: row["version"] for row in await connection.fetch(_OF_GRAIN, cluster, grain)}
     if any(change.before not in (None, versions.get(name)) for name, change in changes.items()):
         return False
