@@ -49,6 +49,7 @@ def export(
     else:
         say(f"{counted(found.grains, 'grain')} of {address.cluster} {'is' if found.grains == 1 else 'are'} in {out}.")
         _name("These change all the time and were left out", found.changing)
+    _name_database("read", address, postgres)
     sys.exit(EXIT_BAD_NEWS if found.changing else EXIT_GOOD)
 
 
@@ -71,6 +72,7 @@ def import_(
         say(f"{counted(found.grains, 'grain')} {'was' if found.grains == 1 else 'were'} imported.{known}")
         _name("These run or have saved something else, and were left alone", found.others)
         say("Topics and indexes are not in the file. When members run: `dbgrains index KIND` for kinds with an index.")
+    _name_database("written", address, postgres)
     sys.exit(EXIT_BAD_NEWS if found.others else EXIT_GOOD)
 
 
@@ -115,6 +117,14 @@ def _place(address: Address, postgres: str) -> GrainPlace:
     if isinstance(storage, RedisIdentityStorage):
         return RedisPlace(program.name, storage, reminders, program.config.lease)
     raise ConfigError(f"cluster {program.name!r} keeps its states neither in Redis nor in PostgreSQL")
+
+
+def _name_database(done: str, address: Address, postgres: str) -> None:
+    """Warn that one database was used: only the program knows whether the service keeps something in the other."""
+    if postgres or address.program is None:
+        used, other = ("PostgreSQL", "Redis") if postgres else ("Redis", "PostgreSQL")
+        helps = "--program instead of --postgres" if postgres else "--program"
+        say(f"Only {used} was {done}. If the service keeps states or reminders in {other}, use {helps}.", stderr=True)
 
 
 def _reminders_of(program: Any) -> ListedReminders | None:

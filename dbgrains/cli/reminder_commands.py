@@ -91,7 +91,7 @@ def reminders(
         show_json([_as_json(row) for row in rows])
     else:
         title = f"{counted(len(rows), 'reminder')} of {address.cluster}"
-        shown = table(title, "grain", "name", "method", "due", "?repeats", "state")
+        shown = table(title, "grain", "name", "method", "due (UTC)", "?repeats", "state")
         for row in rows:
             due = from_us(row.due_us).strftime("%Y-%m-%d %H:%M:%S")
             shown.add_row(f"{row.kind}/{row.identity}", row.name, row.method, due, _repeats(row), _state(row))

@@ -150,6 +150,7 @@ async def test_reminders_that_have_failed_are_listed_and_called_again():
     assert "the bank is closed" in row["error"]
     assert (retried[0], again[0], code) == (0, 1, 0)
     assert "subscription/ada is called now" in retried[1]
+    assert "(UTC)" in output
     assert "0 reminders of shop" in output
     assert (all_of_them[0], json.loads(all_of_them[1])) == (0, [])
 
