@@ -21,8 +21,8 @@ PAGE: Final = Path(__file__).parent.parent / "docs" / "figures.md"
 _HEAD: Final = """\
 # Figures
 
-Written by `make bench ARGS="--page"`. The floor is the same work by the bare parts underneath, measured in turns with
-ours: a machine's speed varies within an hour, the ratio hardly does. Each section says on what it was measured.
+Written by `make bench ARGS="--page"`. The floor is the same work by the bare parts underneath, measured alternately
+with ours: a machine's speed varies within an hour, the ratio hardly does. Each section says on what it was measured.
 """
 
 

@@ -20,7 +20,7 @@ class ActorSystemConfig:
     """Settings of one process's actors."""
 
     throughput: int = 300
-    """Messages that one actor may handle before others get their turn."""
+    """Messages that one actor may handle before other actors may run."""
 
     request_timeout_s: float = 5.0
     """Deadline of a request to an actor that names none."""

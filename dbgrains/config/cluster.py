@@ -81,7 +81,7 @@ class ClusterConfig:
     those that wait until this process has joined again. With a `waiting_line` its bounds hold for them."""
 
     retry_min_s: float = 0.02
-    """First pause between attempts to place a request that certainly did not start; jittered."""
+    """First pause between attempts to send a request that certainly did not start; jittered."""
 
     retry_max_s: float = 1.0
     """Longest pause between attempts; the pauses double up to it. A caller may notice this much later that the grain

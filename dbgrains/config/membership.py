@@ -28,7 +28,7 @@ class GossipConfig:
     """Member states in one message. What does not fit goes with the next exchange, so bytes per round stay bounded."""
 
     digest_max: int = 256
-    """Members that one message compares; in larger clusters each message compares others in turn."""
+    """Members that one message compares; in larger clusters each message compares the next ones."""
 
     message_bytes_max: int = 256 * 1024
     """Bytes of values in one message. One value may take a quarter of it."""
@@ -77,7 +77,7 @@ class FailureDetectionConfig:
     """Members that must suspect a member before it is blocked; fewer where there are not as many others."""
 
     heartbeat_expiry_s: float = 3.0
-    """A member that was not heard of for this long is asked in the next round, even if it is not its turn."""
+    """A member that was not heard of for this long is asked in the next round, even if others would come first."""
 
     list_grace_s: float = 2.0
     """A member that the provider's list leaves out stays while it is not suspected and was heard of this recently; or

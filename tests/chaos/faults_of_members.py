@@ -116,12 +116,12 @@ async def blocked(world: World, outcome: Outcome) -> None:
             return
 
     await block(0.5)
-    outcome.is_so("a member blocked for 0.5 s lives", world.members["e"].exit_code is None)
+    outcome.is_so("a member whose loop is blocked for 0.5 s lives", world.members["e"].exit_code is None)
     at = now()
     blocking = asyncio.create_task(block(60))
     code = await world.members["e"].wait(20)
     took_s = now() - at
-    outcome.is_so("one blocked for longer is ended by the kernel", code == -signal.SIGALRM, f"exit code {code}")
+    outcome.is_so("after longer it is ended by the kernel", code == -signal.SIGALRM, f"exit code {code}")
     outcome.at_most("before its lease ends", took_s, world.lease.ttl_s - 0.4)
     await world.answers(at)
     outcome.at_most("its grains are back (p99)", recovery_s(world.calls(), at), world.lease.ttl_s + 1)
