@@ -142,8 +142,6 @@ async def test_grains_that_a_released_version_has_stored_move_to_another_redis(r
             ]
 
     assert written[0] == 0, written
-    assert "Only Redis was read. If the service keeps states or reminders in PostgreSQL" in written[2], written
-    assert "Only Redis was written" in moved[2], moved
     assert json.loads(moved[1])["grains"] == len(names), moved
     assert "`dbgrains index KIND`" in " ".join(again[1].split()), again
     assert sorted(found) == sorted(names)

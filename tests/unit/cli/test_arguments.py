@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import socket
 from collections.abc import Iterator
@@ -11,6 +12,7 @@ import structlog
 from click.testing import Result
 from typer.testing import CliRunner
 
+from dbgrains import Cluster
 from dbgrains.cli.application import application
 from dbgrains.cli.output import EXIT_BAD_NEWS, EXIT_COULD_NOT_RUN
 from dbgrains.testing.redis_server import EmbeddedRedis
@@ -153,3 +155,19 @@ def test_a_shell_can_complete_commands():
     found = CliRunner().invoke(application, [], env=asked, prog_name="dbgrains")
 
     assert found.stdout.split() == ["members"]
+
+
+def test_export_and_import_without_the_program_say_that_they_have_used_redis_alone(tmp_path):
+    async def join_once(url: str) -> None:
+        async with Cluster("c", kinds=[], redis=url):
+            pass
+
+    file = str(tmp_path / "shop.jsonl")
+    with EmbeddedRedis() as redis:
+        asyncio.run(join_once(redis.url))
+        where = ("--redis", redis.url, "--cluster", "c")
+        exported, imported = run("export", "--out", file, *where), run("import", file, "--json", *where)
+
+    assert "Only Redis was read. If the service keeps states or reminders in PostgreSQL" in exported.stderr
+    assert "Only Redis was written" in imported.stderr
+    assert json.loads(imported.stdout)["grains"] == 0
