@@ -91,7 +91,7 @@ def has_given_up(sender: Sender, deadline: float | None, now: float) -> bool:
 
 
 def turn_not_reached(request: str, receiver: str) -> RequestTimeoutError:
-    """The error for a request whose deadline has passed while it waited for its turn, whoever sees that first."""
+    """The error for a request whose deadline has passed while it waited for its turn. Caller and receiver use it."""
     return RequestTimeoutError(
         f"{request} waited for its turn at {receiver} until its deadline; it did not start", outcome=Outcome.NOT_STARTED
     )
