@@ -14,7 +14,9 @@ from dbgrains import (
     ActivationFailedError,
     Cluster,
     ClusterIdentity,
+    DbgrainsError,
     Grain,
+    Outcome,
     Reminders,
     SerializationError,
     State,
@@ -29,6 +31,7 @@ from dbgrains.inspection.survey import ClusterView, Survey
 from dbgrains.reminders.memory import MemoryReminderStore
 from dbgrains.reminders.messages import QUEUE_KIND
 from dbgrains.testing.cluster_fixture import ClusterFixture, cluster_of
+from dbgrains.testing.simulation.simulation import Simulation, Stage
 from tests.waiting import until
 
 
@@ -147,6 +150,32 @@ async def test_grains_never_move_back_to_a_member_that_was_started_earlier():
         with pytest.raises(UnknownMessageTypeError, match=f"Too old for it: {last.member_id}"):
             await cluster.client.grain(New, number, timeout=2).clear()
         assert await cluster.client.grain(New, number).add("tea") == "old"
+
+
+def test_a_call_names_the_member_that_is_too_old_at_whatever_moment_its_time_ends():
+    """It goes back and forth between that member and one that says where the grain is."""
+
+    async def story(sim: Simulation) -> None:
+        await sim.open_database()
+        await sim.add_member("new")
+        kinds[:] = [Old]
+        last, client = await sim.add_member("old"), await sim.add_client("client")
+        for number in map(str, range(40)):
+            if await client.process.run(client.cluster.grain(Old, number).add("tea")) == "old":
+                break
+
+        errors = []
+        for milliseconds in range(100, 400, 3):
+            with pytest.raises(DbgrainsError) as caught:
+                await client.process.run(client.cluster.grain(New, number, timeout=milliseconds / 1000).clear())
+            errors.append(caught.value)
+
+        texts = [str(error) for error in errors if error.outcome is Outcome.NOT_STARTED]  # others were under way
+        assert len(texts) > len(errors) / 2
+        assert [text for text in texts if f"Too old for it: {last.id}" not in text] == []
+
+    kinds: list[type] = [New]
+    Simulation(Stage(kinds=lambda _: list(kinds)), seed=1).run(story)
 
 
 async def test_a_roll_back_in_the_middle_of_a_deployment_loses_no_call():
