@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import fakeredis
 import pytest
 from redis import Redis
 
@@ -21,6 +22,11 @@ REDIS_SERVERS = [
     pytest.param(Redis62, id="redis-6.2", marks=needs_redis_62),
 ]
 ALL_SERVERS = [pytest.param(EmbeddedRedis, id="valkey"), *REDIS_SERVERS]
+
+
+def fake_server() -> fakeredis.FakeServer:
+    """A fakeredis that calls itself 6.2: it has no EVALSHA_RO, which later servers are sent."""
+    return fakeredis.FakeServer(version=(6, 2))
 
 
 def promote(server: RedisServer) -> None:

@@ -13,6 +13,7 @@ from dbgrains.providers.in_memory import InMemoryAgent, InMemoryProvider
 from dbgrains.providers.redis import RedisProvider
 from dbgrains.testing.fake_server import FakeServer
 from dbgrains.testing.redis_server import RedisServer
+from tests.redis_servers import fake_server
 from tests.registries.member import provider_of, registry_of
 
 
@@ -43,7 +44,7 @@ class FakeProviderFactory:
     can_expire = True
 
     def __init__(self) -> None:
-        self.server = fakeredis.FakeServer()
+        self.server = fake_server()
 
     def client(self) -> fakeredis.FakeAsyncRedis:
         return fakeredis.FakeAsyncRedis(server=self.server)

@@ -15,6 +15,7 @@ from dbgrains.storage.memory import MemoryIdentityStorage
 from dbgrains.storage.memory_database import MemoryDatabase
 from dbgrains.storage.redis import RedisIdentityStorage
 from dbgrains.testing.redis_server import RedisServer
+from tests.redis_servers import fake_server
 
 OPERATION_TIMEOUT_S = 5.0
 """Generous: these tests ask what is answered, not how fast, and the machine may be busy."""
@@ -79,14 +80,14 @@ class MemoryFactory(Factory):
 
 
 class FakeRedisFactory(Factory):
-    """The Lua scripts on fakeredis, with a clock of its own. It has no INFO, so it cannot restart visibly."""
+    """The Lua scripts on fakeredis, with a clock of its own. It cannot restart visibly."""
 
     can_step_clock = True
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         super().__init__()
         self.time = ManualTime()
-        self.server = fakeredis.FakeServer()
+        self.server = fake_server()
         monkeypatch.setattr(server_mixin, "time", SimpleNamespace(time=self.time))
 
     def client(self) -> fakeredis.FakeAsyncRedis:

@@ -23,6 +23,7 @@ from dbgrains.storage.reminders import RedisReminderStore
 from dbgrains.storage.subscribers import RedisSubscriberStore
 from dbgrains.testing.conformance.cluster_provider import ProviderScene
 from tests.claiming import claim
+from tests.redis_servers import fake_server
 
 ROOT = Path(__file__).parents[3]
 PAGE = (ROOT / "docs/redis-keys.md").read_text()
@@ -53,7 +54,7 @@ def test_the_page_lists_every_script_and_which_only_read(folder: str):
 
 
 async def test_the_page_lists_every_key_that_is_written():
-    server = fakeredis.FakeServer()
+    server = fake_server()
 
     def client() -> fakeredis.FakeAsyncRedis:
         return fakeredis.FakeAsyncRedis(server=server)
