@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterable
 from datetime import timedelta
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, cast
 
 from msgspec.structs import replace
 
@@ -57,14 +57,14 @@ from dbgrains.reminders.messages import (
 from dbgrains.reminders.outbox import GrainOutbox, Outbox, plan_of, progress_of
 from dbgrains.reminders.queue import QueueActor
 from dbgrains.reminders.rules import Progress
-from dbgrains.reminders.store import PassesTime, ReminderChange
+from dbgrains.reminders.store import ReminderChange
 from dbgrains.sansio.identity import ClusterIdentity, from_key_form, key_form, shard_of, ulid
 
 if TYPE_CHECKING:
     from dbgrains.cluster.cluster import Cluster
     from dbgrains.grains.context import GrainContext
     from dbgrains.reminders.rules import StoredCall
-    from dbgrains.reminders.store import ReminderStore, StoredReminder
+    from dbgrains.reminders.store import PassesTime, ReminderStore, StoredReminder
 
 TEND_S: Final = 5.0
 """Interval at which a member looks after its queues, besides each time that the members change."""
@@ -323,9 +323,9 @@ class Reminders:
         For tests: a month takes as long as the calls in it. Returns when the calls have ended. Only the reminders'
         clock moves: in memory, or in PostgreSQL for a cluster of one process. ConfigError otherwise.
         """
-        store = self._store
-        if not isinstance(store, PassesTime) or (store.has_clock_per_member and self.cluster.provider is not None):
-            found = "this client keeps no reminders" if store is None else f"{store!r} has a clock of its own"
+        store = cast("PassesTime", self._store)
+        if not hasattr(store, "pass_time") or (store.has_clock_per_member and self.cluster.provider is not None):
+            found = "this client keeps no reminders" if self._store is None else f"{store!r} has a clock of its own"
             raise ConfigError(
                 f"pass_time: {found}; expected a Cluster without `redis=`, with reminders in memory or in PostgreSQL, "
                 "or cluster_of with reminders in memory"

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Final, Protocol, runtime_checkable
+from typing import Final, Protocol
 
 import msgspec
 
@@ -154,8 +154,7 @@ class ReminderStore(Protocol):
         """Wait until `due` should be asked again: at the latest after `seconds`, sooner when there may be news."""
 
 
-@runtime_checkable
-class PassesTime(Protocol):
+class PassesTime(ReminderStore, Protocol):
     """A ReminderStore whose clock a test can set forward: `Reminders.pass_time`."""
 
     @property
