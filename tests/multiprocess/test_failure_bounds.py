@@ -107,4 +107,4 @@ async def test_a_member_whose_loop_is_blocked_for_twenty_seconds_is_given_up_and
         assert member_id(blocked) not in {here.member_id for here in after.values()}
         assert "event loop stalled" in blocked.output
         assert f"identity={theirs[0]}" in blocked.output
-        assert "joined again" in blocked.output
+        await until(lambda: "joined again" in blocked.output, timeout=30.0)  # others may see it before it says so
