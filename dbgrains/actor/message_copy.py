@@ -28,7 +28,7 @@ FIXED: Final = frozenset({
 
 def is_fixed(value: Any) -> bool:
     """True if neither `value` nor anything in it can change."""
-    if value.__class__ in FIXED:
+    if value.__class__ in FIXED or _frozen_fields(value.__class__) == ():
         return True
     rest = [value]
     known: dict[int, Any] = {}  # by id: a part may stand in several places, or contain itself

@@ -254,6 +254,8 @@ class Published:
     """Answer to `Publish`: the messages were accepted; with `wait_delivered` they were also handled, except for
     `failures`."""
 
+    __dbgrains_fixed__ = True
+
     epoch: int
     sequence: int
     accepted: int

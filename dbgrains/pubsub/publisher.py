@@ -228,7 +228,7 @@ class Publisher:
         if directly and idempotency_key is not None and (digest := digest_of(content.messages(self.serializers))):
             headers = with_header(headers, DIGEST_HEADER, digest)
         try:
-            message = copied(Publish(content, wait_delivered))
+            message = Publish(content, wait_delivered)
             answer: Published | None = await request(topic, TOPIC_KIND, message, timeout, headers)
         except TopicOverloadedError:
             raise

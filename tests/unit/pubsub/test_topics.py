@@ -1072,3 +1072,22 @@ async def test_an_idle_subscriber_gets_a_batch_as_one_series_of_separate_turns(
 
         assert seen == [(number, None) for number in range(9)]
         assert len(series) == 1
+
+
+async def test_a_handler_that_cancels_its_own_task_does_not_cancel_the_turns_of_later_messages():
+    ended = []
+
+    async def handler(context: Any) -> None:
+        if context.message == 2:
+            asyncio.current_task().cancel()
+        elif context.message > 2:
+            await asyncio.sleep(0)
+        ended.append(context.message)
+
+    async with alone() as cluster:
+        await cluster.subscribe("news", handler)
+        await cluster.publisher().publish("news", 0, wait_for="delivered")
+
+        result = await cluster.publisher().publish_batch("news", range(1, 6), wait_for="delivered")
+
+        assert (ended, result.failed) == ([0, 1, 2, 3, 4, 5], 0)
