@@ -241,7 +241,7 @@ class Node:
 
         context.reenter_after(_pause(self.world.random.randrange(4)), callback)
         sender = context.sender
-        spy = sender.ungated if isinstance(sender, GatedReply) else sender
+        spy = sender.sender if isinstance(sender, GatedReply) else sender
         if isinstance(spy, Spy) and not spy.answers and context.message not in self.world.forwarded:
             spy.is_promised = True
         return _KEPT
