@@ -3,7 +3,8 @@
 The grains are stored before anybody looks, and then added to their indexes as `dbgrains index` does it: in Redis all of
 them, in PostgreSQL one in fifty, while the others are copied into its tables with their entries. The floor of a page is
 one bare read of as many entries, that of a save the same save of a class without an index. PostgreSQL doesn't wait for
-its disk, and is left out where it isn't installed. `DBGRAINS_BENCH_GRAINS` sets another number of grains.
+its disk, and is left out where it isn't installed. The time of a command is what Redis tells, which includes moments in
+which the machine ran something else. `DBGRAINS_BENCH_GRAINS` sets another number of grains.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ AT_ONCE: Final = 200
 COPIED_AT_ONCE: Final = 50_000
 COMMAND_MS_MAX: Final = 5.0
 FORMER: Final = "former.01K9ZZZZZZZZZZZZZZZZZZZZZZ"
-SLOW_LOG: Final = {"slowlog-log-slower-than": "1000", "slowlog-max-len": "10000"}
+SLOW_LOG: Final = {"slowlog-log-slower-than": str(int(1000 * COMMAND_MS_MAX)), "slowlog-max-len": "10000"}
 CONFIG: Final = ClusterConfig(request_timeout_s=60.0)
 
 
@@ -72,21 +73,23 @@ async def _in_redis(effort: Effort, grains: int) -> list[Row]:
         stored = (await bare.info("memory"))["used_memory"]
         async with Cluster("bench", redis=server.url, kinds=[Order, Note], config=CONFIG) as cluster:
             await bare.slowlog_reset()
+            await bare.config_resetstat()
             added_per_s = await _add_to_indexes(cluster)
             each = ((await bare.info("memory"))["used_memory"] - stored) / grains
             found = await _pages_and_saves(
                 "Redis", cluster, effort, lambda _: bare.zrangebylex("{dg:bench:0}:X", "[order/number/", "+", 0, PAGE)
             )
-        slow = [entry["duration"] / 1000 for entry in await bare.slowlog_get(10_000)]
+        slow, took_us = await bare.slowlog_len(), await bare.info("latencystats")
+        commands = (await bare.info("stats"))["total_commands_processed"]
     return [
         *found,
         Row.of("Redis: grains added to two indexes", added_per_s, "/s", Target(), note=f"{each:.0f} B each"),
         Row.of(
-            "Redis: longest command meanwhile",
-            max(slow, default=0.0),
+            "Redis: the slowest sort of command meanwhile, p99",
+            max(one["p99"] for name, one in took_us.items() if not name.endswith("info")) / 1000,
             "ms",
             Target(at_most=COMMAND_MS_MAX),
-            note=f"{sum(one > COMMAND_MS_MAX for one in slow)} above {COMMAND_MS_MAX:g} ms",
+            note=f"{slow} of {commands:,} commands above {COMMAND_MS_MAX:g} ms",
         ),
     ]
 

@@ -21,7 +21,7 @@ from urllib.parse import unquote
 
 from dbgrains.config import check_count, check_positive
 from dbgrains.errors import ConfigError, StorageUnavailableError
-from dbgrains.grains.state_store import SCAN_MAX, ReminderWrite
+from dbgrains.grains.state_store import ReminderWrite
 from dbgrains.redisio.client import ClientFactory, ScriptClient, as_text, load_scripts
 from dbgrains.redisio.opening import RedisAccess
 from dbgrains.redisio.url import Deployment, Password, RedisTls, parse_deployment
@@ -34,6 +34,9 @@ _LAYOUT_VERSION: Final = "1"
 
 CHANGES_MAX: Final = 64
 """Entries that one script changes: below a millisecond of the server's time."""
+
+KEYS_PER_SCAN: Final = 200
+"""Keys that one SCAN looks at. One script may then read all that were found: some 2 ms of the server's time."""
 
 PAUSE_S: Final = 0.04
 """Time between two looks at the queues that are not behind: what is due within it is read together."""
@@ -295,7 +298,7 @@ async def scan_keys(client: ScriptClient, cluster: str, part: str, pattern: str)
     for server in client.primaries():
         cursor = 0
         while True:
-            cursor, listed = await server.command("SCAN", cursor, "MATCH", f"{tag}{pattern}", "COUNT", SCAN_MAX)
+            cursor, listed = await server.command("SCAN", cursor, "MATCH", f"{tag}{pattern}", "COUNT", KEYS_PER_SCAN)
             if listed:
                 yield [as_text(key).partition(f"}}:{part}:")[2] for key in listed]
             if not (cursor := int(cursor)):
