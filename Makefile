@@ -91,8 +91,8 @@ rolling: $(VENV)/.dev  ## 20 rolling restarts of three members under load, and t
 reminders: $(VENV)/.dev  ## 100,000 reminders on three processes, a killed member, a stopped Redis and a night: make reminders ARGS="--count 1000"
 	$(BIN)/python -m tests.multiprocess.reminder_night $(ARGS)
 
-states: $(VENV)/.dev  ## 20,000 random programs for the states of grains on each store, compared with a model: make states ARGS="-k redis"
-	DBGRAINS_STATE_PROGRAMS=20000 nice $(BIN)/python -m pytest -q --timeout 0 tests/conformance/test_random_states.py $(ARGS)
+states: $(VENV)/.dev  ## an hour of random programs for states in each store, compared with a model: make states MINUTES=5 ARGS="-k redis"
+	DBGRAINS_STATE_MINUTES=$(or $(MINUTES),60) nice $(BIN)/python -m pytest -q -rP --show-capture=stdout --timeout 0 tests/conformance/test_random_states.py $(ARGS)
 
 soak: $(VENV)/.dev  ## an hour of mixed load on a member whose peers die again and again: make soak ARGS="--minutes 5"
 	$(BIN)/python -m tests.multiprocess.dying_peers $(ARGS)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import random
+import time
 import uuid
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
@@ -16,9 +17,13 @@ from dbgrains.state import session
 from dbgrains.testing.postgres_server import PostgresServer, binaries
 from dbgrains.testing.redis_server import RedisServer
 from tests.conformance.random_states import FaultyStates, Notebook, note_together, run_programs
+from tests.progress import say
 
-PROGRAMS = int(os.environ.get("DBGRAINS_STATE_PROGRAMS", "60"))
+PROGRAMS = 60
 """Per store, from the run's seed."""
+
+MINUTES = float(os.environ.get("DBGRAINS_STATE_MINUTES", "0"))
+"""More programs follow until this time is over."""
 
 PROGRAMS_PER_GRAIN = 10
 
@@ -38,12 +43,15 @@ async def cluster_with(faults: FaultyStates, **parts: object) -> AsyncIterator[C
 async def compare(seed: int, *, connects: bool = False, **parts: object) -> None:
     """Run programs from `seed` on, on several grains."""
     rng, faults = random.Random(seed), FaultyStates(seed)
+    number, until = 0, time.monotonic() + 60 * MINUTES
     async with cluster_with(faults, **parts) as cluster:
-        for number in range(0, PROGRAMS, PROGRAMS_PER_GRAIN):
+        while number < PROGRAMS or time.monotonic() < until:
             notebook = cluster.grain(Notebook, str(number), timeout=30)
             seeds = [rng.getrandbits(32) for _ in range(PROGRAMS_PER_GRAIN)]
             await run_programs(notebook, faults, seeds, connects=connects)
             await note_together(notebook, faults, [f"{number}-{one}" for one in range(8)])
+            number += PROGRAMS_PER_GRAIN
+    say(f"{number:,} programs without a difference")
 
 
 async def test_in_memory(seed: int):
