@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import sys
 import time
 from collections.abc import Callable
@@ -109,13 +110,14 @@ def _place(address: Address, postgres: str) -> GrainPlace:
         return PostgresPlace(states)
     program = address.program
     if program is None:
-        return RedisPlace(address.cluster, RedisIdentityStorage(address.redis_url or DEFAULT_REDIS_URL))
+        url = address.redis_url or DEFAULT_REDIS_URL
+        return RedisPlace(address.cluster, RedisIdentityStorage(url), tell_wait=_waiting())
     reminders = _reminders_of(program)
     if isinstance(program.states, PostgresStateStore):
         return PostgresPlace(program.states, reminders)
     storage = getattr(program.lookup, "storage", None)
     if isinstance(storage, RedisIdentityStorage):
-        return RedisPlace(program.name, storage, reminders, program.config.lease)
+        return RedisPlace(program.name, storage, reminders, program.config.lease, tell_wait=_waiting())
     raise ConfigError(f"cluster {program.name!r} keeps its states neither in Redis nor in PostgreSQL")
 
 
@@ -149,6 +151,19 @@ def _progress(what: str) -> Callable[[int], None]:
         if time.monotonic() >= told_at + TOLD_EVERY_S:
             told_at = time.monotonic()
             say(f"{count:,} {what}", stderr=True)
+
+    return tell
+
+
+def _waiting() -> Callable[[float], None]:
+    """Tells once why nothing happens, however many shards wait."""
+    is_told = False
+
+    def tell(wait_s: float) -> None:
+        nonlocal is_told
+        if not is_told:
+            is_told = True
+            say(f"Waiting {math.ceil(wait_s)} s: Redis is new, was restarted, or had no members.", stderr=True)
 
     return tell
 

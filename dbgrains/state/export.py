@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import islice
 from pathlib import Path
@@ -179,7 +179,8 @@ async def import_grains(place: GrainPlace, path: Path, *, tell: Callable[[int], 
     lines = read_export(path)
     while some := _whole_grains(lines):
         names = [key_form(parts[0].kind, parts[0].identity) for parts in some]
-        await _half_of_the_time(_import_some(place, dict(zip(names, some, strict=True)), imported))
+        tokens = await place.claim(names)  # may wait for a quarantine: that is no work, and needs no pause
+        await _half_of_the_time(_import_some(place, dict(zip(names, some, strict=True)), tokens, imported))
         tell(imported.grains + imported.known)
     return imported
 
@@ -197,8 +198,10 @@ def _whole_grains(lines: Iterator[ExportedGrain]) -> list[list[ExportedGrain]]:
     return found
 
 
-async def _import_some(place: GrainPlace, grains: dict[str, list[ExportedGrain]], imported: Imported) -> None:
-    tokens = await place.claim(list(grains))
+async def _import_some(
+    place: GrainPlace, grains: dict[str, list[ExportedGrain]], tokens: Mapping[str, int], imported: Imported
+) -> None:
+    """Write the grains that were claimed, and give them back."""
     try:
         results = await asyncio.gather(*(_write(place, name, token, grains[name]) for name, token in tokens.items()))
     finally:

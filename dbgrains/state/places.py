@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import socket
 from collections import defaultdict
-from collections.abc import AsyncIterator, Collection, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Final, Protocol
 
@@ -69,7 +69,8 @@ class GrainPlace(Protocol):
 class RedisPlace:
     """The states and reminders beside the records of a `RedisIdentityStorage`, which isn't started.
 
-    `reminders` are those that are kept there, too, unless others are given.
+    `reminders` are those that are kept there, too, unless others are given. `tell_wait` gets the seconds for which
+    claims have to wait because of a quarantine.
     """
 
     def __init__(
@@ -78,7 +79,10 @@ class RedisPlace:
         storage: RedisIdentityStorage,
         reminders: ListedReminders | None = None,
         lease: LeaseConfig | None = None,
+        *,
+        tell_wait: Callable[[float], None] = lambda _: None,
     ) -> None:
+        self._tell_wait = tell_wait
         self._cluster = cluster
         self._storage = storage
         self._lease = LeaseConfig() if lease is None else lease
@@ -169,7 +173,9 @@ class RedisPlace:
                     case other:
                         raise StorageUnavailableError(f"{grain} could not be claimed: {other}. Repeat the command")
             left = waiting
-            await asyncio.sleep(wait_s)
+            if waiting:
+                self._tell_wait(wait_s)
+                await asyncio.sleep(wait_s)
         return tokens
 
     async def _join(self, shard: int) -> LeaseReply:

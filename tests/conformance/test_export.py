@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 import uuid
 from collections.abc import AsyncIterator, Sequence
 from datetime import timedelta
@@ -404,3 +405,17 @@ async def test_an_export_and_an_import_that_were_stopped_go_on(tmp_path: Path, v
     assert (found.others, found.grains + found.known) == ([], 3)
     async with in_redis(target, valkey.url) as cluster:
         assert await seen_in(cluster, [MANY]) == [(MANY, MANY, [f"{MANY} lines"], 1, 2)]
+
+
+async def test_an_import_into_a_new_redis_tells_that_it_waits_and_waits_once(tmp_path: Path, valkey: RedisServer):
+    name, path, waits = f"new-{uuid.uuid4().hex[:8]}", tmp_path / "carts.jsonl", list[float]()
+    with ExportWriter(path, Head(FORMAT, name, "")) as writer:
+        writer.write(ExportedGrain("cart", "ada"))
+        writer.finish()
+    place = RedisPlace(name, RedisIdentityStorage(valkey.url), lease=LeaseConfig.fast(), tell_wait=waits.append)
+    began = time.monotonic()
+
+    found = await imported(place, path)
+
+    assert found == Imported(1)
+    assert time.monotonic() - began < 2 * sum(waits)
