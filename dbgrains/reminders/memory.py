@@ -183,6 +183,8 @@ class MemoryReminderStore:
         self._boot_s = 0.0
         """Time of day less that of the machine's own clock, when the two were last compared."""
         self._waiting: set[asyncio.Future[None]] = set()
+        self._up_to_date: set[int] = set()
+        """Queues whose last `wait` has ended after the last change. The others may have missed it."""
 
     @property
     def queues(self) -> int:
@@ -280,12 +282,14 @@ class MemoryReminderStore:
         news: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._waiting.add(news)
         try:
-            await asyncio.wait((news,), timeout=seconds)
+            await asyncio.wait((news,), timeout=seconds if queue in self._up_to_date else 0)
         finally:
+            self._up_to_date.add(queue)
             self._waiting.discard(news)
             news.cancel()
 
     def _wake(self) -> None:
+        self._up_to_date.clear()
         for news in self._waiting:
             if not news.done():
                 news.set_result(None)
