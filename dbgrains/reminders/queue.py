@@ -5,7 +5,7 @@ on. So no reminder is called by two members at once, unless a lease has just bee
 
 The queue is read forwards, page by page, without changing it. A reminder stays where it is until its call has ended,
 and is then written with its next moment. So nothing must be cleaned up after a crash: the next member finds what is
-unfinished, and calls again. Now and then the queue is read from its beginning, in case the database has gone back to an
+unfinished, and calls again. Now and then what was read before is checked, in case the database has gone back to an
 earlier state.
 
 A grain that is slow, or hangs, holds up no other: the queue is read past what would wait for it, and read again from
@@ -87,7 +87,10 @@ STEP_S: Final = 2.0
 """Difference from which the store's clock counts as set back."""
 
 REREAD_S: Final = 30.0
-"""Interval at which the queue is read from its beginning."""
+"""Pause between two checks of what was read before."""
+
+REREAD_PAGE_S: Final = 1.0
+"""Pause between the pages of such a check. Millions of calls may wait there, and the rest of the queue must go on."""
 
 EMPTY_S: Final = 60.0
 """Time after which a queue without reminders ends."""
@@ -210,17 +213,17 @@ class QueueActor:
 
     async def _read_for_ever(self) -> None:
         loop = asyncio.get_running_loop()
-        reread_at = loop.time() + REREAD_S
+        reread_at, reread_from = loop.time() + REREAD_S, None
         is_away = False
         while not self._is_ending:
             room = await self._wait_for_room()
             if not self._cell.may_act:
                 await asyncio.sleep(PAUSE_S)
                 continue
-            if loop.time() >= reread_at:
-                self._begin_anew()
-                reread_at = loop.time() + REREAD_S
             try:
+                if loop.time() >= reread_at:
+                    reread_from = await self._reread_page(reread_from or Place())
+                    reread_at = loop.time() + (REREAD_S if reread_from is None else REREAD_PAGE_S)
                 wait_s = await self._read_page(room)
             except DbgrainsError as error:
                 if not is_away:
@@ -285,6 +288,20 @@ class QueueActor:
         if not self._calls and asyncio.get_running_loop().time() - self._asked_at > EMPTY_S:
             self._cell.deactivate()
         return EMPTY_S
+
+    async def _reread_page(self, place: Place) -> Place | None:
+        """Begin anew if a reminder has appeared in what was read before. Returns where to go on; None at the end."""
+        async with self._lock:
+            page = await self._store.due(self._queue, place, PAGE_MAX)
+            for at_us, reminder in page.due:
+                key = reminder.grain, reminder.name
+                if at_us > self._place.at_us:
+                    return None
+                if key not in self._calls and receiver_of(reminder, reminder.read()[0]) not in self._passed:
+                    self._begin_anew()
+                    return None
+                place = Place(at_us, key)
+        return place if page.is_full else None
 
     def _has_passed(self, receiver: ClusterIdentity, at_us: int) -> bool:
         """Read past a reminder if its receiver has too many calls, or others that come first were passed."""
