@@ -7,6 +7,9 @@
 A message is accepted when it is in the log, and the positions of the subscribers are stored there as well. So nothing
 here must be handed over when the activation ends, and nothing is lost with it: the next one goes on from the positions.
 Idempotency keys are in the log with their messages, so the next one also knows a publish whose answer was lost.
+
+Each activation writes under its own epoch, and goes on with the numbers of the log. If the database has lost its newest
+writes, some numbers are given again, but no position is.
 """
 
 from __future__ import annotations
@@ -92,6 +95,8 @@ RETRY_MIN_S: Final = 0.05
 
 RETRY_MAX_S: Final = 1.0
 
+BEFORE_ALL: Final = Position(0, 0)
+
 
 class KeptTopic:
     """`subscribe` adds the subscribers. `on_removed` makes a removal durable; `on_replaced` is called when another
@@ -111,9 +116,11 @@ class KeptTopic:
         self.topic = topic
         self.epoch = opened.epoch
         self.kept_epoch = opened.epoch
-        """The epoch in which the numbers began."""
+        """The epoch in the positions of the messages that this activation writes."""
         self.sequence = opened.sequence
         """The number of the last message that was accepted."""
+        self._before = Position(0, opened.sequence)
+        """The end of what earlier activations have written."""
         self._first = opened.sequence + 1
         """The number of the oldest message when the log was last looked at."""
         self.by_key: dict[str, Reader] = {}
@@ -127,7 +134,6 @@ class KeptTopic:
         self.reading = 0
         """Subscribers that are behind."""
         self.old_readers = asyncio.Semaphore(OLD_READERS_MAX)
-        self.failures = FailureReports(topic, opened.epoch, runtime)
         self._runtime = runtime
         self._config = runtime.config
         self._now = runtime.system.now
@@ -139,13 +145,13 @@ class KeptTopic:
         self._on_removed = on_removed
         self._on_replaced = on_replaced
         self._positions: Mapping[str, Position] = {}
-        self._starts: dict[str, int] = {}
+        self._starts: dict[str, Position] = {}
         """Positions at which new subscribers begin."""
         self._unwritten: deque[HeldPublish] = deque()
         self._unwritten_count = self._unwritten_bytes = 0
         self._is_writing = False
-        self._earlier: dict[bytes, tuple[int, int, int]] = {}
-        """The last publishes of earlier activations by their keys: first number, count, and moment in ms."""
+        self._earlier: dict[bytes, tuple[Position, int, int]] = {}
+        """The last publishes of earlier activations by their keys: first position, count, and moment in ms."""
         self._key_ttl_ms = int(runtime.cluster.config.idempotency_ttl_s * 1000)
         self._line: WaitingLine[HeldPublish] = WaitingLine(runtime.system.waiting_lines, self._refuse, self._describe)
         self._recent: list[KeptBatch] = []
@@ -171,8 +177,9 @@ class KeptTopic:
         summary = await self.look()
         if summary is not None:
             # The last activation may have handed on a larger number than the log has, if the database lost some writes.
-            self.kept_epoch, self.sequence = summary.last.epoch, max(summary.last.sequence, self.sequence)
-            self.failures.epoch, self._at_ms = self.kept_epoch, summary.at_ms
+            self.sequence, self._at_ms = max(summary.last.sequence, self.sequence), summary.at_ms
+            self._before = Position(summary.last.epoch, self.sequence)
+            self.kept_epoch = max(self.epoch, summary.last.epoch)  # positions must grow, whatever clocks have done
             if self._is_remembered(summary.at_ms):
                 await self._read_keys(summary.size_bytes)
         self._positions = await self._log.positions(self.topic)
@@ -181,12 +188,15 @@ class KeptTopic:
     async def _read_keys(self, size_bytes: int) -> None:
         """Read the keys of about as many of the last messages as stay in memory. The log has `size_bytes`."""
         count = min(RECENT_COUNT_MAX, 1 + self.kept_count * RECENT_BYTES_MAX // max(1, size_bytes))
-        after = Position(self.kept_epoch, max(0, self.sequence - count))
-        while after.sequence < self.sequence and (batches := await self._log.read(self.topic, after, READ_BYTES)):
+        after = await self._log.find(self.topic, int(self._runtime.system.clock.wall() * 1000) - self._key_ttl_ms)
+        while after < self._before:
+            after = Position(after.epoch, max(after.sequence, self.sequence - count))
+            if not (batches := await self._log.read(self.topic, after, READ_BYTES)):
+                break
             for batch in batches:
                 first = batch.last.sequence - batch.count + 1
                 for key in read_stored_keys(batch.data) if isinstance(batch.data, bytes) else ():
-                    self._earlier[key.digest] = first + key.offset, key.length, batch.at_ms
+                    self._earlier[key.digest] = Position(batch.last.epoch, first + key.offset), key.length, batch.at_ms
             after = batches[-1].last
 
     def _is_remembered(self, at_ms: int) -> bool:
@@ -219,7 +229,7 @@ class KeptTopic:
         if key in self._earlier:
             first, count, at_ms = self._earlier[key]
             if self._is_remembered(at_ms):
-                return Published(self.kept_epoch, first, count, len(self.by_key), is_only_accepted=True)
+                return Published(first.epoch, first.sequence, count, len(self.by_key), is_only_accepted=True)
         if publish.wait_delivered:  # the next activation would not know who has failed, so it takes the messages again
             held = HeldPublish(publish, sender, headers.get(CHAIN_HEADER))
         else:
@@ -397,21 +407,23 @@ class KeptTopic:
 
     # --- reading ------------------------------------------------------------------------------------------
 
-    def is_recent(self, after: int) -> bool:
-        """True if what follows message `after` is in memory."""
-        return bool(self._recent) and self._recent[0].first <= after + 1
+    def is_recent(self, after: Position) -> bool:
+        """True if what follows a position is in memory."""
+        after = self._in_log(after)
+        return after.epoch == self.kept_epoch and bool(self._recent) and self._recent[0].first <= after.sequence + 1
 
-    async def after(self, after: int) -> Sequence[KeptBatch]:
-        """Some of the messages that follow message `after`, without a hole between them. Empty: all have expired."""
-        batches = self._recent_after(after) if self.is_recent(after) else await self._stored_after(after)
-        if batches and (older := after + 1 - batches[0].first) > 0:
+    async def after(self, after: Position) -> Sequence[KeptBatch]:
+        """Some of the messages that follow a position, without a hole between them. Empty: all have expired."""
+        after = self._in_log(after)
+        batches = self._recent_after(after.sequence) if self.is_recent(after) else await self._stored_after(after)
+        if batches and batches[0].last.epoch == after.epoch and (older := after.sequence + 1 - batches[0].first) > 0:
             content = batches[0].content
             batches[0] = replace(batches[0], content=content.part(older, len(content)))
         return batches
 
-    async def _stored_after(self, after: int) -> list[KeptBatch]:
+    async def _stored_after(self, after: Position) -> list[KeptBatch]:
         found: list[KeptBatch] = []
-        for one in await self._log.read(self.topic, Position(self.kept_epoch, after), self._read_bytes):
+        for one in await self._log.read(self.topic, after, self._read_bytes):
             if one.last.sequence > self.sequence:
                 break  # this topic doesn't know yet that it is written, so its publishers can't be told of deliveries
             if found and one.last.sequence - one.count != found[-1].last.sequence:
@@ -433,29 +445,37 @@ class KeptTopic:
     async def read(self, asked: ReadKept) -> KeptMessages:
         """Answer a reader that is no subscriber."""
         after = await self._place_of(asked.start)
-        if after >= self.sequence:
+        if after.sequence >= self.sequence:
             await asyncio.wait((self._written,), timeout=asked.wait_s)
-        if after >= self.sequence:
-            return KeptMessages([], str(Position(self.kept_epoch, after)))
+        if after.sequence >= self.sequence:
+            return KeptMessages([], str(after))
         last = self.sequence
         batches = await self.after(after)
         return KeptMessages(batches, str(batches[-1].last if batches else Position(self.kept_epoch, last)))
 
-    async def _place_of(self, start: str) -> int:
-        """The number after which a reader begins. ValueError for a text that names no place."""
+    async def _place_of(self, start: str) -> Position:
+        """The position after which a reader begins. ValueError for a text that names no place."""
         if not start:
-            return self.sequence
+            return Position(self.kept_epoch, self.sequence)
         if start == FIRST:
-            return self._number_of(None)
+            return self._in_log(BEFORE_ALL)
         position = await self._log.find(self.topic, int(start[1:])) if start.startswith("@") else Position.of(start)
-        return self._number_of(position)
+        return self._in_log(position)
 
-    def _number_of(self, position: Position | None) -> int:
-        """The number after which a reader with this position goes on. All that is kept is new to one without a
-        position, or with one of another epoch."""
-        if position is None or position.epoch != self.kept_epoch:
-            return self._first - 1
-        return min(position.sequence, self.sequence)
+    def _in_log(self, position: Position) -> Position:
+        """The position after which a reader goes on. Its number is smaller than `sequence` if anything follows it.
+
+        The message at `position` may be one that the database has lost, and others may have its number by now. All that
+        is kept is new to a reader with a later epoch.
+        """
+        before = self._before
+        if position == BEFORE_ALL or position.epoch > self.kept_epoch:
+            return Position(self.kept_epoch if self._first > before.sequence else 0, self._first - 1)
+        if position < before:
+            return Position(position.epoch, min(position.sequence, before.sequence - 1))
+        if position.epoch < self.kept_epoch:
+            return Position(self.kept_epoch, before.sequence)
+        return position if position.sequence <= self.sequence else Position(self.kept_epoch, self.sequence)
 
     def _content(self, batch: StoredBatch) -> Content:
         data: Any = batch.data
@@ -484,7 +504,7 @@ class KeptTopic:
             known.subscription = subscription
             return
         if start is None:
-            start = self._number_of(self._positions.get(key))
+            start = self._in_log(self._positions.get(key, BEFORE_ALL))
         self.by_key[key] = reader = Reader(self, subscription, start, self._runtime)
         reader.wake()
 
@@ -501,11 +521,11 @@ class KeptTopic:
         if self.by_key.get(reader.key) is reader:
             self.unsubscribe(reader.key, gone=True)
             self._on_removed(reader.subscription)
-            self.failures.report_removed(reader, reason)
+            FailureReports(self.topic, self.epoch, self._runtime).report_removed(reader, reason)
 
-    def move(self, key: str, sequence: int | None) -> None:
+    def move(self, key: str, position: Position | None) -> None:
         """Store soon how far a subscriber is. None: forget it."""
-        self._moved[key] = None if sequence is None else Position(self.kept_epoch, sequence)
+        self._moved[key] = position
         if self._saver is None and not self.is_closed:
             self._saver = self._runtime.run(self._save(), "positions")
 
@@ -574,7 +594,7 @@ class KeptTopic:
             True,
             timeout_s,
             self._runtime.address,
-            self.kept_epoch,
+            reader.epoch,
         )
         try:
             if place == LOCAL:  # turns of subscribers must not be nested in this task
@@ -700,7 +720,7 @@ class KeptTopic:
         under_way = {one.reader.key for one in self._under_way.values()}
         for key, reader in self.by_key.items():
             if self.is_ending and not reader.ordered and reader.position < self.sequence and key not in under_way:
-                self.move(key, reader.position)
+                self.move(key, reader.cursor)
 
     def give_up(self, reason: str) -> Iterator[None]:
         """Accept nothing more. What was not delivered is in the log."""

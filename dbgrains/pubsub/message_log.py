@@ -1,8 +1,8 @@
 """MessageLog: what a database does for the messages that topics keep, and a log in memory.
 
 A topic writes its messages in batches, each under the position of its last message. The numbers have no holes, and go
-on from one activation of the topic to the next. They begin again only in a log that was lost or has expired: then the
-epoch in the positions is larger. So a position is never given to two messages.
+on from one activation of the topic to the next, each of which writes under a larger epoch. So a position is never
+given to two messages, even if the log was lost, or its end.
 
 Only the present activation of a topic may change its log: every change names the epoch under which the topic has opened
 its list of subscribers (`subscriber_store`), and is refused after the topic was opened again.

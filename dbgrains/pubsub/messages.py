@@ -178,7 +178,7 @@ class TopicMessage:
     """Number of the message in its topic: the next message has the next one, while `epoch` stays the same."""
 
     epoch: int
-    """The topic's activation; larger for each later one. A topic that keeps its messages has one for all of them."""
+    """The activation of the topic that accepted the message; larger for each later one."""
 
     @property
     def position(self) -> str:
@@ -432,7 +432,7 @@ class Deliver:
     timeout_s: float
     report_to: PID
     kept_epoch: int = 0
-    """Of a topic that keeps its messages: the epoch in which their numbers began."""
+    """Of a topic that keeps its messages: the epoch in which they were accepted."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -17,6 +17,8 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
+from collections.abc import Sequence
+from itertools import groupby
 from typing import TYPE_CHECKING, Final
 
 from dbgrains.actor.pid import PID
@@ -29,10 +31,10 @@ from dbgrains.errors import (
     RequestTimeoutError,
     UnknownMessageTypeError,
 )
-from dbgrains.pubsub.backlog import BatchSlice, PublishedBatch
-from dbgrains.pubsub.messages import Content, PartialDelivery, describe
+from dbgrains.pubsub.backlog import BatchSlice, FailureReports, PublishedBatch
+from dbgrains.pubsub.messages import Content, KeptBatch, PartialDelivery, describe
 from dbgrains.pubsub.redelivery import NOT_BEGUN
-from dbgrains.pubsub.rules import LOSSES_MAX, Retry, after_failure
+from dbgrains.pubsub.rules import LOSSES_MAX, Position, Retry, after_failure
 from dbgrains.pubsub.searches import LONG_S
 from dbgrains.pubsub.subscribers import CLIENT_PREFIX, LOCAL
 from dbgrains.pubsub.subscription import AT_LEAST_ONCE
@@ -52,11 +54,15 @@ LEASE_POLL_S: Final = 0.25
 class Reader:
     """One subscriber, and how far it is."""
 
-    def __init__(self, topic: KeptTopic, subscription: TopicSubscription, position: int, runtime: TopicRuntime) -> None:
+    def __init__(
+        self, topic: KeptTopic, subscription: TopicSubscription, after: Position, runtime: TopicRuntime
+    ) -> None:
         self.key = subscription.key
         self.subscription = subscription
-        self.position = position
+        self.position = after.sequence
         """The number of the last message that it is done with."""
+        self.epoch = after.epoch
+        """The epoch of that message, or of the next ones when they are being handed over."""
         self._stored = 0
         """The position that is stored for it, or soon will be."""
         self.awaited: deque[PublishedBatch] = deque()
@@ -82,6 +88,11 @@ class Reader:
     @property
     def ordered(self) -> bool:
         return self.subscription.guarantee == AT_LEAST_ONCE
+
+    @property
+    def cursor(self) -> Position:
+        """The position after which it goes on."""
+        return Position(self.epoch, self.position)
 
     @property
     def _is_behind(self) -> bool:
@@ -115,7 +126,7 @@ class Reader:
                     continue
                 try:
                     place = await self._find()
-                    if topic.is_recent(self.position):
+                    if topic.is_recent(self.cursor):
                         pause_s = await self._go_on(place)
                     else:
                         pause_s = await self._go_on_with_old(place)
@@ -149,16 +160,24 @@ class Reader:
     async def _go_on(self, place: tuple[str, str]) -> float:
         """Bring what comes next to the subscriber at `place`. Returns the pause after it."""
         last = self._topic.sequence
-        batches = await self._topic.after(self.position)
-        self._miss(batches[0].first - 1 if batches else last)
-        if not batches:
-            return 0.0
+        batches = await self._topic.after(self.cursor)
+        self.epoch, last = (batches[0].last.epoch, batches[0].first - 1) if batches else (self._topic.kept_epoch, last)
+        self.position = min(self.position, last)  # the database may have lost messages that it has got
+        self._miss(last)
         if self._call_chain is not None:  # calls that wait for different publishes have deliveries of their own
             batches = batches[:1]
+        for _, of_one_epoch in groupby(batches, lambda batch: batch.last.epoch):
+            if pause_s := await self._bring(list(of_one_epoch), place):
+                return pause_s
+        return 0.0
+
+    async def _bring(self, batches: Sequence[KeptBatch], place: tuple[str, str]) -> float:
+        """Hand over batches of one epoch, until all are done or a pause is needed. Returns the pause."""
         first, content = batches[0].first, Content.joined([batch.content for batch in batches])
         last = first + len(content) - 1
         pause_s = 0.0
         while self._is_behind and self.position < last and not pause_s:
+            self.epoch = batches[0].last.epoch
             if not self.ordered and self._stored <= self.position:
                 self._store(min(self.position + DELIVERY_COUNT_MAX, last))
                 await self._topic.moved()
@@ -231,9 +250,14 @@ class Reader:
 
     def _store(self, position: int) -> None:
         self._stored = position
-        self._topic.move(self.key, position)
+        self._topic.move(self.key, Position(self.epoch, position))
 
     # --- what was not handled -----------------------------------------------------------------------------
+
+    @property
+    def _failures(self) -> FailureReports:
+        """Reports with the epoch of the messages that are being handed over."""
+        return FailureReports(self._topic.topic, self.epoch, self._runtime)
 
     def _miss(self, last: int) -> None:
         """Report the messages up to this one, which are kept no longer, and go on behind them."""
@@ -241,7 +265,7 @@ class Reader:
         while self.position < last:
             count = min(last, self._end_of_publish) - self.position
             part = self._slice(self.position + 1, Content((), ()))
-            self._topic.failures.report_failure(self, part, count, "NotHereError", text)
+            self._failures.report_failure(self, part, count, "NotHereError", text)
             self._advance(self.position + count)
 
     def _refused(self, error: DbgrainsError) -> float:
@@ -249,7 +273,7 @@ class Reader:
         self._refusals += 1
         if not isinstance(self.subscription.subscriber, PID):
             self.place = None
-        self._topic.failures.publish_failure(self, *describe(error))
+        self._failures.publish_failure(self, *describe(error))
         return backoff_s(
             self._refusals - 1,
             first_s=self._config.retry_min_s,
@@ -291,7 +315,7 @@ class Reader:
         if partial.error_type == RequestTimeoutError.__name__:
             self.timeouts += 1
         if not partial.again:  # at most once: the others were handled
-            self._topic.failures.report_failure(
+            self._failures.report_failure(
                 self, self._slice(first + partial.position, content, partial.position), partial.failed,
                 partial.error_type, partial.text,
             )  # fmt: skip
@@ -334,7 +358,7 @@ class Reader:
         if not isinstance(step, Retry):
             return self._give_up(first, content, step.count, error_type, text, ran=ran)
         self._runtime.statistics.redelivered += 1
-        self._topic.failures.publish_failure(self, error_type, text)
+        self._failures.publish_failure(self, error_type, text)
         who, place = self.subscription.subscriber, self.place
         if error_type == UnknownMessageTypeError.__name__ and not isinstance(who, PID) and place is not None:
             self._runtime.move_to_newer(who, place, self.attempts)
@@ -346,10 +370,9 @@ class Reader:
         """Go on behind messages that the subscriber did not handle."""
         part = self._slice(first, content)
         if self.ordered:
-            self._topic.failures.dead_letter(
-                self, BatchSlice.of(PublishedBatch(first, content, 1, 0.0)), count, error_type, text, ran=ran
-            )
-        self._topic.failures.report_failure(self, part, count, error_type, text)
+            letters = BatchSlice.of(PublishedBatch(first, content, 1, 0.0))
+            self._failures.dead_letter(self, letters, count, error_type, text, ran=ran)
+        self._failures.report_failure(self, part, count, error_type, text)
         self._advance(first + count - 1)
         return 0.0
 

@@ -24,7 +24,7 @@ PREFIX: Final = "@topic "
 """Begins the names of notes. No state has a name with a space."""
 
 EPOCHS_MAX: Final = 4
-"""Epochs of one topic that are remembered. A topic has a new one after it was lost."""
+"""Epochs of one topic that are remembered, the latest ones. Messages that are older than all of them are done."""
 
 TOPICS_MAX: Final = 1_000
 """Topics that are remembered: all notes are read when the grain starts."""
@@ -45,11 +45,11 @@ class MessageNotes:
         """
         name = PREFIX + encoded(message.topic)
         known = self._notes.get(name, {})
-        if message.sequence <= known.get(message.epoch, 0):
+        is_older = len(known) >= EPOCHS_MAX and message.epoch < min(known)
+        if is_older or message.sequence <= known.get(message.epoch, 0):
             await self._session.check_stored(name)
             return False
-        others = [(epoch, number) for epoch, number in known.items() if epoch != message.epoch]
-        noted = dict([*others[1 - EPOCHS_MAX :], (message.epoch, message.sequence)])
+        noted = dict(sorted({**known, message.epoch: message.sequence}.items())[-EPOCHS_MAX:])
         values: dict[str, bytes | None] = {name: " ".join(f"{one}-{noted[one]}" for one in noted).encode()}
         if name not in self._notes and len(self._notes) >= TOPICS_MAX:
             values[next(iter(self._notes))] = None

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from dbgrains import BatchingProducerConfig, ClusterState, Grain, State, Topics, atomic
+from dbgrains import BatchingProducerConfig, Cluster, ClusterState, Grain, State, Topics, atomic
 from dbgrains.errors import DbgrainsError, FencedError, NoReplyError, StorageUnavailableError, UnreachableError
 from dbgrains.pubsub.message_log import Changed, StoredBatch
 from dbgrains.pubsub.messages import TOPIC_KIND
@@ -153,6 +153,62 @@ async def test_a_message_that_comes_again_counts_once_in_an_atomic_method():
         await cluster.client.publisher().publish("kept", Number(2), wait_for="delivered")
 
         assert await ledger.numbers() == [0, 1, 2]
+
+
+async def end_topic(member: Cluster) -> None:
+    member.pubsub._runtime.topics["kept"]._cell.deactivate()
+    await until(lambda: not member.pubsub.statistics().topics)
+
+
+@pytest.mark.parametrize("guarantee", ["at_most_once", "at_least_once"])
+async def test_no_message_is_skipped_after_the_database_has_lost_its_newest_writes(guarantee: Any):
+    store, collector = MemorySubscriberStore(), Collector()
+    async with members(store, 1) as cluster:
+        client, ledger = cluster.client, cluster.client.grain(Ledger, "all")
+        await ledger.begin()
+        await client.subscribe("kept", collector, guarantee=guarantee)
+        for number in (1, 2, 3):
+            await client.publisher().publish("kept", Number(number), wait_for="delivered")
+        await end_topic(cluster.members[0])
+        store._lists["kept"].sequence = 0  # as if it had been killed
+        for _ in (3, 2):
+            store.log._logs["kept"].batches.pop()
+
+        for number in (4, 5, 6):
+            await client.publisher().publish("kept", Number(number), wait_for="delivered")
+            await end_topic(cluster.members[0])
+
+        assert [message.value for message in collector.messages] == await ledger.numbers() == [1, 2, 3, 4, 5, 6]
+        messages = client.messages("kept", after=collector.origins[2].position)
+        assert [(await anext(messages)).value.value for _ in range(3)] == [4, 5, 6]
+
+
+async def test_messages_of_many_activations_that_come_again_count_once():
+    store, collector = MemorySubscriberStore(), Collector()
+    async with members(store, 1) as cluster:
+        client, ledger, gaps = cluster.client, cluster.client.grain(Ledger, "all"), list[Any]()
+        await ledger.begin()
+        await client.subscribe("kept", collector, guarantee="at_least_once", on_gap=gaps.append)
+        for number in range(7):
+            await client.publisher().publish("kept", Number(number), wait_for="delivered")
+            await end_topic(cluster.members[0])
+        store.log._logs["kept"].positions.clear()
+        cluster.members[0].pubsub._runtime.delivery._topics.clear()  # as in another process
+
+        await client.publisher().publish("kept", Number(7), wait_for="delivered")
+
+        assert [message.value for message in collector.messages] == await ledger.numbers() == list(range(8))
+        assert not gaps
+
+
+async def test_a_key_is_known_after_several_activations():
+    async with members(MemorySubscriberStore(), 1) as cluster:
+        publish, results = cluster.client.publisher().publish, []
+        for number in (1, 2, 3, 1, 2, 3):
+            results.append(await publish("kept", Number(number), idempotency_key=f"order {number}"))
+            await end_topic(cluster.members[0])
+
+        assert results[:3] == results[3:]
 
 
 class Splitter(Grain, kind="splitter"):

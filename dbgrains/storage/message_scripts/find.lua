@@ -10,19 +10,21 @@ local last = redis.call('XREVRANGE', KEYS[1], '+', '-', 'COUNT', 1)[1]
 if tonumber(last[2][2]) < tonumber(ARGV[1]) then
     return last[1]
 end
-local epoch, low = string.match(first[1], '(%d+)-(%d+)')
-local high = string.match(last[1], '%-(%d+)')
-low, high = tonumber(low), tonumber(high)
 local found = first[1]
--- A batch that ends at or after `middle`: is it from before the moment?
-while low < high do
-    local middle = math.floor((low + high + 1) / 2)
-    local entry = redis.call('XRANGE', KEYS[1], epoch .. '-' .. string.format('%.0f', middle), '+', 'COUNT', 1)[1]
-    if tonumber(entry[2][2]) < tonumber(ARGV[1]) then
-        found = entry[1]
-        low = tonumber(string.match(entry[1], '%-(%d+)'))
-    else
-        high = middle - 1
+-- Returns the largest number from `low` to `high` at whose position, or next after it, there is a batch from before the moment.
+local function search(form, low, high)
+    while low < high do
+        local middle = math.floor((low + high + 1) / 2)
+        local entry = redis.call('XRANGE', KEYS[1], string.format(form, middle), '+', 'COUNT', 1)[1]
+        if tonumber(entry[2][2]) < tonumber(ARGV[1]) then
+            found, low = entry[1], middle
+        else
+            high = middle - 1
+        end
     end
+    return low
 end
+local last_epoch, last_number = string.match(last[1], '(%d+)-(%d+)')
+local epoch = search('%.0f-0', tonumber(string.match(first[1], '%d+')), tonumber(last_epoch))
+search(string.format('%.0f', epoch) .. '-%.0f', tonumber(string.match(found, '%-(%d+)')), tonumber(last_number))
 return found

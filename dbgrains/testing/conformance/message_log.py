@@ -114,7 +114,8 @@ class MessageLogSuite:
             last = 0
             for number in range(1, 40):
                 last += number % 7 + 1
-                await log.append("orders", epoch, batch(last, number % 7 + 1, at_ms=number // 3 * 10), KEEP_S)
+                position = Position(EPOCH + number // 8 * 12_345, last)
+                await log.append("orders", epoch, StoredBatch(position, number % 7 + 1, number // 3 * 10, b"x"), KEEP_S)
             batches = await log.read("orders", Position(0, 0), MUCH)
 
             for at_ms in range(0, 141, 5):
