@@ -82,7 +82,7 @@ class IdempotencyCache:
             else:
                 run.join(sender, deadline)
             return None
-        if len(self) >= self._count_max and not self._make_room():
+        if len(self) >= self._count_max and not self._forget_unanswered() and not self._make_room():
             sender.fail(OverloadedError(f"{len(self)} requests with an idempotency key are running here already"))
             return None
         run = self._running[key] = _Run(self, key, sender, deadline, digest)
@@ -133,6 +133,14 @@ class IdempotencyCache:
         while self._ended and next(iter(self._ended.values())).ended_at <= oldest_allowed:
             self._make_room()
 
+    def _forget_unanswered(self) -> bool:
+        """Forget runs for which no caller has waited for `ttl_s`: they may never end. False if there are none."""
+        oldest_allowed = self._now() - self.ttl_s
+        keys = [key for key, run in self._running.items() if run.asked_until <= oldest_allowed and run.abandoned]
+        for key in keys:
+            del self._running[key]
+        return bool(keys)
+
     def _make_room(self) -> bool:
         """Forget the run that has ended first. False if all are still going on."""
         if not self._ended:
@@ -145,7 +153,10 @@ class IdempotencyCache:
 class _Run(ReplyTo):
     """One run, and the callers that wait for its answer."""
 
-    __slots__ = ("_book", "_by_pid", "_error", "_headers", "_reply", "_waiting", "digest", "ended_at", "key", "size")
+    __slots__ = (
+        "_book", "_by_pid", "_error", "_headers", "_reply", "_waiting", "asked_until", "digest", "ended_at", "key",
+        "size",
+    )  # fmt: skip
 
     def __init__(
         self, book: IdempotencyCache, key: str, sender: ReplyTo, deadline: float | None, digest: bytes | str | None
@@ -156,6 +167,8 @@ class _Run(ReplyTo):
         """Bytes of the answer, as far as it has some."""
         self.ended_at = 0.0
         """0 while it is going on."""
+        self.asked_until = deadline or book.now()
+        """The last deadline of its callers."""
         self._book = book
         self._waiting = [(sender, deadline)]
         self._reply: object = None
@@ -167,6 +180,7 @@ class _Run(ReplyTo):
     def join(self, sender: ReplyTo, deadline: float | None) -> None:
         if not self.ended_at:
             self._waiting.append((sender, deadline))
+            self.asked_until = max(self.asked_until, deadline or self._book.now())
         elif self._error is not None:
             sender.fail(self._error.again())
         else:

@@ -246,3 +246,32 @@ async def test_a_method_that_was_interrupted_beside_the_mailbox_is_not_run_again
             await cluster.members[0].grain(Shelf, "1", timeout=1.0).interrupted()
 
         assert (Clerk.seen["interrupted"], raised.value.outcome) == (1, Outcome.MAY_HAVE_RUN)
+
+
+async def test_calls_with_one_key_that_two_grains_forward_both_run_in_the_next_activation_of_their_receiver():
+    door, targets = asyncio.Event(), []
+
+    async def back(context: Any) -> str | None:
+        if context.message == "end":
+            await door.wait()
+            context.deactivate()
+        return context.message if isinstance(context.message, str) else None
+
+    def front(context: Any) -> None:
+        if isinstance(context.message, str):
+            context.forward(targets[0])
+            targets.append(context.identity)
+
+    kinds = [ClusterKind("back", Props.from_function(back)), ClusterKind("front", Props.from_function(front))]
+    async with cluster_of(1, kinds=kinds, config=CONFIG) as cluster:
+        caller = cluster.members[0]
+        targets.append(await caller.get("1", "back"))
+        calls = asyncio.gather(
+            caller.request("1", "back", "end"),
+            *(caller.request(name, "front", name, idempotency_key="request 1") for name in ("ada", "bob")),
+        )
+        await until(lambda: len(targets) == 3)
+
+        door.set()
+
+        assert await calls == ["end", "ada", "bob"]

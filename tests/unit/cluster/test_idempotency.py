@@ -172,6 +172,19 @@ def test_the_oldest_ended_run_makes_room(book):
     assert isinstance(refused.got, OverloadedError)
 
 
+def test_runs_that_are_never_answered_make_room_when_their_callers_have_been_gone_for_long(book):
+    book.enter("never", Caller(), 5.0)
+    book.enter("slow", Caller(), 5.0)
+    book.enter("slow", Caller(), 100.0)
+
+    book.time = 14.0
+    assert book.enter("early", Caller()) is None
+    book.time = 15.0
+    assert book.enter("new", Caller()) is not None
+    assert book.enter("slow", joined := Caller()) is None
+    assert joined.got is None
+
+
 def test_a_run_is_abandoned_only_when_all_who_wait_have_gone(book):
     first, second = Caller(), Caller()
     run = book.enter("k", first)
