@@ -166,12 +166,12 @@ class _Codec:
 
     def changed(self, value: m.SubscriptionChanged) -> bytes:
         return pb.SubscriptionChanged(
-            epoch=value.epoch, subscribers=value.subscribers, changed=value.changed
+            epoch=value.epoch, subscribers=value.subscribers, changed=value.changed, position=value.position
         ).SerializeToString()
 
     def read_changed(self, data: bytes) -> m.SubscriptionChanged:
         wire = pb.SubscriptionChanged.FromString(data)
-        return m.SubscriptionChanged(wire.epoch, wire.subscribers, wire.changed)
+        return m.SubscriptionChanged(wire.epoch, wire.subscribers, wire.changed, wire.position)
 
     def unsubscribed(self, value: m.Unsubscribed) -> bytes:
         return pb.Unsubscribed(topic=value.topic, local_id=value.local_id).SerializeToString()

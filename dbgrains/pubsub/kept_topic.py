@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import asyncio
 from bisect import bisect_right
-from collections import deque
+from collections import OrderedDict, deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -150,8 +150,8 @@ class KeptTopic:
         self._unwritten: deque[HeldPublish] = deque()
         self._unwritten_count = self._unwritten_bytes = 0
         self._is_writing = False
-        self._earlier: dict[bytes, tuple[Position, int, int]] = {}
-        """The last publishes of earlier activations by their keys: first position, count, and moment in ms."""
+        self._earlier: OrderedDict[bytes, tuple[Position, int, int]] = OrderedDict()
+        """The last publishes by their keys, oldest first: first position, count, and moment in ms."""
         self._key_ttl_ms = int(runtime.cluster.config.idempotency_ttl_s * 1000)
         self._line: WaitingLine[HeldPublish] = WaitingLine(runtime.system.waiting_lines, self._refuse, self._describe)
         self._recent: list[KeptBatch] = []
@@ -196,8 +196,18 @@ class KeptTopic:
             for batch in batches:
                 first = batch.last.sequence - batch.count + 1
                 for key in read_stored_keys(batch.data) if isinstance(batch.data, bytes) else ():
-                    self._earlier[key.digest] = Position(batch.last.epoch, first + key.offset), key.length, batch.at_ms
+                    self._note_key(key.digest, Position(batch.last.epoch, first + key.offset), key.length, batch.at_ms)
             after = batches[-1].last
+
+    def _note_key(self, key: bytes, first: Position, count: int, at_ms: int) -> None:
+        """Remember the key of a publish that is in the log, and forget those that are not among the last messages."""
+        self._earlier[key] = first, count, at_ms
+        self._earlier.move_to_end(key)
+        while self._earlier:
+            first, count, at_ms = next(iter(self._earlier.values()))
+            if self.sequence - (first.sequence + count - 1) < RECENT_COUNT_MAX and self._is_remembered(at_ms):
+                break
+            self._earlier.popitem(last=False)
 
     def _is_remembered(self, at_ms: int) -> bool:
         """True if idempotency keys of this moment still count."""
@@ -349,6 +359,8 @@ class KeptTopic:
         for held in taken:
             content = held.publish.content
             self._leave(held)
+            if held.key:
+                self._note_key(held.key, Position(self.kept_epoch, first), len(content), batch.at_ms)
             if held.sender is not None:
                 if held.publish.wait_delivered and subscribers:
                     awaited = PublishedBatch(first, content, len(subscribers), self._now())

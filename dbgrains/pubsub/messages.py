@@ -302,6 +302,8 @@ class SubscriptionChanged:
     epoch: int
     subscribers: int
     changed: bool
+    position: str = ""
+    """The position after which the subscriber goes on, if the topic keeps its messages."""
 
 
 @dataclass(frozen=True, slots=True)

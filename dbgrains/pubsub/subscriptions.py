@@ -45,6 +45,9 @@ class OwnSubscription:
     """The subscription as the topic knows it: for a moment under the actor's former name, after the process has joined
     again."""
 
+    position: str = ""
+    """The position after which it was subscribed, if the topic keeps its messages."""
+
     on_gap: Callback[TopicGap] | None = None
     turn: asyncio.Lock = field(default_factory=asyncio.Lock)
     changes: int = 0

@@ -448,13 +448,27 @@ class Topics:
         loop = asyncio.get_running_loop()
         until = loop.time() + timeout_s
         while True:
-            own.subscription = TopicSubscription(who, guarantee)
             left_s = max(LEFT_MIN_S, until - loop.time())
-            await self._change(requests, topic, _subscribing(own.subscription, start), left_s)
+            await self._change_own(requests, topic, own, TopicSubscription(who, guarantee), start, left_s)
             present = self._attached().system.pid_of(who.id)
             if present == who:
                 return who
             who = present
+
+    async def _change_own(
+        self, requests: Any, topic: str, own: OwnSubscription, wanted: TopicSubscription, start: str, timeout_s: float
+    ) -> None:
+        """Tell the topic of `wanted`. An actor that was subscribed goes on where it was, also under another name."""
+        delivery = self._attached().delivery
+        position = "" if own.subscription is None else delivery.position(topic, wanted.local_id) or own.position
+        own.subscription = wanted
+        try:
+            changed = await self._change(requests, topic, _subscribing(wanted, position or start), timeout_s)
+        except ConfigError:  # the topic may keep its messages no longer
+            if not position:
+                raise
+            changed = await self._change(requests, topic, _subscribing(wanted, start), timeout_s)
+        own.position = changed.position
 
     async def _actor_of(self, requests: Any, topic: str, handler: TopicHandler, timeout_s: float) -> PID:
         """The actor of a handler. One that is about to stop is unsubscribed, and another takes its place."""
@@ -613,9 +627,7 @@ class Topics:
                 async with runtime.own.change(topic, one.local_id, timeout_s) as (own, left_s):
                     known = own.subscription
                     if known is not None and known.guarantee == one.guarantee:  # it was not changed meanwhile
-                        position = runtime.delivery.position(topic, one.local_id)  # it goes on there
-                        await self._change(runtime.cluster, topic, _subscribing(one, position), left_s)
-                        own.subscription = one
+                        await self._change_own(runtime.cluster, topic, own, one, "", left_s)
         except DbgrainsError as error:
             about = {"topic": topic, "text": str(error)}
             runtime.summary.warning(

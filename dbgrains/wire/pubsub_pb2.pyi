@@ -140,14 +140,16 @@ class SubscribeFrom(_message.Message):
     def __init__(self, subscription: _Optional[_Union[Subscription, _Mapping]] = ..., start: _Optional[str] = ...) -> None: ...
 
 class SubscriptionChanged(_message.Message):
-    __slots__ = ("epoch", "subscribers", "changed")
+    __slots__ = ("epoch", "subscribers", "changed", "position")
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     SUBSCRIBERS_FIELD_NUMBER: _ClassVar[int]
     CHANGED_FIELD_NUMBER: _ClassVar[int]
+    POSITION_FIELD_NUMBER: _ClassVar[int]
     epoch: int
     subscribers: int
     changed: bool
-    def __init__(self, epoch: _Optional[int] = ..., subscribers: _Optional[int] = ..., changed: bool = ...) -> None: ...
+    position: str
+    def __init__(self, epoch: _Optional[int] = ..., subscribers: _Optional[int] = ..., changed: bool = ..., position: _Optional[str] = ...) -> None: ...
 
 class Unsubscribed(_message.Message):
     __slots__ = ("topic", "local_id")

@@ -275,6 +275,23 @@ async def test_a_handler_goes_on_where_it_was_when_its_process_has_joined_again(
         assert collector.messages == [Number(number) for number in range(1, 7)]
 
 
+@pytest.mark.parametrize("subscribes_again", [False, True])
+async def test_a_handler_that_has_had_no_message_misses_none_when_its_process_has_joined_again(subscribes_again: bool):
+    async with members(MemorySubscriberStore()) as cluster:
+        await accepted(cluster.client, 0)
+        web = next(one for one in cluster.members if one is not cluster.owner_of("kept", TOPIC_KIND))
+        collector = Collector()
+        await web.subscribe("kept", collector, guarantee="at_least_once")
+
+        give_up(web)
+        await until(lambda: web.state is ClusterState.RUNNING, timeout=20)
+        await accepted(cluster.client, 1)
+        if subscribes_again:
+            await web.subscribe("kept", collector, guarantee="at_least_once")
+
+        await until(lambda: collector.messages == [Number(1)])
+
+
 class AwayStore(MemorySubscriberStore):
     """A store whose log does not answer, or answers and is not heard."""
 

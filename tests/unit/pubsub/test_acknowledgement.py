@@ -10,7 +10,7 @@ import pytest
 from dbgrains import PID, Cluster, Props
 from dbgrains.actor.batching_mailbox import MessageBatch, batching
 from dbgrains.actor.process import ReplyTo
-from dbgrains.actor.router import group
+from dbgrains.actor.router import AddRoutee, group
 from dbgrains.actor.routing import Broadcast, RoundRobin
 from dbgrains.config import TopicsConfig
 from dbgrains.pubsub.subscription import Guarantee
@@ -176,3 +176,28 @@ async def test_a_message_whose_sender_was_kept_is_handled_when_that_is_answered(
 
         assert (await publishing).failed == 0
         assert got == [1]
+
+
+@GUARANTEES
+@pytest.mark.parametrize("is_router", [False, True])
+async def test_an_actor_stays_subscribed_when_the_next_receiver_of_a_message_is_gone(
+    guarantee: Guarantee, is_router: bool
+):
+    async with alone(IMPATIENT) as cluster:
+        root, publisher = cluster.system.root, cluster.publisher()
+        (worker, _), (next_worker, got) = spawn_inbox(cluster), spawn_inbox(cluster)
+        await root.stop_and_wait(worker)
+
+        def forward(context: Any) -> None:
+            if isinstance(context.message, str):
+                context.forward(worker)
+
+        subscriber = root.spawn(group([worker], RoundRobin()) if is_router else Props.from_function(forward))
+        await cluster.subscribe("news", subscriber, guarantee=guarantee)
+
+        first = await publisher.publish("news", "a", wait_for="delivered")
+        worker = next_worker
+        root.send(subscriber, AddRoutee(worker))
+        await publisher.publish("news", "b", wait_for="delivered")
+
+        assert (first.failed, got) == (1, ["b"])

@@ -152,7 +152,7 @@ def test_everything_that_topics_say_survives_the_wire():
         m.Published(1, 2, 3, 4, (m.DeliveryFailure("s", 2, 1, "E", "t"),), 1),
         m.ChangeSubscription(TopicSubscription(PID("h:1", "a", "m.1"), AT_LEAST_ONCE), remove=True),
         m.ChangeSubscription(TopicSubscription(ClusterIdentity("k", "i"))),
-        m.SubscriptionChanged(1, 2, True),
+        m.SubscriptionChanged(1, 2, True, "1-7"),
         m.Unsubscribed("t", "a"),
         m.Report("t", 1, [m.DeliveryReport(7, False, [0], [setback]), m.DeliveryReport(8, True, [], [])]),
         m.Report("t", 1, [m.DeliveryReport(9, False, [], [], (setback,))]),

@@ -688,3 +688,31 @@ async def test_a_key_that_was_only_accepted_does_not_count_as_delivered(topic: s
         assert refused.value.code == "idempotency_key_reused"
         assert [result.sequence for result in results] == [2, 2, 2]
         assert slow.messages == [Number(1), Number(2)]
+
+
+async def test_a_key_is_known_as_long_as_its_message_is_among_the_last_ones(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr("dbgrains.pubsub.kept_topic.RECENT_COUNT_MAX", 5)
+    async with keeping(config=QUICK) as cluster:
+        publish = cluster.publisher().publish
+        for number in range(1, 8):
+            await publish("kept", Number(number), idempotency_key=f"order {number}")
+        cluster.pubsub._runtime.topics["kept"]._cell.hosted.idempotency_caches.pop("kept").close()  # it was too full
+
+        again = [await publish("kept", Number(number), idempotency_key=f"order {number}") for number in (3, 2)]
+
+        assert [result.sequence for result in again] == [3, 8]
+
+
+async def test_an_actor_is_subscribed_again_to_a_topic_that_keeps_nothing_any_more():
+    store, collector = MemorySubscriberStore(), Collector()
+    async with keeping(store) as cluster:
+        await cluster.subscribe("kept", collector)
+        cluster.pubsub._keep.clear()
+        cluster.pubsub._runtime.topics["kept"]._cell.deactivate()
+        await until(lambda: not cluster.pubsub.statistics().topics)
+        store.forget("kept")
+
+        await cluster.pubsub._refresh()
+        await cluster.publisher().publish("kept", Number(1), wait_for="delivered")
+
+        assert collector.messages == [Number(1)]
