@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from dbgrains.actor.failure_text import failure_fields
 from dbgrains.config import check_function, check_positive
-from dbgrains.errors import ConfigError, MessageError, MessageTooLargeError
+from dbgrains.errors import ConfigError, MessageTooLargeError
 from dbgrains.logger import get_logger
 from dbgrains.membership.codec import Value
 from dbgrains.membership.gossip_state import Agreement, State, StateEntry, Update, agreement
@@ -183,7 +183,7 @@ class Gossip:
             return value if not isinstance(value, Mapping) else dict(value)
         try:
             return self._serializers.decoder(value.type)(value.payload)
-        except (MessageError, ValueError, TypeError):
+        except Exception:  # noqa: BLE001  a decoder may raise anything, which must not end a round of gossip
             return None  # a type that this process does not know, or not in that form
 
     def _check_key(self, key: str) -> None:

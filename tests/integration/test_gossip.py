@@ -108,6 +108,22 @@ class TestState:
         assert await first.gossip.get_state(Version, "shop:version") == {}
         assert await first.gossip.get_state(Version, "unknown") == {}
 
+    async def test_a_value_whose_decoder_fails_is_left_out_whatever_it_raises(self, cluster):
+        class Zone:
+            pass
+
+        first, second = cluster.members[:2]
+        first.remote.serializers.register(Zone, "Zone", encode=lambda zone: b"new", decode=lambda data: Zone())
+        second.remote.serializers.register(
+            Zone, "Zone", encode=lambda zone: b"old", decode={b"old": Zone()}.__getitem__
+        )
+
+        await first.gossip.set_state("shop:zone", Zone())
+
+        entry = await until(lambda: second.gossip.snapshot().get(first.member_id, {}).get("shop:zone"))
+        assert entry.value is None
+        assert await second.gossip.get_state(Zone, "shop:zone") == {}
+
     async def test_a_member_that_joins_again_says_again_what_it_said(self, cluster):
         first, second = cluster.members[:2]
         await first.gossip.set_state("shop:version", "1.4")
