@@ -93,7 +93,7 @@ class LeaseRegistry:
     async def open(self, cluster: str, timeout_s: float) -> None:
         from dbgrains.registry.http_api import HttpApi
 
-        if not re.fullmatch(r"[a-z0-9]([a-z0-9.-]{0,61}[a-z0-9])?", cluster) or ".-" in cluster or "-." in cluster:
+        if not re.fullmatch(r"[a-z0-9]([a-z0-9.-]{0,61}[a-z0-9])?", cluster) or re.search(r"\.[.-]|-\.", cluster):
             raise ConfigError(
                 f"cluster name {cluster!r}: KubernetesProvider names objects after it; expected at most 63 of a-z 0-9 "
                 ". -, with a letter or digit at both ends and beside each dot"

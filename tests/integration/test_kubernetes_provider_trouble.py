@@ -105,7 +105,7 @@ async def test_each_refusal_says_what_to_change(scene: ProviderScene, kubernetes
             await kubernetes.provider().start(scene.services("a"))
 
 
-@pytest.mark.parametrize("name", ["Shop", "my_shop", "shop-", "shop.-x", "s" * 64])
+@pytest.mark.parametrize("name", ["Shop", "my_shop", "shop-", "shop.-x", "shop..x", "s" * 64])
 async def test_a_cluster_name_that_no_object_can_have_is_refused(kubernetes: FakeKubernetes, name: str):
     scene = ProviderScene(FakeServerFactory(kubernetes), cluster=name)
 
