@@ -10,6 +10,9 @@ at the addresses of former members: they may be the other part of a split cluste
 A process of another cluster that answers at a seed counts as no answer: addresses are given to other machines. Only a
 process that finds no member, and is no seed itself, takes it for its own error and doesn't start.
 
+A seed that was restarted can't tell itself from the first member of a new cluster. So where the lookup decides by
+views, a process that finds no member that has joined waits until the members would have found it.
+
 Members have no common list, so this is no `OrderedProvider`. Use it with the database lookup, whose leases decide who
 may act.
 """
@@ -39,6 +42,10 @@ SERVICE: Final = "@introduction"
 
 TIMEOUT_S: Final = 1.0
 """Longest time for an answer, and for the lookup of a name."""
+
+FOUND_WITHIN_POLLS: Final = 3
+"""Members ask at the address of a seed again when its former process has been silent for one `ttl_s`, and so many polls
+later at most."""
 
 FORMER_MAX: Final = 16
 """Addresses of former members that are remembered: the latest. One that answers is enough to find all."""
@@ -87,9 +94,12 @@ class SeedProvider:
         self._alone_until = math.inf
         """Time until which this process may find no other member without a warning."""
         self._reported: frozenset[Member] | None = None
+        self._knows_cluster = False
+        """True if a member has answered that doesn't wait to be found, or if this process has ended its own wait."""
 
     async def start(self, services: ClusterServices) -> None:
-        """Ask the seeds once and report the members, then go on in the background. The first member finds no other.
+        """Ask the seeds once and report the members, then go on in the background. The first member finds no other,
+        and waits if its lookup decides by views.
 
         Raises HandshakeError if only another cluster is at the seeds.
         """
@@ -98,14 +108,16 @@ class SeedProvider:
         self._reset()
         self._services = services
         self._alone_until = services.clock.now() + services.config.lease.ttl_s
+        self._knows_cluster = services.is_client or not services.uses_views
         if not services.is_client:
-            services.serve(SERVICE, lambda question, asker: _introduce(services))
+            services.serve(SERVICE, lambda question, asker: _introduce(services, waits=not self._knows_cluster))
         try:
             await self._ask_all(services)
             is_seed = services.member.address in self._seed_addresses or services.member.id in self._found.values()
             if self._strangers and not self._answered and not is_seed:
                 reason = "; ".join(self._strangers.values())
                 raise HandshakeError(f"this process cannot join cluster {services.cluster_name!r}: {reason}")
+            await self._wait_to_be_found(services)
         except BaseException:
             self._services = None
             raise
@@ -114,6 +126,18 @@ class SeedProvider:
     async def stop(self, *, graceful: bool) -> None:
         self._services = None
         await self._refreshing.stop()
+
+    async def _wait_to_be_found(self, services: ClusterServices) -> None:
+        """Go on asking while only this process, and others that wait, are known: the members may run its grains."""
+        lease = services.config.lease
+        wait_s = lease.ttl_s + FOUND_WITHIN_POLLS * self._interval_s
+        until = services.clock.now() + wait_s
+        if not self._knows_cluster:
+            log.warning("no member found, waits to be found by one", **log_fields(services), for_s=wait_s)
+        while not self._knows_cluster and services.clock.now() < until:
+            await asyncio.sleep(min(self._interval_s, lease.renew_interval_s))
+            await self._ask_all(services)
+        self._knows_cluster = True
 
     async def _ask_all(self, services: ClusterServices) -> bool:
         """Ask all members, and the seeds at which no member is known. Report those that have answered lately."""
@@ -192,7 +216,10 @@ class SeedProvider:
                 self._strangers[member.address] = str(error)
             return str(error) or type(error).__name__
         members, unreadable = read_members({id: msgspec.Raw(data.encode()) for id, data in answer.members.items()})
-        return (answer.id, members) if answer.id in members else f"its data can't be read: {unreadable}"
+        if answer.id not in members:
+            return f"its data can't be read: {unreadable}"
+        self._knows_cluster |= not answer.waits
+        return answer.id, members
 
     def __repr__(self) -> str:
         seen = "not started" if self._services is None else f"{len(self._reported or ())} members"
@@ -206,8 +233,11 @@ class _Introduction(msgspec.Struct, frozen=True):
     members: dict[str, str]
     """The `MemberData` of all members that it knows, itself included, as JSON."""
 
+    waits: bool = False
+    """True while it waits to be found: it may know none of the members that run grains."""
 
-def _introduce(services: ClusterServices) -> object:
+
+def _introduce(services: ClusterServices, *, waits: bool) -> object:
     members = {one.id: one for one in (*services.topology.members, services.member)}
     described = {id: bytes(describe(member)).decode() for id, member in members.items()}
-    return msgspec.to_builtins(_Introduction(services.member.id, described))
+    return msgspec.to_builtins(_Introduction(services.member.id, described, waits))

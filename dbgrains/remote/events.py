@@ -26,7 +26,8 @@ class EndpointRefused:
     """The handshake with a peer was refused, by the peer or by this process.
 
     EndpointTerminated follows if this process had opened the stream. Of the others, only those are published that were
-    refused because one of the two processes is blocked.
+    refused because one of the two processes is blocked, or because a member has other settings than this process,
+    which has not joined yet.
     """
 
     address: str

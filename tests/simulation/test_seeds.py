@@ -1,17 +1,19 @@
-"""Members that know some addresses and nothing else are one cluster again after a cut, however long it was: in virtual
-time."""
+"""Members that know some addresses and nothing else are one cluster again after a cut, however long it was, and after a
+restart of their seed: in virtual time."""
 
 from __future__ import annotations
 
+import asyncio
 from dataclasses import replace
 
 import pytest
 
-from dbgrains import PartitionIdentityLookup, SeedProvider
-from dbgrains.testing.simulation.simulation import Simulation
+from dbgrains import ConsistentHashIdentityLookup, HandshakeError, LeaseConfig, PartitionIdentityLookup, SeedProvider
+from dbgrains.testing.simulation.checkers import one_at_a_time
+from dbgrains.testing.simulation.simulation import Simulation, simulated_config
 from dbgrains.testing.simulation.storm import quiet
 from dbgrains.testing.simulation.timeline import SimulatedProcess, Timeline
-from tests.simulation.scenes import STAGE
+from tests.simulation.scenes import ACT, KIND, STAGE
 
 CONFIG = replace(STAGE.config, gossip=replace(STAGE.config.gossip, forget_after_s=5.0))
 
@@ -76,6 +78,52 @@ def test_parts_of_a_cluster_with_seeds_find_together_after_a_cut(cut_off: str, f
         sim.network.heal_everything()
 
         await sim.until(lambda: agree(*rest), 10)
+
+    with quiet():
+        Simulation(SEEDED).run(story)
+
+
+@pytest.mark.parametrize("lookup", [PartitionIdentityLookup, ConsistentHashIdentityLookup])
+@pytest.mark.parametrize(
+    ("members", "starting", "power"),
+    [("ab", "a", True), ("abc", "a", True), ("abc", "a", False), ("abc", "ax", True)],
+    ids=["of two", "of three", "after a loss of power", "and a new member finds it first"],
+)
+def test_the_only_seed_starts_no_grain_that_runs_elsewhere_when_it_is_restarted(lookup, members, starting, power):
+    async def start_and_call(sim: Simulation, name: str) -> None:
+        member = await sim.add_member(name)
+        for number in range(12):
+            await member.request(f"g{number}", KIND, ACT, 15)
+
+    async def story(sim: Simulation) -> None:
+        seed, *_ = [await sim.add_member(name) for name in members]
+        await sim.sleep(3)
+        for number in range(12):
+            await seed.request(f"g{number}", KIND, ACT)
+
+        seed.crash(power=power)
+        await asyncio.gather(*(start_and_call(sim, name) for name in starting))
+        await sim.sleep(1)
+
+    sim = Simulation(replace(SEEDED, config=simulated_config(LeaseConfig()), lookup=lambda *_: lookup()))
+    with quiet():
+        sim.run(story)
+
+    assert not list(one_at_a_time(sim.history))
+
+
+def test_the_only_seed_does_not_start_again_with_other_settings_than_the_members():
+    async def story(sim: Simulation) -> None:
+        seed, *others = [await sim.add_member(name) for name in "abc"]
+        await sim.sleep(3)
+        ids = [one.id for one in others]
+        await seed.leave()
+
+        misfit = sim.make_member("a", config=simulated_config(LeaseConfig.fast()))
+        with pytest.raises(HandshakeError, match="settings"):
+            await misfit.process.run(misfit.cluster.start_member())
+
+        assert [one.id for one in others if one.is_running] == ids
 
     with quiet():
         Simulation(SEEDED).run(story)
