@@ -12,6 +12,7 @@ the last list stays: that Redis can't be reached says nothing about members.
     the same, and we missed some renewals       if the lookup decides by views, our time is not extended until then
     our row was removed, the list is intact     this incarnation is lost: `services.lost`; if the row had run out, and
                                                 the lookup doesn't decide by views, it registers again
+    the row of another member was deleted       the list has no number for one quarantine, in which that member stops
     another process registered with our id      this process doesn't start, or is lost as above
     another member registered our address       as above, for the older of the two; if the older one comes back
                                                 while the newer lives, it is refused

@@ -10,6 +10,7 @@ no watches: a poll that fails is noticed, a watch that hangs is not, and gossip 
     data was deleted, or is older than before   members register again under their ids; the last list stays for one ttl
     our registration is gone, the list is not   this incarnation is lost: `services.lost`; if it had run out, and the
                                                 lookup doesn't decide by views, it registers again
+    another member's registration was deleted   if the lookup decides by views, that member stays listed for one ttl
     another process registered with our id      this process doesn't start, or is lost as above
     a newer member has our address              as above; if we come back while the newer one lives, we are refused
     the majority has blocked this member       as above; others take its place when its registration has run out
@@ -129,6 +130,8 @@ class RegistryProvider:
         """Largest number that was reported."""
         self._reported: Mapping[str, Member] | None = None
         self._found_last = Snapshot()
+        self._deleted: set[str] = set()
+        """Members of the list whose registration this one has deleted, so that it knows them to be dead."""
         self._unreadable: set[str] = set()
 
     async def start(self, services: ClusterServices) -> None:
@@ -336,10 +339,13 @@ class RegistryProvider:
         dead = {id for id in snapshot.registrations if id != services.member.id and self._ages.is_over(id)}
         dead.update(rules.displaced_by(snapshot, services.member.id))
         for id in sorted(dead):
-            await self._registry.delete(id, snapshot.versions[id])
+            if await self._registry.delete(id, snapshot.versions[id]):
+                self._deleted.add(id)
         return bool(dead) or await self._replace_list(services, snapshot)
 
     async def _replace_list(self, services: ClusterServices, snapshot: Snapshot) -> bool:
+        vanished = rules.vanished(snapshot) if services.uses_views else []
+        self._deleted.intersection_update(vanished)
         new = rules.next_list(
             snapshot,
             last=self._newest,
@@ -348,6 +354,7 @@ class RegistryProvider:
             has_settled=self._ages.is_over(GENERATION),
             now_ms=int(services.clock.wall() * 1000),
             outdated=self._outdated,
+            kept=[id for id in vanished if id not in self._deleted and not self._ages.is_over(id)],
         )
         if new is None:
             return False
@@ -360,9 +367,8 @@ class RegistryProvider:
         asked = services.clock.boottime()
         snapshot = rules.decode(await self._registry.read())
         generation = snapshot.list.generation if snapshot.list is not None else ""
-        self._ages.observe(
-            {**snapshot.versions, GENERATION: generation}, asked=asked, answered=services.clock.boottime()
-        )
+        versions = {**dict.fromkeys(rules.vanished(snapshot), ""), **snapshot.versions, GENERATION: generation}
+        self._ages.observe(versions, asked=asked, answered=services.clock.boottime())
         if rules.is_older(snapshot, self._found_last):
             self._outdated = generation
         self._found_last = snapshot

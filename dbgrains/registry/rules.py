@@ -10,6 +10,7 @@ one order for all of them:
     there is no list                      it is new, or was lost: it is made anew
     the data is older than before         the registry was restored from a backup: the list is made anew
     several registrations are gone        they were deleted: the list is made anew
+    one is gone that had not run out      it was deleted: its member is lost, and stays on the list for one ttl
 
 A list that is made anew has another generation, so that members whose registration is missing register again instead
 of being lost. It has no number for one ttl, in which all have the time for that.
@@ -23,7 +24,7 @@ Start reading with `decode` and `next_list`.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from enum import Enum
 from types import MappingProxyType
@@ -199,6 +200,20 @@ def displaced_by(snapshot: Snapshot, member_id: str) -> list[str]:
     ]
 
 
+def vanished(snapshot: Snapshot) -> list[str]:
+    """Members of the list that may run grains, and have no registration.
+
+    A member that leaves says first that it hosts no kinds, unless it is the last one. A member whose address another
+    one has registered is dead.
+    """
+    listed, registered = snapshot.list.members if snapshot.list else {}, snapshot.registrations
+    if listed.keys().isdisjoint(registered):
+        return []
+    addresses = {registration.address for registration in registered.values()}
+    members, _ = read_members({id: data for id, data in listed.items() if id not in registered})
+    return [id for id, member in members.items() if member.kinds and member.address not in addresses]
+
+
 def is_blocked(snapshot: Snapshot, member_id: str) -> bool:
     voters = {id for id, other in snapshot.registrations.items() if member_id in other.blocked and id != member_id}
     return bool(voters) and is_majority(voters, snapshot.registrations)
@@ -307,12 +322,13 @@ def next_list(
     has_settled: bool,
     now_ms: int,
     outdated: str | None = None,
+    kept: Collection[str] = (),
 ) -> SharedList | None:
     """The list that must replace the one that was found; None while that one is right.
 
     `last` is the largest number that this member has seen, in a list of `own_generation`. A smaller one, and one of the
     generation `outdated`, come from a registry that has lost data: they count as none. `has_settled`: the list was made
-    anew at least one ttl ago.
+    anew at least one ttl ago. The members in `kept` stay on the list without a registration.
     """
     members = {id: registration.member for id, registration in sorted(snapshot.registrations.items())}
     old = snapshot.list
@@ -321,6 +337,7 @@ def next_list(
     if old is None or old.number < smallest or old.generation == outdated:
         largest = max(last, 0 if old is None else old.number)
         return SharedList(new_generation, max(largest + 1, now_ms), False, members)
+    members |= {id: old.members[id] for id in kept}
     if members != old.members:
         return SharedList(old.generation, max(old.number + 1, now_ms), old.settled or has_settled, members)
     if has_settled and not old.settled:

@@ -5,6 +5,7 @@
 --   another server                       restarted, or promoted from a replica    made anew
 --   the member has seen a later list     restored from a backup                   made anew
 --   a list, and no rows                  their key was deleted                    made anew
+--   a list, and a row is missing         it was deleted; its member is lost       closed for `quarantine`
 --   made in the future                   the clock was set back                   made anew
 --   closed for less than `quarantine`,   who made it had other settings, which    closed for `quarantine`
 --   and the member is from before        the members refuse
@@ -75,12 +76,15 @@ local function history(rows, ttl, gap, quarantine, known, seen)
     or (stored[5] and (may_lack_data or (list ~= '' and not next(rows))))
     or (known == generation and seen > number)
     or made > now
-  if may_lack_members then
+  local closes = may_lack_members or lacks_a_host(list, rows)
+  if closes then
     if generation and last >= opens then
       before = number -- otherwise no member has had this number
     end
     opens = now + quarantine
-    generation = dec(opens - ttl) ~= generation and dec(opens - ttl) or dec(opens - ttl - 1)
+    if may_lack_members then
+      generation = dec(opens - ttl) ~= generation and dec(opens - ttl) or dec(opens - ttl - 1)
+    end
     newest = math.max(newest, math.floor(opens / 1000)) -- no less than a replaced server gives until then
     redis.call('HSET', KEYS[1], 'gen', generation, 'opens', dec(opens), 'seen', dec(before),
       'made', generation .. ' ' .. dec(now))
@@ -88,7 +92,7 @@ local function history(rows, ttl, gap, quarantine, known, seen)
   if known ~= generation and seen > before then
     redis.call('HSET', KEYS[1], 'seen', dec(seen))
   end
-  if may_lack_members or newest > number then
+  if closes or newest > number then
     redis.call('HSET', KEYS[1], 'view', dec(newest), 'list', '') -- the present list gets the next number
   end
   return generation

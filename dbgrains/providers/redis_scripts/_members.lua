@@ -37,6 +37,17 @@ local function written_out(rows)
   return table.concat(live, '\n')
 end
 
+-- True if a member of `list` that may run grains has no row. Members that leave say first that they host no kinds, and
+-- rows that have run out are taken off the list: so somebody has deleted this one, and its member may not know.
+local function lacks_a_host(list, rows)
+  for member, data in string.gmatch(list, '([^|\n]+)|([^\n]*)') do
+    if not rows[member] and string.find(data, '"kinds":["', 1, true) then
+      return true
+    end
+  end
+  return false
+end
+
 -- The number of the present list. If the list has changed it gets the next one: the time in milliseconds, or one more
 -- than the last where that is larger.
 local function number_list(rows)

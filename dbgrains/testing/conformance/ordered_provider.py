@@ -139,6 +139,18 @@ class OrderedProviderConformance:
         assert a.registration is not None
         assert a.registration.is_open
 
+    async def test_a_member_whose_registration_was_deleted_can_act_no_more_before_a_list_leaves_it_out(
+        self, scene: ProviderScene
+    ) -> None:
+        a, b = await voters(scene, "ab")
+        await scene.leave(b, graceful=False)  # as one that doesn't reach the registry
+
+        await scene.factory.evict(scene.cluster, b.member.id)
+
+        await until(lambda: ids(a) == {"a"})
+        assert b.registration is None or not b.registration.is_open
+        assert a.losses == []
+
     async def test_an_idle_cluster_keeps_its_number(self, scene: ProviderScene) -> None:
         a, b = await scene.join("a"), await scene.join("b")
         await until(lambda: ids(a) == ids(b) == {"a", "b"})

@@ -44,6 +44,7 @@ class Server:
     now: float = BEGAN_S
     process: int = 1
     folder: Path = SCRIPTS
+    data: str = "{}"
     known: dict[str, tuple[str, int]] = field(default_factory=dict)
     """Generation and number of the last list that each member has had."""
 
@@ -55,7 +56,7 @@ class Server:
     def renew(self, member: str, *, uses_views: bool = True, lease: LeaseConfig = LEASE) -> Answer:
         generation, seen = self.known.get(member, ("", 0))
         times = [round(seconds * 1_000_000) for seconds in (lease.ttl_s, lease.gap_s, lease.quarantine_s)]
-        arguments = (member, times[0], generation, f"{member}:1", "{}", "", int(uses_views), "", *times[1:], seen)
+        arguments = (member, times[0], generation, f"{member}:1", self.data, "", int(uses_views), "", *times[1:], seen)
         code, generation, *rest = self._run("beat", KEYS, *arguments)
         if code != "OK":
             return Answer(code, generation)
@@ -301,6 +302,30 @@ def test_a_member_that_is_removed_alone_is_lost(server: Server):
 
     assert server.renew("a").code == "LOST"
     assert server.renew("b").members == "b"
+
+
+@pytest.mark.parametrize("leaving", ["", "c"])
+def test_a_list_has_no_number_for_one_quarantine_when_the_row_of_a_host_was_deleted(server: Server, leaving: str):
+    server.data = '{"kinds":["cart"]}'
+    before = opened(server, "abc")
+
+    server.redis.hdel(KEYS[1], "a")
+    for member in leaving:
+        server.leave(member)
+
+    assert server.look().number == 0
+    assert {answer.number for answer in server.pass_time(LEASE.quarantine_s, "b")} == {0}
+    assert server.renew("a").code == "LOST"
+    assert server.pass_time(1, "b")[-1].number > before.number
+
+
+def test_a_host_that_leaves_or_runs_out_closes_no_list(server: Server):
+    server.data = '{"kinds":["cart"]}'
+    opened(server, "abc")
+
+    server.leave("a")
+
+    assert all(answer.number for answer in server.pass_time(11 * LEASE.ttl_s + 1, "b"))
 
 
 def test_after_the_last_member_has_left_the_next_one_does_not_wait(server: Server):
