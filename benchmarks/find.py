@@ -10,6 +10,7 @@ which the machine ran something else. `DBGRAINS_BENCH_GRAINS` sets another numbe
 from __future__ import annotations
 
 import asyncio
+import itertools
 import os
 import time
 from collections.abc import Awaitable, Callable
@@ -34,7 +35,7 @@ from dbgrains.testing.redis_server import EmbeddedRedis
 GRAINS: Final = int(os.environ.get("DBGRAINS_BENCH_GRAINS", "1000000"))
 PAGE: Final = 100
 AT_ONCE: Final = 200
-COPIED_AT_ONCE: Final = 50_000
+COPIED_AT_ONCE: Final = 10_000
 COMMAND_MS_MAX: Final = 5.0
 FORMER: Final = "former.01K9ZZZZZZZZZZZZZZZZZZZZZZ"
 SLOW_LOG: Final = {"slowlog-log-slower-than": str(int(1000 * COMMAND_MS_MAX)), "slowlog-max-len": "10000"}
@@ -122,10 +123,12 @@ async def _add_to_indexes(cluster: Cluster) -> float:
 async def _pages_and_saves(
     database: str, cluster: Cluster, effort: Effort, bare_page: Callable[[int], Awaitable[object]]
 ) -> list[Row]:
-    grains, count = effort.operations(GRAINS), effort.operations(2_000)
+    grains, count = effort.operations(GRAINS), effort.operations(200)
 
-    async def page(number: int) -> None:
-        least = number * 997 % max(1, grains - PAGE)
+    starts = itertools.count(step=997)
+
+    async def page(_: int) -> None:
+        least = next(starts) % max(1, grains - PAGE)
         found = [order async for order in cluster.find(Order, Order.number >= least, limit=PAGE)]
         assert len(found) == PAGE, f"{len(found)} after {least}"
 
@@ -136,7 +139,7 @@ async def _pages_and_saves(
             one_by_one("save", count, cluster.grain(Order, "a").be),
             one_by_one("save without", count, cluster.grain(Note, "a").be),
         ],
-        rounds=effort.rounds,
+        rounds=10 * effort.rounds,  # short ones: the speed of a shared machine changes within seconds
     )
     return [
         Row.of(

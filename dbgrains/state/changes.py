@@ -114,7 +114,7 @@ class Changes:
         if self.forgets:
             index = None
         elif index is not None and self.index:
-            index = replace(index, values={**index.values, **self.index})
+            index = IndexWrite(index.versions, {**index.values, **self.index})
         return Write(self.values, maps, self.reminders, forgets=self.forgets, index=index)
 
     def saved(self) -> None:

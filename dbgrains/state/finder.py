@@ -43,7 +43,7 @@ if TYPE_CHECKING:
     from dbgrains.cluster.cluster import Cluster
 
 CHECK_S: Final = 3.0
-"""Time that a search may take to see that an index is complete. In Redis some 200,000 records are looked at by then."""
+"""Time that a search may take to see that an index is complete. In Redis some 100,000 records are looked at by then."""
 
 
 def search_for(cls: type, indexes: ClassIndexes, kind: str, conditions: Sequence[Condition]) -> FindGrains:

@@ -112,7 +112,7 @@ class IndexCodec:
         self._enum = cls if isinstance(cls, type) and issubclass(cls, Enum) else None
         if self._enum is not None:
             cls = _only({type(member.value) for member in self._enum})
-        found = next((known for known in _FORMS if isinstance(cls, type) and issubclass(cls, known)), None)
+        found = _form_of(cls) if isinstance(cls, type) else None
         if found is None:
             names = ", ".join(known.__name__ for known in _FORMS)
             raise ConfigError(
@@ -159,12 +159,17 @@ class IndexCodec:
             value = self._enum(value).value
         if self._cls is float and type(value) is int:
             value = float(value)
-        if next((known for known in _FORMS if isinstance(value, known)), None) is not self._cls:
+        if _form_of(type(value)) is not self._cls:
             raise TypeError(f"{self._what}: got {value!r:.80}; expected {self._cls.__name__}")
         try:
             return self._encode(value).replace(END_OF_VALUE, _AFTER_VALUE)
         except (ValueError, OverflowError) as error:
             raise ValueError(f"{self._what}: {value!r:.80} has no place in its index: {error}") from None
+
+
+def _form_of(cls: type) -> type | None:
+    """The class of `_FORMS` as which values of `cls` are ordered."""
+    return cls if cls in _FORMS else next((known for known in _FORMS if issubclass(cls, known)), None)
 
 
 def _class_in(annotation: Any) -> Any:

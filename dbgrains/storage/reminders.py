@@ -35,8 +35,8 @@ _LAYOUT_VERSION: Final = "1"
 CHANGES_MAX: Final = 64
 """Entries that one script changes: below a millisecond of the server's time."""
 
-KEYS_PER_SCAN: Final = 200
-"""Keys that one SCAN looks at. One script may then read all that were found: some 2 ms of the server's time."""
+KEYS_PER_SCAN: Final = 100
+"""Keys that one SCAN looks at. One script may then read all that were found: a millisecond of the server's time."""
 
 PAUSE_S: Final = 0.04
 """Time between two looks at the queues that are not behind: what is due within it is read together."""
