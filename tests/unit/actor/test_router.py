@@ -328,3 +328,26 @@ async def test_routers_stop_with_their_system(log: list[tuple[str, object]]) -> 
         system.root.spawn(group([system.root.spawn(props)], Broadcast()))
 
     assert [m for _, m in log].count("Stopped()") == 4
+
+
+@pytest.mark.parametrize(("message", "error"), [("silent", NoReplyError), ("fail", ActorFailedError)])
+async def test_a_broadcast_request_that_one_routee_has_run_never_counts_as_not_started(
+    system: ActorSystem, props: Props, log: list[tuple[str, object]], message: str, error: type[Exception]
+) -> None:
+    door = asyncio.Event()
+
+    async def ending(context: Context) -> None:
+        if context.message == "end":
+            await door.wait()
+            context.stop(context.self)
+
+    running, ends = system.root.spawn(props), system.root.spawn(Props.from_function(ending))
+    router = system.root.spawn(group([running, ends], Broadcast()))
+    system.root.send(ends, "end")
+    answer = system.root.request_future(router, message, 5.0)
+    await until(lambda: (running.id, message) in log)
+
+    door.set()
+
+    with pytest.raises(error):
+        await answer
