@@ -515,9 +515,9 @@ class KeptTopic:
         if (known := self.by_key.get(key)) is not None:
             known.subscription = subscription
             return
-        if start is None:
-            start = self._in_log(self._positions.get(key, BEFORE_ALL))
-        self.by_key[key] = reader = Reader(self, subscription, start, self._runtime)
+        after = start or self._in_log(self._positions.get(key, BEFORE_ALL))
+        self.by_key[key] = reader = Reader(self, subscription, after, self._runtime)
+        reader.is_new = start is not None
         reader.wake()
 
     def unsubscribe(self, key: str, *, gone: bool = False) -> bool:

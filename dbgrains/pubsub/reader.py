@@ -63,6 +63,8 @@ class Reader:
         """The number of the last message that it is done with."""
         self.epoch = after.epoch
         """The epoch of that message, or of the next ones when they are being handed over."""
+        self.is_new = False
+        """True if it has just subscribed, and was given nothing yet."""
         self._stored = 0
         """The position that is stored for it, or soon will be."""
         self.awaited: deque[PublishedBatch] = deque()
@@ -188,6 +190,11 @@ class Reader:
         return pause_s
 
     async def _hand_over(self, first: int, content: Content, place: tuple[str, str]) -> float:
+        if self.is_new and not isinstance(self.subscription.subscriber, PID):
+            # The topic may not have known where the grain was when its last subscription ended. Then its process would
+            # leave out what the grain has got under that one.
+            self._runtime.tell_unsubscribed(self._topic.topic, self.subscription, place)
+        self.is_new = False
         try:
             partial = await self._topic.deliver(self, first, content, place, self._call_chain)
         except DbgrainsError as error:

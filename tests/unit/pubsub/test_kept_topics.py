@@ -716,3 +716,40 @@ async def test_an_actor_is_subscribed_again_to_a_topic_that_keeps_nothing_any_mo
         await cluster.publisher().publish("kept", Number(1), wait_for="delivered")
 
         assert collector.messages == [Number(1)]
+
+
+async def end_topic(cluster: Cluster) -> None:
+    cluster.pubsub._runtime.topics["kept"]._cell.deactivate()
+    await until(lambda: not cluster.pubsub.statistics().topics)
+
+
+async def test_a_grain_that_subscribes_anew_gets_the_old_messages_again_also_from_another_activation_of_the_topic():
+    inbox, ada = dict[str, list[Any]](), ClusterIdentity("user", "ada")
+    async with keeping(kinds=[user_kind(inbox)]) as cluster:
+        await cluster.subscribe("kept", ada)
+        await cluster.publisher().publish_batch("kept", [Number(0), Number(1)], wait_for="delivered")
+        await end_topic(cluster)
+        await cluster.unsubscribe("kept", ada)
+
+        await cluster.subscribe("kept", ada, start="first")
+        await cluster.publisher().publish("kept", Number(2), wait_for="delivered")
+
+        assert [message.value for message, _ in inbox["ada"]] == [0, 1, 0, 1, 2]
+
+
+async def test_what_was_kept_still_comes_after_an_activation_that_kept_nothing(monkeypatch: pytest.MonkeyPatch):
+    collector = Collector()
+    async with keeping() as cluster:
+        publish = cluster.publisher().publish
+        await cluster.subscribe("kept", collector, guarantee="at_least_once")
+        with monkeypatch.context() as patch:
+            patch.setattr("dbgrains.pubsub.reader.Reader.wake", lambda _: None)  # the topic ends before it delivers
+            await publish("kept", Number(1))
+            await end_topic(cluster)
+            patch.setattr(cluster.pubsub._runtime, "keep_s", lambda _: None)  # as on a member of an older version
+            await publish("kept", Number(2), wait_for="delivered")
+            await end_topic(cluster)
+
+        await publish("kept", Number(3), wait_for="delivered")
+
+        assert collector.messages == [Number(2), Number(1), Number(3)]
