@@ -505,7 +505,6 @@ class Pacing:
 
     def _continue(self) -> None:
         """Admit waiting activations as far as the budgets allow."""
-        self._timer = None
         now = self._system.clock.now()
         for kind, waiting in list(self._waiting.items()):  # a started grain may call others, which then wait as well
             budget = self._budgets[kind]
@@ -520,6 +519,7 @@ class Pacing:
                     self._admit(pending)
                 else:
                     break
+        self._timer = None  # only now: a started grain may call another one, and so end the limit
         if any(self._waiting.values()):
             self._timer = self._system.loop.call_later(INTERVAL_S, self._continue)
         elif not self.is_open:

@@ -44,6 +44,7 @@ class Scene:
         self.system = ActorSystem("test", clock=VirtualClock())
         self.loop = asyncio.get_running_loop()
         self.answered_at: dict[object, float] = {}
+        self.on_call: Callable[[str], object] = lambda _: None
         kinds = [ClusterKind(name, Props.from_function(self._receive)) for name in ("user", "order")]
         requests: Any = SimpleNamespace(is_away=lambda kind, identity: False)
         config = ClusterConfig(activation_budget=budget)
@@ -52,6 +53,7 @@ class Scene:
     def _receive(self, context: Any) -> object:
         if isinstance(context.message, str):
             self.answered_at.setdefault(context.message, self.loop.time())
+            self.on_call(context.message)
             return context.message
         return None
 
@@ -204,3 +206,16 @@ def test_a_few_thousand_grains_are_back_within_a_second_by_default() -> None:
 def test_a_budget_that_cannot_work_is_refused(setting: dict[str, Any]) -> None:
     with pytest.raises(ConfigError, match=r"activation_budget\."):
         ActivationBudgetConfig(**setting)
+
+
+def test_all_that_wait_are_started_also_when_one_of_them_makes_the_first_call_after_the_window() -> None:
+    async def story(scene: Scene) -> None:
+        scene.on_call = lambda identity: scene.place("newcomer", kind="order") if identity == "600" else None
+        scene.activator.member_lost()
+
+        await asyncio.gather(*[scene.place(str(number)) for number in range(710)])
+
+        assert scene.answered_at["newcomer"] > BUDGET.window_s
+        assert not scene.activator.kinds["user"].pending
+
+    play(story)
