@@ -134,7 +134,12 @@ class IdempotencyCache:
             self._make_room()
 
     def _forget_unanswered(self) -> bool:
-        """Forget runs for which no caller has waited for `ttl_s`: they may never end. False if there are none."""
+        """Forget runs for which no caller has waited for `ttl_s`: they may never end. False if there are none.
+
+        They stay while answers take most of the room, because they may also be long calls that still run.
+        """
+        if len(self._running) < len(self._ended):
+            return False
         oldest_allowed = self._now() - self.ttl_s
         keys = [key for key, run in self._running.items() if run.asked_until <= oldest_allowed and run.abandoned]
         for key in keys:

@@ -185,6 +185,19 @@ def test_runs_that_are_never_answered_make_room_when_their_callers_have_been_gon
     assert joined.got is None
 
 
+def test_a_long_run_is_not_forgotten_to_make_room_for_many_short_ones():
+    book = Book(count_max=4)
+    run = book.enter("long", Caller(), 5.0)
+    book.time = 20.0
+    for number in range(10):
+        book.enter(f"short {number}", Caller()).reply("done")
+
+    assert book.enter("long", again := Caller()) is None
+    run.reply("at last")
+
+    assert again.got == "at last"
+
+
 def test_a_run_is_abandoned_only_when_all_who_wait_have_gone(book):
     first, second = Caller(), Caller()
     run = book.enter("k", first)
