@@ -58,7 +58,7 @@ async def _message(decode: Decode, payload: bytes) -> object:
     if own_way is not None:
         return await own_way(payload)
     decoder = getattr(decode, "__self__", None)
-    if not isinstance(decoder, msgspec.msgpack.Decoder):
+    if not isinstance(decoder, msgspec.msgpack.Decoder) or decoder.ext_hook is not None:  # parts would lack the hook
         return decode(payload)
     try:
         return await decode_in_parts(decoder.type, memoryview(payload), _decoder_of)

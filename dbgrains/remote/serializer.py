@@ -108,6 +108,8 @@ class Serializers:
         self.codecs: dict[type, tuple[WireType, Encode]] = {}
         """Wire type and encoder of each class that was found. Read by hot code, where a call of `encode` would cost too
         much."""
+        self.model_codec: Callable[[Any], tuple[Encode, Decode]] = _model_codec
+        """Returns encoder and decoder of a pydantic model. A cluster sets one that keeps all fields."""
         self._by_wire: dict[WireType, Decode] = {}
         self._custom: list[tuple[int, int, Serializer]] = []
         for name, cls, encode, decode in builtin_codecs(self.identity):
@@ -133,7 +135,8 @@ class Serializers:
         if not isinstance(cls, type):
             raise ConfigError(f"message type: got {cls!r:.80}; expected a class")
         name = name or cls.__name__
-        serializer_id = JSON if codec == "json" or hasattr(cls, "model_validate_json") else MSGPACK
+        is_model = hasattr(cls, "model_validate_json")
+        serializer_id = JSON if codec == "json" or is_model else MSGPACK
         wire = wire_type(serializer_id, name)
         known = self.codecs.get(cls)
         if known is not None and known[0] == wire:
@@ -148,7 +151,7 @@ class Serializers:
                 f"its own: register({cls.__name__}, name=...)"
             )
         if encode is None or decode is None:
-            encode, decode = _msgspec_codec(cls, serializer_id)
+            encode, decode = self.model_codec(cls) if is_model else _msgspec_codec(cls, serializer_id)
         self.codecs[cls] = (wire, encode)
         self._by_wire[wire] = decode
         return cls
@@ -305,8 +308,6 @@ class _CustomDecoder:
 
 
 def _msgspec_codec(cls: Any, serializer_id: int) -> tuple[Encode, Decode]:
-    if hasattr(cls, "model_validate_json"):  # a pydantic model validates itself
-        return _encode_model, cls.model_validate_json
     if not (
         dataclasses.is_dataclass(cls)
         or issubclass(cls, msgspec.Struct | enum.Enum | tuple)
@@ -338,9 +339,8 @@ def _type_name(known: tuple[WireType, Encode]) -> str:
     return split_wire_type(known[0])[1]
 
 
-def _encode_model(message: Any) -> bytes:
-    text: str = message.model_dump_json()
-    return text.encode()
+def _model_codec(cls: Any) -> tuple[Encode, Decode]:
+    return lambda message: message.model_dump_json().encode(), cls.model_validate_json
 
 
 def _name(cls: Any) -> str:

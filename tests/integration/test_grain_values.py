@@ -300,3 +300,15 @@ async def test_a_pydantic_model_is_a_message_as_it_is_an_argument():
 
     assert came == notice
     assert came.model_fields_set == notice.model_fields_set
+
+
+async def test_a_model_that_is_registered_with_the_serializers_of_a_cluster_keeps_its_secrets():
+    notice = Notice(text_="a", password=pydantic.SecretStr("b"), cost=5)  # type: ignore[call-arg]
+    async with cluster_of(1) as fixture:
+        remote = fixture.members[0].remote
+        assert remote is not None
+        remote.serializers.register(Notice, "shop.Notice")
+
+        wire, payload = remote.serializers.encode(notice)
+
+        assert remote.serializers.decoder(wire)(payload) == notice

@@ -136,3 +136,13 @@ async def test_a_container_that_cannot_be_decoded_says_what_the_decoder_says(pay
         await arrived("list", payload)
 
     assert str(told.value) == str(expected.value)
+
+
+async def test_a_large_message_is_read_with_the_hook_that_its_decoder_has_for_extensions():
+    decode = msgspec.msgpack.Decoder(list, ext_hook=lambda code, _: code).decode
+    payload, received = msgspec.msgpack.encode([msgspec.msgpack.Ext(7, b"a" * 100)] * 3_000), Received()
+    received.replies = [(1, decode, payload)]
+
+    await decode_large(received)
+
+    assert received.replies[0][1](payload) == [7] * 3_000
