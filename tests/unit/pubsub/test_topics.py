@@ -1059,14 +1059,14 @@ async def test_an_idle_subscriber_gets_a_batch_as_one_series_of_separate_turns(
     async def awaiting(context: Any) -> None:
         await at_once(context)
 
-    def counting(*arguments: Any) -> tuple[int, bool]:
+    def counting(*arguments: Any, run: Any = inline_turns.Series.run) -> int:
         series.append(arguments)
-        return inline_turns.run_series(*arguments)
+        return run(*arguments)
 
     async with alone() as cluster:
         await cluster.subscribe("news", awaiting if may_wait else at_once)
         await cluster.publisher().publish("news", 0, wait_for="delivered")
-        monkeypatch.setattr("dbgrains.pubsub.subscriber_queue.run_series", counting)
+        monkeypatch.setattr(inline_turns.Series, "run", counting)
 
         await cluster.publisher().publish_batch("news", range(1, 9), wait_for="delivered")
 
