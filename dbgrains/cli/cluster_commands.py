@@ -131,8 +131,13 @@ def activations(
         show_json(found)
     else:
         rows = found["activations"]
-        counts = ", ".join(f"{count:,} of {name}" for name, count in sorted(found["counts"].items())) or "no grains"
-        shown = table(f"{counts} are active in {address.cluster}; {len(rows):,} shown", "grain", "?>token", "member")
+        counts = ", ".join(f"{count:,} of {name}" for name, count in sorted(found["counts"].items()) if count)
+        shown = table(
+            f"{counts or 'no grains'} are active in {address.cluster}; {len(rows):,} shown",
+            "grain",
+            "?>token",
+            "member",
+        )
         for row in rows:
             shown.add_row(f"{row['kind']}/{row['identity']}", str(row["token"]), short_id(row["member"]))
         console().print(shown)

@@ -26,6 +26,7 @@ from dbgrains.sansio.load_balance import (
     JOINED_S,
     RELIEF_S,
     UNEVEN,
+    UNEVEN_MIN,
     QuietTime,
     Transfers,
     has_clearly_more,
@@ -176,7 +177,7 @@ class Balancer:
             return transfers.has_room(now) and has_fewer(id_, transfers.uncounted(now) * (len(hosts) - 1))
 
         def tell_end() -> None:
-            if any(has_fewer(id_, by=UNEVEN) for id_ in fewer):
+            if len(hosted.active) >= UNEVEN_MIN and any(has_fewer(id_, by=UNEVEN) for id_ in fewer):
                 self._tell_uneven(hosted, counts)
             else:
                 self._tell_even(hosted, uneven, counts)

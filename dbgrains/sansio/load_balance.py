@@ -30,6 +30,9 @@ UNEVEN: Final = 0.2
 """Part by which a member must have more than another one before operators are told that it stays so. A strategy that
 goes by the names of grains leaves smaller differences by chance."""
 
+UNEVEN_MIN: Final = 10
+"""Grains of a kind that a member must have for that. Fewer are seldom divided evenly."""
+
 TRIED_FIRST: Final = 5
 """Grains that are handed over to a member before any of them has started there."""
 

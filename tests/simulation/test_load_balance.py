@@ -156,6 +156,24 @@ def test_grains_stay_while_they_work_and_operators_are_told(streams: bool):
     assert "load stays uneven" in lines
 
 
+def test_operators_are_not_told_that_three_grains_are_divided_unevenly():
+    async def story(sim: Simulation) -> None:
+        await sim.open_database()
+        first = await sim.add_member("first")
+        client, events = await sim.add_client("web"), events_of(first)
+        for number in range(3):
+            client.spawn(client.cluster.grain(Working, str(number), timeout=100.0).work())
+        await sim.until(lambda: len(first.active("working")) == 3)
+
+        await sim.add_member("second")
+        await asyncio.sleep(40)
+
+        assert len(first.active("working")) == 3
+        assert "load stays uneven" not in events
+
+    Simulation(Stage(kinds=lambda sim: [Working], config=CONFIG)).run(story)
+
+
 def test_members_that_get_grains_and_hand_over_others_at_the_same_time_soon_have_their_shares():
     """As after a rolling restart: the later a member has joined, the fewer it has."""
 
