@@ -3,7 +3,8 @@
 One member and a real server. The jobs come from a web process, which is no grain, as a job queue gets them; each is for
 one of a thousand grains. A payment is a step that saves the state of its giver and stores a call, whose method saves
 that of its taker, exactly once. The floor is the plain commands for as many reminders by redis-py, without any call.
-With `--peers` Celery does the same jobs, if it is installed.
+With `--peers` Celery does the same jobs with Redis, as its documentation shows first, if it is installed. It tells its
+server that a job is done before it runs; the outbox does so afterwards.
 """
 
 from __future__ import annotations
