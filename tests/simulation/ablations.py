@@ -79,7 +79,7 @@ def no_history_of_the_list(patch: pytest.MonkeyPatch) -> None:
     server, run = LuaServer(), LuaServer.run
 
     def forgetful(_: LuaServer, script: Script, *rest: Any) -> Any:
-        text = script.text.replace("if may_lack_members then", "if not generation then")
+        text = script.text.replace("closes = may_lack_members or lacks_a_host(list, rows)", "closes = not generation")
         return run(server, replace(script, text=text), *rest)
 
     patch.setattr(LuaServer, "run", forgetful)

@@ -89,6 +89,7 @@ def test_a_violation_is_found_that_needs_no_event():
         assert walk(TAKEN_OVER, events_max=0).violation
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("start", STARTS.values(), ids=STARTS)
 def test_the_same_follows_from_worlds_with_one_fingerprint(start: World):
     faults = [fault for fault in FAULTS if fault != "clock"]  # `fingerprint` says what it leaves out there
@@ -111,6 +112,7 @@ def test_the_same_follows_from_worlds_with_one_fingerprint(start: World):
     assert len(first) > 100
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("start", STARTS.values(), ids=STARTS)
 def test_no_two_worlds_are_one_only_because_of_their_hash(start: World, monkeypatch: pytest.MonkeyPatch):
     states = walk(start, events_max=3).states
