@@ -80,7 +80,8 @@ async def _in_redis(effort: Effort, grains: int) -> list[Row]:
             found = await _pages_and_saves(
                 "Redis", cluster, effort, lambda _: bare.zrangebylex("{dg:bench:0}:X", "[order/number/", "+", 0, PAGE)
             )
-        slow, took_us = await bare.slowlog_len(), await bare.info("latencystats")
+        took_us = await bare.info("latencystats")
+        slow = [entry["duration"] / 1000 for entry in await bare.slowlog_get(10_000)]
         commands = (await bare.info("stats"))["total_commands_processed"]
     return [
         *found,
@@ -90,7 +91,13 @@ async def _in_redis(effort: Effort, grains: int) -> list[Row]:
             max(one["p99"] for name, one in took_us.items() if not name.endswith("info")) / 1000,
             "ms",
             Target(at_most=COMMAND_MS_MAX),
-            note=f"{slow} of {commands:,} commands above {COMMAND_MS_MAX:g} ms",
+            note=f"{len(slow)} of {commands:,} commands above {COMMAND_MS_MAX:g} ms",
+        ),
+        Row.of(
+            f"Redis: longest command above {COMMAND_MS_MAX:g} ms, or 0",
+            max(slow, default=0.0),
+            "ms",
+            Target(at_most=COMMAND_MS_MAX),
         ),
     ]
 
