@@ -335,7 +335,7 @@ class Reminders:
         while True:
             next_us = await store.next_us()
             if next_us is not None and next_us <= store.now_us:
-                await store.wait(-1, CALL_ENDS_S)  # its call has not ended; -1 is the number of no queue
+                await store.wait(-1, CALL_ENDS_S)  # its call has not ended; no queue has the number -1
             elif next_us is not None and next_us <= until_us:
                 store.pass_time(next_us - store.now_us)
             else:
