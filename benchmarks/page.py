@@ -1,7 +1,8 @@
 """docs/figures.md: each question with its method and its figures.
 
 `make bench ARGS="--page"` measures all of them, `make bench ARGS="states --page"` one, and leaves the others as they
-are: a quiet quarter of an hour needn't come all at once.
+are: a quiet quarter of an hour needn't come all at once. The last section is for commands that are no benchmarks, and
+is written by hand.
 """
 
 from __future__ import annotations
@@ -21,9 +22,13 @@ PAGE: Final = Path(__file__).parent.parent / "docs" / "figures.md"
 _HEAD: Final = """\
 # Figures
 
-Written by `make bench ARGS="--page"`. The floor is the same work by the bare parts underneath, measured alternately
-with ours: a machine's speed varies within an hour, the ratio hardly does. Each section says on what it was measured.
+Each section names the command that measures it, and the machine. `make bench ARGS="--page"` writes all sections but the
+last anew; those without a column for the floor were copied from the output of their command. The floor is the same work
+by the bare parts underneath, measured alternately with ours: a machine's speed varies within an hour, the ratio hardly
+does.
 """
+
+_BY_HAND: Final = "What do other commands measure?"
 
 
 def update(answers: Mapping[str, Sequence[Row]], machine: str) -> None:
@@ -32,7 +37,7 @@ def update(answers: Mapping[str, Sequence[Row]], machine: str) -> None:
     for name, rows in answers.items():
         title, method = _question(name)
         sections[title] = "\n\n".join(filter(None, [method, _table(rows), f"`make bench ARGS={name}`, {machine}."]))
-    titles = [_question(name)[0] for name in NAMES]
+    titles = [*(_question(name)[0] for name in NAMES), _BY_HAND]
     parts = [f"## {title}\n\n{sections[title]}\n" for title in titles if title in sections]
     PAGE.write_text("\n".join([_HEAD, *parts]), encoding="utf-8")
 
