@@ -275,6 +275,7 @@ class Membership:
         if forgotten := self.block_list.forget(now - self._config.failure_detection.block_expiry_s):
             self._steps.append(BlocksForgotten(forgotten))
             self._publish_blocks(now)
+        self._publish_votes(now)
         self._block_lost(now, wall)
         if self._heartbeats.keys() - self._listed.keys():
             self._update_view(now)  # a member that is not listed stays one only while it is heard of
@@ -476,9 +477,15 @@ class Membership:
         if self._is_client:
             return
         watched = self.watched.items()
+        # Where packets get lost, most members fail to connect now and then. So each waits before it votes.
+        since = now - self._config.failure_detection.unreachable_s
         votes = {
             GossipKeys.SUSPECTS: {id_: known.incarnation for id_, known in watched if known.suspected_at is not None},
-            GossipKeys.UNREACHED: {id_: known.incarnation for id_, known in watched if known.unreached_at is not None},
+            GossipKeys.UNREACHED: {
+                id_: known.incarnation
+                for id_, known in watched
+                if known.unreached_at is not None and known.unreached_at <= since
+            },
         }
         self._write({key: ids for key, ids in votes.items() if ids != self._gossip.value_of(self.my_id, key, {})}, now)
 

@@ -232,9 +232,16 @@ class TestReachability:
 
         assert blocked_in(self.rounds(scene, 60, C, contact=Contact.LATE)) == []
 
+    def test_a_member_that_could_not_connect_for_a_moment_does_not_vote(self):
+        scene = Scene(B, C)
+
+        self.rounds(scene, CONFIG.failure_detection.unreachable_s / 2, C)
+
+        assert not scene.machine.published(ME.id, GossipKeys.UNREACHED)
+
     def test_an_answer_takes_the_vote_back(self):
         scene = Scene(B, C)
-        self.rounds(scene, 3, C)
+        self.rounds(scene, 2 * CONFIG.failure_detection.unreachable_s, C)
 
         scene.machine.answered(Ask(B, GossipRequest("shop", ME.id), PROBE_S), GossipReply(), scene.now)
 
