@@ -3,8 +3,11 @@
 The grains are stored before anybody looks, and then added to their indexes as `dbgrains index` does it: in Redis all of
 them, in PostgreSQL one in fifty, while the others are copied into its tables with their entries. The floor of a page is
 one bare read of as many entries, that of a save the same save of a class without an index. PostgreSQL doesn't wait for
-its disk, and is left out where it isn't installed. The time of a command is what Redis tells, which includes moments in
-which the machine ran something else. `DBGRAINS_BENCH_GRAINS` sets another number of grains.
+its disk, and is left out where it isn't installed. `DBGRAINS_BENCH_GRAINS` sets another number of grains.
+
+The longest command is measured in processor time of Redis when the indexes are complete: pages, saves, and each step of
+a search through all grains for those that an index lacks. The slow log of the whole run stands beside it. It goes by
+the clock, so it also has the moments in which the machine did not run Redis.
 """
 
 from __future__ import annotations
@@ -19,6 +22,7 @@ from typing import Any, Final
 import msgspec
 from redis.asyncio import Redis
 
+from benchmarks.loss_commands import ServerClock
 from benchmarks.questions import Effort
 from benchmarks.report import Row, Target
 from benchmarks.runner import interleave, one_by_one
@@ -29,6 +33,7 @@ from dbgrains.grains.state_store import Write
 from dbgrains.lookups.db.storage import Claimed, LeaseTerms
 from dbgrains.state.declaration import indexes_of
 from dbgrains.storage.redis import RedisIdentityStorage
+from dbgrains.storage.state_stores import declared_state_store
 from dbgrains.testing.postgres_server import PostgresServer, binaries
 from dbgrains.testing.redis_server import EmbeddedRedis
 
@@ -80,26 +85,41 @@ async def _in_redis(effort: Effort, grains: int) -> list[Row]:
             found = await _pages_and_saves(
                 "Redis", cluster, effort, lambda _: bare.zrangebylex("{dg:bench:0}:X", "[order/number/", "+", 0, PAGE)
             )
-        took_us = await bare.info("latencystats")
+            longest_ms = await _longest_ms(server, cluster, effort)
         slow = [entry["duration"] / 1000 for entry in await bare.slowlog_get(10_000)]
         commands = (await bare.info("stats"))["total_commands_processed"]
     return [
         *found,
         Row.of("Redis: grains added to two indexes", added_per_s, "/s", Target(), note=f"{each:.0f} B each"),
         Row.of(
-            "Redis: the slowest sort of command meanwhile, p99",
-            max(one["p99"] for name, one in took_us.items() if not name.endswith("info")) / 1000,
+            "Redis: longest command, in processor time",
+            longest_ms,
             "ms",
             Target(at_most=COMMAND_MS_MAX),
-            note=f"{len(slow)} of {commands:,} commands above {COMMAND_MS_MAX:g} ms",
-        ),
-        Row.of(
-            f"Redis: longest command above {COMMAND_MS_MAX:g} ms, or 0",
-            max(slow, default=0.0),
-            "ms",
-            Target(at_most=COMMAND_MS_MAX),
+            note=f"slow log: {len(slow)} of {commands:,} above {COMMAND_MS_MAX:g} ms, up to {max(slow, default=0):.0f}",
         ),
     ]
+
+
+async def _longest_ms(server: EmbeddedRedis, cluster: Cluster, effort: Effort) -> float:
+    """The most that one operation costs the server, with all of its commands."""
+    grains, clock = effort.operations(GRAINS), ServerClock(server)
+    costs = []
+    for number in range(0, grains, max(1, grains // effort.operations(2_000))):
+        costs.append((await clock.cost(_page(cluster, grains, number)))[0])
+        costs.append((await clock.cost(cluster.grain(Order, "a").be(number)))[0])
+    steps = declared_state_store(cluster).not_indexed("order", indexes_of(Order).all_versions)
+    while True:
+        cost_ms, step = await clock.cost(anext(steps, None))
+        costs.append(cost_ms)
+        if step is None:
+            return max(costs)
+
+
+async def _page(cluster: Cluster, grains: int, start: int) -> None:
+    least = start % max(1, grains - PAGE)
+    found = [order async for order in cluster.find(Order, Order.number >= least, limit=PAGE)]
+    assert len(found) == PAGE, f"{len(found)} after {least}"
 
 
 async def _in_postgres(effort: Effort, grains: int) -> list[Row]:
@@ -131,18 +151,11 @@ async def _pages_and_saves(
     database: str, cluster: Cluster, effort: Effort, bare_page: Callable[[int], Awaitable[object]]
 ) -> list[Row]:
     grains, count = effort.operations(GRAINS), effort.operations(200)
-
     starts = itertools.count(step=997)
-
-    async def page(_: int) -> None:
-        least = next(starts) % max(1, grains - PAGE)
-        found = [order async for order in cluster.find(Order, Order.number >= least, limit=PAGE)]
-        assert len(found) == PAGE, f"{len(found)} after {least}"
-
     results = await interleave(
         [
             one_by_one("floor", count, bare_page),
-            one_by_one("page", count, page),
+            one_by_one("page", count, lambda _: _page(cluster, grains, next(starts))),
             one_by_one("save", count, cluster.grain(Order, "a").be),
             one_by_one("save without", count, cluster.grain(Note, "a").be),
         ],

@@ -58,13 +58,29 @@ async def costs_of_a_loss(records: int) -> list[Costs]:
     return found
 
 
+class ServerClock:
+    """The processor time of the thread in which a server runs its commands."""
+
+    def __init__(self, server: RedisServer) -> None:
+        self._spent = Path(f"/proc/{server.pid}/task/{server.pid}/schedstat")
+
+    async def cost(self, asked: Awaitable[T]) -> tuple[float, T]:
+        """The milliseconds that the server has spent until the answer, and the answer."""
+        before = self._spent_ns()
+        answer = await asked
+        return (self._spent_ns() - before) / 1e6, answer
+
+    def _spent_ns(self) -> int:
+        return int(self._spent.read_text().split()[0])
+
+
 class _Loss:
     """One server, a member that is lost, and its heir."""
 
     def __init__(self, server: RedisServer) -> None:
         self._server = server
         self._storage = RedisIdentityStorage(server.url)
-        self._spent = Path(f"/proc/{server.pid}/task/{server.pid}/schedstat")
+        self._cost = ServerClock(server).cost
         self._requests = 0
         self._renewed_at = 0.0
         self._generation = 0
@@ -110,14 +126,6 @@ class _Loss:
                 raise RuntimeError(f"{member} was not granted a record: {replies[0]}")
             costs.append(cost_ms)
         return costs
-
-    async def _cost(self, asked: Awaitable[T]) -> tuple[float, T]:
-        before = self._cpu_ns()
-        answer = await asked
-        return (self._cpu_ns() - before) / 1e6, answer
-
-    def _cpu_ns(self) -> int:
-        return int(self._spent.read_text().split()[0])
 
     async def _join(self, member: str) -> None:
         await self._storage.join(0, member, "nonce", f"{member}:1", 0)
