@@ -31,7 +31,7 @@ class DeadLetterPublisher:
         self._topic = runtime.config.dead_letter_topic
         self._runtime = runtime
         config = BatchingProducerConfig(on_error=self._decide)
-        self._producer = BatchingProducer(publisher, self._topic, config, runtime.system.draw_ulid())
+        self._producer = BatchingProducer(runtime.system, publisher, self._topic, config)
         self._last: asyncio.Future[int] | None = None
         """The last dead letter that was taken. All others are published before it."""
 

@@ -48,6 +48,7 @@ from dbgrains.sansio.identity import check_topic
 
 if TYPE_CHECKING:
     from dbgrains.actor.process import Headers
+    from dbgrains.actor.system import ActorSystem
     from dbgrains.pubsub.messages import Payload, PublishResult
     from dbgrains.pubsub.publisher import Publisher
 
@@ -284,11 +285,14 @@ log = get_logger(__name__)
 class BatchingProducer:
     """Made by `cluster.batching_producer(topic)`. Use it with `async with`, or `await aclose()` in the end."""
 
-    def __init__(self, publisher: Publisher, topic: str, config: BatchingProducerConfig | None, id: str) -> None:
+    def __init__(
+        self, system: ActorSystem, publisher: Publisher, topic: str, config: BatchingProducerConfig | None
+    ) -> None:
         self.topic = check_topic(topic)
         self.config = publisher.within_limits(config or BatchingProducerConfig())
-        self.id = id
+        self.id = system.draw_ulid()
         """Names its batches towards the topic."""
+        self._system = system
         self._publisher = publisher
         self._timeout_s = self.config.publish_timeout_s or (
             publisher.delivery_timeout_s if self.config.wait_for == "delivered" else ACCEPT_TIMEOUT_S
@@ -319,7 +323,7 @@ class BatchingProducer:
         Raises ProducerQueueFullError when too many wait, ProducerStoppedError after the end. A message that
         cannot travel fails alone, by its future.
         """
-        if asyncio._get_running_loop() is not self._loop:
+        if not self._system.home._is_owned() and asyncio._get_running_loop() is not self._loop:
             raise WrongLoopError(
                 f"the producer for {self.topic!r} was called outside of its event loop; nothing was taken. From other "
                 "threads use asyncio.run_coroutine_threadsafe(producer.produce_wait(message), loop)"

@@ -162,7 +162,7 @@ class Publisher:
 
     def encoded(self, message: object) -> Payload | None:
         """A message as bytes; None in a process that is alone. Raises MessageError."""
-        if isinstance(message, _STEERING):
+        if issubclass(type(message), _STEERING):
             raise UnknownMessageTypeError(
                 f"a {type(message).__name__} controls one actor, and is no message for subscribers"
             )

@@ -387,8 +387,8 @@ class Topics:
 
     def batching_producer(self, requests: Any, topic: str, config: Any) -> BatchingProducer:
         """A producer for one topic."""
-        producer_id = self._attached().system.draw_ulid()
-        producer = BatchingProducer(self.publisher(requests), topic, check_producer_config(config), producer_id)
+        system = self._attached().system
+        producer = BatchingProducer(system, self.publisher(requests), topic, check_producer_config(config))
         self._producers.add(producer)
         return producer
 

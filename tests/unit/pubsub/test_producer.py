@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 from dbgrains import Grain
+from dbgrains.actor.system import ActorSystem
 from dbgrains.config import BatchingProducerConfig, TopicsConfig
 from dbgrains.errors import (
     ConfigError,
@@ -139,7 +140,7 @@ async def publishing(request: pytest.FixtureRequest) -> AsyncIterator[Publishing
 def producer_to(publishing: Publishing, **settings: Any) -> BatchingProducer:
     """A producer that publishes there."""
     config = BatchingProducerConfig(**{"close_timeout_s": 5.0, **settings})
-    return BatchingProducer(publishing, "news", config, "p1")  # type: ignore[arg-type]
+    return BatchingProducer(ActorSystem(), publishing, "news", config)  # type: ignore[arg-type]
 
 
 def deciding(*decisions: PublishingErrorDecision, seen: list[tuple[int, Exception, PubSubBatch]] | None = None) -> Any:
