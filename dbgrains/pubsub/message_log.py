@@ -13,6 +13,7 @@ The log also has the positions of the subscribers, so that the next activation o
 
 from __future__ import annotations
 
+import sys
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -199,4 +200,6 @@ class MemoryMessageLog:
 
 
 def _size(batch: StoredBatch) -> int:
-    return len(batch.data) if isinstance(batch.data, bytes) else 0
+    """Messages that are not encoded count with the size of their objects, without the objects that these refer to."""
+    data = batch.data
+    return len(data) if isinstance(data, bytes) else sum(map(sys.getsizeof, data.messages(None)))

@@ -408,6 +408,19 @@ async def test_each_publisher_hears_how_many_of_its_own_messages_failed():
         assert [result.failed for result in await asyncio.gather(*publishing)] == [0, 1, 0, 1, 0]
 
 
+async def test_a_process_that_encodes_nothing_keeps_no_more_bytes_than_it_may(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr("dbgrains.pubsub.kept_topic.TRIM_S", 0.0)
+    store = MemorySubscriberStore()
+    async with keeping(store, replace(QUICK, kept_bytes_max=3_500)) as cluster:
+        for letter in "abcdefghij":
+            await cluster.publisher().publish("kept", 1_000 * letter)
+
+        async def is_trimmed() -> bool:
+            return (await store.log.look("kept")).first == 8
+
+        await until(is_trimmed)
+
+
 async def test_a_subscriber_sees_what_was_too_much_to_keep_as_a_gap():
     gaps: list[TopicGap] = []
     async with keeping() as cluster:
