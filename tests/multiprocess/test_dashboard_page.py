@@ -6,13 +6,14 @@ import asyncio
 import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
+from datetime import timedelta
 from typing import Any
 
 import msgspec
 import pytest
 import uvicorn
 
-from dbgrains import Cluster, Grain
+from dbgrains import Cluster, Grain, State, Topics
 from dbgrains.asgi import dashboard
 from dbgrains.cluster.reports.messages import ActivityReport, AwaitedRow, EventRow, KindRow, MethodRow, TurnRow
 from dbgrains.inspection.reminders import RemindersView
@@ -32,8 +33,13 @@ pytestmark = [
 PHONE = (390, 800)
 
 
-class Order(Grain):
-    async def pay(self) -> None: ...
+class Order(Grain, listed=True):
+    is_paid = State(bool, default=False)
+
+    async def pay(self) -> None:
+        await self.is_paid.save(True)
+
+    async def on_receive(self, message: object) -> None: ...
 
 
 def report_of(member_id: str, **more: Any) -> ActivityReport:
@@ -58,13 +64,15 @@ def view_of(*reports: ActivityReport, **more: Any) -> dict[str, Any]:
 
 
 @asynccontextmanager
-async def served(answers: dict[str, Any], asked_in_vain: Callable[[], bool] = lambda: False) -> AsyncIterator[str]:
+async def served(
+    answers: dict[str, Any], asked_in_vain: Callable[[], bool] = lambda: False, cluster: Cluster | None = None
+) -> AsyncIterator[str]:
     """The address of a dashboard. `answers` are those of its API; others are asked of a real cluster.
 
     `asked_in_vain` is called for each question, and returns whether it gets no answer.
     """
-    async with Cluster("shop", kinds=[Order]) as cluster:
-        pages = dashboard(cluster, login=lambda scope: "ops")
+    async with cluster or Cluster("shop", kinds=[Order]) as started:
+        pages = dashboard(started, login=lambda scope: "ops")
 
         async def app(scope: Any, receive: Any, send: Any) -> None:
             found = answers.get(scope["path"].removeprefix("/api/"))
@@ -236,3 +244,22 @@ async def test_a_phone_shows_the_whole_width_of_each_page():
             width = await page.evaluate("document.documentElement.scrollWidth")
 
             assert width <= PHONE[0], place
+
+
+async def test_the_name_of_a_topic_leads_to_what_it_keeps_and_a_kind_to_its_grains():
+    cluster = Cluster("shop", kinds=[Order], extensions=[Topics(keep={"room/*": timedelta(hours=1)})])
+    async with served({}, cluster=cluster) as url, a_page() as page:
+        await cluster.grain(Order, "7").pay()
+        await cluster.subscribe("room/<i>", cluster.grain(Order, "7"), guarantee="at_least_once")
+        await cluster.publisher().publish_batch("room/<i>", ["a", "b", "c"], wait_for="delivered")
+
+        await page.open(f"{url}#/extensions")
+        await page.shows("room/<i>")
+        await page.evaluate("document.querySelector('main a.name').click()")
+        await page.shows("Subscribers: 1. Kept messages: 3")
+        await page.shows("order/7")
+        await page.evaluate("location.hash = '#/grains/order'")
+        await page.shows("Grains of order")
+        await page.shows("order/7")
+
+        assert page.errors == []
