@@ -245,6 +245,6 @@ def check_method(contract: GrainContract, name: str, text: str) -> None:
     needed = arguments.required_count
     if needed > takes_due(method):
         raise ConfigError(
-            f"{text}: it needs {needed} arguments; expected none, or `due: datetime` as the first one. What "
-            "it needs to know belongs to the grain's state, or into the reminder's name"
+            f"{text}: it needs {needed} arguments; expected none, or `due: datetime` as the first one. Keep "
+            "what it needs in the grain's state, or use `self.outbox.call_later(delay, method, *arguments)`"
         )

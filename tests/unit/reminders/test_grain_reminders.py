@@ -353,7 +353,7 @@ async def test_a_method_may_do_without_the_due_time(reminders: Reminders):
         ({"after": "DAY", "method": "'expire'"}, "without parentheses"),
         ({"after": "DAY", "method": "Booking.expire"}, "without parentheses"),
         ({"after": "DAY", "method": "self.on_started"}, "no such method"),
-        ({"after": "DAY", "method": "self.count"}, "it needs 1 arguments"),
+        ({"after": "DAY", "method": "self.count"}, "it needs 1 arguments.*self.outbox.call_later"),
         ({"after": "DAY", "method": "self.at_text"}, "must take a datetime"),
         ({"after": "DAY", "method": "self.tell"}, "@oneway"),
         ({"after": "DAY", "method": "self.beside"}, "@reentrant"),
