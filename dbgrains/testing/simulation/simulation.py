@@ -99,7 +99,7 @@ class Stage:
     """Extensions of each member and client, such as `Reminders()`."""
 
     is_open: bool = True
-    """The database has been in use before: it grants at once. False: empty, it begins with a quarantine."""
+    """True if a `Storm` begins with `open_database`, so that there is no quarantine. A story calls that itself."""
 
     def __post_init__(self) -> None:
         for name in ("kinds", "extensions"):
