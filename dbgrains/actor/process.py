@@ -52,6 +52,9 @@ class ReplyTo:
     def begins(self) -> None:
         """Called when the turn begins."""
 
+    def waits_again(self) -> None:
+        """Called when the turn has to wait for others before anything of the request runs. `begins` comes again."""
+
     def kept(self) -> None:
         """Called when the turn has ended well, and its handler has kept this sender: the answer may come later."""
 

@@ -159,8 +159,8 @@ class _Run(ReplyTo):
     """One run, and the callers that wait for its answer."""
 
     __slots__ = (
-        "_book", "_by_pid", "_error", "_headers", "_reply", "_waiting", "asked_until", "digest", "ended_at", "key",
-        "size",
+        "_book", "_by_pid", "_error", "_has_begun", "_headers", "_reply", "_waiting", "asked_until", "digest",
+        "ended_at", "key", "size",
     )  # fmt: skip
 
     def __init__(
@@ -176,6 +176,8 @@ class _Run(ReplyTo):
         """The last deadline of its callers."""
         self._book = book
         self._waiting = [(sender, deadline)]
+        self._has_begun: bool | None = None
+        """Has the meaning of `Future.has_begun`, and is passed on to all callers."""
         self._reply: object = None
         self._headers: Headers | None = None
         self._error: DbgrainsError | None = None
@@ -186,6 +188,10 @@ class _Run(ReplyTo):
         if not self.ended_at:
             self._waiting.append((sender, deadline))
             self.asked_until = max(self.asked_until, deadline or self._book.now())
+            if self._has_begun is False:
+                sender.queued()
+            else:
+                sender.begins()
         elif self._error is not None:
             sender.fail(self._error.again())
         else:
@@ -205,6 +211,22 @@ class _Run(ReplyTo):
             runs_again = error.outcome is Outcome.NOT_STARTED or (error.outcome is Outcome.RAN and error.retryable)
             for sender in self._end(is_remembered=not runs_again):
                 sender.fail(error.again())
+
+    def queued(self) -> None:
+        if self._has_begun is None:
+            self._has_begun = False
+            for sender, _ in self._waiting:
+                sender.queued()
+
+    def begins(self) -> None:
+        self._has_begun = True
+        for sender, _ in self._waiting:
+            sender.begins()
+
+    def waits_again(self) -> None:
+        self._has_begun = False
+        for sender, _ in self._waiting:
+            sender.waits_again()
 
     def forget_answer(self) -> None:
         """Remember only that the call has run."""

@@ -1,0 +1,303 @@
+"""The table of docs/design/calls.md: what a caller hears, and whether the method runs, at each moment of a call.
+
+Each moment is a function that holds a call up for `HELD_S`. Half-way through, the deadline passes, the caller is
+cancelled, or the connection is lost.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from dbgrains import Grain, Outcome, cancellable, idempotent, readonly
+from dbgrains.errors import (
+    ConnectionLostError,
+    DbgrainsError,
+    NoMemberForKindError,
+    QueueTimeoutError,
+    RequestTimeoutError,
+)
+from dbgrains.testing.simulation.simulation import Simulation, Stage, simulated_config, simulated_links
+
+HELD_S = 1.0
+
+runs: list[str] = []
+hooks_s: dict[str, float] = {}
+
+
+class Desk(Grain):
+    async def on_started(self) -> None:
+        await asyncio.sleep(hooks_s.get("start", 0))
+
+    async def on_stopping(self) -> None:
+        await asyncio.sleep(hooks_s.get("stop", 0))
+
+    async def hold(self, seconds: float) -> None:
+        await asyncio.sleep(seconds)
+
+    @readonly
+    async def read(self, seconds: float) -> None:
+        await asyncio.sleep(seconds)
+
+    async def close(self) -> None:
+        self.context.deactivate()
+
+    async def work(self, seconds: float) -> None:
+        await run(seconds)
+
+    @idempotent
+    async def repeatable_work(self, seconds: float) -> None:
+        await run(seconds)
+
+    @cancellable
+    async def cancellable_work(self, seconds: float) -> None:
+        await run(seconds)
+
+
+class Unhosted(Grain):
+    async def work(self, seconds: float) -> None:
+        await run(seconds)
+
+
+async def run(seconds: float) -> None:
+    runs.append("is cut")
+    await asyncio.sleep(seconds)
+    runs[-1] = "runs"
+
+
+class Scene:
+    """One member, a caller that is the member or a client, and the call that is to be made."""
+
+    def __init__(self, sim: Simulation, caller: Any) -> None:
+        self.sim = sim
+        self.caller = caller
+        self.cls: type[Grain] = Desk
+        self.identity = "x"
+        self.method = "work"
+        self.work_s = 0.0
+
+    async def begin(self, method: str, *arguments: float) -> None:
+        """Make another call first. It may be lost with the connection."""
+        call = getattr(self.caller.cluster.grain(Desk, "x", timeout=10), method)(*arguments)
+        self.caller.spawn(heard_from(call))
+        await self.sim.sleep(0.02)
+
+    def later(self, act: Callable[[], object]) -> None:
+        self.sim.timeline.after(HELD_S, act)
+
+    def slow_network(self, latency_s: float) -> None:
+        network, usual = self.sim.network, self.sim.network.latency_s
+        network.latency_s = (latency_s, latency_s)
+        self.later(lambda: setattr(network, "latency_s", usual))
+
+
+async def lookup(scene: Scene) -> None:
+    router = scene.caller.cluster._router
+    locate, router.locates_at_once = router.lookup.locate, False
+
+    async def slowly(*arguments: Any) -> Any:
+        await asyncio.sleep(HELD_S)
+        return await locate(*arguments)
+
+    router.lookup.locate = slowly
+    scene.identity = "new"
+
+
+async def no_member(scene: Scene) -> None:
+    scene.cls = Unhosted
+
+
+async def next_attempt(scene: Scene) -> None:
+    scene.sim.network.reject("client", "member")
+    scene.later(lambda: scene.sim.network.accept("client", "member"))
+    await scene.sim.sleep(0.02)
+
+
+async def outbox(scene: Scene) -> None:
+    scene.sim.network.cut("client", "member")
+    scene.sim.network.break_streams("client")
+    scene.later(lambda: scene.sim.network.heal("client", "member"))
+    await scene.sim.sleep(0.02)
+
+
+async def line_of_outbox(scene: Scene) -> None:
+    await outbox(scene)
+    for _ in range(STAGE.links.outbox_count_max):
+        await scene.begin("hold", 0)
+
+
+async def request_travels(scene: Scene) -> None:
+    scene.slow_network(HELD_S)
+
+
+async def start(scene: Scene) -> None:
+    hooks_s["start"] = HELD_S
+    scene.identity = "new"
+
+
+async def stop(scene: Scene) -> None:
+    hooks_s["stop"] = HELD_S
+    await scene.begin("close")
+
+
+async def mailbox(scene: Scene) -> None:
+    await scene.begin("hold", HELD_S)
+
+
+async def line_of_mailbox(scene: Scene) -> None:
+    await mailbox(scene)
+    await scene.begin("hold", 0)
+
+
+async def readers(scene: Scene) -> None:
+    await scene.begin("read", HELD_S)
+
+
+async def turn(scene: Scene) -> None:
+    scene.work_s = HELD_S
+
+
+async def turn_after_readers(scene: Scene) -> None:
+    await scene.begin("read", HELD_S / 4)
+    await turn(scene)
+
+
+async def repeatable_turn(scene: Scene) -> None:
+    scene.work_s, scene.method = HELD_S, "repeatable_work"
+
+
+async def cancellable_turn(scene: Scene) -> None:
+    scene.work_s, scene.method = HELD_S, "cancellable_work"
+
+
+async def answer_travels(scene: Scene) -> None:
+    scene.work_s = 0.1
+    scene.sim.timeline.after(0.05, lambda: scene.slow_network(HELD_S))
+
+
+Moment = Callable[[Scene], Awaitable[None]]
+
+NOT_STARTED = RequestTimeoutError, Outcome.NOT_STARTED
+MAY_HAVE_RUN = RequestTimeoutError, Outcome.MAY_HAVE_RUN
+QUEUE_FULL = QueueTimeoutError, Outcome.NOT_STARTED
+NO_MEMBER = NoMemberForKindError, Outcome.NOT_STARTED
+LOST = ConnectionLostError, Outcome.MAY_HAVE_RUN
+ANSWER = "answer"
+
+NEVER: list[str] = []
+ONCE = ["runs"]
+TWICE = ["runs", "runs"]
+CUT = ["is cut"]
+
+# The moment, the caller, whether the call has an idempotency key; what is heard at the deadline; the runs of the method
+# after a deadline or a cancellation; what is heard and the runs after a lost connection.
+TABLE: list[tuple[Moment, str, bool, object, list[str], tuple[object, list[str]] | None]] = [
+    (start, "member", False, NOT_STARTED, NEVER, None),
+    (start, "member", True, NOT_STARTED, NEVER, None),
+    (stop, "member", False, NOT_STARTED, NEVER, None),
+    (line_of_mailbox, "member", False, QUEUE_FULL, NEVER, None),
+    (line_of_mailbox, "member", True, QUEUE_FULL, NEVER, None),
+    (mailbox, "member", False, NOT_STARTED, NEVER, None),
+    (mailbox, "member", True, NOT_STARTED, NEVER, None),
+    (readers, "member", False, NOT_STARTED, NEVER, None),
+    (readers, "member", True, NOT_STARTED, NEVER, None),
+    (turn, "member", False, MAY_HAVE_RUN, ONCE, None),
+    (turn, "member", True, MAY_HAVE_RUN, ONCE, None),
+    (turn_after_readers, "member", False, MAY_HAVE_RUN, ONCE, None),
+    (turn_after_readers, "member", True, MAY_HAVE_RUN, ONCE, None),
+    (cancellable_turn, "member", False, MAY_HAVE_RUN, CUT, None),
+    (lookup, "client", False, NOT_STARTED, NEVER, (ANSWER, ONCE)),
+    (no_member, "client", False, NO_MEMBER, NEVER, None),
+    (next_attempt, "client", False, NOT_STARTED, NEVER, (ANSWER, ONCE)),
+    (line_of_outbox, "client", False, QUEUE_FULL, NEVER, (ANSWER, ONCE)),
+    (outbox, "client", False, NOT_STARTED, NEVER, (ANSWER, ONCE)),
+    (request_travels, "client", False, MAY_HAVE_RUN, ONCE, (LOST, NEVER)),
+    (start, "client", False, MAY_HAVE_RUN, NEVER, (LOST, NEVER)),
+    (line_of_mailbox, "client", False, QUEUE_FULL, NEVER, (LOST, NEVER)),
+    (line_of_mailbox, "client", True, QUEUE_FULL, NEVER, (ANSWER, ONCE)),
+    (mailbox, "client", False, MAY_HAVE_RUN, NEVER, (LOST, NEVER)),
+    (mailbox, "client", True, MAY_HAVE_RUN, NEVER, (ANSWER, ONCE)),
+    (readers, "client", False, MAY_HAVE_RUN, NEVER, (LOST, NEVER)),
+    (turn, "client", False, MAY_HAVE_RUN, ONCE, (LOST, ONCE)),
+    (turn, "client", True, MAY_HAVE_RUN, ONCE, (ANSWER, ONCE)),
+    (repeatable_turn, "client", False, MAY_HAVE_RUN, ONCE, (ANSWER, TWICE)),
+    (cancellable_turn, "client", False, MAY_HAVE_RUN, CUT, (LOST, CUT)),
+    (cancellable_turn, "client", True, MAY_HAVE_RUN, CUT, None),
+    (answer_travels, "client", False, MAY_HAVE_RUN, ONCE, (LOST, ONCE)),
+]
+
+STAGE = Stage(
+    kinds=lambda sim: [Desk],
+    config=replace(simulated_config(), mailbox_count_max=1),
+    links=replace(simulated_links(), outbox_count_max=4, handshake_timeout_s=5.0, unreachable_after_s=5.0),
+)
+
+
+async def heard_from(call: Awaitable[object]) -> object:
+    try:
+        await call
+    except asyncio.CancelledError:
+        return "cancelled"
+    except DbgrainsError as error:
+        return type(error), error.outcome
+    return ANSWER
+
+
+def play(moment: Moment, where: str, has_key: bool, event: str, seed: int) -> tuple[object, list[str]]:
+    """Return what the caller hears, and the runs of the method."""
+
+    async def story(sim: Simulation) -> object:
+        await sim.open_database()
+        member = await sim.add_member("member")
+        scene = Scene(sim, member if where == "member" else await sim.add_client("client"))
+        await scene.caller.process.run(scene.caller.cluster.grain(Desk, "x").hold(0))
+        await moment(scene)
+
+        async def call() -> None:
+            timeout_s, key = HELD_S / 2 if event == "deadline" else 10, "key" if has_key else None
+            grain = scene.caller.cluster.grain(scene.cls, scene.identity, timeout=timeout_s, idempotency_key=key)
+            await getattr(grain, scene.method)(scene.work_s)
+
+        calling = scene.caller.spawn(heard_from(call()))
+        await sim.sleep(HELD_S / 2)
+        if event == "cancellation":
+            scene.caller.process.loop.call_soon(calling.cancel)
+        elif event == "lost connection":
+            sim.network.break_streams("client")
+        await sim.sleep(4 * HELD_S)
+        return calling.result()
+
+    runs.clear()
+    hooks_s.clear()
+    return Simulation(STAGE, seed=seed).run(story), runs
+
+
+def rows(chosen: Callable[[Any], object] = bool) -> Any:
+    table = [row for row in TABLE if chosen(row)]
+    names = [f"{moment.__name__} of a {where}{' with a key' * has_key}" for moment, where, has_key, *_ in table]
+    return pytest.mark.parametrize("row", table, ids=names)
+
+
+@rows()
+def test_a_caller_hears_at_its_deadline_how_far_the_call_has_got(row: Any, seed: int) -> None:
+    moment, where, has_key, heard, ran, _ = row
+
+    assert play(moment, where, has_key, "deadline", seed) == (heard, ran)
+
+
+@rows()
+def test_a_cancelled_call_runs_as_far_as_one_whose_deadline_has_passed(row: Any, seed: int) -> None:
+    moment, where, has_key, _, ran, _ = row
+
+    assert play(moment, where, has_key, "cancellation", seed) == ("cancelled", ran)
+
+
+@rows(lambda row: row[-1])
+def test_a_lost_connection_fails_only_calls_that_have_left_and_may_not_run_twice(row: Any, seed: int) -> None:
+    moment, where, has_key, _, _, expected = row
+
+    assert play(moment, where, has_key, "lost connection", seed) == expected
