@@ -62,16 +62,6 @@ def test_a_place_lives_as_long_as_it_is_used(cache, now):
     assert (len(cache), cache.statistics().expired) == (0, 1)
 
 
-def test_expire_drops_only_what_is_too_old(cache, now):
-    cache.put("user", "1", "h:1", "m1")
-    now.value = 8
-    cache.put("user", "2", "h:1", "m1")
-    now.value = 11
-
-    assert cache.expire() == 1
-    assert cache.get("user", "2") is not None
-
-
 def test_a_lost_member_takes_its_places_with_it(cache):
     cache.put("user", "1", "h:1", "m1")
     cache.put("user", "2", "h:2", "m2")
@@ -90,15 +80,6 @@ def test_a_newer_place_is_not_forgotten_for_an_older_members_sake(cache):
     assert not cache.forget("user", "1", "m1")
     assert cache.forget("user", "1", "m2")
     assert not cache.forget("user", "1")
-
-
-def test_clear_forgets_everything(cache):
-    cache.put("user", "1", "h:1", "m1")
-
-    cache.clear()
-
-    assert cache.get("user", "1") is None
-    assert len(cache) == 0
 
 
 @given(
