@@ -2,17 +2,20 @@
 
 Handlers are called in the step of the publisher, in the order of subscription. An exception of a handler is logged, and
 does not reach the publisher. An async handler gets its events one by one from its own bounded queue: see `callback`.
+An async handler or an actor may see an event later, so each gets a copy.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from inspect import iscoroutinefunction
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
 from dbgrains.actor.callback import QUEUE_MAX, Callback
 from dbgrains.actor.dead_letter import DeadLetterProcess
 from dbgrains.actor.failure_text import failure_fields, repr_of
 from dbgrains.actor.isolation import is_failure
+from dbgrains.actor.message_copy import copied
 from dbgrains.actor.pid import PID
 from dbgrains.actor.task_set import TaskSet
 from dbgrains.config import check_count, check_function
@@ -32,7 +35,7 @@ CLOSE_GRACE_S: Final = 0.5
 class Subscription(Generic[E]):
     """Subscription of one handler. `unsubscribe` ends it."""
 
-    __slots__ = ("_callback", "_events", "_handler", "_stream", "_where")
+    __slots__ = ("_callback", "_events", "_handler", "_is_async", "_stream", "_where")
 
     def __init__(
         self,
@@ -45,6 +48,7 @@ class Subscription(Generic[E]):
         self._stream = stream
         self._events = events
         self._handler = handler
+        self._is_async = iscoroutinefunction(handler)
         self._where = where
         self._callback = None if isinstance(handler, PID) else Callback(handler, stream.tasks, queue_max)
 
@@ -74,14 +78,14 @@ class Subscription(Generic[E]):
             _log.warning("event handler failed", handler=repr_of(self._handler), **failure_fields(error))
         else:
             if self._callback is not None:
-                self._callback(event)
+                self._callback(copied(event) if self._is_async else event)
 
     def _post(self, subscriber: PID, event: E) -> None:
         process = self._stream._system.registry.resolve(subscriber)
         if isinstance(process, DeadLetterProcess):
             self.unsubscribe()  # the actor has stopped; a new one with this name must subscribe itself
         else:
-            process.post_user(event)
+            process.post_user(copied(event))
 
     def __repr__(self) -> str:
         return f"Subscription({self._events!r}, {self._handler!r})"

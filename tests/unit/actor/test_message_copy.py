@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import datetime
 import enum
+import threading
 from collections import OrderedDict, defaultdict, deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -423,3 +424,38 @@ async def test_a_request_to_a_grain_takes_its_message_when_it_is_made(name: str,
     ]
     async with Cluster("shelves", kinds=kinds) as cluster:
         assert await (cluster.request("1", "clerk", "ask") if is_in_a_grain else ask(cluster)) == [1]
+
+
+async def test_actors_and_async_handlers_get_events_as_they_were_published(system: ActorSystem):
+    by_actor: list[list[int]] = []
+    by_handler: list[list[int]] = []
+
+    async def handler(event: Changing) -> None:
+        by_handler.append(event.lines)
+
+    system.event_stream.subscribe(Changing, system.root.spawn(Props.from_producer(lambda: Keeper(by_actor))))
+    system.event_stream.subscribe(Changing, handler)
+    event = Changing([0])
+    for number in range(3):
+        event.lines[:] = [number]
+        system.event_stream.publish(event)
+
+    await until(lambda: len(by_actor) == len(by_handler) == 3)
+    assert by_actor == by_handler == [[0], [1], [2]]
+
+
+async def test_headers_that_another_thread_sends_arrive_as_they_were(system: ActorSystem):
+    got: list[str | None] = []
+    actor = system.root.spawn(Props.from_function(lambda context: got.append(context.headers.get("user"))))
+
+    def send_two() -> None:
+        headers: dict[str, str] = {}
+        for headers["user"] in ("ada", "bob"):
+            system.root.send(actor, "hello", headers)
+
+    thread = threading.Thread(target=send_two)
+    thread.start()
+    thread.join()  # the event loop sends nothing before that
+
+    await until(lambda: len(got) == 3)
+    assert got == [None, "ada", "bob"]
