@@ -279,7 +279,9 @@ class GrainMethod:
         """A call with `args` encoded. SerializationError when they are no arguments of the method."""
         if not args and self.no_arguments is not None:
             return self.no_arguments
-        payload = self.arguments.pack(args)
+        return self._call_with(self.arguments.pack(args))
+
+    def _call_with(self, payload: bytes) -> CallMessage:
         if self.oneway:  # the caller is told nothing later
             self.arguments.check(payload)
         return self.bytes_call(payload)
@@ -313,7 +315,7 @@ class GrainMethod:
 
     def call_of(self, other: CallMessage) -> CallMessage:
         """`other`, a call of the same method by another class for this kind, as a call of this one."""
-        return self.bytes_call(other.method.payload_of(other))
+        return self._call_with(other.method.payload_of(other))
 
     def payload_of(self, call: CallMessage) -> bytes:
         return self._pack_shared_call(call) if isinstance(call, SharedCall) else call.payload  # type: ignore[attr-defined]
@@ -338,6 +340,15 @@ class GrainMethod:
         return True
 
     # --- the grain's side ---------------------------------------------------------------------------------
+
+    def refusal(self, call: CallMessage) -> MessageError | None:
+        """The error for a call whose bytes are no arguments of the method; None for any other."""
+        try:
+            if isinstance(call, BytesCall):
+                self.arguments.check(call.payload)
+        except Exception as error:  # noqa: BLE001  what else a user's class raises is a failure of the turn
+            return error if isinstance(error, MessageError) else None
+        return None
 
     def invokers(self, function: Callable[..., Any]) -> Iterator[tuple[type[CallMessage], Callable[[Any, Any], Any]]]:
         """Yield for each call class an `invoke(grain, call)`, which calls `function(grain, ...)` with the arguments.

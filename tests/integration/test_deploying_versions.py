@@ -23,6 +23,7 @@ from dbgrains import (
     StateList,
     StateMap,
     UnknownMessageTypeError,
+    oneway,
 )
 from dbgrains.cli.top_command import tables
 from dbgrains.cluster import version_moves
@@ -117,6 +118,38 @@ async def test_an_argument_that_older_members_do_not_know_moves_the_grain(releas
         await cluster.add_member([New])
 
         assert await carts(cluster, New, "add", "tea", True) == {"new"}
+
+
+class OldDiary(Grain, kind="diary"):
+    lines: ClassVar[list[str]]
+
+    @oneway
+    async def note(self, text: str) -> None:
+        self.lines.append(text)
+
+
+class Diary(Grain, kind="diary"):
+    @oneway
+    async def note(self, text: str, mood: str = "") -> None:
+        OldDiary.lines.append(text + mood)
+
+
+async def test_a_one_way_call_with_an_argument_that_older_members_do_not_know_runs_on_a_newer_one():
+    OldDiary.lines = []
+    async with cluster_of(1, kinds=[OldDiary], client=True) as cluster:
+        diary = cluster.client.grain(Diary, "ada", timeout=20)
+        await diary.note("rain")
+        await cluster.add_member([Diary])
+
+        await diary.note("sun", "!")
+
+        await until(lambda: OldDiary.lines == ["rain", "sun!"])
+
+
+async def test_a_one_way_call_that_the_class_in_its_own_process_cannot_read_is_refused():
+    async with cluster_of(1, kinds=[OldDiary]) as cluster:
+        with pytest.raises(SerializationError, match="2 arguments"):
+            await cluster.members[0].grain(Diary, "ada").note("sun", "!")
 
 
 async def test_a_call_waits_for_a_member_that_knows_its_method_and_holds_up_no_other_call():
