@@ -18,19 +18,24 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import Callable, Sequence
+from collections import deque
+from collections.abc import Callable, MutableMapping, Sequence
+from enum import Enum
 from hashlib import sha256
 from typing import Any, Final
+from weakref import WeakValueDictionary
 
 import msgspec
 
 from dbgrains.actor.future import Future
-from dbgrains.actor.message_copy import copied
+from dbgrains.actor.message_copy import FIXED, copied
 from dbgrains.actor.pid import PID
 from dbgrains.actor.process import Headers, ReplyTo
 from dbgrains.errors import DbgrainsError, GrainError, NoReplyError, Outcome, OverloadedError
 from dbgrains.grains.annotation_codec import dump
+from dbgrains.grains.exact_values import exact
 from dbgrains.grains.idempotency_key import KEY_CHARACTERS_MAX, check_key
+from dbgrains.remote.private_fields import field_names
 
 DIGEST_HEADER: Final = "dbgrains-idempotency-digest"
 """Header with a digest of messages that are no calls of methods, to tell those with the same key apart."""
@@ -44,7 +49,10 @@ WHILE_RUNNING: Final = "dbgrains-while-running "
 class IdempotencyCache:
     """Runs of one activation by idempotency key."""
 
-    __slots__ = ("_bytes", "_call_later", "_count_max", "_ended", "_now", "_running", "_timer", "new_future", "ttl_s")
+    __slots__ = (
+        "_bytes", "_call_later", "_count_max", "_ended", "_now", "_overdue", "_running", "_timer", "new_future",
+        "ttl_s",
+    )  # fmt: skip
 
     def __init__(
         self,
@@ -61,6 +69,8 @@ class IdempotencyCache:
         self._call_later = call_later
         self._timer: asyncio.TimerHandle | None = None
         self._running: dict[str, _Run] = {}
+        self._overdue: MutableMapping[str, _Run] = {}
+        """Runs that take no room any more. Each is known for as long as some code has it, and so may still answer."""
         self._ended: dict[str, _Run] = {}
         """Requests that were answered, in the order in which they have ended."""
         self._bytes = 0
@@ -75,14 +85,14 @@ class IdempotencyCache:
         callers have passed, and then need not start. `digest` is that of the call with its arguments.
         """
         self._forget_old()
-        run = self._running.get(key) or self._ended.get(key)
+        run = self._running.get(key) or self._ended.get(key) or self._overdue.get(key)
         if run is not None:
             if None not in (digest, run.digest) and digest != run.digest:
                 sender.fail(_used_otherwise())
             else:
                 run.join(sender, deadline)
             return None
-        if len(self) >= self._count_max and not self._forget_unanswered() and not self._make_room():
+        if len(self) >= self._count_max and not self._set_overdue_aside() and not self._make_room():
             sender.fail(OverloadedError(f"{len(self)} requests with an idempotency key are running here already"))
             return None
         run = self._running[key] = _Run(self, key, sender, deadline, digest)
@@ -90,11 +100,12 @@ class IdempotencyCache:
 
     def ended(self, run: _Run, *, is_remembered: bool) -> None:
         """Called by a run that has ended. One that is not remembered runs again with the next request."""
-        if self._running.get(run.key) is not run:
-            return
-        del self._running[run.key]
+        if self._running.pop(run.key, None) is None:
+            self._overdue.pop(run.key, None)
         if not is_remembered:
             return
+        if len(self._ended) >= self._count_max:
+            self._make_room()
         self._ended[run.key] = run
         self._bytes += run.size
         for old in self._ended.values():
@@ -133,17 +144,14 @@ class IdempotencyCache:
         while self._ended and next(iter(self._ended.values())).ended_at <= oldest_allowed:
             self._make_room()
 
-    def _forget_unanswered(self) -> bool:
-        """Forget runs for which no caller has waited for `ttl_s`: they may never end. False if there are none.
-
-        They stay while answers take most of the room, because they may also be long calls that still run.
-        """
-        if len(self._running) < len(self._ended):
-            return False
+    def _set_overdue_aside(self) -> bool:
+        """Free the room of runs for which no caller has waited for `ttl_s`: they may never end. False if none."""
         oldest_allowed = self._now() - self.ttl_s
         keys = [key for key, run in self._running.items() if run.asked_until <= oldest_allowed and run.abandoned]
+        if keys and not self._overdue:
+            self._overdue = WeakValueDictionary()  # only now, because it takes more memory than a dict
         for key in keys:
-            del self._running[key]
+            self._overdue[key] = self._running.pop(key)
         return bool(keys)
 
     def _make_room(self) -> bool:
@@ -305,16 +313,45 @@ def key_of_caller(names: Sequence[str], method: str, key: str) -> str:
 
 
 def digest_of(messages: Sequence[Any]) -> str | None:
-    """Digest of messages, equal for equal ones in all processes. None if one of them can't be encoded in such a way."""
-    digest = sha256()
+    """Digest of messages, equal for equal ones in all processes. None if one of them can't be compared."""
     try:
-        for message in messages:
-            if hasattr(message, "SerializeToString"):
-                data = message.SerializeToString(deterministic=True)
-            else:
-                data = msgspec.msgpack.encode(message, enc_hook=dump, order="deterministic")
-            digest.update(f"{type(message).__name__} {len(data)} ".encode())
-            digest.update(data)
-    except Exception:  # noqa: BLE001  whatever keeps it from being encoded
+        return sha256(_encoded([_comparable(message, is_message=True) for message in messages])).hexdigest()
+    except Exception:  # noqa: BLE001  it contains itself, or code of its class raises
         return None
-    return digest.hexdigest()
+
+
+def _comparable(value: Any, *, is_message: bool = False) -> Any:
+    """The names of the classes in `value` and their content, as lists of single values.
+
+    Of an object that is no data, such as an event or a connection in a message, only the class counts.
+    """
+    cls: Any = type(value)
+    content: Any
+    if cls in FIXED:
+        return value
+    if isinstance(value, dict | set | frozenset):
+        content = sorted(_encoded(_comparable(item)) for item in (value.items() if isinstance(value, dict) else value))
+    elif isinstance(value, list | tuple | deque):
+        content = [_comparable(item) for item in value]
+    elif isinstance(value, Enum):
+        content = _comparable(value.value)
+    elif isinstance(value, bytearray | memoryview):
+        content = bytes(value)
+    elif hasattr(value, "SerializeToString"):
+        content = value.SerializeToString(deterministic=True)
+    elif names := field_names(value):
+        content = [_comparable(getattr(value, name)) for name in names]
+    else:
+        try:
+            content = _comparable(dump(value))
+        except TypeError:
+            is_data = is_message or cls.__eq__ is not object.__eq__
+            content = _comparable(value.__getstate__()) if is_data else None
+    return [cls.__name__, content]
+
+
+def _encoded(plain: Any) -> bytes:
+    try:
+        return msgspec.msgpack.encode(plain)
+    except (OverflowError, UnicodeEncodeError):
+        return msgspec.msgpack.encode(exact(plain, dump, moments=False))

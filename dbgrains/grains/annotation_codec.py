@@ -108,9 +108,11 @@ class Packing:
         """Encode any value that can be encoded."""
         if self._open_places is not None:
             value = self._open_places.filled(value)
-        if self._private_fields:
-            value = with_private_fields(value)
-        return self._encode(exact(value, self._dump, moments=self._moments))
+        return self._encode(exact(self.with_all_fields(value), self._dump, moments=self._moments))
+
+    def with_all_fields(self, value: Any) -> Any:
+        """Return `value` in a form of which msgspec writes the private fields as well."""
+        return with_private_fields(value) if self._private_fields else value
 
     def refusal(self, value: Any) -> tuple[str, Exception]:
         """The place in `value` that can't be encoded, such as `.lines[2]`, and the reason."""

@@ -27,6 +27,7 @@ import types
 import typing
 import uuid
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from copy import deepcopy
 from typing import Any, Final
 
@@ -108,6 +109,9 @@ class TypedArguments:
                 raise self._refused(args, error) from error
 
     def check(self, payload: bytes) -> None:
+        with suppress(Exception):  # decoded again, for an error that says what is wrong
+            in_name_of(NO_CALLER, self._decoders[payload[0]], payload)
+            return
         try:
             in_name_of(NO_CALLER, self._unpack, payload)
         except InvalidValue as invalid:
@@ -117,7 +121,7 @@ class TypedArguments:
         if self.refers or len(payload) > ORDERED_BYTES_MAX:
             return payload
         try:
-            return _ORDERED.encode(in_name_of(NO_CALLER, self._unpack, payload))
+            return _ORDERED.encode(self._packing.with_all_fields(in_name_of(NO_CALLER, self._unpack, payload)))
         except Exception:  # noqa: BLE001  what can't be sorted stays as it is
             return payload
 

@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
+from dataclasses import dataclass
 
+import attrs
+import pydantic
 import pytest
 
 from dbgrains.actor.process import ReplyTo
 from dbgrains.cluster import idempotency
-from dbgrains.cluster.idempotency import WHILE_RUNNING, IdempotencyCache
+from dbgrains.cluster.idempotency import WHILE_RUNNING, IdempotencyCache, digest_of
 from dbgrains.errors import (
     ActorFailedError,
     ConfigError,
@@ -196,6 +200,66 @@ def test_a_long_run_is_not_forgotten_to_make_room_for_many_short_ones():
     run.reply("at last")
 
     assert again.got == "at last"
+
+
+def test_long_runs_that_fill_the_room_keep_their_keys_and_let_new_calls_run():
+    book = Book(count_max=4)
+    runs = [book.enter(f"long {number}", Caller(), 5.0) for number in range(4)]
+    book.time = 20.0
+    book.enter("new", Caller()).reply("done")
+
+    assert book.enter("long 0", during := Caller()) is None
+    for run in runs:
+        run.reply("at last")
+    assert book.enter("long 1", after := Caller()) is None
+
+    assert (during.got, after.got, len(book)) == ("at last", "at last", 4)
+
+
+@attrs.define
+class Private:
+    _amount: int
+
+
+@dataclass
+class Pay:
+    what: object
+
+
+@dataclass
+class Refund:
+    what: object
+
+
+class Plain:
+    def __init__(self, amount: int) -> None:
+        self.amount = amount
+
+
+class Login(pydantic.BaseModel):
+    password: pydantic.SecretStr
+
+
+@pytest.mark.parametrize(
+    "make",
+    [
+        lambda number: {number: "tea"},
+        lambda number: {number, "tea"},
+        lambda number: 2**70 + number,
+        lambda number: f"\udc80{number}",
+        lambda number: Pay((Pay, Refund)[number](5)),
+        lambda number: Pay([number, asyncio.Event()]),
+        lambda number: Login(password=str(number)),
+        Private,
+        Plain,
+    ],
+)
+def test_messages_have_the_same_digest_only_if_they_are_equal(make):
+    assert digest_of([make(0)]) == digest_of([make(0)]) != digest_of([make(1)])
+
+
+def test_the_order_within_dicts_and_sets_does_not_change_a_digest():
+    assert digest_of([{1: {0, 8}, "b": 2}]) == digest_of([{"b": 2, 1: {8, 0}}]) is not None
 
 
 def test_a_run_is_abandoned_only_when_all_who_wait_have_gone(book):

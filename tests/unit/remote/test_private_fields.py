@@ -9,7 +9,7 @@ import attrs
 import msgspec
 import pytest
 
-from dbgrains import Cluster, Grain
+from dbgrains import Cluster, Grain, GrainError
 from dbgrains.grains.annotation_codec import AnnotationCodec
 from dbgrains.remote.serializer import Serializers
 from dbgrains.storage.state_codec import StateCodec
@@ -88,3 +88,17 @@ class Bank(Grain):
 async def test_a_grain_gets_and_returns_private_fields():
     async with Cluster("bank", kinds=[Bank]) as cluster:
         assert await cluster.grain(Bank, "a").double(Account("Ann", 5)) == Account("Ann", 10)
+
+
+class Teller(Grain):
+    async def open(self, account: Account) -> str:
+        return account.text()
+
+
+async def test_calls_that_differ_only_in_a_private_field_cannot_share_an_idempotency_key():
+    async with Cluster("bank", kinds=[Teller]) as cluster:
+        teller = cluster.grain(Teller, "1", idempotency_key="request 1")
+        assert await teller.open(Account("ada", 1)) == await teller.open(Account("ada", 1))
+
+        with pytest.raises(GrainError, match="other arguments"):
+            await teller.open(Account("ada", 2))
