@@ -66,7 +66,6 @@ class FaultyLookup:
 
     @property
     def settings(self) -> str:
-        """The settings of the wrapped lookup."""
         return self.lookup.settings
 
     async def start(self, services: ClusterServices) -> None:

@@ -102,7 +102,6 @@ HeaderList: TypeAlias = Sequence[tuple[bytes, bytes]]
 
 
 def frame(kind: int, flags: int, stream_id: int, payload: bytes = b"") -> bytes:
-    """The bytes of one frame."""
     size = len(payload)
     return _FRAME.pack(size >> 8, size & 0xFF, kind, flags, stream_id) + payload
 

@@ -115,7 +115,6 @@ class Http2Protocol(asyncio.Protocol):
     # --- called by the connection -------------------------------------------------------------------------
 
     def headers_received(self, stream: Http2Stream, headers: HeaderList, *, is_first: bool) -> None:
-        """Pass on the headers of a stream."""
         settle(self.used)
         self._on_headers(self, stream, headers, is_first)
 

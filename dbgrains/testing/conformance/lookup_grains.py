@@ -95,7 +95,6 @@ class RecordingGrain:
         self.notes: dict[str, list[int]] = {}
 
     async def receive(self, context: GrainCell) -> Any:
-        """One turn."""
         match context.message:
             case Started():
                 self.witness.starts(context)
@@ -123,5 +122,4 @@ class RecordingGrain:
 
 
 def grain_kind(name: str, witness: Witness, **options: Any) -> ClusterKind:
-    """A kind of such grains."""
     return ClusterKind(name, Props.from_producer(lambda: RecordingGrain(witness)), **options)

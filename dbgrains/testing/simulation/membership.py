@@ -39,7 +39,6 @@ class SimulatedRegistry:
         self._listeners: dict[SimulatedProvider, None] = {}
 
     def provider(self, process: SimulatedProcess) -> SimulatedProvider:
-        """The side of a process."""
         return SimulatedProvider(self, process)
 
     @property

@@ -40,7 +40,6 @@ class OrderedRegistry:
         self._members: tuple[Member, ...] = ()
 
     def provider(self, process: SimulatedProcess) -> LeasedProvider:
-        """The side of a process."""
         return LeasedProvider(self, process)
 
     def renew(self, member: Member, ttl_s: float, blocked: frozenset[str] = frozenset()) -> bool:
