@@ -13,10 +13,12 @@ from __future__ import annotations
 import dataclasses
 import datetime
 import json
+import math
 import re
 import typing
+from base64 import urlsafe_b64encode
 from collections import Counter, deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextvars import ContextVar
 from decimal import Decimal
 from functools import lru_cache
@@ -69,6 +71,13 @@ _PLACE: Final = re.compile(r"(.*) - at (?:`key` in )?`\$(.*)`", re.DOTALL)
 """The end of msgspec's error texts."""
 
 _TIMES: Final = (datetime.date, datetime.time, datetime.timedelta)
+
+_BYTES_AS_TEXT: Final[Mapping[str, Callable[[bytes], str]]] = {
+    "utf8": bytes.decode,
+    "hex": bytes.hex,
+    "base64": lambda data: urlsafe_b64encode(data).decode(),
+}
+"""Functions that write bytes as a model reads them, by its setting `val_json_bytes`."""
 
 _CALLER: ContextVar[Any] = ContextVar("dbgrains_caller")
 """The cluster, or the activation, in whose name the references call that are decoded now."""
@@ -229,10 +238,9 @@ def in_name_of(caller: Any, decode: Callable[..., Any], *arguments: Any) -> Any:
 
 def model_as_json(model: Any) -> bytes:
     """The JSON of a pydantic model that is a message. Its class reads it, also in members of 0.1.0."""
-    plain = msgspec.to_builtins(plain_model(model, dump), builtin_types=(bytes,), str_keys=True, enc_hook=dump)
-    plain = _with_text_for_bytes(plain)
+    plain = _json_form(model)
     try:
-        return msgspec.json.encode(plain)
+        return msgspec.json.encode(plain, enc_hook=lambda number: msgspec.Raw(json.dumps(number)))
     except OverflowError:  # an int beyond 64 bits
         return json.dumps(plain).encode()
 
@@ -240,23 +248,41 @@ def model_as_json(model: Any) -> bytes:
 def model_from_json(cls: Any, payload: bytes) -> Any:
     """The model that `model_as_json` was given."""
     if fields_read_here(cls):
-        return model_of(cls, msgspec.json.decode(payload), load)
+        return model_of(cls, json.loads(payload), load)
     try:
         model = cls.model_validate_json(payload)
     except ValueError as error:
         raise ValueError(text_of_invalid(error)) from None
     if NOT_SET.encode() in payload or DEFAULTS.encode() in payload:
-        restore_not_set(model, msgspec.json.decode(payload))
+        restore_not_set(model, json.loads(payload))
     return model
 
 
-def _with_text_for_bytes(plain: Any) -> Any:
-    """`plain` with text in the place of bytes, as pydantic writes them to JSON. ValueError when they are no text."""
+class _NotFinite(float):
+    """An infinite number or NaN. Pydantic reads them in JSON, but msgspec would write null for a plain float."""
+
+
+def _json_form(value: Any) -> Any:
+    """The plain form of an object that msgspec doesn't know, for JSON."""
+    if isinstance(value, msgspec.msgpack.Ext):  # a large int in an open place
+        return read_extension(value.code, memoryview(value.data))
+    if not is_model(type(value)):
+        return dump(value)
+    plain = plain_model(value, dump)
+    plain = msgspec.to_builtins(plain, builtin_types=(bytes,), str_keys=True, enc_hook=_json_form)
+    return _for_json(plain, _BYTES_AS_TEXT[value.model_config.get("val_json_bytes", "utf8")])
+
+
+def _for_json(plain: Any, as_text: Callable[[bytes], str]) -> Any:
+    """`plain` without what JSON has no form for. ValueError when `as_text` has no text for its bytes."""
     if isinstance(plain, dict):
-        return {key: _with_text_for_bytes(value) for key, value in plain.items()}
+        # Defaults are read without the settings of their model.
+        return {key: _for_json(value, bytes.decode if key == DEFAULTS else as_text) for key, value in plain.items()}
     if isinstance(plain, list | tuple):
-        return [_with_text_for_bytes(value) for value in plain]
-    return plain.decode() if isinstance(plain, bytes) else plain
+        return [_for_json(value, as_text) for value in plain]
+    if isinstance(plain, float) and not math.isfinite(plain):
+        return _NotFinite(plain)
+    return as_text(plain) if isinstance(plain, bytes) else plain
 
 
 # --- objects that msgspec doesn't know ------------------------------------------------------------------------

@@ -24,7 +24,8 @@ import decimal
 import enum
 import uuid
 from collections.abc import Callable, Collection, Iterator, Mapping
-from functools import lru_cache
+from functools import lru_cache, partial
+from importlib import import_module
 from typing import Any, Final, Literal, Protocol, TypeAlias, TypeVar
 
 import msgspec
@@ -108,8 +109,6 @@ class Serializers:
         self.codecs: dict[type, tuple[WireType, Encode]] = {}
         """Wire type and encoder of each class that was found. Read by hot code, where a call of `encode` would cost too
         much."""
-        self.model_codec: Callable[[Any], tuple[Encode, Decode]] = _model_codec
-        """Returns encoder and decoder of a pydantic model. A cluster sets one that keeps all fields."""
         self._by_wire: dict[WireType, Decode] = {}
         self._custom: list[tuple[int, int, Serializer]] = []
         for name, cls, encode, decode in builtin_codecs(self.identity):
@@ -151,7 +150,7 @@ class Serializers:
                 f"its own: register({cls.__name__}, name=...)"
             )
         if encode is None or decode is None:
-            encode, decode = self.model_codec(cls) if is_model else _msgspec_codec(cls, serializer_id)
+            encode, decode = _model_codec(cls) if is_model else _msgspec_codec(cls, serializer_id)
         self.codecs[cls] = (wire, encode)
         self._by_wire[wire] = decode
         return cls
@@ -340,7 +339,9 @@ def _type_name(known: tuple[WireType, Encode]) -> str:
 
 
 def _model_codec(cls: Any) -> tuple[Encode, Decode]:
-    return lambda message: message.model_dump_json().encode(), cls.model_validate_json
+    """The codec that keeps all fields of a pydantic model, unlike `model_dump_json`."""
+    models = import_module("dbgrains.grains.annotation_codec")  # it stands above this module, which finds it by name
+    return models.model_as_json, partial(models.model_from_json, cls)
 
 
 def _name(cls: Any) -> str:

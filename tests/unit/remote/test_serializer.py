@@ -6,6 +6,7 @@ import dataclasses
 import datetime
 import decimal
 import enum
+import math
 import uuid
 from typing import Any, NamedTuple
 
@@ -388,3 +389,60 @@ def test_a_local_pid_leaves_under_the_address_that_others_know():
 
     assert roundtrip(PID(LOCAL_ADDRESS, "a"), serializers) == PID("host:1", "a", "m")
     assert roundtrip(Watch(PID(LOCAL_ADDRESS, "a")), serializers) == Watch(PID("host:1", "a", "m"))
+
+
+class Hidden(pydantic.BaseModel):
+    password: pydantic.SecretStr
+    cost: int = pydantic.Field(default=0, exclude=True)
+    count: int = pydantic.Field(default=0, alias="Count")
+
+
+class Corner(enum.Enum):
+    FIRST = (0, 0)
+
+
+class Limits(pydantic.BaseModel):
+    most: float | None = None
+    least: float = -math.inf
+    others: dict[str, Any] = {}
+
+
+class Area(Limits):
+    corner: Corner
+
+
+class Picture(pydantic.BaseModel, val_json_bytes="base64"):
+    data: bytes
+    head: bytes = b"head"
+
+
+class Album(pydantic.BaseModel, val_json_bytes="hex"):
+    checks: list[bytes]
+    cover: Picture
+
+
+class Shelf(pydantic.BaseModel):
+    name: bytes
+    album: Album
+    corner: Corner | None = None
+
+
+@pytest.mark.parametrize(
+    "model",
+    [
+        Hidden(password="secret", cost=5, Count=2),
+        Limits(most=math.inf, others={"below": [-math.inf], "many": 2**70}),
+        Area(most=math.inf, corner=Corner.FIRST),
+        Picture(data=b"abcd"),
+        Album(checks=[b"abcd", b"\xff"], cover=Picture(data=b"\xfb\xff")),
+        Shelf(name=b"abcd", album=Album(checks=[b"abcd"], cover=Picture(data=b"abcd")), corner=Corner.FIRST),
+    ],
+    ids=lambda model: type(model).__name__,
+)
+def test_a_pydantic_model_arrives_as_it_is(model: pydantic.BaseModel):
+    serializers = Serializers()
+    serializers.register(type(model))
+
+    wire, payload = serializers.encode(model)
+
+    assert serializers.decoder(wire)(payload) == model
