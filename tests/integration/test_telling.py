@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, ClassVar
+
+from structlog.testing import capture_logs
 
 from dbgrains import Cluster, Grain, oneway
 from dbgrains.pubsub.messages import TOPIC_KIND
@@ -136,3 +138,34 @@ async def test_calls_that_a_grain_makes_at_once_start_in_order_whether_they_are_
 
             await until(lambda: len(Busy.notes) == 20)
             assert Busy.notes == list(range(20))
+
+
+@dataclass
+class Ticket:
+    """Is valid when it is sent, and not when its turn comes."""
+
+    is_valid: ClassVar[bool]
+    seat: int
+
+    def __post_init__(self) -> None:
+        if not self.is_valid:
+            raise ValueError("the show has begun")
+
+
+class Usher(Grain):
+    async def begin_show(self) -> None:
+        await self.context.grain(Usher, self.context.identity).admit(Ticket(1))
+        Ticket.is_valid = False
+
+    @oneway
+    async def admit(self, ticket: Ticket) -> None:
+        pass
+
+
+async def test_a_one_way_call_that_was_accepted_and_cannot_be_read_in_its_turn_is_logged():
+    Ticket.is_valid = True
+    async with cluster_of(1, kinds=[Usher]) as cluster:
+        with capture_logs() as logs:
+            await cluster.members[0].grain(Usher, "1").begin_show()
+
+            await until(lambda: "the show has begun" in str(logs))
