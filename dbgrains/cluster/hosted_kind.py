@@ -251,6 +251,8 @@ class PendingActivation:
         """True if the start lacked an answer of another grain, because its own callers had no more time."""
 
     def park(self, item: Queued) -> None:
+        if isinstance(item[1], ReplyTo):
+            item[1].queued()
         self.parked.append(item)
         self.hosted.parked.add(item[0])
 

@@ -247,6 +247,7 @@ def stream_message(context: TypedCell, message: StreamNext | StreamCancel, sende
         if source is not None:
             source.close()
     elif isinstance(sender, ReplyTo):
+        sender.begins()
         if context.gate is not None and not isinstance(sender, GatedReply):
             sender = GatedReply(context, sender)
         if source is None:
