@@ -6,8 +6,9 @@ one bare read of as many entries, that of a save the same save of a class withou
 its disk, and is left out where it isn't installed. `DBGRAINS_BENCH_GRAINS` sets another number of grains.
 
 The longest command is measured in processor time of Redis when the indexes are complete: pages, saves, and each step of
-a search through all grains for those that an index lacks. The slow log of the whole run stands beside it. It goes by
-the clock, so it also has the moments in which the machine did not run Redis.
+a search through all grains for those that an index lacks. Each is done twice and the shorter time counts, because a
+virtual machine adds milliseconds now and then. The slow log of the whole run stands beside it. It goes by the clock, so
+it also has the moments in which the machine did not run Redis.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ from benchmarks.report import Row, Target
 from benchmarks.runner import interleave, one_by_one
 from dbgrains import Cluster, ClusterConfig, Grain, PostgresStateStore, State
 from dbgrains.cluster.find import AddToIndexes, add_to_indexes
-from dbgrains.grains.state_index import entry_of
+from dbgrains.grains.state_index import IndexedStore, entry_of
 from dbgrains.grains.state_store import Write
 from dbgrains.lookups.db.storage import Claimed, LeaseTerms
 from dbgrains.state.declaration import indexes_of
@@ -103,17 +104,22 @@ async def _in_redis(effort: Effort, grains: int) -> list[Row]:
 
 async def _longest_ms(server: EmbeddedRedis, cluster: Cluster, effort: Effort) -> float:
     """The most that one operation costs the server, with all of its commands."""
-    grains, clock = effort.operations(GRAINS), ServerClock(server)
+    return max(map(min, await _costs_ms(server, cluster, effort), await _costs_ms(server, cluster, effort)))
+
+
+async def _costs_ms(server: EmbeddedRedis, cluster: Cluster, effort: Effort) -> list[float]:
+    grains, clock, store = effort.operations(GRAINS), ServerClock(server), declared_state_store(cluster)
+    assert isinstance(store, IndexedStore)
     costs = []
     for number in range(0, grains, max(1, grains // effort.operations(2_000))):
         costs.append((await clock.cost(_page(cluster, grains, number)))[0])
         costs.append((await clock.cost(cluster.grain(Order, "a").be(number)))[0])
-    steps = declared_state_store(cluster).not_indexed("order", indexes_of(Order).all_versions)
+    steps = store.not_indexed("order", indexes_of(Order).all_versions)
     while True:
         cost_ms, step = await clock.cost(anext(steps, None))
         costs.append(cost_ms)
         if step is None:
-            return max(costs)
+            return costs
 
 
 async def _page(cluster: Cluster, grains: int, start: int) -> None:
