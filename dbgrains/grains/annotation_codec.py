@@ -55,7 +55,7 @@ from dbgrains.grains.pydantic_models import (
 from dbgrains.grains.stand_ins import for_msgspec
 from dbgrains.remote.large_values import decode_in_parts, has_parts
 from dbgrains.remote.private_fields import has_private_fields, with_private_fields
-from dbgrains.sansio.identity import ClusterIdentity
+from dbgrains.sansio.identity import ClusterIdentity, check_name
 
 _WHAT_TRAVELS: Final = (
     "Use plain types, dataclasses, msgspec Structs, enums, datetimes, Decimal, UUID, pydantic models, and lists, "
@@ -83,11 +83,24 @@ _CALLER: ContextVar[Any] = ContextVar("dbgrains_caller")
 """The cluster, or the activation, in whose name the references call that are decoded now."""
 
 
-class _NoCaller:
-    """Makes no references."""
+@dataclasses.dataclass(frozen=True)
+class _CheckedReference:
+    """Takes the place of a reference in a value that is only checked. It can't be called."""
 
-    def grain(self, cls: Any, identity: str) -> None:
-        """Return None in the place of a reference."""
+    grain_class: type
+    cluster_identity: ClusterIdentity
+
+    @property  # type: ignore[misc]
+    def __class__(self) -> type:  # pyright: ignore[reportIncompatibleMethodOverride]
+        return self.grain_class  # msgspec asks `isinstance` of each value that `load` returns
+
+
+class _NoCaller:
+    """Makes no references that can be called."""
+
+    def grain(self, cls: Any, identity: str) -> _CheckedReference:
+        """Return what takes the place of a reference."""
+        return _CheckedReference(cls, ClusterIdentity(cls.contract().kind, check_name("identity", identity)))
 
 
 NO_CALLER: Final = _NoCaller()
@@ -420,7 +433,11 @@ def reference_in_model(cls: Any) -> Any:
 
 
 def _reference(cls: Any, plain: Any) -> Any:
-    kind, identity = msgspec.convert(plain, tuple[str, str])
+    try:
+        kind, identity = msgspec.convert(plain, tuple[str, str])
+    except msgspec.ValidationError as error:
+        form = f'["{cls.contract().kind}", "IDENTITY"]'
+        raise ValueError(f"{error}; a reference to a grain is `cluster.grain(...)`, in JSON {form}") from None
     of_kind = _class_of_kind(cls, kind)
     if of_kind is None:
         raise ValueError(f"Expected a reference to a grain of kind {cls.contract().kind!r}, got one of kind {kind!r}")

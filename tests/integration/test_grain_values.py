@@ -22,6 +22,7 @@ from dbgrains import (
     SerializationError,
     SingleNodeIdentityLookup,
     UnknownMessageTypeError,
+    oneway,
 )
 from dbgrains.testing.cluster_fixture import cluster_of
 from tests.integration.typed_grains import WORLDS, caller_in
@@ -70,6 +71,10 @@ class Book(Grain):
     async def put_beside(self, other: Book, shelf: Shelf | None = None) -> Book:
         self.shelf.books = [other, *(shelf.books if shelf else ())]
         return other
+
+    @oneway
+    async def put_later(self, other: Book, shelf: Shelf, loan: Loan) -> None:
+        self.shelf.books = [other, *shelf.books, *loan.books]
 
     async def shelf_of(self) -> Shelf:
         return self.shelf
@@ -139,6 +144,14 @@ async def test_references_can_be_passed_returned_and_kept(caller: Cluster):
     assert await a.introduce(c) == "c knows a"
 
 
+async def test_a_one_way_call_may_have_references(caller: Cluster):
+    a, b, c, d = (caller.grain(Book, name) for name in "abcd")
+
+    await a.put_later(b, Shelf([c]), Loan(reader="Ada", books=[d]))
+
+    assert await a.names() == ["b", "c", "d"]
+
+
 async def test_models_may_hold_references(caller: Cluster):
     loan = Loan(reader="Ada", books=[caller.grain(Book, "b")])
 
@@ -165,6 +178,11 @@ async def test_a_state_may_hold_references():
         await reader.lend(cluster.grain(Book, "a"))
 
         assert await reader.last() == "a"
+
+
+async def test_an_identity_in_the_place_of_a_reference_is_refused_with_what_helps(caller: Cluster):
+    with pytest.raises(SerializationError, match=r'`cluster.grain\(...\)`, in JSON \["book", "IDENTITY"\]'):
+        await caller.grain(Book, "a").put_beside("b")  # type: ignore[arg-type]
 
 
 async def test_a_reference_of_the_wrong_kind_is_refused(caller: Cluster):

@@ -439,3 +439,29 @@ async def test_a_step_whose_result_can_not_be_kept_fails_its_call_and_is_not_rep
 async def test_a_step_needs_a_call_of_an_outbox(workers: Cluster):
     with pytest.raises(GrainError, match="begin this one by"):
         await workers.grain(Worker, "x").work_alone()
+
+
+class Friend(Grain):
+    async def ask(self, other: Friend) -> None:
+        await self.outbox.call(other.greet, self, {other})
+        await self.outbox.call(self.greet, other, set())
+
+    async def greet(self, sender: Friend, guests: set[Friend]) -> None:
+        SEEN.append((await self.name(), sender.cluster_identity.identity, [await guest.name() for guest in guests]))
+
+    @reentrant
+    async def name(self) -> str:
+        return self.context.identity
+
+
+async def test_a_stored_call_may_have_references_to_grains_of_the_right_kind():
+    SEEN.clear()
+    async with Cluster("friends", kinds=[Friend, Account]) as cluster:
+        ada, bob = cluster.grain(Friend, "ada"), cluster.grain(Friend, "bob")
+
+        await cluster.outbox.call(ada.ask, bob)
+        await cluster.reminders.pass_time(SECOND)
+
+        assert sorted(SEEN) == [("ada", "bob", []), ("bob", "ada", ["bob"])]
+        with pytest.raises(SerializationError, match="of kind 'friend', got one of kind 'account'"):
+            await cluster.outbox.call(ada.ask, cluster.grain(Account, "eve"))  # type: ignore[arg-type]
