@@ -16,7 +16,7 @@ When a store has lost a list (`Changed.LOST`), the topic writes it again by `res
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Protocol
 
@@ -88,9 +88,12 @@ class MemorySubscriberStore:
     Members that have no database may have a store each. When a topic moves, its subscribers are unknown there:
     functions and actors are subscribed again within `TopicsConfig.refresh_interval_s`, and grains must do so
     themselves.
+
+    `wall` tells the seconds since 1970.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, *, wall: Callable[[], float] = time.time) -> None:
+        self._wall = wall
         self._clusters: dict[str, tuple[dict[str, _List], MemoryMessageLog]] = {}
         self._lists: dict[str, _List] = {}
         self.log = MemoryMessageLog(self._check)
@@ -106,7 +109,7 @@ class MemorySubscriberStore:
     async def open(self, topic: str) -> OpenedTopic:
         found = self._lists.setdefault(topic, _List())
         # As in Redis the time, so that it is larger than those that the store of another member gave.
-        self._epoch = max(self._epoch + 1, time.time_ns() // 1_000_000)
+        self._epoch = max(self._epoch + 1, int(self._wall() * 1000))
         found.epoch = self._epoch
         sequence, found.sequence = found.sequence, 0
         return OpenedTopic(found.epoch, tuple(found.subscriptions.values()), sequence)

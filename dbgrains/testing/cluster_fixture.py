@@ -62,12 +62,8 @@ async def cluster_of(
     store = MemorySubscriberStore()
 
     def all_extensions() -> Sequence[Extension]:
-        made = extensions()
-        own = [extension for extension in made if isinstance(extension, Topics)]
-        for extension in own:
-            if extension.lacks_store:
-                extension.use(store)
-        return [*made, Topics(store)] if topics and not own else made
+        made = with_store(extensions(), store)
+        return [*made, Topics(store)] if topics and not any(isinstance(one, Topics) for one in made) else made
 
     site = site or MemorySite()
     fixture = ClusterFixture(
@@ -84,6 +80,14 @@ async def cluster_of(
     finally:
         await fixture.close()
         await site.close()
+
+
+def with_store(extensions: Sequence[Extension], store: MemorySubscriberStore) -> Sequence[Extension]:
+    """Give `store` to the `Topics` among `extensions` that have none, and return all of them."""
+    for extension in extensions:
+        if isinstance(extension, Topics) and extension.lacks_store:
+            extension.use(store)
+    return extensions
 
 
 class ClusterFixture:

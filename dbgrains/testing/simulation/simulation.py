@@ -33,10 +33,11 @@ from dbgrains.cluster.interfaces import Extension, IdentityLookup
 from dbgrains.config import ActorSystemConfig, ClusterConfig, LeaseConfig, RemoteConfig, check_function
 from dbgrains.grains.kind import HasClusterKind
 from dbgrains.lookups.db.lookup import DbIdentityLookup
+from dbgrains.pubsub.subscriber_store import MemorySubscriberStore
 from dbgrains.sansio.identity import ulid
 from dbgrains.storage.memory import MemoryIdentityStorage
 from dbgrains.storage.memory_database import MemoryShard
-from dbgrains.testing.cluster_fixture import open_storage
+from dbgrains.testing.cluster_fixture import open_storage, with_store
 from dbgrains.testing.simulation.database import DatabaseLink, SimulatedDatabase, SimulatedStorage
 from dbgrains.testing.simulation.history import History, Watcher
 from dbgrains.testing.simulation.membership import SimulatedRegistry
@@ -96,7 +97,7 @@ class Stage:
     """Registry in which members find each other; `OrderedRegistry` for lookups that decide by views."""
 
     extensions: Callable[[Simulation], Sequence[Extension]] = lambda sim: ()
-    """Extensions of each member and client, such as `Reminders()`."""
+    """Extensions of each member and client, such as `Reminders()`. `Topics` without a store share one in memory."""
 
     is_open: bool = True
     """True if a `Storm` begins with `open_database`, so that there is no quarantine. A story calls that itself."""
@@ -121,6 +122,8 @@ class Simulation:
         self.registry = stage.registry(self.timeline)
         self.registry.is_cut_off = lambda process: self.network.is_blocked(process.name, ALL_PROCESSES)
         self.table = TokenTable(self.timeline)
+        self.topics = MemorySubscriberStore(wall=lambda: EPOCH_S + self.now)
+        """Store of the `Topics` that have none of their own. No fault reaches it."""
         self.members: list[SimulatedMember] = []
         """The living ones, in the order in which they came."""
         self.clients: list[SimulatedClient] = []
@@ -255,7 +258,7 @@ class _Participant:
             remote=stage.links,
             transport=sim.network.transport(self.process),
             config=replace(config or stage.config, node_name=name),
-            extensions=stage.extensions(sim),
+            extensions=with_store(stage.extensions(sim), sim.topics),
             system=self.system,
         )
 
