@@ -112,7 +112,8 @@ class TopicRequests:
     ) -> AsyncIterator[KeptMessage]:
         """Read a topic that keeps its messages: those after a position, or from `start` on, and then the new ones.
 
-        `start` is "first" or a moment. Without either of them only new messages come.
+        `start` is "first" or a moment. Without either of them only those come that are published after the first
+        `anext`.
         """
         messages: AsyncIterator[KeptMessage] = self.pubsub.messages(self, topic, after=after, start=start)
         return messages

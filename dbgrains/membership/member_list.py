@@ -137,7 +137,8 @@ class MemberList:
         hosted = {kind for member in self.topology.members for kind in member.kinds}
         if identity.identity in hosted:
             return f"; did you mean {ClusterIdentity(identity.identity, identity.kind)!r}?"
-        near = get_close_matches(identity.kind, hosted, n=1)
+        is_ours = identity.kind.startswith("dbgrains.")  # no user has typed it
+        near = [] if is_ours else get_close_matches(identity.kind, hosted, n=1)
         return f"; did you mean {near[0]!r}?" if near else ""
 
     def __repr__(self) -> str:

@@ -43,8 +43,8 @@ class KeptMessage:
     """The moment at which the topic has accepted it."""
 
 
-def start_text(start: str | datetime | None) -> str:
-    """A place in a topic as topics read it. ConfigError if `start` is none."""
+def start_text(start: str | datetime | None, argument: str = "start") -> str:
+    """A place in a topic as topics read it. ConfigError, which names the `argument`, if `start` is none."""
     if start is None:
         return ""
     if isinstance(start, datetime) and start.tzinfo is not None:
@@ -55,7 +55,7 @@ def start_text(start: str | datetime | None) -> str:
         except ValueError:
             pass
     raise ConfigError(
-        f"start: got {start!r:.80}; expected 'first', the position of a message, or a datetime with its time zone"
+        f"{argument}: got {start!r:.80}; expected 'first', the position of a message, or a datetime with its time zone"
     )
 
 

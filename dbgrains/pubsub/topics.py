@@ -521,7 +521,7 @@ class Topics:
         if after is not None and start is not None:
             raise ConfigError(f"messages of {topic!r}: got both after and start; expected one of them")
         runtime = self._attached()
-        place = start_text(start if after is None else after)
+        place = start_text(start) if after is None else start_text(after, "after")
         return PageReader(f"messages of {topic!r:.80}", replay(requests, topic, place, runtime.serializers))
 
     def is_subscribed(self, local_id: str) -> bool:

@@ -291,10 +291,12 @@ class ClassIndexes:
         parts = _TYPED.fullmatch(text)
         if parts is None or parts[1] not in known:
             names = ", ".join(known) or "none"
-            raise TypeError(
-                f"{text!r:.80} is no condition: expected STATE=VALUE, or with <, <=, >, >=, or =VALUE* for texts that "
-                f"begin so. States of {cls.__qualname__} with an index: {names}"
+            wrong = (
+                "is no condition: expected STATE=VALUE, or with <, <=, >, >=, or =VALUE* for texts that begin so"
+                if parts is None
+                else f"can't be searched for: {parts[1]!r:.80} has no index"
             )
+            raise TypeError(f"{text!r:.80} {wrong}. States of {cls.__qualname__} with an index: {names}")
         attribute, operator, value = parts.groups()
         state = known[attribute]
         assert state.index is not None

@@ -66,6 +66,7 @@ async def test_a_class_gets_indexes_after_its_grains_were_stored():
     assert (done[0], done[1]) == (0, "The indexes of order are complete: 60 of 61 grains were added now.\n"), done
     assert [len(page["grains"]), len(json.loads(second[1])["grains"])] == [20, 11]
     assert below[1].split("\n") == ["order/o 2", "order/o 3", "order/o 4", ""]
+    assert "'color=red' can't be searched for: 'color' has no index" in wrong[2]
     assert "States of Order with an index: status, number" in wrong[2]
     assert (len(found), active) == (61, 1), "looking activates nothing"
 

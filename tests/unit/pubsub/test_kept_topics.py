@@ -584,6 +584,8 @@ async def test_a_topic_that_keeps_nothing_says_so():
             await cluster.subscribe("other", Collector(), start="first")
         with pytest.raises(ConfigError, match="expected 'first', the position of a message, or a datetime with"):
             await cluster.subscribe("kept", Collector(), start=datetime.now())
+        with pytest.raises(ConfigError, match=r"^after: got 'junk'"):
+            cluster.messages("kept", after="junk")
 
 
 @pytest.mark.parametrize(

@@ -30,6 +30,7 @@ from dbgrains.pubsub.rules import TopicGap
 from dbgrains.pubsub.subscriber_store import MemorySubscriberStore
 from dbgrains.pubsub.subscription import TopicSubscription
 from dbgrains.pubsub.topics import TICK_S, Topics
+from dbgrains.testing.cluster_fixture import cluster_of
 from tests.unit.pubsub.scene import Collector, SlowCollector, alone, several, spawn_inbox, user_kind
 from tests.waiting import until
 
@@ -440,6 +441,15 @@ async def test_a_grain_whose_kind_nobody_hosts_is_refused_where_no_other_member_
             await cluster.subscribe("news", ClusterIdentity("users", "42"))
 
         assert (await cluster.publisher().publish("news", "hello")).subscribers == 1
+
+
+async def test_a_publisher_is_told_what_to_add_when_no_member_has_topics():
+    extensions = iter([[], [Topics()]])  # of the member, and of the client
+    async with cluster_of(1, kinds=[user_kind({})], client=True, extensions=lambda: next(extensions)) as cluster:
+        with pytest.raises(NoMemberForKindError, match="Give at least one member topics with a store") as raised:
+            await cluster.client.publisher().publish("news", "hello", timeout=0.2)
+
+    assert "did you mean" not in str(raised.value)
 
 
 async def test_a_member_with_the_kind_of_a_subscriber_may_still_be_starting():
