@@ -4,6 +4,9 @@ A member writes its data into tags of its own task, once, and lists the running 
 whose process has ended, so nothing has to be renewed. Answers of ECS are some seconds old and have no order, so this is
 no `OrderedProvider`: use it with the database lookup. Gossip finds out who is dead, long before ECS tells.
 
+Tasks that start together don't find each other at first. So where the lookup decides by views, a member that finds no
+other one waits until ECS shows its own tags, and for one more look: then it shows those of earlier members as well.
+
     dbgrains:cluster          the name of the cluster
     dbgrains:member           the id of the member, and the number of the next tags
     dbgrains:data:00, ...     its address, kinds and labels: JSON in base64, 256 characters per tag
@@ -112,6 +115,10 @@ class EcsProvider:
         self._services = services
         try:
             await self._join(services)
+            if _must_find_others(services, self._reported or {}):
+                log.warning("no member found, looks once more", **log_fields(services), for_s=self._pause_s)
+                await asyncio.sleep(self._pause_s)
+                await self._join(services)
         except BaseException:
             await self.stop(graceful=True)
             raise
@@ -136,7 +143,7 @@ class EcsProvider:
         return self._refreshing.trouble
 
     async def _join(self, services: ClusterServices) -> None:
-        tags = {} if services.is_client else tags_of(services.cluster_name, services.member)
+        tags = {} if services.is_client or self._tags else tags_of(services.cluster_name, services.member)
         for attempt in range(1, START_ATTEMPTS + 1):
             try:
                 if self._ecs is None:
@@ -179,6 +186,11 @@ class EcsProvider:
         elif self._reported is not None:  # at first ECS may not show it yet
             return await self._miss(services, ecs, described, registered)
         members, _ = read_members(described)
+        if registered != services.member.id and _must_find_others(services, members):
+            raise StorageUnavailableError(
+                f"ecs: the tags of the tasks show no member of {services.cluster_name!r} yet, not even this one, so it "
+                "is unknown whether others run its grains"
+            )
         if not services.is_client:
             members[services.member.id] = services.member
         if members != self._reported:
@@ -213,6 +225,12 @@ class EcsProvider:
     def __repr__(self) -> str:
         seen = "not started" if self._services is None else f"{len(self._reported or ())} members"
         return f"EcsProvider({seen})"
+
+
+def _must_find_others(services: ClusterServices, members: Mapping[str, Member]) -> bool:
+    """True if this member would take all identities for its own. A former one at its address is dead."""
+    is_alone = all(member.address == services.member.address for member in members.values())
+    return is_alone and services.uses_views and not services.is_client
 
 
 def ecs_address() -> str:

@@ -1,0 +1,121 @@
+"""Members in tasks of Amazon ECS, whose answers are some seconds old: in virtual time, without any connection."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Iterator, Mapping
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from dbgrains import ConsistentHashIdentityLookup, EcsProvider, LeaseConfig, PartitionIdentityLookup
+from dbgrains.errors import StorageUnavailableError
+from dbgrains.providers.ecs import Ecs
+from dbgrains.testing.simulation.checkers import one_at_a_time
+from dbgrains.testing.simulation.simulation import Simulation, simulated_config
+from dbgrains.testing.simulation.storm import quiet
+from dbgrains.testing.simulation.timeline import SimulatedProcess, Timeline
+from tests.fake_ecs import Metadata, no_amazon
+from tests.simulation.scenes import ACT, KIND, STAGE
+
+
+class LateEcs:
+    """Shows tags some time after they were written. Tasks get `delays_s` in the order of their start."""
+
+    def __init__(self, timeline: Timeline) -> None:
+        self.is_cut_off = lambda process: False
+        self.timeline = timeline
+        self.delays_s: list[float] = []
+        self.shown: dict[str, dict[str, str]] = {}
+
+    def provider(self, process: SimulatedProcess) -> EcsProvider:
+        return EcsProvider()
+
+    async def open(self, metadata: object) -> Task:
+        return Task(self, f"task-{len(self.shown)}", self.delays_s.pop(0))
+
+
+class Task:
+    def __init__(self, ecs: LateEcs, arn: str, delay_s: float) -> None:
+        self.ecs, self.task_arn, self.delay_s = ecs, arn, delay_s
+        ecs.shown[arn] = {}
+
+    async def tag(self, tags: Mapping[str, str]) -> None:
+        self.ecs.timeline.after(self.delay_s, lambda: self.ecs.shown[self.task_arn].update(tags))
+
+    async def untag(self, tags: Mapping[str, str]) -> None:
+        self.ecs.timeline.after(self.delay_s, self.ecs.shown[self.task_arn].clear)
+
+    async def tasks(self) -> AsyncIterator[tuple[str, dict[str, str]]]:
+        await asyncio.sleep(0.05)
+        for arn, tags in list(self.ecs.shown.items()):
+            yield arn, dict(tags)
+
+    def close(self) -> None: ...
+
+
+@pytest.fixture(autouse=True)
+def in_a_task(tmp_path: Path) -> Iterator[None]:
+    with Metadata() as metadata, no_amazon(tmp_path, metadata, metadata.url):
+        yield
+
+
+def simulation(monkeypatch: pytest.MonkeyPatch, delays_s: list[float], lookup=None) -> Simulation:
+    stage = replace(STAGE, config=simulated_config(LeaseConfig()), registry=LateEcs)
+    sim = Simulation(stage if lookup is None else replace(stage, lookup=lambda *_: lookup()))
+    sim.registry.delays_s = list(delays_s)
+    monkeypatch.setattr(Ecs, "open", sim.registry.open)
+    return sim
+
+
+@pytest.mark.parametrize("lookup", [PartitionIdentityLookup, ConsistentHashIdentityLookup])
+@pytest.mark.parametrize("delays_s", [[1, 1], [7, 7, 7], [0, 3], [0, 4, 7, 2]], ids=str)
+@pytest.mark.parametrize("apart_s", [0, 0.5])
+def test_tasks_that_start_together_run_no_grain_twice(monkeypatch, lookup, delays_s, apart_s):
+    async def start_and_call(sim: Simulation, place: int) -> None:
+        await sim.sleep(place * apart_s)
+        member = await sim.add_member(f"m{place}")
+        for _ in range(3):
+            for number in range(12):
+                await member.request(f"g{number}", KIND, ACT, 15)
+            await sim.sleep(1)
+
+    async def story(sim: Simulation) -> None:
+        await asyncio.gather(*(start_and_call(sim, place) for place in range(len(delays_s))))
+
+    sim = simulation(monkeypatch, delays_s, lookup)
+    with quiet():
+        sim.run(story)
+
+    assert not list(one_at_a_time(sim.history))
+
+
+def test_a_task_that_finds_a_member_does_not_wait_for_its_own_tags(monkeypatch):
+    async def story(sim: Simulation) -> None:
+        await sim.add_member("a")
+        began = sim.now
+        await sim.add_member("b")
+        assert sim.now - began < 1
+
+    with quiet():
+        simulation(monkeypatch, [0, 7], PartitionIdentityLookup).run(story)
+
+
+def test_with_a_database_the_first_task_does_not_wait(monkeypatch):
+    async def story(sim: Simulation) -> None:
+        await sim.open_database()
+        await sim.add_member("a")
+        assert sim.now < 1
+
+    with quiet():
+        simulation(monkeypatch, [7]).run(story)
+
+
+def test_a_task_that_ecs_shows_no_member_does_not_begin_alone(monkeypatch):
+    async def story(sim: Simulation) -> None:
+        with pytest.raises(StorageUnavailableError, match="not even this one"):
+            await sim.add_member("a")
+
+    with quiet():
+        simulation(monkeypatch, [60], PartitionIdentityLookup).run(story)
