@@ -47,8 +47,8 @@ EXIT_GAVE_UP = 75
 """
 
 EXIT_MISCONFIGURED = 78
-"""The member could not join as it is configured, and won't: a port in use, a wrong password, settings unlike the
-others'."""
+"""The member could not join or stay as it is configured, and won't: a port in use, a wrong password, settings unlike
+the others'."""
 
 FRAMES_MAX: Final = 4
 """Calls that the log shows of a thread that does not end."""
@@ -175,6 +175,8 @@ async def serve(cluster: Cluster, *, until: Callable[[Cluster], Awaitable[object
             raise error
     if not stopped_itself or cluster.asked_to_leave:
         return EXIT_LEFT
+    if cluster.misfit:
+        return EXIT_MISCONFIGURED
     return EXIT_GAVE_UP if cluster.gave_up else EXIT_STOPPED
 
 

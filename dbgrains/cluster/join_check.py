@@ -16,6 +16,9 @@ other one stays.
 Processes that join at the same time may all have the same wrong settings. So it doesn't count that they accept each
 other.
 
+A seed that was restarted may join before the members have found it. So its provider names the time in which they do. At
+the end of that time it stops if more members have come with other settings than there are others in its list.
+
 `Node` brings the answers, and carries out what follows.
 """
 
@@ -34,6 +37,8 @@ class JoinCheck:
         """Ids of the peers that accept this process, and have not joined either."""
         self._fits = False
         """True if a member accepts this process."""
+        self._misfits: dict[str, str] | None = None
+        """Address → reason, of members with other settings; None unless members are expected."""
 
     @property
     def is_accepted(self) -> bool:
@@ -50,6 +55,24 @@ class JoinCheck:
     def refused(self, member_id: str, reason: str) -> None:
         """Note that a peer of this cluster refused our handshake, because this process doesn't fit."""
         self._refusals[member_id] = reason
+
+    def expect_members(self) -> None:
+        """Note that members which were there before may still find this process."""
+        self._misfits = {}
+
+    def met_misfit(self, address: str, reason: str) -> None:
+        """Note that a member of this cluster has other settings, whichever of the two came later."""
+        if self._misfits is not None:
+            self._misfits[address] = reason
+
+    def stop_expecting(self, addresses: Collection[str]) -> str | None:
+        """The reason why this process must stop, now that all members have found it; None if it may stay.
+
+        `addresses` are those of the other members in its list.
+        """
+        misfits, self._misfits = self._misfits or {}, None
+        unlisted = [reason for address, reason in misfits.items() if address not in addresses]
+        return unlisted[0] if len(unlisted) > len(addresses) else None
 
     def must_wait(self, earlier: Collection[str]) -> bool:
         """True while an answer of the members that this process found, `earlier`, may decide whether it joins."""

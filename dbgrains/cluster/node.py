@@ -162,6 +162,7 @@ class Node:
         self._earlier_members: frozenset[str] = frozenset()
         """Members that were there when this process joined."""
         self._has_joined = False
+        self._expecting: asyncio.TimerHandle | None = None
         self._unreached_at: float | None = None
         """Time since when members answer that they can't connect to this one, which wants to join."""
         self.flapping = FlappingMembers()
@@ -379,6 +380,8 @@ class Node:
             subscription.unsubscribe()
         for handle in self._link_ends.values():
             handle.cancel()
+        if self._expecting is not None:
+            self._expecting.cancel()
 
     async def _stop_lookup(self) -> None:
         try:
@@ -512,6 +515,16 @@ class Node:
                 "that they see: RemoteConfig(advertised_host=..., advertised_port=...)"
             )
         return False
+
+    def expect_members(self, within_s: float) -> None:
+        if not self._earlier:  # a process that joins again brings no new settings
+            self._join_check.expect_members()
+            self._expecting = self.system.loop.call_later(within_s, self._stop_expecting)
+
+    def _stop_expecting(self) -> None:
+        others = {member.address for member in self.topology.members if member.id != self.member.id}
+        if (reason := self._join_check.stop_expecting(others)) is not None and not self._leaving and not self._lost:
+            self._on_incompatible(reason)
 
     def refresh_view(self) -> None:
         if self._ordered is not None and not self._lost:
@@ -749,6 +762,8 @@ class Node:
             self._answered.set()
 
     def _endpoint_refused(self, event: EndpointRefused) -> None:
+        if event.code is RefusalCode.SETTINGS and event.peer is not None and event.peer.is_member:
+            self._join_check.met_misfit(event.peer.address, event.reason)
         if event.peer is None or event.about != self.member.id:
             return  # the other process is at fault
         if event.code is RefusalCode.BLOCKED and not event.peer.is_client and event.peer.member_id not in self.blocked:

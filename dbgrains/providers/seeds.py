@@ -10,8 +10,9 @@ at the addresses of former members: they may be the other part of a split cluste
 A process of another cluster that answers at a seed counts as no answer: addresses are given to other machines. Only a
 process that finds no member, and is no seed itself, takes it for its own error and doesn't start.
 
-A seed that was restarted can't tell itself from the first member of a new cluster. So where the lookup decides by
-views, a process that finds no member that has joined waits until the members would have found it.
+A seed that was restarted can't tell itself from the first member of a new cluster. So a process that finds no
+member that knows the cluster waits until the members would have found it. Where the lookup decides by views, it joins
+after that time. Otherwise it joins at once, and stops after that time if the members have other settings.
 
 Members have no common list, so this is no `OrderedProvider`. Use it with the database lookup, whose leases decide who
 may act.
@@ -94,8 +95,8 @@ class SeedProvider:
         self._alone_until = math.inf
         """Time until which this process may find no other member without a warning."""
         self._reported: frozenset[Member] | None = None
-        self._knows_cluster = False
-        """True if a member has answered that doesn't wait to be found, or if this process has ended its own wait."""
+        self._waits_until = math.inf
+        """End of the wait to be found. It is over at once when a member answers that doesn't wait."""
 
     async def start(self, services: ClusterServices) -> None:
         """Ask the seeds once and report the members, then go on in the background. The first member finds no other,
@@ -108,16 +109,16 @@ class SeedProvider:
         self._reset()
         self._services = services
         self._alone_until = services.clock.now() + services.config.lease.ttl_s
-        self._knows_cluster = services.is_client or not services.uses_views
         if not services.is_client:
-            services.serve(SERVICE, lambda question, asker: _introduce(services, waits=not self._knows_cluster))
+            services.serve(SERVICE, lambda question, asker: _introduce(services, waits=self._waits(services)))
         try:
             await self._ask_all(services)
             is_seed = services.member.address in self._seed_addresses or services.member.id in self._found.values()
             if self._strangers and not self._answered and not is_seed:
                 reason = "; ".join(self._strangers.values())
                 raise HandshakeError(f"this process cannot join cluster {services.cluster_name!r}: {reason}")
-            await self._wait_to_be_found(services)
+            if not services.is_client and self._waits(services):
+                await self._wait_to_be_found(services)
         except BaseException:
             self._services = None
             raise
@@ -131,13 +132,17 @@ class SeedProvider:
         """Go on asking while only this process, and others that wait, are known: the members may run its grains."""
         lease = services.config.lease
         wait_s = lease.ttl_s + FOUND_WITHIN_POLLS * self._interval_s
-        until = services.clock.now() + wait_s
-        if not self._knows_cluster:
-            log.warning("no member found, waits to be found by one", **log_fields(services), for_s=wait_s)
-        while not self._knows_cluster and services.clock.now() < until:
+        self._waits_until = services.clock.now() + wait_s
+        if not services.uses_views:  # leases decide who may act
+            services.expect_members(wait_s)
+            return
+        log.warning("no member found, waits to be found by one", **log_fields(services), for_s=wait_s)
+        while self._waits(services):
             await asyncio.sleep(min(self._interval_s, lease.renew_interval_s))
             await self._ask_all(services)
-        self._knows_cluster = True
+
+    def _waits(self, services: ClusterServices) -> bool:
+        return services.clock.now() < self._waits_until
 
     async def _ask_all(self, services: ClusterServices) -> bool:
         """Ask all members, and the seeds at which no member is known. Report those that have answered lately."""
@@ -218,7 +223,8 @@ class SeedProvider:
         members, unreadable = read_members({id: msgspec.Raw(data.encode()) for id, data in answer.members.items()})
         if answer.id not in members:
             return f"its data can't be read: {unreadable}"
-        self._knows_cluster |= not answer.waits
+        if not answer.waits:
+            self._waits_until = -math.inf
         return answer.id, members
 
     def __repr__(self) -> str:

@@ -27,7 +27,7 @@ class EndpointRefused:
 
     EndpointTerminated follows if this process had opened the stream. Of the others, only those are published that were
     refused because one of the two processes is blocked, or because a member has other settings than this process,
-    which has not joined yet.
+    which has not joined yet or did not find that member when it joined.
     """
 
     address: str

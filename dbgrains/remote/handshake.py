@@ -93,6 +93,11 @@ class Hello:
     def is_client(self) -> bool:
         return self.address.startswith(CLIENT_PREFIX)
 
+    @property
+    def is_member(self) -> bool:
+        """True if this process has joined, and is no client."""
+        return not self.joining and not self.is_client
+
     def was(self, member_id: str) -> bool:
         """True if this process was `member_id` before it joined again. Its actors live on under the new member id."""
         return self.blocked.get(member_id) == joined_again(self.member_id)

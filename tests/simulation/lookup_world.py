@@ -182,6 +182,9 @@ class SimulatedMember:
     def on_block(self, blocked: Callable[[str], None]) -> None:
         raise NotImplementedError
 
+    def expect_members(self, within_s: float) -> None:
+        raise NotImplementedError
+
     def refresh_view(self) -> None:
         self._spawn(self._beat())
 

@@ -9,11 +9,12 @@ from dataclasses import replace
 import pytest
 
 from dbgrains import ConsistentHashIdentityLookup, HandshakeError, LeaseConfig, PartitionIdentityLookup, SeedProvider
+from dbgrains.cluster.cluster import ClusterState
 from dbgrains.testing.simulation.checkers import one_at_a_time
-from dbgrains.testing.simulation.simulation import Simulation, simulated_config
+from dbgrains.testing.simulation.simulation import SimulatedMember, Simulation, simulated_config
 from dbgrains.testing.simulation.storm import quiet
 from dbgrains.testing.simulation.timeline import SimulatedProcess, Timeline
-from tests.simulation.scenes import ACT, KIND, STAGE
+from tests.simulation.scenes import ACT, KIND, LEASE, STAGE
 
 CONFIG = replace(STAGE.config, gossip=replace(STAGE.config.gossip, forget_after_s=5.0))
 
@@ -127,3 +128,84 @@ def test_the_only_seed_does_not_start_again_with_other_settings_than_the_members
 
     with quiet():
         Simulation(SEEDED).run(story)
+
+
+WITH_DATABASE = replace(STAGE, config=CONFIG, registry=Seeds)
+
+OTHER_SETTINGS = replace(CONFIG, lease=replace(LEASE, quarantine_s=LEASE.quarantine_s + 1))
+
+
+async def add_misfit(sim: Simulation, name: str) -> SimulatedMember:
+    misfit = sim.make_member(name, config=OTHER_SETTINGS)
+    await misfit.process.run(misfit.cluster.start_member())
+    return misfit
+
+
+@pytest.mark.parametrize(
+    ("members", "starting", "crashes"),
+    [("ab", "a", False), ("abc", "a", False), ("abc", "a", True), ("abc", "ax", False)],
+    ids=["of two", "of three", "after a loss of power", "and another one like it finds it first"],
+)
+def test_with_a_database_the_only_seed_starts_at_once_and_stops_if_the_members_have_other_settings(
+    members: str, starting: str, crashes: bool
+):
+    async def story(sim: Simulation) -> None:
+        await sim.open_database()
+        seed, *others = [await sim.add_member(name) for name in members]
+        await sim.sleep(10)
+        ids = [one.id for one in others]
+        if crashes:
+            seed.crash(power=False)
+        else:
+            await seed.leave()
+
+        began = sim.now
+        misfit, *_ = [await add_misfit(sim, name) for name in starting]
+        assert sim.now - began < 1
+        await sim.until(lambda: misfit.cluster.state is ClusterState.STOPPED, 10)
+
+        assert "quarantine" in misfit.cluster.misfit
+        assert [one.id for one in others if one.is_running] == ids
+
+    with quiet():
+        Simulation(WITH_DATABASE).run(story)
+
+
+def test_a_process_with_other_settings_that_began_alone_does_not_stop_a_seed_that_comes_back_to_its_members():
+    async def story(sim: Simulation) -> None:
+        await sim.open_database()
+        seed, other = [await sim.add_member(name) for name in "ab"]
+        await sim.sleep(10)
+        await seed.leave()
+        await add_misfit(sim, "x")
+
+        sim.network.cut("a", "b")  # so that the misfit asks first
+        seed = await sim.add_member("a")
+        await sim.sleep(1.5)
+        sim.network.heal_everything()
+        await sim.sleep(10)
+
+        assert seed.is_running
+        assert {member.id for member in other.cluster.members} == {seed.id, other.id}
+
+    with quiet():
+        Simulation(WITH_DATABASE).run(story)
+
+
+def test_a_seed_that_is_alone_is_not_stopped_by_processes_with_other_settings_that_come_later():
+    async def story(sim: Simulation) -> None:
+        await sim.open_database()
+        seed = await sim.add_member("a")
+        with pytest.raises(HandshakeError, match="settings"):
+            await add_misfit(sim, "x")
+        await sim.sleep(10)
+
+        sim.network.cut("a", "y")
+        await add_misfit(sim, "y")
+        sim.network.heal_everything()
+        await sim.sleep(10)
+
+        assert seed.is_running
+
+    with quiet():
+        Simulation(WITH_DATABASE).run(story)

@@ -191,6 +191,15 @@ async def test_a_system_that_stops_by_itself_is_another_exit_code(cluster: Clust
     assert await serving == EXIT_STOPPED
 
 
+async def test_a_member_that_stops_because_it_does_not_fit_has_the_exit_code_of_wrong_settings(cluster: Cluster):
+    serving = asyncio.create_task(serve(cluster))
+    await until(lambda: cluster.state is ClusterState.RUNNING)
+
+    cluster._incompatible("settings: they must be equal")
+
+    assert await serving == EXIT_MISCONFIGURED
+
+
 class Doomed(SingleNodeIdentityLookup):
     """A lookup whose incarnations are lost as soon as they have joined."""
 

@@ -108,6 +108,9 @@ class RecordingServices:
     async def is_reached_by(self, members: Sequence[Member]) -> bool:
         return self.is_reached
 
+    def expect_members(self, within_s: float) -> None:
+        """Do nothing: no member has other settings."""
+
     def refresh_view(self) -> None:
         raise NotImplementedError
 
