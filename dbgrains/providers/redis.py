@@ -49,20 +49,12 @@ from dbgrains.redisio.client import ClientFactory, ScriptClient, load_scripts
 from dbgrains.redisio.opening import RedisAccess
 from dbgrains.redisio.url import Deployment, Password, RedisTls, parse_deployment
 from dbgrains.registry.refresh_loop import RefreshLoop, log_fields
-from dbgrains.registry.rules import Standing, standing, used_twice
+from dbgrains.registry.rules import MemberData, Standing, describe, standing, used_twice
 from dbgrains.sansio.topology import Member
 
 _SCRIPTS: Final = load_scripts(Path(__file__).parent / "redis_scripts")
 
 log = get_logger(__name__)
-
-
-class _Row(msgspec.Struct, frozen=True):
-    """The data that a member publishes about itself."""
-
-    address: str
-    kinds: list[str] = []
-    labels: dict[str, str] = {}
 
 
 class RedisProvider:
@@ -111,6 +103,7 @@ class RedisProvider:
         self._unreadable: set[str] = set()
         self._view = 0
         self._registered_until = math.inf
+        self._has_withdrawn = False
         self._waits = False
         """True while it is unknown whether others have gone on without this member."""
         self._refreshing = RefreshLoop()
@@ -160,6 +153,7 @@ class RedisProvider:
     async def withdraw(self) -> None:
         services, client = self._services, self._redis.client
         if services is not None and client is not None:
+            self._has_withdrawn = True
             await self._renew(services, client)
 
     def refresh(self) -> None:
@@ -215,8 +209,7 @@ class RedisProvider:
             reply = await self._run(client, "list", (ttl_us, gap_us, 0))
         else:
             member = services.member
-            row = _Row(member.address, sorted(member.kinds), dict(member.labels))
-            data = msgspec.json.encode(row).decode()
+            data = bytes(describe(member, withdrawn=self._has_withdrawn)).decode()
             strict = int(services.uses_views)
             unwanted = "\n".join(sorted(services.blocked & (self._reported or {}).keys())) if strict else ""
             arguments = (
@@ -327,7 +320,7 @@ class RedisProvider:
 
 
 def _member(id: str, data: bytes) -> Member:
-    row = msgspec.json.decode(data, type=_Row)
+    row = msgspec.json.decode(data, type=MemberData)
     host, _, port = row.address.rpartition(":")
     if not host or not port.isdigit():
         raise ValueError(f"address {row.address!r:.80} is not host:port")

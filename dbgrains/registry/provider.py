@@ -120,6 +120,7 @@ class RegistryProvider:
         self._acknowledged = 0
         self._found = 0
         self._registered_until = math.inf
+        self._has_withdrawn = False
         # The list.
         self._generation = ""
         self._outdated: str | None = None
@@ -162,7 +163,7 @@ class RegistryProvider:
             return
         try:
             if graceful and self._beats:
-                await self._leave(services.member.id)
+                await self._leave(services)
         except StorageError as error:
             log.warning("registration not taken back, it will run out", **log_fields(services), error=str(error))
         finally:
@@ -170,6 +171,7 @@ class RegistryProvider:
 
     async def withdraw(self) -> None:
         if self._services is not None:
+            self._has_withdrawn = True
             await self._beat(self._services)
 
     def refresh(self) -> None:
@@ -230,13 +232,20 @@ class RegistryProvider:
             await asyncio.sleep(lease.renew_interval_s * services.random.uniform(0.5, 1.0))
             snapshot = await self._read(services)
 
-    async def _leave(self, member_id: str) -> None:
-        if self._version and await self._registry.delete(member_id, self._version):
-            return
-        # The answer to the last write may have been lost.
-        entry = (await self._registry.read()).get(member_id)
-        if entry is not None:
-            await self._registry.delete(member_id, entry.version)
+    async def _leave(self, services: ClusterServices) -> None:
+        member = services.member
+        if not (self._version and await self._registry.delete(member.id, self._version)):
+            # The answer to the last write may have been lost.
+            entry = (await self._registry.read()).get(member.id)
+            if entry is not None:
+                await self._registry.delete(member.id, entry.version)
+        # Others can't tell this from a deletion by hand, and would keep this member on the list for one ttl.
+        for _ in range(REPAIRS_MAX):
+            snapshot = await self._read(services)
+            if member.id not in rules.vanished(snapshot):
+                return
+            self._deleted.add(member.id)
+            await self._replace_list(services, snapshot)
 
     # --- being a member ---
 
@@ -294,9 +303,8 @@ class RegistryProvider:
         member = services.member
         blocked = services.blocked & (self._reported or {}).keys() if services.uses_views else ()
         self._beats += 1
-        registration = rules.Registration(
-            member.address, rules.describe(member), self._found, self._beats, tuple(sorted(blocked))
-        )
+        data = rules.describe(member, withdrawn=self._has_withdrawn)
+        registration = rules.Registration(member.address, data, self._found, self._beats, tuple(sorted(blocked)))
         version = await self._registry.write(member.id, msgspec.json.encode(registration), self._version)
         if not version:
             return False
@@ -381,7 +389,7 @@ class RegistryProvider:
         self._log_unreadable(services, unreadable)
         number = shared.number if shared.settled and not unreadable else 0
         if services.is_client and not snapshot.registrations.keys() >= members.keys():
-            # The last member that leaves can't take itself off the list.
+            # The last member that has left may still be on the list.
             members, number = {id: one for id, one in members.items() if id in snapshot.registrations}, 0
         if not shared.settled and self._reported is not None:
             ttl_s = services.config.lease.ttl_s

@@ -81,6 +81,12 @@ class MemberData(msgspec.Struct, frozen=True):
     labels: dict[str, str] = {}
 
 
+class _Withdrawn(MemberData, frozen=True):
+    """The data of a member that leaves. It hosts no kinds, but its grains act until it takes itself off the list."""
+
+    withdrawn: bool = True
+
+
 @dataclass(frozen=True, slots=True)
 class Entry:
     """An entry of a registry as it was read. Equal versions have equal data."""
@@ -118,8 +124,9 @@ def decode(entries: Mapping[str, Entry]) -> Snapshot:
     return Snapshot(registrations, {name: entry.version for name, entry in entries.items()}, shared, unreadable)
 
 
-def describe(member: Member) -> msgspec.Raw:
-    data = MemberData(member.address, tuple(sorted(member.kinds)), dict(sorted(member.labels.items())))
+def describe(member: Member, *, withdrawn: bool = False) -> msgspec.Raw:
+    shape = _Withdrawn if withdrawn else MemberData
+    data = shape(member.address, tuple(sorted(member.kinds)), dict(sorted(member.labels.items())))
     return msgspec.Raw(msgspec.json.encode(data))
 
 
@@ -203,15 +210,17 @@ def displaced_by(snapshot: Snapshot, member_id: str) -> list[str]:
 def vanished(snapshot: Snapshot) -> list[str]:
     """Members of the list that may run grains, and have no registration.
 
-    A member that leaves says first that it hosts no kinds, unless it is the last one. A member whose address another
-    one has registered is dead.
+    A member that leaves takes itself off the list. One of e41f445 doesn't, but hosts no kinds by then, and is not
+    marked as withdrawn. A member whose address another one has registered is dead.
     """
     listed, registered = snapshot.list.members if snapshot.list else {}, snapshot.registrations
-    if listed.keys().isdisjoint(registered):
-        return []
     addresses = {registration.address for registration in registered.values()}
     members, _ = read_members({id: data for id, data in listed.items() if id not in registered})
-    return [id for id, member in members.items() if member.kinds and member.address not in addresses]
+    return [
+        id
+        for id, member in members.items()
+        if (member.kinds or b'"withdrawn":true' in bytes(listed[id])) and member.address not in addresses
+    ]
 
 
 def is_blocked(snapshot: Snapshot, member_id: str) -> bool:

@@ -37,11 +37,12 @@ local function written_out(rows)
   return table.concat(live, '\n')
 end
 
--- True if a member of `list` that may run grains has no row. Members that leave say first that they host no kinds, and
--- rows that have run out are taken off the list: so somebody has deleted this one, and its member may not know.
+-- True if a member of `list` that may run grains has no row: it hosts kinds, or still ends its grains. Members that
+-- leave, and rows that have run out, are taken off the list: so somebody has deleted this one, and its member may not
+-- know.
 local function lacks_a_host(list, rows)
   for member, data in string.gmatch(list, '([^|\n]+)|([^\n]*)') do
-    if not rows[member] and string.find(data, '"kinds":["', 1, true) then
+    if not rows[member] and (string.find(data, '"kinds":["', 1, true) or string.find(data, '"withdrawn":true', 1, true)) then
       return true
     end
   end

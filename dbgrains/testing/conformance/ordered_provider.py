@@ -48,6 +48,13 @@ async def voters(scene: ProviderScene, names: str) -> list[RecordingServices]:
     return members
 
 
+async def withdraw(scene: ProviderScene, services: RecordingServices) -> None:
+    [provider] = [provider for provider, one in scene.running.values() if one is services]
+    assert isinstance(provider, OrderedProvider)
+    services.member = replace(services.member, kinds=frozenset())
+    await provider.withdraw()
+
+
 def ids(services: RecordingServices) -> set[str]:
     """The members of the newest numbered list, by the names that the test gave them."""
     return {member.id.partition(".")[0] for member in services.view.topology.members}
@@ -139,10 +146,13 @@ class OrderedProviderConformance:
         assert a.registration is not None
         assert a.registration.is_open
 
+    @pytest.mark.parametrize("withdraws", [False, True], ids=["a host", "one that ends its grains"])
     async def test_a_member_whose_registration_was_deleted_can_act_no_more_before_a_list_leaves_it_out(
-        self, scene: ProviderScene
+        self, scene: ProviderScene, withdraws: bool
     ) -> None:
         a, b = await voters(scene, "ab")
+        if withdraws:
+            await withdraw(scene, b)
         await scene.leave(b, graceful=False)  # as one that doesn't reach the registry
 
         await scene.factory.evict(scene.cluster, b.member.id)
@@ -150,6 +160,30 @@ class OrderedProviderConformance:
         await until(lambda: ids(a) == {"a"})
         assert b.registration is None or not b.registration.is_open
         assert a.losses == []
+
+    async def test_a_new_member_does_not_leave_out_the_only_one_whose_registration_was_deleted_while_it_may_act(
+        self, scene: ProviderScene
+    ) -> None:
+        [a] = await voters(scene, "a")
+        await scene.leave(a, graceful=False)
+        await scene.factory.evict(scene.cluster, a.member.id)
+
+        await voters(scene, "b")
+
+        assert a.registration is None or not a.registration.is_open
+
+    @pytest.mark.parametrize("withdraws", [True, False], ids=["a member", "a process that was refused"])
+    async def test_who_leaves_is_not_waited_for(self, scene: ProviderScene, withdraws: bool) -> None:
+        [a] = await voters(scene, "a")
+        b = await scene.join("b")
+        await until(lambda: ids(a) == {"a", "b"})
+        if withdraws:
+            await withdraw(scene, b)
+
+        await scene.leave(b)
+
+        await until(lambda: ids(a) == {"a"})
+        assert b.registration is None or b.registration.is_open, "it was kept until its registration had run out"
 
     async def test_an_idle_cluster_keeps_its_number(self, scene: ProviderScene) -> None:
         a, b = await scene.join("a"), await scene.join("b")
