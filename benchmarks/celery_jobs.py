@@ -53,7 +53,7 @@ def _measure(server: RedisServer, count: int) -> tuple[float, float]:
     for number in range(count):
         work.delay(number)
     stored_s = time.perf_counter() - began
-    while server.command("LLEN", "celery") or server.command("HLEN", "unacked"):
+    while server.reply_to("LLEN", "celery") or server.reply_to("HLEN", "unacked"):
         if time.perf_counter() - began > TIMEOUT_S:
             raise TimeoutError(f"Celery has not done {count:,} jobs within {TIMEOUT_S:g} s")
         time.sleep(0.02)

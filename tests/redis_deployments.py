@@ -99,8 +99,8 @@ class SentinelServers(_Servers):
         Pausing a replica would not do: what the primary has sent waits in the replica's socket.
         """
         primary = self.primary()
-        primary.command("ACL", "SETUSER", "default", "-psync", "-sync")
-        primary.command("CLIENT", "KILL", "TYPE", "replica")
+        primary.reply_to("ACL", "SETUSER", "default", "-psync", "-sync")
+        primary.reply_to("CLIENT", "KILL", "TYPE", "replica")
 
     def split(self) -> RedisServer:
         """Promote a replica while the old primary goes on, and return the old one. From then on both take writes.
@@ -109,8 +109,8 @@ class SentinelServers(_Servers):
         """
         before = self.primary()
         self.cut_replication()
-        before.command("ACL", "SETUSER", "default", "-replicaof", "-slaveof")
-        self.sentinels[0].command("SENTINEL", "FAILOVER", self.name)
+        before.reply_to("ACL", "SETUSER", "default", "-replicaof", "-slaveof")
+        self.sentinels[0].reply_to("SENTINEL", "FAILOVER", self.name)
         self.wait_for_promotion(before)
         return before
 
@@ -119,7 +119,7 @@ class SentinelServers(_Servers):
 
         def promoted() -> bool:
             found = self.primary()
-            return found is not before and "role:master" in found.command("INFO", "replication")
+            return found is not before and "role:master" in found.reply_to("INFO", "replication")
 
         _until(promoted, timeout_s, "no replica was promoted")
         return self.primary()
@@ -127,12 +127,12 @@ class SentinelServers(_Servers):
     def take_back(self, server: RedisServer, timeout_s: float = 30.0) -> None:
         """Start a server that was replaced, now as a replica, and wait until the Sentinels would promote it."""
         server.start()
-        server.command("REPLICAOF", "127.0.0.1", str(self.primary().port))
+        server.reply_to("REPLICAOF", "127.0.0.1", str(self.primary().port))
         _until(lambda: all(map(self._sees_replicas, self.sentinels)), timeout_s, "no replica again")
 
     def _sees_replicas(self, sentinel: RedisServer) -> bool:
         seen = [
-            dict(zip(one[::2], one[1::2], strict=True)) for one in sentinel.command("SENTINEL", "REPLICAS", self.name)
+            dict(zip(one[::2], one[1::2], strict=True)) for one in sentinel.reply_to("SENTINEL", "REPLICAS", self.name)
         ]
         return all(one["flags"] == "slave" and one["master-link-status"] == "ok" for one in seen)
 
@@ -202,7 +202,7 @@ class ClusterServers(_Servers):
         for server in self.servers:
             if not server.is_running:
                 continue
-            for line in server.command("CLUSTER", "NODES").splitlines():
+            for line in server.reply_to("CLUSTER", "NODES").splitlines():
                 words = line.split()
                 if "master" in words[2] and "fail" not in words[2] and any(slot in _slots(word) for word in words[8:]):
                     port = int(words[1].partition("@")[0].rpartition(":")[2])
@@ -225,20 +225,20 @@ class ClusterServers(_Servers):
         """Move a slot with its keys to another primary while both serve, as a resharding does."""
         source = self.server_of(slot)
         source_id, target_id = _id(source), _id(target)
-        target.command("CLUSTER", "SETSLOT", str(slot), "IMPORTING", source_id)
-        source.command("CLUSTER", "SETSLOT", str(slot), "MIGRATING", target_id)
-        while keys := source.command("CLUSTER", "GETKEYSINSLOT", str(slot), "100"):
-            reply = source.command("MIGRATE", "127.0.0.1", str(target.port), "", "0", "5000", "KEYS", *keys)
+        target.reply_to("CLUSTER", "SETSLOT", str(slot), "IMPORTING", source_id)
+        source.reply_to("CLUSTER", "SETSLOT", str(slot), "MIGRATING", target_id)
+        while keys := source.reply_to("CLUSTER", "GETKEYSINSLOT", str(slot), "100"):
+            reply = source.reply_to("MIGRATE", "127.0.0.1", str(target.port), "", "0", "5000", "KEYS", *keys)
             if reply != "OK":
                 raise RedisServerError(f"keys of slot {slot} do not move: {reply}")
         for server in (target, source):
-            server.command("CLUSTER", "SETSLOT", str(slot), "NODE", target_id)
+            server.reply_to("CLUSTER", "SETSLOT", str(slot), "NODE", target_id)
 
     def make_anew(self, primaries: Sequence[RedisServer]) -> None:
         """Delete the data of these servers and form a new cluster of them, whose epochs begin at 1."""
         for server in primaries:
-            server.command("FLUSHALL")
-            server.command("CLUSTER", "RESET", "HARD")
+            server.reply_to("FLUSHALL")
+            server.reply_to("CLUSTER", "RESET", "HARD")
         _form_cluster(primaries, len(primaries))
 
     def _start(self) -> None:
@@ -258,7 +258,7 @@ class _Sentinel(RedisServer):
 
 
 def _fields(server: RedisServer, *words: str) -> dict[str, str]:
-    items = server.command(*words)
+    items = server.reply_to(*words)
     return dict(zip(items[::2], items[1::2], strict=True))
 
 
@@ -280,16 +280,16 @@ def _form_cluster(servers: Sequence[RedisServer], primaries: int) -> None:
     first, *others = servers
     share = SLOTS // primaries
     for number, server in enumerate(servers):
-        server.command("CLUSTER", "SET-CONFIG-EPOCH", str(number + 1))
+        server.reply_to("CLUSTER", "SET-CONFIG-EPOCH", str(number + 1))
         if number < primaries:
             last = SLOTS - 1 if number == primaries - 1 else (number + 1) * share - 1
-            server.command("CLUSTER", "ADDSLOTSRANGE", str(number * share), str(last))
+            server.reply_to("CLUSTER", "ADDSLOTSRANGE", str(number * share), str(last))
     for server in others:
-        first.command("CLUSTER", "MEET", "127.0.0.1", str(server.port), str(server.options["cluster-port"]))
+        first.reply_to("CLUSTER", "MEET", "127.0.0.1", str(server.port), str(server.options["cluster-port"]))
     for server in servers:
         _until(partial(_is_met, server, len(servers)), 20, "the nodes do not know each other")
     for number, replica in enumerate(servers[primaries:]):
-        replica.command("CLUSTER", "REPLICATE", _id(servers[number % primaries]))
+        replica.reply_to("CLUSTER", "REPLICATE", _id(servers[number % primaries]))
     for server in servers:
         _until(partial(_is_well, server, len(servers) - primaries), 20, "the cluster does not get ready")
 
@@ -300,24 +300,24 @@ def _bus_port() -> dict[str, int]:
 
 
 def _id(server: RedisServer) -> str:
-    return server.command("CLUSTER", "MYID")
+    return server.reply_to("CLUSTER", "MYID")
 
 
 def _is_met(server: RedisServer, count: int) -> bool:
-    lines = server.command("CLUSTER", "NODES").splitlines()
+    lines = server.reply_to("CLUSTER", "NODES").splitlines()
     return len(lines) == count and all("handshake" not in line and "connected" in line for line in lines)
 
 
 def _is_well(server: RedisServer, replicas: int) -> bool:
-    lines = server.command("CLUSTER", "NODES").splitlines()
+    lines = server.reply_to("CLUSTER", "NODES").splitlines()
     slaves = sum("slave" in line for line in lines)
     is_replica = any("myself,slave" in line for line in lines)
     is_linked = not is_replica or _is_linked(server)
-    return "cluster_state:ok" in server.command("CLUSTER", "INFO") and slaves == replicas and is_linked
+    return "cluster_state:ok" in server.reply_to("CLUSTER", "INFO") and slaves == replicas and is_linked
 
 
 def _is_linked(replica: RedisServer) -> bool:
-    return "master_link_status:up" in replica.command("INFO", "replication")
+    return "master_link_status:up" in replica.reply_to("INFO", "replication")
 
 
 def _slots(word: str) -> range:

@@ -24,7 +24,7 @@ import socket
 import subprocess
 import tempfile
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from types import TracebackType
 from typing import Any, Final, Self
@@ -191,11 +191,21 @@ class RedisServer(ServerContext):
     def resume(self) -> None:
         os.kill(self.pid, signal.SIGCONT)
 
-    def command(self, *words: str, timeout_s: float = 5.0) -> Any:
+    def command(self, *words: str, timeout_s: float = 5.0) -> str:
+        """Send one command and return the first line of the reply as the server writes it: `+OK`, `:1`, `-ERR ...`."""
+        with self._sent(words, timeout_s) as connection, connection._sock.makefile("rb") as reply:
+            return str(reply.readline().decode(errors="replace").rstrip("\r\n"))
+
+    def reply_to(self, *words: str, timeout_s: float = 5.0) -> Any:
         """Send one command and return the reply: a text, a number, a list or None.
 
         Raises redis.ResponseError if the server refuses, OSError if it doesn't answer.
         """
+        with self._sent(words, timeout_s) as connection:
+            return connection.read_response()
+
+    @contextlib.contextmanager
+    def _sent(self, words: Sequence[str], timeout_s: float) -> Iterator[Any]:
         where: dict[str, Any] = {"host": "127.0.0.1", "port": self._port}
         kind: Any = Connection
         if self._unix_socket:
@@ -208,7 +218,7 @@ class RedisServer(ServerContext):
         )  # fmt: skip
         try:
             connection.send_command(*words)
-            return connection.read_response()
+            yield connection
         except (exceptions.ConnectionError, exceptions.TimeoutError) as error:
             raise OSError(str(error)) from error
         finally:
@@ -315,7 +325,7 @@ class RedisServer(ServerContext):
 
     def _answers(self) -> bool:
         try:
-            self.command("PING", timeout_s=1.0)
+            self.reply_to("PING", timeout_s=1.0)
         except OSError as error:
             return isinstance(error.__cause__, exceptions.AuthenticationError)
         except exceptions.ResponseError as error:

@@ -35,7 +35,7 @@ def redis_server() -> Iterator[EmbeddedRedis]:
 @pytest.fixture
 def redis_url(redis_server: EmbeddedRedis) -> str:
     """An empty server: pages of other versions use the same names, and have saved something under them."""
-    redis_server.command("FLUSHALL")
+    redis_server.reply_to("FLUSHALL")
     return redis_server.url
 
 

@@ -132,7 +132,7 @@ def _of_redis(name: str) -> Callable[[World, random.Random], Awaitable[str]]:
 async def _older_picture(world: World, draw: random.Random) -> str:
     """A member joins after the picture was taken."""
     server, node = world.servers, draw.choice(NODES)
-    await asyncio.to_thread(server.command, "SAVE")
+    await asyncio.to_thread(server.reply_to, "SAVE")
     world.members[node].kill()
     await world.restart(node)
     await world.quiet(draw.uniform(0.5, 3))

@@ -115,7 +115,7 @@ async def killed_and_restarted(world: World, outcome: Outcome) -> None:
 
 
 def _records(world: World) -> set[str]:
-    keys = server_of(world).command("KEYS", f"*{world.name}:0*:A:*")
+    keys = server_of(world).reply_to("KEYS", f"*{world.name}:0*:A:*")
     return {key.rpartition(":A:")[2] for key in keys if "/p" in key and "usage" not in key}
 
 
@@ -131,7 +131,7 @@ async def restarted_empty(world: World, outcome: Outcome) -> None:
 
 async def flushed(world: World, outcome: Outcome) -> None:
     before, at = _records(world), now()
-    server_of(world).command("FLUSHALL")
+    server_of(world).reply_to("FLUSHALL")
     outcome.at_most("new grains are granted", await world.fresh(), world.lease.quarantine_s + 1.5)
     await world.answers(now())
     undisturbed(world, outcome, at)
@@ -143,7 +143,7 @@ async def flushed_while_one_is_cut(world: World, outcome: Outcome) -> None:
     at = now()
     world.redis["c"].set(Way.CUT)
     await world.quiet(world.lease.ttl_s / 2)
-    server_of(world).command("FLUSHALL")
+    server_of(world).reply_to("FLUSHALL")
     await world.answers(at)
     outcome.at_most("all grains are back (p99)", recovery_s(world.calls(), at), world.lease.quarantine_s * 2)
     world.redis["c"].set(Way.OPEN)
@@ -174,7 +174,7 @@ async def stalled_for_long(world: World, outcome: Outcome) -> None:
 async def clients_paused(world: World, outcome: Outcome) -> None:
     at = now()
     for mode in ("ALL", "WRITE"):
-        server_of(world).command("CLIENT", "PAUSE", str(round(world.unnoticed_s * 1000)), mode)
+        server_of(world).reply_to("CLIENT", "PAUSE", str(round(world.unnoticed_s * 1000)), mode)
         await world.quiet(world.unnoticed_s + 1)
     await world.answers(now())
     undisturbed(world, outcome, at)
@@ -183,11 +183,11 @@ async def clients_paused(world: World, outcome: Outcome) -> None:
 async def busy_with_a_foreign_script(world: World, outcome: Outcome) -> None:
     at = now()
     server = server_of(world)
-    server.command("CONFIG", "SET", "busy-reply-threshold", "50")
+    server.reply_to("CONFIG", "SET", "busy-reply-threshold", "50")
     with socket.create_connection(("127.0.0.1", server.port)) as foreign:
         foreign.sendall(b"*3\r\n$4\r\nEVAL\r\n$17\r\nwhile true do end\r\n$1\r\n0\r\n")
         await world.quiet(world.unnoticed_s)
-        server.command("SCRIPT", "KILL")
+        server.reply_to("SCRIPT", "KILL")
     await world.answers(now())
     undisturbed(world, outcome, at)
 
@@ -200,10 +200,10 @@ async def refuses_writes(world: World, outcome: Outcome) -> None:
     ]
     for what, broken, whole in causes:
         at = now()
-        server.command("CONFIG", "SET", *broken)
+        server.reply_to("CONFIG", "SET", *broken)
         refused = await _is_refused(world)
         await world.quiet(world.unnoticed_s / 2)
-        server.command("CONFIG", "SET", *whole)
+        server.reply_to("CONFIG", "SET", *whole)
         await world.answers(now())
         if world.lookup == DATABASE:  # others write nothing down for a grain
             outcome.is_so(f"new grains are refused ({what})", refused)
@@ -261,7 +261,7 @@ async def callers_cancelled(world: World, outcome: Outcome) -> None:
 
 
 def _info(server: RedisServer, section: str, field: str) -> str:
-    lines = server.command("INFO", section).splitlines()
+    lines = server.reply_to("INFO", section).splitlines()
     return next(line for line in lines if line.startswith(f"{field}:")).partition(":")[2]
 
 
@@ -270,7 +270,7 @@ async def deleted_by_hand(world: World, outcome: Outcome) -> None:
     before = _tokens(world)
     at = now()
     for identity in victims:
-        server_of(world).command("DEL", f"{{dg:{world.name}:0}}:A:{PULSE}/{identity}")
+        server_of(world).reply_to("DEL", f"{{dg:{world.name}:0}}:A:{PULSE}/{identity}")
     while any(_tokens(world)[identity] == before[identity] for identity in victims) and now() < at + 90:
         await asyncio.sleep(0.5)
     outcome.at_most("the grains were dropped", now() - at, 62)
@@ -280,8 +280,8 @@ async def wrong_type(world: World, outcome: Outcome) -> None:
     """Something else is where the leases were, until somebody deletes it."""
     server, key = server_of(world), world.registrations
     before = {node: world.id_of(node) for node in NODES}
-    server.command("DEL", key)
-    server.command("SET", key, "not ours")
+    server.reply_to("DEL", key)
+    server.reply_to("SET", key, "not ours")
     at = now()
     fenced_from = at + world.lease.ttl_s - world.lease.margin_s + 0.2
     await until(lambda: now() >= fenced_from, timeout=60)
@@ -294,7 +294,7 @@ async def wrong_type(world: World, outcome: Outcome) -> None:
     outcome.none_of("effects after the soft fence", late)
     outcome.at_most("commands sent meanwhile, by all processes", per_s, COMMANDS_PER_S, "per s")
     outcome.is_so("no process ended", all(world.members[node].exit_code is None for node in NODES))
-    server.command("DEL", key)
+    server.reply_to("DEL", key)
     healed = now()
     await world.answers(healed)
     outcome.at_most("all are back when it is deleted (p99)", recovery_s(world.calls(), healed), world.lease.ttl_s * 3)
@@ -389,7 +389,7 @@ async def _followed(world: World, primary: RedisServer) -> None:
     """Wait until the members that hear of the new primary renew their leases there."""
 
     def leases() -> list[str]:
-        return [primary.command("HGET", world.registrations, world.id_of(node)) for node in NODES[len(BEHIND) :]]
+        return [primary.reply_to("HGET", world.registrations, world.id_of(node)) for node in NODES[len(BEHIND) :]]
 
     before = leases()
     await until(lambda: not set(before) & set(leases()))

@@ -28,25 +28,25 @@ class Removal:
 
 async def remove(server: RedisServer, records: int, *, shrunk_from: int = 0) -> Removal:
     """Give a member so many records, have it die, and sweep. `shrunk_from`: its index once had so many entries."""
-    server.command("FLUSHALL")
+    server.reply_to("FLUSHALL")
     storage = RedisIdentityStorage(server.url)
     await storage.start("removal", TERMS, operation_timeout_s=30)
     try:
         generation = (await storage.join(0, DEAD, "n", "127.0.0.1:50000", 0)).generation
         for start in range(0, shrunk_from, _PART):
-            server.command("SADD", _INDEX, *(f"k/gone-{n}" for n in range(start, min(start + _PART, shrunk_from))))
+            server.reply_to("SADD", _INDEX, *(f"k/gone-{n}" for n in range(start, min(start + _PART, shrunk_from))))
         for start in range(0, records, storage.batch_max):
             batch = [(f"k/{n}", n + 1) for n in range(start, min(start + storage.batch_max, records))]
             replies = await storage.claim(0, DEAD, "n", batch, generation=generation)
             assert all(isinstance(reply, Claimed) for reply in replies)
         for start in range(0, shrunk_from, _PART):
-            server.command("SREM", _INDEX, *(f"k/gone-{n}" for n in range(start, min(start + _PART, shrunk_from))))
+            server.reply_to("SREM", _INDEX, *(f"k/gone-{n}" for n in range(start, min(start + _PART, shrunk_from))))
         await storage.retire(0, DEAD, "n")
         assert await storage.expired_members(0, 0.0) == [DEAD]
-        server.command("CONFIG", "SET", "slowlog-log-slower-than", "0")
+        server.reply_to("CONFIG", "SET", "slowlog-log-slower-than", "0")
         swept, used_ms = 0, list[float]()
         while True:
-            server.command("SLOWLOG", "RESET")
+            server.reply_to("SLOWLOG", "RESET")
             before_ms = _processor_ms(server)
             reply = await storage.sweep(0, DEAD, 0.0)
             used_ms.append(min(_processor_ms(server) - before_ms, _logged_ms(server)))
@@ -57,7 +57,7 @@ async def remove(server: RedisServer, records: int, *, shrunk_from: int = 0) -> 
     finally:
         await storage.stop()
     kept = {"dg:removal:cfg", "{dg:removal:0}:M"}
-    return Removal(sorted(used_ms)[-1 - len(used_ms) // 1000], swept, sorted(set(server.command("KEYS", "*")) - kept))
+    return Removal(sorted(used_ms)[-1 - len(used_ms) // 1000], swept, sorted(set(server.reply_to("KEYS", "*")) - kept))
 
 
 def _processor_ms(server: RedisServer) -> float:
@@ -67,4 +67,4 @@ def _processor_ms(server: RedisServer) -> float:
 
 def _logged_ms(server: RedisServer) -> float:
     """Duration of the longest command in the slow log, with its waiting for a processor."""
-    return max(int(str(entry[2])) / 1000 for entry in server.command("SLOWLOG", "GET", "128"))
+    return max(int(str(entry[2])) / 1000 for entry in server.reply_to("SLOWLOG", "GET", "128"))

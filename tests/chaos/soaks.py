@@ -100,7 +100,7 @@ async def _frozen(world: World, seconds: float) -> None:
 
 
 async def _emptied(world: World, seconds: float) -> None:
-    await asyncio.to_thread(world.servers.command, "FLUSHALL")
+    await asyncio.to_thread(world.servers.reply_to, "FLUSHALL")
 
 
 async def _replaced(world: World, seconds: float) -> None:

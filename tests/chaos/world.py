@@ -280,7 +280,7 @@ class World:
     def record_of(self, kind: str, identity: str, server: RedisServer | None = None) -> str:
         """The member that the database names as the owner of an identity. `server`: None where there is only one."""
         asked = server or self.servers
-        return asked.command("HGET", f"{{dg:{self.name}:0}}:A:{key_form(kind, identity)}", "m") or ""
+        return asked.reply_to("HGET", f"{{dg:{self.name}:0}}:A:{key_form(kind, identity)}", "m") or ""
 
     async def fresh(self, timeout_s: float = 60.0) -> float:
         """How long the first call to a new identity takes from now on, errors included."""

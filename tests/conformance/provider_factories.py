@@ -68,11 +68,11 @@ class ServerProviderFactory:
         return RedisProvider(self.server.url)
 
     async def evict(self, cluster: str, member_id: str) -> None:
-        assert await asyncio.to_thread(self.server.command, "HDEL", row_key(cluster), member_id) == 1
+        assert await asyncio.to_thread(self.server.reply_to, "HDEL", row_key(cluster), member_id) == 1
 
     async def save(self, cluster: str) -> dict[str, list[str]]:
         keys = history_key(cluster), row_key(cluster)
-        return {key: await asyncio.to_thread(self.server.command, "HGETALL", key) for key in keys}
+        return {key: await asyncio.to_thread(self.server.reply_to, "HGETALL", key) for key in keys}
 
     async def restore(self, cluster: str, picture: dict[str, list[str]] | None) -> None:
         """In one step, as the data of another process: restarting the server would disturb other tests."""
@@ -84,7 +84,7 @@ class ServerProviderFactory:
             script += f"redis.call('HSET', KEYS[{number}], unpack(ARGV, {first}, {len(words)})) "
         script += "if ARGV[1] then redis.call('HSET', KEYS[1], 'rid', 'another') end"
         keys = history_key(cluster), row_key(cluster)
-        await asyncio.to_thread(self.server.command, "EVAL", script, "2", *keys, *words)
+        await asyncio.to_thread(self.server.reply_to, "EVAL", script, "2", *keys, *words)
 
 
 class FakeServerFactory:

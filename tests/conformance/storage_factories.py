@@ -151,7 +151,7 @@ class ServerFactory(Factory):
         await asyncio.sleep(seconds)
 
     async def flush(self) -> None:
-        assert await asyncio.to_thread(self.server.command, "FLUSHALL") == "OK"
+        assert await asyncio.to_thread(self.server.reply_to, "FLUSHALL") == "OK"
 
     async def restart(self) -> None:
         await asyncio.to_thread(self.server.restart)

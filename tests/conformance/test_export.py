@@ -216,7 +216,7 @@ async def test_what_members_of_the_first_version_have_saved_is_exported_and_not_
     name, path = f"old-{uuid.uuid4().hex[:8]}", tmp_path / "carts.jsonl"
     async with in_redis(name, valkey.url) as cluster:
         assert (await cluster.grain(Cart, "new").seen())[0] == 0
-    valkey.command("HSET", f"{{dg:{name}:0}}:S:cart/old", "v", "1", "t", "1", "d", "\x07")
+    valkey.reply_to("HSET", f"{{dg:{name}:0}}:S:cart/old", "v", "1", "t", "1", "d", "\x07")
 
     await exported(redis_place(name, valkey.url), path, name)
 

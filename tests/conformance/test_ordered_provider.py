@@ -35,8 +35,8 @@ class TestValkey(OrderedProviderConformance):
 
         # What its row looks like after it was paused for longer than its lease.
         rows = row_key(scene.cluster)
-        row = await asyncio.to_thread(valkey.command, "HGET", rows, a.member.id)
-        await asyncio.to_thread(valkey.command, "HSET", rows, a.member.id, f"1|{row.partition('|')[2]}")
+        row = await asyncio.to_thread(valkey.reply_to, "HGET", rows, a.member.id)
+        await asyncio.to_thread(valkey.reply_to, "HSET", rows, a.member.id, f"1|{row.partition('|')[2]}")
 
         await until(lambda: bool(a.losses) if uses_views else (a.registration is not None and a.registration.is_open))
         assert bool(a.losses) is uses_views
@@ -51,7 +51,7 @@ class TestValkey(OrderedProviderConformance):
         before = a.view.number
 
         for part in "MR":
-            await asyncio.to_thread(valkey.command, "DEL", f"{{dg:{scene.cluster}:members}}:{part}")
+            await asyncio.to_thread(valkey.reply_to, "DEL", f"{{dg:{scene.cluster}:members}}:{part}")
 
         await until(lambda: a.view.number > before and b.view.tag == a.view.tag)
         assert ids(a) == ids(b) == {"a", "b"}

@@ -159,7 +159,7 @@ async def test_to_ask_who_may_still_save_makes_no_index_complete(valkey: RedisSe
         await storage.join(0, "m", "n", "h:1", 0)
         assert await storage.complete(0, "order", {"status": "v1_a"}, ["m"]) == ""
         assert await storage.find(0, index, KeyRange(), 1) == []
-        valkey.command("HSET", "{dg:asked:0}:M", "last", "1")  # as a member of 0.1.0 does, which knows no indexes
+        valkey.reply_to("HSET", "{dg:asked:0}:M", "last", "1")  # as a member of 0.1.0 does, which knows no indexes
 
         assert await storage.complete(0, "order", {}, []) == "m"
         assert await storage.complete(0, "order", {}, ["m"]) == ""

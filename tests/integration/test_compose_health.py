@@ -37,7 +37,7 @@ async def test_a_redis_that_still_loads_its_data_is_not_healthy():
             return "LOADING" in (await run("redis-cli ping")).stdout
 
         for number in range(40):
-            server.command("SET", f"key {number}", "x" * 2048)
+            server.reply_to("SET", f"key {number}", "x" * 2048)
         restarting = asyncio.create_task(asyncio.to_thread(server.restart))
         while_loading = []
         while not restarting.done():

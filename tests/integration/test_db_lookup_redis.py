@@ -80,7 +80,7 @@ async def test_a_flush_interrupts_nothing_that_runs(world: Redises):
     one, two = world.members
     names = [f"x{n}" for n in range(40)]
     assert await asyncio.gather(*(one.call(name) for name in names)) == ["ok"] * 40
-    await asyncio.to_thread(world.server.command, "FLUSHALL")
+    await asyncio.to_thread(world.server.reply_to, "FLUSHALL")
 
     end = world.now + LEASE.quarantine_s + 1
     while world.now < end:

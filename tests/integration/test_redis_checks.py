@@ -131,16 +131,16 @@ async def test_a_password_that_nobody_asked_for_is_an_error(server: RedisServer)
 async def test_a_replica_is_refused_with_the_name_of_its_primary(server: RedisServer):
     options = {"replicaof": f"127.0.0.1 {server.port}"}
     async with EmbeddedRedis(options=options) as replica:
-        await until(lambda: "master_link_status:up" in replica.command("INFO", "replication"))
+        await until(lambda: "master_link_status:up" in replica.reply_to("INFO", "replication"))
         with pytest.raises(StorageConfigError, match=rf"replica of 127\.0\.0\.1:{server.port}"):
             await start_on(replica.url)
 
 
 async def test_a_replica_that_does_not_reach_its_primary_may_soon_be_the_primary():
     async with EmbeddedRedis() as primary, EmbeddedRedis(options={"replicaof": f"127.0.0.1 {primary.port}"}) as replica:
-        await until(lambda: "master_link_status:up" in replica.command("INFO", "replication"))
+        await until(lambda: "master_link_status:up" in replica.reply_to("INFO", "replication"))
         await asyncio.to_thread(primary.kill)
-        await until(lambda: "master_link_status:down" in replica.command("INFO", "replication"))
+        await until(lambda: "master_link_status:down" in replica.reply_to("INFO", "replication"))
 
         with pytest.raises(StorageUnavailableError, match="a fail-over may be under way"):
             await start_on(replica.url)
@@ -172,7 +172,7 @@ async def test_how_long_a_replica_is_without_its_primary_decides_whether_waiting
 
 async def test_a_primary_that_became_a_replica_is_away(server: RedisServer):
     async with EmbeddedRedis() as primary, storage_on(primary) as storage:
-        primary.command("REPLICAOF", "127.0.0.1", str(server.port))
+        primary.reply_to("REPLICAOF", "127.0.0.1", str(server.port))
 
         with pytest.raises(StorageUnavailableError, match="READONLY"):
             await claim(storage, ("k/a", 1))
@@ -193,7 +193,7 @@ async def test_every_script_keeps_to_one_slot(monkeypatch: pytest.MonkeyPatch):
     """On a node in cluster mode that has all slots: whatever crosses slots is refused by the server."""
     monkeypatch.setattr("dbgrains.redisio.opening._check_role", lambda info, where: None)
     async with EmbeddedRedis(options=cluster_options()) as server:
-        assert server.command("CLUSTER", "ADDSLOTSRANGE", "0", "16383") == "OK"
+        assert server.reply_to("CLUSTER", "ADDSLOTSRANGE", "0", "16383") == "OK"
         async with Redis(port=server.port, protocol=2) as client, asyncio.timeout(10):
             while (await client.execute_command("CLUSTER INFO"))["cluster_state"] != "ok":
                 await asyncio.sleep(0.01)
@@ -251,13 +251,13 @@ async def test_a_good_server_is_not_commented_on(server: RedisServer):
 
 async def test_a_full_memory_is_said_at_start_and_later():
     async with EmbeddedRedis() as server, storage_on(server) as storage:
-        assert server.command("CONFIG", "SET", "maxmemory", "1") == "OK"
+        assert server.reply_to("CONFIG", "SET", "maxmemory", "1") == "OK"
 
         with pytest.raises(StorageUnavailableError, match=r"memory is full .*maxmemory"):
             await claim(storage, ("k/a", 1))
         with pytest.raises(StorageUnavailableError, match="maxmemory 1 bytes"):
             await start_on(server.url)
-        assert server.command("CONFIG", "SET", "maxmemory", "0") == "OK"
+        assert server.reply_to("CONFIG", "SET", "maxmemory", "0") == "OK"
         async with asyncio.timeout(5):
             while True:
                 try:
@@ -350,8 +350,8 @@ class TestForeignKeys:
         async with storage_on(server, cluster=f"type-{part.lower()}-{verb}") as storage:
             key = f"{{dg:type-{part.lower()}-{verb}:0}}:{part}"
             generation = await generation_of(storage)
-            server.command("DEL", key)
-            server.command("SET", key, "x")
+            server.reply_to("DEL", key)
+            server.reply_to("SET", key, "x")
 
             with pytest.raises(StorageCorruptError, match=r"is a string, expected a hash") as raised:
                 if verb == "renew":
@@ -363,7 +363,7 @@ class TestForeignKeys:
 
     async def test_an_index_of_another_type_is_named_and_nothing_is_granted(self, server: RedisServer):
         async with storage_on(server, cluster="index") as storage:
-            server.command("SET", "{dg:index:0}:I:a", "x")
+            server.reply_to("SET", "{dg:index:0}:I:a", "x")
 
             with pytest.raises(StorageCorruptError, match=r"I:a is a string, expected a set"):
                 await claim(storage, ("k/a", 1))
@@ -372,7 +372,7 @@ class TestForeignKeys:
 
     async def test_one_foreign_record_does_not_harm_its_batch(self, server: RedisServer):
         async with storage_on(server, cluster="record") as storage:
-            server.command("SET", "{dg:record:0}:A:k/bad", "x")
+            server.reply_to("SET", "{dg:record:0}:A:k/bad", "x")
 
             good, bad = await claim(storage, ("k/good", 1), ("k/bad", 2))
 
@@ -386,7 +386,7 @@ class TestForeignKeys:
             assert await storage.release(0, "a", [("k/bad", 1), ("k/good", good.token)]) == 1
             generation = await generation_of(storage)
             assert await storage.reassert(0, "a", "n", 3, [("k/bad", 1)], generation=generation, restore=True)
-            assert server.command("GET", "{dg:record:0}:A:k/bad") == "x"
+            assert server.reply_to("GET", "{dg:record:0}:A:k/bad") == "x"
 
     @pytest.mark.parametrize("owner", ["a", "b"])
     async def test_a_record_whose_token_is_no_number_is_named_while_its_owner_lives(
@@ -395,7 +395,7 @@ class TestForeignKeys:
         async with storage_on(server, cluster=f"token-{owner}") as storage:
             key = f"{{dg:token-{owner}:0}}:A:k/a"
             await storage.join(0, "b", "n", "b:1", 0)
-            server.command("HSET", key, "m", owner, "t", "seven", "r", "1")
+            server.reply_to("HSET", key, "m", owner, "t", "seven", "r", "1")
 
             [claimed] = await claim(storage, ("k/a", 1))
             [found] = await storage.lookup(0, ["k/a"])
@@ -407,8 +407,8 @@ class TestForeignKeys:
 
     async def test_an_unreadable_lease_counts_as_ended_and_is_reported_once(self, server: RedisServer):
         async with storage_on(server, cluster="row") as storage:
-            server.command("HSET", "{dg:row:0}:L", "b", "garbage")
-            server.command("HSET", "{dg:row:0}:A:k/a", "m", "b", "t", "x", "r", "1")
+            server.reply_to("HSET", "{dg:row:0}:L", "b", "garbage")
+            server.reply_to("HSET", "{dg:row:0}:A:k/a", "m", "b", "t", "x", "r", "1")
 
             with capture_logs() as logs:
                 assert await storage.expired_members(0, 3600) == ["b"]
@@ -422,7 +422,7 @@ class TestForeignKeys:
     async def test_our_own_unreadable_lease_ends_us(self, server: RedisServer):
         async with storage_on(server, cluster="own") as storage:
             generation = (await storage.join(0, "a", "n", "a:1", 0)).generation
-            server.command("HSET", "{dg:own:0}:L", "a", "garbage")
+            server.reply_to("HSET", "{dg:own:0}:L", "a", "garbage")
 
             reply = await storage.renew(0, "a", "n", token_seen=0, generation=generation, more=False)
 
@@ -431,8 +431,8 @@ class TestForeignKeys:
 
     async def test_a_state_cell_of_another_kind_is_named(self, server: RedisServer):
         async with storage_on(server, cluster="cell") as storage:
-            server.command("HSET", "{dg:cell:0}:S:k/a", "V", "one")
-            server.command("SET", "{dg:cell:0}:S:k/b", "x")
+            server.reply_to("HSET", "{dg:cell:0}:S:k/a", "V", "one")
+            server.reply_to("SET", "{dg:cell:0}:S:k/b", "x")
 
             with pytest.raises(StorageCorruptError, match=r"S:k/a holds b'one'"):
                 await storage.open(0, "k/a")
@@ -451,7 +451,7 @@ class TestForeignKeys:
         self, values: tuple[str, ...], error: type[Exception], problem: str
     ):
         async with EmbeddedRedis() as server:
-            server.command("HSET", "dg:shop:cfg", *values)
+            server.reply_to("HSET", "dg:shop:cfg", *values)
 
             with pytest.raises(error, match=problem):
                 await start_on(server.url)
@@ -496,7 +496,7 @@ class TestAcl:
             assert await storage.release(0, "a", [("k/a", reply.token)]) == 1
             await storage.kill(0, ["a"], None)
             assert await storage.leave(0, "a", "n")
-            guarded.command("SET", "{dg:shop:0}:S:k/b", "x")
+            guarded.reply_to("SET", "{dg:shop:0}:S:k/b", "x")
             with pytest.raises(StorageCorruptError, match="is a string"):
                 await storage.open(0, "k/b")
 

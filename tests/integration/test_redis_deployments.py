@@ -139,26 +139,26 @@ class TestSentinel:
             for _ in range(20):
                 await storage.join(0, "c", "n", "c:1", 0)
 
-        assert "c" in after.command("HKEYS", "{dg:shop:0}:L")
+        assert "c" in after.reply_to("HKEYS", "{dg:shop:0}:L")
 
     async def test_a_primary_that_sentinels_were_told_of_by_hand_is_followed_though_epochs_begin_again(
         self, servers: SentinelServers
     ):
         before, after = servers.servers
-        servers.sentinels[0].command("SENTINEL", "FAILOVER", servers.name)  # so that the epoch is not the first
+        servers.sentinels[0].reply_to("SENTINEL", "FAILOVER", servers.name)  # so that the epoch is not the first
         assert await asyncio.to_thread(servers.wait_for_promotion, before) is after
         async with storage_on(servers.url, timeout_s=0.5) as storage:
             await asyncio.to_thread(set_up_anew, servers, servers.sentinels, before)
 
             async def has_moved() -> bool:
                 await once_available(lambda: storage.join(0, "c", "n", "c:1", 0))
-                return "c" in before.command("HKEYS", "{dg:shop:0}:L")
+                return "c" in before.reply_to("HKEYS", "{dg:shop:0}:L")
 
             await until(has_moved, 20)
 
     async def test_a_sentinel_that_is_cut_off_from_the_others_leads_nobody_back(self, servers: SentinelServers):
         before = servers.primary()
-        servers.sentinels[0].command("SENTINEL", "FAILOVER", servers.name)
+        servers.sentinels[0].reply_to("SENTINEL", "FAILOVER", servers.name)
         after = await asyncio.to_thread(servers.wait_for_promotion, before)
         with capture_logs() as logs:
             async with storage_on(servers.url, timeout_s=0.5) as storage:
@@ -169,7 +169,7 @@ class TestSentinel:
                 await until(lambda: any("not followed yet" in log["event"] for log in logs), 20)
                 await once_available(lambda: storage.join(0, "c", "n", "c:1", 0))
 
-        assert "c" in after.command("HKEYS", "{dg:shop:0}:L")
+        assert "c" in after.reply_to("HKEYS", "{dg:shop:0}:L")
         [doubt] = [log for log in logs if "not followed yet" in log["event"]]
         assert "no Sentinel that names it reaches most of the others" in doubt["reason"]
 
@@ -201,7 +201,7 @@ class TestSentinel:
             assert isinstance(granted, Claimed)
 
             saved = await storage.write_replicated(0, "k/a", "a", granted.token, 0, Write({"": b"one"}))
-            there = replica.command("HGET", "{dg:shop:0}:S:k/a", "d")
+            there = replica.reply_to("HGET", "{dg:shop:0}:S:k/a", "d")
             replica.pause()
             try:
                 with pytest.raises(StorageUnavailableError, match="no replica has confirmed"):
@@ -255,7 +255,7 @@ class TestCluster:
                 assert not await storage.retire(shard, "b", "n")
                 assert await storage.leave(shard, "a", "n")
 
-        keys = [server.command("DBSIZE") for server in servers.servers]
+        keys = [server.reply_to("DBSIZE") for server in servers.servers]
         assert min(keys) > 64 / 3 / 2
 
     async def test_a_moved_slot_is_found_and_counts_as_a_break_of_history(self, servers: ClusterServers):
@@ -282,21 +282,21 @@ class TestCluster:
             [target, *_] = [server for server in servers.servers if server is not source]
             [claimed] = await claim(storage, ("k/a", 1))
             assert isinstance(claimed, Claimed)
-            ids = {server: server.command("CLUSTER", "MYID") for server in (source, target)}
-            target.command("CLUSTER", "SETSLOT", str(slot), "IMPORTING", ids[source])
-            source.command("CLUSTER", "SETSLOT", str(slot), "MIGRATING", ids[target])
-            keys = source.command("CLUSTER", "GETKEYSINSLOT", str(slot), "100")
+            ids = {server: server.reply_to("CLUSTER", "MYID") for server in (source, target)}
+            target.reply_to("CLUSTER", "SETSLOT", str(slot), "IMPORTING", ids[source])
+            source.reply_to("CLUSTER", "SETSLOT", str(slot), "MIGRATING", ids[target])
+            keys = source.reply_to("CLUSTER", "GETKEYSINSLOT", str(slot), "100")
 
             [refused] = await claim(storage, ("k/new", 2))
             assert isinstance(refused, Quarantined)
             assert "a slot is being moved" in refused.reason
             saving = asyncio.create_task(storage.write(0, "k/a", "a", claimed.token, 0, Write({"": b"5"})))
             await until(lambda: "write" in storage.operations)  # and was refused: its second key is new
-            assert source.command("MIGRATE", "127.0.0.1", str(target.port), "", "0", "5000", "KEYS", *keys) == "OK"
+            assert source.reply_to("MIGRATE", "127.0.0.1", str(target.port), "", "0", "5000", "KEYS", *keys) == "OK"
             assert (await storage.open(0, "k/a")).version == 0
             [found] = await storage.lookup(0, ["k/a"])
             for server in (target, source):
-                server.command("CLUSTER", "SETSLOT", str(slot), "NODE", ids[target])
+                server.reply_to("CLUSTER", "SETSLOT", str(slot), "NODE", ids[target])
             saved = await saving
 
         assert saved.code is SaveCode.OK
@@ -334,7 +334,7 @@ class TestCluster:
     async def test_a_cluster_that_was_made_anew_is_found_though_its_epochs_are_smaller(self, binary: str | None):
         with ClusterServers(**has_options(binary)) as servers:
             for server in servers.servers:
-                server.command("CLUSTER", "BUMPEPOCH")  # as each fail-over does
+                server.reply_to("CLUSTER", "BUMPEPOCH")  # as each fail-over does
             async with storage_on(servers.url, joined=False) as storage:
                 gone, *others = servers.servers
                 gone.kill()
@@ -374,21 +374,21 @@ class TestCluster:
             assert storage.shards == 64
 
     async def test_a_node_that_may_evict_leases_is_refused(self, servers: ClusterServers):
-        servers.servers[1].command("CONFIG", "SET", "maxmemory-policy", "allkeys-lru")
+        servers.servers[1].reply_to("CONFIG", "SET", "maxmemory-policy", "allkeys-lru")
         try:
             with pytest.raises(StorageConfigError, match="allkeys-lru"):
                 await start_on(servers.url)
         finally:
-            servers.servers[1].command("CONFIG", "SET", "maxmemory-policy", "noeviction")
+            servers.servers[1].reply_to("CONFIG", "SET", "maxmemory-policy", "noeviction")
 
 
 def set_up_anew(servers: SentinelServers, sentinels: Sequence[RedisServer], primary: RedisServer) -> None:
     """What an operator does who moves Redis by hand."""
     for sentinel in sentinels:
-        sentinel.command("SENTINEL", "REMOVE", servers.name)
-    primary.command("REPLICAOF", "NO", "ONE")
+        sentinel.reply_to("SENTINEL", "REMOVE", servers.name)
+    primary.reply_to("REPLICAOF", "NO", "ONE")
     for sentinel in sentinels:
-        sentinel.command("SENTINEL", "MONITOR", servers.name, "127.0.0.1", str(primary.port), "2")
+        sentinel.reply_to("SENTINEL", "MONITOR", servers.name, "127.0.0.1", str(primary.port), "2")
 
 
 async def renew(storage: RedisIdentityStorage, member: str, joined: LeaseReply) -> LeaseReply:
@@ -403,7 +403,7 @@ async def replicated(servers: SentinelServers) -> None:
 
 
 def offset(server: RedisServer) -> str:
-    lines = server.command("INFO", "replication").splitlines()
+    lines = server.reply_to("INFO", "replication").splitlines()
     wanted = "master_repl_offset:" if any("role:master" in line for line in lines) else "slave_repl_offset:"
     return next(line for line in lines if line.startswith(wanted)).partition(":")[2]
 

@@ -96,7 +96,7 @@ async def test_an_available_grain_that_lost_its_record_meanwhile_ends_when_redis
         await until(lambda: not cluster.lookup._incarnation.shards[0].gate.is_open)  # type: ignore[attr-defined]
         assert await cluster.request("a", "available", "who") == token
         redis.resume()
-        redis.command("DEL", "{dg:shop:0}:A:available/a")
+        redis.reply_to("DEL", "{dg:shop:0}:A:available/a")
 
         async with asyncio.timeout(10):
             while await cluster.request("a", "available", "who") == token:

@@ -33,7 +33,7 @@ class Scene:
 
     @property
     def replication_id(self) -> str:
-        found = re.search(r"master_replid:(\w+)", self.server.command("INFO", "replication"))
+        found = re.search(r"master_replid:(\w+)", self.server.reply_to("INFO", "replication"))
         assert found is not None
         return found[1]
 
@@ -55,7 +55,7 @@ async def scene(request: pytest.FixtureRequest) -> AsyncIterator[Scene]:
 
 async def test_a_first_replica_that_comes_and_goes_breaks_no_history(scene: Scene):
     generation, alone = (await scene.renew()).generation, scene.replication_id
-    scene.server.command("CONFIG", "SET", "repl-backlog-ttl", "1")
+    scene.server.reply_to("CONFIG", "SET", "repl-backlog-ttl", "1")
 
     async with type(scene.server)(options={"replicaof": f"127.0.0.1 {scene.server.port}"}):  # type: ignore[call-arg]
         await until(lambda: scene.replication_id != alone)
@@ -70,7 +70,7 @@ async def test_a_backup_breaks_no_history(scene: Scene, tmp_path: Path):
     if (redis_cli := shutil.which("redis-cli")) is None:
         pytest.skip("redis-cli is not on PATH")
     generation, alone = (await scene.renew()).generation, scene.replication_id
-    scene.server.command("CONFIG", "SET", "repl-diskless-sync-delay", "0")
+    scene.server.reply_to("CONFIG", "SET", "repl-diskless-sync-delay", "0")
 
     command = (redis_cli, "-p", str(scene.server.port), "--rdb", str(tmp_path / "dump.rdb"))
     await asyncio.to_thread(subprocess.run, command, check=True, capture_output=True, timeout=30)
@@ -89,16 +89,16 @@ async def test_a_promotion_breaks_it_although_the_process_is_the_same(scene: Sce
 async def test_a_restart_breaks_it_although_nothing_was_lost(scene: Scene):
     """From 7.0 on the server even remembers its id of before, as it does after a promotion."""
     generation = (await scene.renew()).generation
-    scene.server.command("CONFIG", "SET", "save", "3600 1")
+    scene.server.reply_to("CONFIG", "SET", "save", "3600 1")
     await asyncio.to_thread(scene.server.restart)
 
-    assert scene.server.command("EXISTS", HISTORY) == 1
+    assert scene.server.reply_to("EXISTS", HISTORY) == 1
     assert (await once_available(scene.renew)).generation > generation
 
 
 async def test_a_history_that_older_members_wrote_goes_on_too(scene: Scene):
     generation, alone = (await scene.renew()).generation, scene.replication_id
-    scene.server.command("HDEL", HISTORY, "run")
+    scene.server.reply_to("HDEL", HISTORY, "run")
     assert await scene.goes_on(generation)
 
     async with type(scene.server)(options={"replicaof": f"127.0.0.1 {scene.server.port}"}):  # type: ignore[call-arg]
@@ -146,6 +146,6 @@ async def test_a_member_of_0_1_0_and_ours_agree_on_a_history(scene: Scene, tmp_p
 
 async def test_an_id_that_older_members_saw_elsewhere_is_a_break(scene: Scene):
     generation = (await scene.renew()).generation
-    scene.server.command("HSET", HISTORY, "rid", "f" * 40)
+    scene.server.reply_to("HSET", HISTORY, "rid", "f" * 40)
 
     assert not await scene.goes_on(generation)

@@ -104,7 +104,7 @@ async def test_after_a_flush_members_register_again_and_nobody_is_missed(scene: 
     everybody = await pair(scene)
 
     for _ in range(3):
-        assert await asyncio.to_thread(server.command, "FLUSHALL") == "OK"
+        assert await asyncio.to_thread(server.reply_to, "FLUSHALL") == "OK"
         await asyncio.sleep(TTL_S * 0.6)
 
     late = await scene.join("late")
@@ -116,7 +116,7 @@ async def test_a_member_that_died_with_the_list_is_gone_after_its_lease(scene: P
     a, b, client = await pair(scene)
     await scene.leave(b, graceful=False)
 
-    assert await asyncio.to_thread(server.command, "FLUSHALL") == "OK"
+    assert await asyncio.to_thread(server.reply_to, "FLUSHALL") == "OK"
 
     await until(lambda: a.seen == client.seen == ["a"])
     assert a.losses == []
@@ -167,7 +167,7 @@ async def test_a_process_with_the_id_of_a_living_member_does_not_start(scene: Pr
 
 async def test_a_foreign_value_in_the_place_of_the_list_is_named(scene: ProviderScene, server: RedisServer):
     key = f"{{dg:{scene.cluster}:members}}:R"
-    await asyncio.to_thread(server.command, "SET", key, "not ours")
+    await asyncio.to_thread(server.reply_to, "SET", key, "not ours")
 
     with pytest.raises(StorageCorruptError, match=re.escape(f"{key}: expected hashes")):
         await scene.join("a")

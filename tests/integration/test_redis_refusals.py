@@ -43,23 +43,23 @@ def server(request: pytest.FixtureRequest) -> Iterator[RedisServer]:
 
 
 async def become_a_replica(server: RedisServer) -> None:
-    server.command("REPLICAOF", "127.0.0.1", str(server.port))
+    server.reply_to("REPLICAOF", "127.0.0.1", str(server.port))
 
 
 async def fill_the_memory(server: RedisServer) -> None:
-    server.command("CONFIG", "SET", "maxmemory", "1")
+    server.reply_to("CONFIG", "SET", "maxmemory", "1")
 
 
 async def miss_a_replica(server: RedisServer) -> None:
-    server.command("CONFIG", "SET", "min-replicas-to-write", "1")
+    server.reply_to("CONFIG", "SET", "min-replicas-to-write", "1")
 
 
 async def lose_the_disk(server: RedisServer) -> None:
     """Snapshots fail, because a folder is where the file should be."""
-    folder = Path(server.command("CONFIG", "GET", "dir")[1], "dump.rdb", "in-the-way")
+    folder = Path(server.reply_to("CONFIG", "GET", "dir")[1], "dump.rdb", "in-the-way")
     await asyncio.to_thread(folder.mkdir, parents=True)
-    server.command("BGSAVE")
-    await until(lambda: "rdb_last_bgsave_status:err" in server.command("INFO", "persistence"))
+    server.reply_to("BGSAVE")
+    await until(lambda: "rdb_last_bgsave_status:err" in server.reply_to("INFO", "persistence"))
 
 
 @pytest.mark.parametrize("refuse", [become_a_replica, fill_the_memory, miss_a_replica, lose_the_disk])
@@ -146,7 +146,7 @@ async def test_a_grain_goes_on_when_the_server_writes_again(server: RedisServer)
             while await answers(impatient):
                 await asyncio.sleep(0.05)
 
-        server.command("CONFIG", "SET", "min-replicas-to-write", "0")
+        server.reply_to("CONFIG", "SET", "min-replicas-to-write", "0")
 
         assert await basket.token() == token
 

@@ -23,7 +23,8 @@ from tests.redis_servers import ALL_SERVERS
 def test_a_server_answers_where_its_url_says(kind: type[EmbeddedRedis], unix_socket: bool):
     with kind(unix_socket=unix_socket) as server, redis.from_url(server.url, protocol=2) as client:
         assert client.set("k", "v")
-        assert server.command("GET", "k") == "v"
+        assert server.reply_to("GET", "k") == "v"
+        assert [server.command("DEL", "k"), server.command("PING")] == [":1", "+PONG"]
         assert "running" in repr(server)
 
     assert not server.is_running
@@ -33,23 +34,23 @@ def test_a_server_answers_where_its_url_says(kind: type[EmbeddedRedis], unix_soc
 @pytest.mark.parametrize("persistent", [False, True])
 def test_a_restart_keeps_the_address_and_the_data_if_asked_to(kind: type[EmbeddedRedis], persistent: bool):
     with kind(persistent=persistent) as server:
-        server.command("SET", "k", "v")
+        server.reply_to("SET", "k", "v")
         before = server.url
 
         server.restart()
 
         assert server.url == before
-        assert server.command("EXISTS", "k") == int(persistent)
+        assert server.reply_to("EXISTS", "k") == int(persistent)
 
 
 def test_a_frozen_server_answers_when_it_is_resumed():
     with EmbeddedRedis() as server:
         server.pause()
         with pytest.raises(OSError, match="Timeout"):
-            server.command("PING", timeout_s=0.1)
+            server.reply_to("PING", timeout_s=0.1)
         server.resume()
 
-        assert server.command("PING") == "PONG"
+        assert server.reply_to("PING") == "PONG"
 
 
 def test_a_frozen_server_can_be_stopped():

@@ -109,7 +109,7 @@ async def test_scripts_that_a_restarted_server_has_forgotten_are_sent_again(serv
 
 async def test_a_flushed_script_cache_is_not_noticed_by_callers(server: RedisServer):
     async with storage_on(server) as storage:
-        assert server.command("SCRIPT", "FLUSH") == "OK"
+        assert server.reply_to("SCRIPT", "FLUSH") == "OK"
 
         replies = await asyncio.gather(*(claim(storage, (f"k/{n}", n)) for n in range(50)))
 
@@ -149,7 +149,7 @@ async def test_lost_connections_are_made_anew_while_all_worker_threads_are_busy(
     async with storage_on(f"redis://localhost:{server.port}") as storage:
         [claimed] = await claim(storage, ("k/a", 1))
         with all_threads_busy():
-            server.command("CLIENT", "KILL", "TYPE", "normal")
+            server.reply_to("CLIENT", "KILL", "TYPE", "normal")
             await once_available(lambda: storage.renew(0, "a", "n", token_seen=0, generation=0, more=False))
             [found] = await once_available(lambda: storage.lookup(0, ["k/a"]))
 
@@ -165,7 +165,7 @@ async def test_a_password_may_change_while_members_run():
 
     with EmbeddedRedis(password="one-secret") as server:
         async with storage_on(f"redis://127.0.0.1:{server.port}", password=password) as storage:
-            server.command("ACL", "SETUSER", "default", "resetpass", ">other-secret")
+            server.reply_to("ACL", "SETUSER", "default", "resetpass", ">other-secret")
             with redis.Redis(port=server.port, password="other-secret") as operator:
                 operator.client_kill_filter(_type="normal", skipme=True)
             with pytest.raises(StorageAuthError):

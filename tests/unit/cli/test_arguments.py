@@ -85,7 +85,7 @@ def test_a_redis_that_is_not_there_is_said_in_a_sentence():
 @pytest.mark.slow
 def test_members_are_listed_on_a_redis_whose_memory_is_full():
     with EmbeddedRedis() as server:
-        assert server.command("CONFIG", "SET", "maxmemory", "1") == "OK"
+        assert server.reply_to("CONFIG", "SET", "maxmemory", "1") == "OK"
 
         members = run("members", "--json", "--cluster", "shop", "--redis", server.url)
 
