@@ -97,6 +97,9 @@ RETRY_MAX_S: Final = 1.0
 
 BEFORE_ALL: Final = Position(0, 0)
 
+NEW: Final = "new:"
+"""Stands before the key of a subscriber in a second stored position, which is there while `Reader.is_new`."""
+
 
 class KeptTopic:
     """`subscribe` adds the subscribers. `on_removed` makes a removal durable; `on_replaced` is called when another
@@ -505,6 +508,7 @@ class KeptTopic:
         for key, start in starts.items():
             self._starts[key] = await self._place_of(start)
             self.move(key, self._starts[key])
+            self.move(NEW + key, self._starts[key])
         if starts:
             await self.moved()
 
@@ -517,7 +521,7 @@ class KeptTopic:
             return
         after = start or self._in_log(self._positions.get(key, BEFORE_ALL))
         self.by_key[key] = reader = Reader(self, subscription, after, self._runtime)
-        reader.is_new = start is not None
+        reader.is_new = start is not None or NEW + key in self._positions
         reader.wake()
 
     def unsubscribe(self, key: str, *, gone: bool = False) -> bool:
@@ -527,7 +531,14 @@ class KeptTopic:
             return False
         reader.end(is_gone=gone)
         self.move(key, None)
+        self.note_not_new(reader)
         return True
+
+    def note_not_new(self, reader: Reader) -> None:
+        """Note that the subscriber is not new any more."""
+        if reader.is_new:
+            reader.is_new = False
+            self.move(NEW + reader.key, None)
 
     def remove_gone(self, reader: Reader, reason: str) -> None:
         if self.by_key.get(reader.key) is reader:

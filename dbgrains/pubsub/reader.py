@@ -64,7 +64,7 @@ class Reader:
         self.epoch = after.epoch
         """The epoch of that message, or of the next ones when they are being handed over."""
         self.is_new = False
-        """True if it has just subscribed, and was given nothing yet."""
+        """True if no delivery has reached it since it subscribed, in any activation of the topic."""
         self._stored = 0
         """The position that is stored for it, or soon will be."""
         self.awaited: deque[PublishedBatch] = deque()
@@ -194,11 +194,11 @@ class Reader:
             # The topic may not have known where the grain was when its last subscription ended. Then its process would
             # leave out what the grain has got under that one.
             self._runtime.tell_unsubscribed(self._topic.topic, self.subscription, place)
-        self.is_new = False
         try:
             partial = await self._topic.deliver(self, first, content, place, self._call_chain)
         except DbgrainsError as error:
             return self._not_delivered(first, content, error)
+        self._topic.note_not_new(self)
         self._refusals, self._away_since = 0, None
         if partial is not None:
             return self._partly_handled(first, content, partial)

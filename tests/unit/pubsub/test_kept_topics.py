@@ -768,3 +768,25 @@ async def test_what_was_kept_still_comes_after_an_activation_that_kept_nothing(m
         await publish("kept", Number(3), wait_for="delivered")
 
         assert collector.messages == [Number(2), Number(1), Number(3)]
+
+
+async def test_a_grain_that_subscribes_anew_gets_the_old_messages_also_if_the_topic_ends_before_it_delivers(
+    monkeypatch: pytest.MonkeyPatch,
+):
+    inbox, ada = dict[str, list[Any]](), ClusterIdentity("user", "ada")
+    async with keeping(kinds=[user_kind(inbox)]) as cluster:
+        await cluster.subscribe("kept", ada)
+        await cluster.publisher().publish_batch("kept", [Number(0), Number(1)], wait_for="delivered")
+        await end_topic(cluster)
+        await cluster.unsubscribe("kept", ada)
+        with monkeypatch.context() as patch:
+            patch.setattr("dbgrains.pubsub.reader.Reader.wake", lambda _: None)
+            await cluster.subscribe("kept", ada, start="first")
+            await end_topic(cluster)
+
+        await cluster.publisher().publish("kept", Number(2), wait_for="delivered")
+        log = cluster.pubsub._runtime.topics["kept"]._store.log
+        await end_topic(cluster)
+
+        assert [message.value for message, _ in inbox["ada"]] == [0, 1, 0, 1, 2]
+        assert list(await log.positions("kept")) == ["grain:user/ada"]
