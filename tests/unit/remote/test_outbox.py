@@ -463,3 +463,38 @@ TestOutboxMachine.settings = settings(max_examples=60, stateful_step_count=40, d
 
 TestMachineWithLine = MachineWithLine.TestCase
 TestMachineWithLine.settings = settings(max_examples=60, stateful_step_count=40, deadline=None)
+
+
+def overtaken_line() -> tuple[Outbox, int]:
+    """An outbox in which a system message has gone past a request that stands in line, and the id of that request."""
+    box = outbox(bytes_max=100, lines=Lines())
+    box.request("large", b"x" * 100, Call(), None)
+    in_line = box.request("in line", 1, Call(), None)
+    box.send_system("system", Stop())
+    return box, in_line
+
+
+def test_a_request_that_has_not_left_never_leaves_also_after_a_system_message_went_past_the_line():
+    box, in_line = overtaken_line()
+    box.take(10, 10_000)
+    overtaken, late = box.calls[in_line][6], Call()
+    box.expire(in_line)
+    box.expire(box.request("t", 1, Call(), None))
+    box.take(10, 10_000)
+
+    box.expire(box.request("late", 1, late, None))
+
+    assert late.error.outcome is Outcome.NOT_STARTED
+    assert box.take(10, 10_000) == []
+    assert isinstance(overtaken, Call)
+    assert overtaken.error.outcome is Outcome.NOT_STARTED
+
+
+def test_a_system_message_that_went_past_the_line_is_sent_again_after_a_lost_stream():
+    box, _ = overtaken_line()
+    box.take(1, 10_000)
+    assert [row[1] for row in box.take(10, 10_000)] == ["system", "in line"]
+
+    box.lose_taken("cut")
+
+    assert [row[1] for row in box.take(10, 10_000)] == ["system"]
