@@ -429,7 +429,7 @@ class Deliver:
     at_most_once: tuple[str, ...]
     at_least_once: tuple[str, ...]
     restart: bool
-    """The first after a failure: what is refused since then begins here."""
+    """No earlier delivery is under way or will come again: the subscribers go on here, also after a failure."""
 
     timeout_s: float
     report_to: PID

@@ -14,7 +14,9 @@ from dbgrains.errors import ActorFailedError, Outcome, RequestTimeoutError, Topi
 from dbgrains.pubsub.delivery import Deliverer
 from dbgrains.pubsub.messages import TOPIC_KIND, Deliver, DeliveryReport, Publish, TopicDeadLetter
 from dbgrains.pubsub.publisher import Publisher, WaitFor
+from dbgrains.remote.memory_transport import FRAMES_MAX
 from dbgrains.testing import virtual_clock
+from dbgrains.testing.cluster_fixture import MemorySite
 from tests.unit.pubsub.scene import (
     QUICK,
     Chat,
@@ -102,6 +104,34 @@ async def test_nothing_overtakes_the_very_first_message_when_that_one_fails_in_a
 
         await until(lambda: len(received) >= 20)
         assert received == list(range(20))
+
+
+@pytest.mark.parametrize("got_before", [0, 1])
+async def test_what_was_lost_with_a_connection_comes_before_what_waited_for_the_next_connection(got_before: int):
+    collector = Collector()
+    async with several(1) as cluster:
+        home = cluster.members[0]
+        publish = home.publisher().publish
+        await publish("news", "starts the topic here")
+        other = await cluster.add_member()
+        await cluster.agreed()
+        await home.pubsub._runtime.reaches((other.system.address, other.system.id), "opens a connection", 0)
+        await other.subscribe("news", collector, guarantee="at_least_once")
+        for number in range(got_before):
+            await publish("news", number, wait_for="delivered")
+        assert isinstance(cluster.site, MemorySite)
+        network, ends = cluster.site.network, (home.system.address, other.system.address)
+
+        network.hold(*ends)
+        for number in range(got_before, 2 * FRAMES_MAX):  # the connection takes half of them
+            await publish("news", number)
+            await until(lambda: not home.pubsub._runtime.fan_outs["news"].backlog.accepted)
+        network.break_streams(home.system.address)
+        network.heal(*ends)
+        await publish("news", "last", wait_for="delivered")
+
+        assert collector.messages == [*range(2 * FRAMES_MAX), "last"]
+        assert other.pubsub.statistics().gaps == 0
 
 
 async def test_nothing_overtakes_a_batch_that_found_the_queue_of_its_subscriber_full():
