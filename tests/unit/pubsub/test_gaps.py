@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import asyncio
 from typing import Any
 
 import pytest
 
 from dbgrains import PID, Cluster, ClusterIdentity
+from dbgrains.actor.process import ReplyTo
 from dbgrains.config import TopicsConfig
+from dbgrains.errors import Outcome, RequestTimeoutError
 from dbgrains.pubsub import delivery
 from dbgrains.pubsub.messages import Content, Deliver, DeliveryReport
-from tests.unit.pubsub.scene import Chat, Collector, ThrowingCollector, alone, spawn_inbox, user_kind
+from tests.unit.pubsub.scene import Chat, Collector, Number, ThrowingCollector, alone, several, spawn_inbox, user_kind
 from tests.waiting import until
 
 
@@ -101,3 +104,28 @@ async def test_a_grain_knows_how_far_it_has_come_as_long_as_it_lives(monkeypatch
 
         assert gaps == 1
         assert not deliverer._topics
+
+
+async def test_a_message_that_could_not_be_sent_until_a_later_one_had_come_is_reported_to_its_publisher(
+    monkeypatch: pytest.MonkeyPatch,
+):
+    inbox = dict[str, list[Any]]()
+    async with several(1) as cluster:
+        home = cluster.members[0]
+        publish, runtime = home.publisher().publish, home.pubsub._runtime
+        await publish("news", "starts the topic here")
+        await cluster.add_member([user_kind(inbox)])
+        await cluster.agreed()
+        await home.subscribe("news", ClusterIdentity("user", "ada"))
+        await publish("news", Number(0), wait_for="delivered")
+        unsent: list[ReplyTo] = []
+        with monkeypatch.context() as patch:
+            patch.setattr(runtime, "post", lambda place, deliver, answer, call_chain: unsent.append(answer))
+            overtaken = asyncio.create_task(publish("news", Number(1), wait_for="delivered"))
+            await until(lambda: bool(unsent))
+        await publish("news", Number(2), wait_for="delivered")
+
+        unsent[0].fail(RequestTimeoutError("it could not leave in time", outcome=Outcome.NOT_STARTED))
+
+        assert [failure.text for failure in (await overtaken).failures] == ["later messages came first"]
+        assert [message.value for message, _ in inbox["ada"]] == [0, 2]
