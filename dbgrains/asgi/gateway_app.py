@@ -105,7 +105,7 @@ log = get_logger(__name__)
 def gateway(
     cluster: Cluster | None = None,
     *,
-    kinds: Iterable[Any],
+    kinds: Iterable[Any] = (),
     caller: Callable[[Request], Names] | None = None,
     body_bytes_max: int = 1024 * 1024,
     calls_max: int = 1_000,
@@ -128,6 +128,7 @@ def gateway(
     begin `calls_per_s_max`. `timeout` is for each call, in seconds; None: that of the method, or the configured one.
 
     `topics` names topics that keep their messages, which clients may read; a star at the end stands for any characters.
+    With topics and without `kinds` no grain can be called.
     """
     return Gateway(
         cluster,
@@ -174,13 +175,16 @@ class Gateway:
         )
         self._title = title
         self._contracts = {one.kind: one for one in map(contract_behind, check_list("gateway: kinds", kinds, "Cart"))}
-        if not self._contracts:
-            raise ConfigError("gateway: kinds: got none; name the grain classes that may be called, such as [Cart]")
         self._methods: dict[str, Mapping[str, JsonMethod]] = {
             kind: {name: json_method(method) for name, method in contract.methods.items() if not method.is_internal}
             for kind, contract in self._contracts.items()
         }
         self._topics = tuple(check_list("gateway: topics", topics, '"room/*"'))
+        if not self._contracts and not self._topics:
+            raise ConfigError(
+                "gateway: kinds: got none, and no topics; name the grain classes that may be called, such as "
+                'kinds=[Cart], or the topics that may be read, such as topics=["room/*"]'
+            )
         for name in self._topics:
             check_topic(name)
         if self._topics and TOPICS in self._contracts:

@@ -98,3 +98,22 @@ def test_a_kind_that_is_called_like_the_path_of_topics_is_refused():
 
     with pytest.raises(ConfigError, match="a kind is called 'topics'"):
         gateway(kinds=[Other], topics=["a"])
+
+
+async def test_a_gateway_with_topics_alone_sends_them_and_calls_no_grain():
+    topics = Topics(keep={"room/*": timedelta(hours=1)})
+    async with (
+        Cluster("chat", kinds=[Room], extensions=[topics], config=ClusterConfig(shutdown_timeout_s=0.5)) as cluster,
+        a_server(gateway(cluster, topics=["room/*"])) as url,
+        httpx.AsyncClient(base_url=url) as client,
+    ):
+        await cluster.publisher().publish("room/7", Said("hello"))
+
+        assert [text for _, text in await events(f"{url}/topics/room/7?after=first", 1)] == ["hello"]
+        assert (await client.post("/room/7/name", json={})).status_code == 404
+        assert (await client.get("/openapi.json")).json()["paths"] == {}
+
+
+def test_a_gateway_with_neither_kinds_nor_topics_is_refused():
+    with pytest.raises(ConfigError, match="got none, and no topics"):
+        gateway()
