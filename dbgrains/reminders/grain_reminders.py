@@ -15,7 +15,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta, tzinfo
-from typing import TYPE_CHECKING, Any, Final, TypeAlias, get_args
+from typing import TYPE_CHECKING, Any, Final, Never, TypeAlias, get_args
 
 from dbgrains.actor.messages import Started
 from dbgrains.actor.propagation import headers_for_later
@@ -74,7 +74,7 @@ class GrainReminders:
         self,
         name: str,
         method: Callable[..., Awaitable[Any]],
-        *,
+        *unexpected: Never,
         at: datetime | None = None,
         after: timedelta | None = None,
         every: timedelta | None = None,
@@ -96,11 +96,17 @@ class GrainReminders:
 
         A reminder of the same name is replaced. One that repeats in the same way stays as it is, so it can be set each
         time the grain starts, also when it is over. With `at` the same way means that this is one of its due times. A
-        parameter `due` of the method gets the due time, which a repeated call has again. ConfigError when it could
-        never work.
+        parameter `due` of the method gets the due time, which a repeated call has again. It gets no other
+        arguments: `outbox.call_later` is for these. ConfigError when it could never work.
         """
         self._context.check_gate()
         text = f"reminder {name!r:.80} of {self._context.cluster_identity}"
+        if unexpected:
+            raise ConfigError(
+                f"{text}: got {described(unexpected[0])} after the method; expected the time with its name, such as "
+                "after=timedelta(minutes=10). A reminder passes no arguments to its method: for these use "
+                "`self.outbox.call_later(delay, method, *arguments)`"
+            )
         zone = name_of_zone(zone) if isinstance(zone, tzinfo) else zone
         try:
             check_name("name", name, NAME_BYTES_MAX)

@@ -39,7 +39,7 @@ class Booking(Grain):
         if after_s:
             given["after"] = timedelta(seconds=after_s)
         method = given.pop("method", self.expire)
-        await self.reminders.set(name, method, **given)
+        await self.reminders.set(name, method, *given.pop("more", ()), **given)
 
     async def cancel(self, name: str) -> bool:
         return await self.reminders.cancel(name)
@@ -354,6 +354,8 @@ async def test_a_method_may_do_without_the_due_time(reminders: Reminders):
         ({"after": "DAY", "method": "Booking.expire"}, "without parentheses"),
         ({"after": "DAY", "method": "self.on_started"}, "no such method"),
         ({"after": "DAY", "method": "self.count"}, "it needs 1 arguments.*self.outbox.call_later"),
+        ({"after": "DAY", "method": "self.count", "more": "[7]"}, "7 after the method.*self.outbox.call_later"),
+        ({"more": "[DAY]"}, "after the method; expected the time with its name, such as after="),
         ({"after": "DAY", "method": "self.at_text"}, "must take a datetime"),
         ({"after": "DAY", "method": "self.tell"}, "@oneway"),
         ({"after": "DAY", "method": "self.beside"}, "@reentrant"),
