@@ -309,6 +309,8 @@ class BatchingProducer:
         self._lingers = self.config.linger_s > 0
         self._publishing = 0
         """Batches that are being published."""
+        self._is_idle = True
+        """True while the sender waits for a message."""
         self._in_flight: dict[asyncio.Task[None], ProducerBatch] = {}
         self._batch_done = asyncio.Event()
         self._sender = self._loop.create_task(self._send(), name=f"dbgrains producer {self.topic}")
@@ -417,9 +419,11 @@ class BatchingProducer:
             if not queue.messages:
                 if self._ends.is_set():
                     break
+                self._is_idle = True
                 queue.some.clear()
                 await queue.some.wait()
                 continue
+            self._is_idle = False
             if self._lingers and not self._ends.is_set() and len(queue.messages) < config.batch_size:
                 await self._linger()
             await self._publisher.turn()
@@ -591,7 +595,9 @@ class BatchingProducer:
     def _sender_ended(self, task: asyncio.Task[None]) -> None:
         error = asyncio.CancelledError("its task was cancelled") if task.cancelled() else task.exception()
         if error is not None and not self._stops.is_set():
-            log.error("producer failed", topic=self.topic, **failure_fields(error))
+            # An event loop that ends cancels all its tasks. A producer without messages loses nothing by that.
+            if not task.cancelled() or not self._is_idle or self._queue.messages or self._in_flight:
+                log.error("producer failed", topic=self.topic, **failure_fields(error))
             self._stop(error)
 
     def __repr__(self) -> str:

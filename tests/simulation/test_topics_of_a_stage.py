@@ -7,6 +7,7 @@ from datetime import timedelta
 
 from dbgrains import Topics
 from dbgrains.testing.simulation.simulation import Simulation, Stage
+from tests.simulation.told import logged
 
 STAGE = Stage(extensions=lambda sim: [Topics(keep={"payments": timedelta(days=7)})])
 
@@ -33,3 +34,11 @@ def test_a_kept_message_outlives_its_member_and_has_the_same_position_in_each_ru
 
     assert first[0] == "tea"
     assert first == second
+
+
+def test_the_end_of_a_simulation_is_no_failure_of_its_producers():
+    with logged() as events:
+        Simulation(STAGE, seed=1).run(story)
+
+    assert "connection lost" in events
+    assert "producer failed" not in events

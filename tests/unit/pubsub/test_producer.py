@@ -10,6 +10,7 @@ from time import thread_time
 from typing import Any
 
 import pytest
+from structlog.testing import capture_logs
 
 from dbgrains import Grain
 from dbgrains.actor.system import ActorSystem
@@ -754,6 +755,27 @@ async def test_a_producer_whose_task_was_cancelled_has_stopped_and_says_so():
             await future
     with pytest.raises(ProducerStoppedError, match="its task was cancelled"):
         producer.produce(3)
+    await producer.aclose()
+
+
+@pytest.mark.parametrize("is_published", [False, True])
+async def test_a_cancelled_producer_logs_an_error_only_if_it_had_a_message(*, is_published: bool):
+    publishing = Publishing()
+    publishing.hold = asyncio.Event()
+    producer = producer_to(publishing)
+    message = producer.produce(1)
+    await until(lambda: publishing.attempts)
+    if is_published:
+        publishing.hold.set()
+        await message
+
+    (task,) = [task for task in asyncio.all_tasks() if task.get_name() == "dbgrains producer news"]
+    with capture_logs() as lines:
+        task.cancel()
+        await until(lambda: producer.is_stopped)
+
+    assert [line["event"] for line in lines] == ([] if is_published else ["producer failed"])
+    assert (message.exception() is None) == is_published
     await producer.aclose()
 
 
