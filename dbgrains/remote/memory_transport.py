@@ -42,10 +42,13 @@ class MemoryNetwork:
         return MemoryTransport(self, name)
 
     def cut(self, one: str, other: str) -> None:
-        """Break the streams between two transports, and refuse new ones until `heal`."""
+        """Break the streams between two transports, and refuse new ones until `heal`.
+
+        With the same name twice, that transport is cut off from all others.
+        """
         self._cut.add(frozenset((one, other)))
         for stream in self._between(one, other):
-            stream.break_off(f"the network between {one} and {other} was cut")
+            stream.break_off(f"the network between {one} and {'all others' if other == one else other} was cut")
 
     def hold(self, one: str, other: str) -> None:
         """Delay all frames between two transports until `heal`. None is lost."""

@@ -36,6 +36,9 @@ class MemoryIdentityStorage:
 
     forgets_grains = True
 
+    is_in_this_process = True
+    """No other process shares the leases, so the lookup does not warn of a lease for tests."""
+
     batch_max: int = 512
 
     def __init__(self, database: MemoryDatabase | None = None, *, shards: int | None = None) -> None:

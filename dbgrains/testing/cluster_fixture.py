@@ -12,7 +12,7 @@ memory. A `Site` replaces them, for example by a real server and real ports.
 from __future__ import annotations
 
 import inspect
-import uuid
+import itertools
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
@@ -252,9 +252,10 @@ class MemorySite:
         self.network = MemoryNetwork()
         self.database = database or MemoryDatabase()
         self._lookup = lookup
+        self._numbers = itertools.count(1)
 
     def parts(self) -> Parts:
-        name = uuid.uuid4().hex
+        name = f"process {next(self._numbers)}"
         storage = UnpluggableStorage(MemoryIdentityStorage(self.database))
 
         def cut_off() -> None:

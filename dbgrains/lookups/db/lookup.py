@@ -125,7 +125,7 @@ class DbIdentityLookup:
         except BaseException:
             await self.stop()
             raise
-        if lease.tight:
+        if lease.tight and not getattr(self.storage, "is_in_this_process", False):
             log.warning(
                 "lease margin is for tests only",
                 cluster=services.cluster_name,

@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 import inspect
-from datetime import timedelta
+import logging
+from datetime import UTC, date, datetime, timedelta
 from typing import Any
 
 import pytest
 
-from dbgrains import ConfigError, Grain, State, Topics
+from dbgrains import ConfigError, DbIdentityLookup, Grain, State, Topics
 from dbgrains.storage.memory import MemoryIdentityStorage
 from dbgrains.storage.memory_database import MemoryDatabase
-from dbgrains.testing.cluster_fixture import UnpluggableStorage, cluster_of
-from dbgrains.testing.simulation.simulation import Stage
+from dbgrains.testing.cluster_fixture import MemorySite, UnpluggableStorage, cluster_of
+from dbgrains.testing.simulation.simulation import Simulation, Stage
+from dbgrains.testing.waiting import until
 
 
 async def test_members_that_have_topics_hear_each_other():
@@ -96,3 +98,50 @@ def test_a_storage_that_can_be_unplugged_has_its_methods_where_python_3_12_looks
     storage = UnpluggableStorage(MemoryIdentityStorage(MemoryDatabase()))
 
     assert callable(inspect.getattr_static(storage, method))
+
+
+async def test_members_in_memory_start_without_a_warning(caplog: pytest.LogCaptureFixture):
+    with caplog.at_level(logging.WARNING):
+        async with cluster_of(2):
+            assert caplog.messages == []
+
+
+def test_simulated_members_start_without_a_warning(caplog: pytest.LogCaptureFixture):
+    async def story(sim: Simulation) -> None:
+        await sim.open_database()
+        await sim.add_member("one")
+        assert caplog.messages == []
+
+    with caplog.at_level(logging.WARNING):
+        Simulation(Stage()).run(story)
+
+
+async def test_a_lease_for_tests_is_warned_of_where_other_processes_share_the_storage(caplog: pytest.LogCaptureFixture):
+    class SharedStorage(MemoryIdentityStorage):
+        is_in_this_process = False
+
+    database = MemoryDatabase()
+    async with cluster_of(1, site=MemorySite(database, lookup=lambda: DbIdentityLookup(SharedStorage(database)))):
+        assert "lease margin is for tests only" in caplog.text
+
+
+async def test_the_log_says_that_a_killed_member_was_cut_off_from_all_others(caplog: pytest.LogCaptureFixture):
+    async with cluster_of(1, kinds=[Score], client=True) as cluster:
+        await cluster.client.grain(Score, "ada").win()
+
+        await cluster.kill(cluster.members[0], noticed=False)
+
+        await until(lambda: "the network between process 1 and all others was cut" in caplog.text)
+
+
+def test_reminders_of_a_simulation_come_in_virtual_time_which_begins_in_november_2023():
+    async def story(sim: Simulation) -> tuple[date, int]:
+        await sim.open_database()
+        began = datetime.fromtimestamp(sim.primary.now_us / 1e6, UTC).date()
+        member = await sim.add_member("one")
+        score = member.cluster.grain(Score, "ada")
+        await member.process.run(member.cluster.outbox.call_later(timedelta(seconds=5), score.win))
+        await sim.sleep(6)
+        return began, await member.process.run(score.win())
+
+    assert Simulation(Stage(kinds=lambda sim: [Score])).run(story) == (date(2023, 11, 14), 2)
