@@ -75,8 +75,9 @@ def _member_table(cluster: str, found: list[dict[str, Any]]) -> FittingTable:
         kinds = ", ".join(f"{kind} {count:,}" if count else kind for kind, count in hosted.items())
         up = "" if one["up_s"] is None else duration(one["up_s"])
         state = one["state"] if one["error"] is None else f"no answer: {one['error']}"
-        grains = f"{sum(hosted.values()):,}"
-        shown.add_row(short_id(one["id"]), one["address"], state, up, grains, kinds or ", ".join(one["kinds"]))
+        grains = f"{sum(hosted.values()):,}" if one["error"] is None else ""
+        registered = ", ".join(kind for kind in one["kinds"] if not kind.startswith(OWN_KINDS))
+        shown.add_row(short_id(one["id"]), one["address"], state, up, grains, kinds or registered)
     return shown
 
 

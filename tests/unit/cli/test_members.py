@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import pytest
+from rich.console import Console
 
 from dbgrains import Cluster, ClusterStateError
-from dbgrains.cli.cluster_commands import _differences
+from dbgrains.cli.cluster_commands import _differences, _member_table
 from dbgrains.cli.observer import Observer
 from dbgrains.sansio.topology import Member
 
@@ -51,3 +52,21 @@ def test_a_difference_between_two_versions_is_told_once_however_many_members_hav
         f"new-1 differs from old: concert.hold: {new} (2 pairs of members)",
         "other differs from new-1: cart.add: no such method there",
     ]
+
+
+def test_a_member_without_an_answer_is_shown_with_the_kinds_of_the_program_and_no_count_of_grains():
+    silent = {
+        "id": IDS[0],
+        "address": "10.0.0.1:80",
+        "error": "connection refused",
+        "up_s": None,
+        "activations": {},
+        "kinds": ["cart", "dbgrains.reminders"],
+    }
+
+    console = Console(width=200)
+    with console.capture() as shown:
+        console.print(_member_table("shop", [silent]))
+
+    row = next(line for line in shown.get().splitlines() if "BAZ9" in line)
+    assert row.replace("│", " ").split()[-2:] == ["refused", "cart"]
