@@ -193,10 +193,10 @@ class FanOut:
         """Send parts of batches to subscribers of one process, as one delivery.
 
         `restart`: these are what comes next, whatever the subscribers have got before; their queues take messages
-        again. That is also true if no earlier delivery is under way.
+        again. That is also true if no earlier delivery is under way or must be sent again.
         """
         if not restart and recipients.local_ids[1]:  # only at-least-once subscribers need to know it
-            restart = not any(subscriber.in_flight for subscriber in recipients.subscribers)
+            restart = not any(subscriber.in_flight or subscriber.held for subscriber in recipients.subscribers)
         self._last_delivery_id = number = self._last_delivery_id + 1
         timeout_s = self._config.subscriber_timeout_s
         deadline = self._now() + timeout_s + REPORT_GRACE_S

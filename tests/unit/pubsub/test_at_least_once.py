@@ -9,11 +9,13 @@ from typing import Any
 import pytest
 
 from dbgrains import ClusterIdentity, ClusterKind, Props
+from dbgrains.actor.slices import Slices
 from dbgrains.config import TopicsConfig
 from dbgrains.errors import ActorFailedError, Outcome, RequestTimeoutError, TopicOverloadedError
 from dbgrains.pubsub.delivery import Deliverer
-from dbgrains.pubsub.messages import TOPIC_KIND, Deliver, DeliveryReport, Publish, TopicDeadLetter
+from dbgrains.pubsub.messages import TOPIC_KIND, Deliver, DeliveryReport, Publish, SubscriberFailing, TopicDeadLetter
 from dbgrains.pubsub.publisher import Publisher, WaitFor
+from dbgrains.pubsub.subscribers import PIECE
 from dbgrains.remote.memory_transport import FRAMES_MAX
 from dbgrains.testing import virtual_clock
 from dbgrains.testing.cluster_fixture import MemorySite
@@ -132,6 +134,32 @@ async def test_what_was_lost_with_a_connection_comes_before_what_waited_for_the_
 
         assert collector.messages == [*range(2 * FRAMES_MAX), "last"]
         assert other.pubsub.statistics().gaps == 0
+
+
+async def test_nothing_overtakes_a_failed_message_whose_failure_is_seen_while_the_next_one_is_being_sent(
+    monkeypatch: pytest.MonkeyPatch,
+):
+    monkeypatch.setattr(Slices, "is_over", False)
+    async with several(1, client=True) as cluster:
+        home, client = cluster.members[0], cluster.client
+        assert client is not None
+        publish = home.publisher().publish
+        await home.subscribe("news", ThrowingCollector(lambda message: message == 2))
+        throwers = [ThrowingCollector(lambda message: message == 1, times=1) for _ in range(2 * PIECE + 1)]
+        for thrower in throwers:
+            await client.subscribe("news", thrower, guarantee="at_least_once")
+        await publish("news", 0, wait_for="delivered")
+        following: list[asyncio.Task[Any]] = []
+
+        def publish_next(_: SubscriberFailing) -> None:
+            if not following:
+                following.append(asyncio.create_task(publish("news", 2, wait_for="delivered")))
+
+        home.system.event_stream.subscribe(SubscriberFailing, publish_next)
+        await publish("news", 1, wait_for="delivered")
+        await following[0]
+
+        assert [thrower.messages for thrower in throwers] == [[0, 1, 2]] * len(throwers)
 
 
 async def test_nothing_overtakes_a_batch_that_found_the_queue_of_its_subscriber_full():
