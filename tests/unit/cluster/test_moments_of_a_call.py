@@ -21,6 +21,7 @@ from dbgrains.errors import (
     QueueTimeoutError,
     RequestTimeoutError,
 )
+from dbgrains.remote.link import _WaitForTurn
 from dbgrains.testing.simulation.simulation import Simulation, Stage, simulated_config, simulated_links
 
 HELD_S = 1.0
@@ -303,3 +304,16 @@ def test_a_lost_connection_fails_only_calls_that_have_left_and_may_not_run_twice
     moment, where, has_key, _, _, expected = row
 
     assert play(moment, where, has_key, "lost connection", seed) == expected
+
+
+def test_a_member_keeps_nothing_of_a_request_that_has_waited_and_is_answered_without_a_turn(seed: int) -> None:
+    async def story(sim: Simulation) -> list[object]:
+        await sim.open_database()
+        member, client = await sim.add_member("member"), await sim.add_client("client")
+        await client.process.run(client.cluster.get("x", "desk", 60))
+        waits = [wait for bucket in member.cluster.system.pending.buckets.values() for wait in bucket]
+        return [wait for wait in waits if isinstance(wait, _WaitForTurn)]
+
+    hooks_s.update(start=HELD_S)
+
+    assert Simulation(STAGE, seed=seed).run(story) == []
