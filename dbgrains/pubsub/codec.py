@@ -207,6 +207,7 @@ class _Codec:
             timeout_ms=max(1, round(value.timeout_s * 1000)),
             report_to=self._pid(value.report_to),
             kept_epoch=value.kept_epoch,
+            is_first=value.is_first,
         ).SerializeToString()
 
     def read_deliver(self, data: bytes) -> m.Deliver:
@@ -223,6 +224,7 @@ class _Codec:
             wire.timeout_ms / 1000,
             PID(wire.report_to.address, wire.report_to.id, wire.report_to.member_id),
             wire.kept_epoch,
+            wire.is_first,
         )
 
     def report(self, value: m.Report) -> bytes:

@@ -436,6 +436,9 @@ class Deliver:
     kept_epoch: int = 0
     """Of a topic that keeps its messages: the epoch in which they were accepted."""
 
+    is_first: bool = False
+    """Of such a topic: the subscription is new, so what came under an earlier one must not be left out."""
+
 
 @dataclass(frozen=True, slots=True)
 class PartialDelivery:

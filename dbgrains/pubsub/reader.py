@@ -190,10 +190,6 @@ class Reader:
         return pause_s
 
     async def _hand_over(self, first: int, content: Content, place: tuple[str, str]) -> float:
-        if self.is_new and not isinstance(self.subscription.subscriber, PID):
-            # The topic may not have known where the grain was when its last subscription ended. Then its process would
-            # leave out what the grain has got under that one.
-            self._runtime.tell_unsubscribed(self._topic.topic, self.subscription, place)
         try:
             partial = await self._topic.deliver(self, first, content, place, self._call_chain)
         except DbgrainsError as error:

@@ -174,7 +174,7 @@ class Missing(_message.Message):
     def __init__(self, places: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class Deliver(_message.Message):
-    __slots__ = ("topic", "epoch", "flight", "sequence", "messages", "at_most_once", "at_least_once", "restart", "timeout_ms", "report_to", "kept_epoch")
+    __slots__ = ("topic", "epoch", "flight", "sequence", "messages", "at_most_once", "at_least_once", "restart", "timeout_ms", "report_to", "kept_epoch", "is_first")
     TOPIC_FIELD_NUMBER: _ClassVar[int]
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     FLIGHT_FIELD_NUMBER: _ClassVar[int]
@@ -186,6 +186,7 @@ class Deliver(_message.Message):
     TIMEOUT_MS_FIELD_NUMBER: _ClassVar[int]
     REPORT_TO_FIELD_NUMBER: _ClassVar[int]
     KEPT_EPOCH_FIELD_NUMBER: _ClassVar[int]
+    IS_FIRST_FIELD_NUMBER: _ClassVar[int]
     topic: str
     epoch: int
     flight: int
@@ -197,7 +198,8 @@ class Deliver(_message.Message):
     timeout_ms: int
     report_to: Pid
     kept_epoch: int
-    def __init__(self, topic: _Optional[str] = ..., epoch: _Optional[int] = ..., flight: _Optional[int] = ..., sequence: _Optional[int] = ..., messages: _Optional[_Union[Messages, _Mapping]] = ..., at_most_once: _Optional[_Iterable[str]] = ..., at_least_once: _Optional[_Iterable[str]] = ..., restart: bool = ..., timeout_ms: _Optional[int] = ..., report_to: _Optional[_Union[Pid, _Mapping]] = ..., kept_epoch: _Optional[int] = ...) -> None: ...
+    is_first: bool
+    def __init__(self, topic: _Optional[str] = ..., epoch: _Optional[int] = ..., flight: _Optional[int] = ..., sequence: _Optional[int] = ..., messages: _Optional[_Union[Messages, _Mapping]] = ..., at_most_once: _Optional[_Iterable[str]] = ..., at_least_once: _Optional[_Iterable[str]] = ..., restart: bool = ..., timeout_ms: _Optional[int] = ..., report_to: _Optional[_Union[Pid, _Mapping]] = ..., kept_epoch: _Optional[int] = ..., is_first: bool = ...) -> None: ...
 
 class Report(_message.Message):
     __slots__ = ("topic", "epoch", "flights")

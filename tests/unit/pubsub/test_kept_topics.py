@@ -25,10 +25,11 @@ from dbgrains.errors import (
 )
 from dbgrains.pubsub.kept_topic import OLD_READERS_MAX
 from dbgrains.pubsub.message_log import Changed
-from dbgrains.pubsub.messages import KeptMessages, ReadKept
+from dbgrains.pubsub.messages import TOPIC_KIND, KeptMessages, ReadKept
 from dbgrains.pubsub.replay import replay
 from dbgrains.pubsub.subscriber_store import MemorySubscriberStore
 from dbgrains.testing.cluster_fixture import MemorySite, Parts, cluster_of
+from dbgrains.testing.simulation.simulation import Simulation, Stage, simulated_links
 from tests.unit.pubsub.scene import (
     MESSAGES,
     QUICK,
@@ -790,3 +791,59 @@ async def test_a_grain_that_subscribes_anew_gets_the_old_messages_also_if_the_to
 
         assert [message.value for message, _ in inbox["ada"]] == [0, 1, 0, 1, 2]
         assert list(await log.positions("kept")) == ["grain:user/ada"]
+
+
+def test_grains_that_subscribe_anew_get_the_old_messages_also_if_the_outbox_to_their_member_is_full(seed: int):
+    inbox, store = dict[str, list[Any]](), MemorySubscriberStore()
+    users = [ClusterIdentity("user", str(number)) for number in range(20)]
+
+    async def subscribe_twice(cluster: Cluster) -> None:
+        await asyncio.gather(*(cluster.subscribe("kept", user) for user in users))
+        await cluster.publisher().publish("kept", Number(0), wait_for="delivered")
+        await asyncio.gather(*(cluster.unsubscribe("kept", user) for user in users))
+        await asyncio.gather(*(cluster.subscribe("kept", user, start="first") for user in users))
+        await cluster.publisher().publish("kept", Number(1), wait_for="delivered")
+
+    async def story(sim: Simulation) -> None:
+        await sim.open_database()
+        members = [await sim.add_member(name) for name in "ab"]
+        await sim.sleep(1)
+        await members[0].process.run(members[0].cluster.get("kept", TOPIC_KIND))
+        home = sim.owner("kept", TOPIC_KIND)
+        assert home is not None
+        await home.process.run(subscribe_twice(home.cluster))
+
+    stage = Stage(
+        kinds=lambda _: [user_kind(inbox)],
+        messages=(Number,),
+        extensions=lambda _: [Topics(store, keep=KEEP)],
+        links=replace(simulated_links(), outbox_count_max=2),
+    )
+    Simulation(stage, seed=seed).run(story)
+
+    assert [[message.value for message, _ in inbox[user.identity]] for user in users] == [[0, 0, 1]] * len(users)
+
+
+async def test_a_grain_that_subscribes_anew_gets_the_old_messages_also_if_an_earlier_delivery_still_waits_for_it():
+    got, go = list[int](), asyncio.Event()
+
+    class Slow(Grain):
+        async def on_receive(self, message: int) -> None:
+            if message == 1:
+                await go.wait()
+            got.append(message)
+
+    async with keeping(config=replace(QUICK, subscriber_timeout_s=0.3), kinds=[Slow]) as cluster:
+        slow, delivery = cluster.grain(Slow, "ada"), cluster.pubsub._runtime.delivery
+        await cluster.subscribe("kept", slow, guarantee="at_least_once")
+        await cluster.publisher().publish("kept", 0, wait_for="delivered")
+        await cluster.publisher().publish("kept", 1)
+        await until(lambda: delivery.lag == 2)  # its time was over, so it has come again
+        await cluster.unsubscribe("kept", slow)
+        await cluster.subscribe("kept", slow, guarantee="at_least_once", start="first")
+        await until(lambda: delivery.lag > 2)
+
+        go.set()
+        await cluster.publisher().publish("kept", 2, wait_for="delivered")
+
+        assert got[-3:] == [0, 1, 2]
