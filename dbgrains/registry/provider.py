@@ -189,6 +189,8 @@ class RegistryProvider:
             try:
                 if not services.is_client:
                     await self._wait_before_joining(services)
+                    # It has only read so far, so it can't tell dead members from a registry that took no writes.
+                    self._ages = rules.EntryAges(services.config.lease.ttl_s)
                 await self._beat(services)
             except StorageUnavailableError as error:
                 if attempt == START_ATTEMPTS:
@@ -209,7 +211,7 @@ class RegistryProvider:
             self._found, self._generation = first.list.number, first.list.generation
         snapshot, waits = first, False
         while True:
-            alive = {id: one for id, one in snapshot.registrations.items() if not self._ages.is_over(id)}
+            alive = {id: one for id, one in snapshot.registrations.items() if not self._has_run_out(id, one)}
             holder = alive.get(self._yields_to)
             if holder is not None and holder.address == services.member.address:
                 if holder.beats != first.registrations[self._yields_to].beats:
@@ -304,7 +306,9 @@ class RegistryProvider:
         blocked = services.blocked & (self._reported or {}).keys() if services.uses_views else ()
         self._beats += 1
         data = rules.describe(member, withdrawn=self._has_withdrawn)
-        registration = rules.Registration(member.address, data, self._found, self._beats, tuple(sorted(blocked)))
+        registration = rules.Registration(
+            member.address, data, self._found, self._beats, tuple(sorted(blocked)), services.config.lease.ttl_s
+        )
         version = await self._registry.write(member.id, msgspec.json.encode(registration), self._version)
         if not version:
             return False
@@ -344,12 +348,15 @@ class RegistryProvider:
 
     async def _repair(self, services: ClusterServices, snapshot: Snapshot) -> bool:
         """Repair what is wrong with the entries. True if something was, so that the snapshot is outdated."""
-        dead = {id for id in snapshot.registrations if id != services.member.id and self._ages.is_over(id)}
+        dead = {id for id, one in snapshot.registrations.items() if self._has_run_out(id, one)} - {services.member.id}
         dead.update(rules.displaced_by(snapshot, services.member.id))
         for id in sorted(dead):
             if await self._registry.delete(id, snapshot.versions[id]):
                 self._deleted.add(id)
         return bool(dead) or await self._replace_list(services, snapshot)
+
+    def _has_run_out(self, member_id: str, registration: rules.Registration) -> bool:
+        return self._ages.is_over(member_id) and self._ages.of(member_id) >= registration.ttl_s
 
     async def _replace_list(self, services: ClusterServices, snapshot: Snapshot) -> bool:
         vanished = rules.vanished(snapshot) if services.uses_views else []

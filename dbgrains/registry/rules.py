@@ -56,6 +56,9 @@ class Registration(msgspec.Struct, frozen=True):
     blocked: tuple[str, ...] = ()
     """Ids of the members that this one has blocked. The majority decides."""
 
+    ttl_s: float = 0.0
+    """Time for which the member counts on this registration. A process with a shorter ttl must wait for as long."""
+
 
 class SharedList(msgspec.Struct, frozen=True):
     """The list of members, which all of them share."""

@@ -10,13 +10,14 @@ import asyncio
 import os
 import random
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 import msgspec
 import pytest
 from structlog.testing import capture_logs
 
+from dbgrains.config import LeaseConfig
 from dbgrains.errors import ConfigError, StorageError, StorageUnavailableError
 from dbgrains.registry.provider import RegistryProvider
 from dbgrains.registry.rules import LIST, Entry, SharedList
@@ -71,6 +72,7 @@ class MemoryRegistry:
     version: int = 0
     may_be_joined: asyncio.Event = field(default_factory=asyncio.Event)
     joining: int = 0
+    takes_writes: bool = True
 
     def write(self, name: str, data: bytes, version: str) -> str:
         old = self.entries.get(name)
@@ -108,6 +110,8 @@ class FaultyRegistry:
         return await self._call(lambda: dict(self.server.entries))
 
     async def write(self, name: str, data: bytes, version: str) -> str:
+        if not self.server.takes_writes:
+            raise StorageUnavailableError("no room")
         return await self._call(lambda: self.server.write(name, data, version))
 
     async def delete(self, name: str, version: str) -> bool:
@@ -247,3 +251,65 @@ def test_a_member_that_the_registry_missed_is_lost_only_if_the_lookup_decides_by
 
     assert bool(missed.losses) is uses_views
     assert other.seen == (["m1"] if uses_views else ["m1", "m2"])
+
+
+class QuickRegistry(FaultyRegistry):
+    """A connection on which nothing is late or gets lost."""
+
+    def _is_lost(self) -> bool:
+        return False
+
+    def _delay_s(self) -> float:
+        return 0.001
+
+
+def process(server: MemoryRegistry, number: int, lease: LeaseConfig) -> tuple[RegistryProvider, Any]:
+    services = RecordingServices("c", Member(f"m{number}.{ulid(number, number)}", f"127.0.0.1:{number}"))
+    services.clock, services.random, services.uses_views = virtual_clock.VirtualClock(), random.Random(number), True
+    services.config = replace(services.config, lease=lease)
+    return RegistryProvider(QuickRegistry(server, services.random)), services
+
+
+def test_a_process_with_a_shorter_lease_removes_no_member():
+    async def story() -> None:
+        server = MemoryRegistry(Judge())
+        slow = LeaseConfig(ttl_s=15, renew_interval_s=2.5, margin_s=3.5, gap_s=3, quarantine_s=20, storage_timeout_s=2)
+        processes = [process(server, 1, slow), process(server, 2, LeaseConfig.for_tests())]
+        for provider, services in processes:
+            await provider.start(services)
+            await asyncio.sleep(2 * slow.ttl_s)
+        for provider, _ in processes:
+            await provider.stop(graceful=False)
+
+        assert processes[0][1].losses == []
+
+    with capture_logs():
+        virtual_clock.run(story())
+
+
+def test_a_process_that_waits_to_join_removes_no_member_after_the_registry_took_no_writes():
+    async def story(for_s: float) -> None:
+        server = MemoryRegistry(Judge())
+        (provider, member), (waiting, unreached) = process(server, 1, LEASE), process(server, 2, LEASE)
+        await provider.start(member)
+        await asyncio.sleep(2 * LEASE.ttl_s)
+
+        async def is_reached_by(members: object) -> bool:
+            return not members
+
+        unreached.is_reached_by = is_reached_by
+        starting = asyncio.create_task(waiting.start(unreached))
+        server.takes_writes = False
+        await asyncio.sleep(for_s)
+        server.takes_writes = True
+        await asyncio.sleep(LEASE.ttl_s)
+        starting.cancel()
+        await asyncio.gather(starting, return_exceptions=True)
+        await waiting.stop(graceful=False)
+        await provider.stop(graceful=False)
+
+        assert member.losses == [], f"after {for_s} s"
+
+    for hundredths in range(100, 160):
+        with capture_logs():
+            virtual_clock.run(story(LEASE.ttl_s * hundredths / 100))
