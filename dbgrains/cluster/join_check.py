@@ -17,7 +17,8 @@ Processes that join at the same time may all have the same wrong settings. So it
 other.
 
 A seed that was restarted may join before the members have found it. So its provider names the time in which they do. At
-the end of that time it stops if more members have come with other settings than there are others in its list.
+the end of that time it stops if more members have come with other settings than there are others in its list. Until
+then its handshakes say that it still joins: otherwise two processes that began alone would stop each other.
 
 `Node` brings the answers, and carries out what follows.
 """
@@ -25,6 +26,11 @@ the end of that time it stops if more members have come with other settings than
 from __future__ import annotations
 
 from collections.abc import Collection
+from typing import Final
+
+ASKS_AGAIN_S: Final = 0.5
+"""A process that asks again after so long is a member. One of e41f445 doesn't say that it still joins, but it gives up
+at its first refusal."""
 
 
 class JoinCheck:
@@ -39,6 +45,8 @@ class JoinCheck:
         """True if a member accepts this process."""
         self._misfits: dict[str, str] | None = None
         """Address → reason, of members with other settings; None unless members are expected."""
+        self._met_at: dict[str, tuple[str, float]] = {}
+        """Address → id of the process with other settings there, and when it was first met."""
 
     @property
     def is_accepted(self) -> bool:
@@ -60,9 +68,14 @@ class JoinCheck:
         """Note that members which were there before may still find this process."""
         self._misfits = {}
 
-    def met_misfit(self, address: str, reason: str) -> None:
+    def met_misfit(self, address: str, member_id: str, reason: str, now: float) -> None:
         """Note that a member of this cluster has other settings, whichever of the two came later."""
-        if self._misfits is not None:
+        if self._misfits is None:
+            return
+        known_id, since = self._met_at.get(address, ("", now))
+        if known_id != member_id:
+            self._met_at[address] = member_id, now
+        elif now - since >= ASKS_AGAIN_S:
             self._misfits[address] = reason
 
     def stop_expecting(self, addresses: Collection[str]) -> str | None:

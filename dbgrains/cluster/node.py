@@ -361,7 +361,11 @@ class Node:
                     await self._answered.wait()
         self._check_fits(check.reason_against_joining(earlier, waits=False))
         self._has_joined = True
-        if self.remote is not None:
+        self._say_joined()
+
+    def _say_joined(self) -> None:
+        """Say so in handshakes, but not while this process may still have to give way to members that find it."""
+        if self.remote is not None and self._has_joined and self._expecting is None:
             self.remote.joined()
 
     def _check_fits(self, reason_against: str | None) -> None:
@@ -525,6 +529,9 @@ class Node:
         others = {member.address for member in self.topology.members if member.id != self.member.id}
         if (reason := self._join_check.stop_expecting(others)) is not None and not self._leaving and not self._lost:
             self._on_incompatible(reason)
+        else:
+            self._expecting = None
+            self._say_joined()
 
     def refresh_view(self) -> None:
         if self._ordered is not None and not self._lost:
@@ -763,7 +770,7 @@ class Node:
 
     def _endpoint_refused(self, event: EndpointRefused) -> None:
         if event.code is RefusalCode.SETTINGS and event.peer is not None and event.peer.is_member:
-            self._join_check.met_misfit(event.peer.address, event.reason)
+            self._join_check.met_misfit(event.peer.address, event.peer.member_id, event.reason, self.clock.now())
         if event.peer is None or event.about != self.member.id:
             return  # the other process is at fault
         if event.code is RefusalCode.BLOCKED and not event.peer.is_client and event.peer.member_id not in self.blocked:

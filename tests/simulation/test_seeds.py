@@ -10,6 +10,7 @@ import pytest
 
 from dbgrains import ConsistentHashIdentityLookup, HandshakeError, LeaseConfig, PartitionIdentityLookup, SeedProvider
 from dbgrains.cluster.cluster import ClusterState
+from dbgrains.remote.handshake import Hello
 from dbgrains.testing.simulation.checkers import one_at_a_time
 from dbgrains.testing.simulation.simulation import SimulatedMember, Simulation, simulated_config
 from dbgrains.testing.simulation.storm import quiet
@@ -207,5 +208,38 @@ def test_a_seed_that_is_alone_is_not_stopped_by_processes_with_other_settings_th
 
         assert seed.is_running
 
+    with quiet():
+        Simulation(WITH_DATABASE).run(story)
+
+
+@pytest.mark.parametrize("apart_s", [0.3, 2.0, 3.5])
+@pytest.mark.parametrize("names", ["xa", "ax"], ids=["the seed comes second", "the seed comes first"])
+def test_of_two_processes_that_began_alone_with_other_settings_the_earlier_one_stays(names: str, apart_s: float):
+    async def story(sim: Simulation) -> None:
+        await sim.open_database()
+        sim.network.cut("a", "x")
+        earlier = await sim.add_member(names[0])
+        await sim.sleep(apart_s)
+        await add_misfit(sim, names[1])
+        sim.network.heal_everything()
+        await sim.sleep(15)
+
+        assert earlier.is_running
+
+    with quiet():
+        Simulation(WITH_DATABASE).run(story)
+
+
+def test_a_new_seed_is_not_stopped_by_a_refused_process_that_does_not_say_that_it_still_joins(monkeypatch):
+    async def story(sim: Simulation) -> None:
+        await sim.open_database()
+        seed = await sim.add_member("a")
+        with pytest.raises(HandshakeError, match="settings"):
+            await add_misfit(sim, "x")
+        await sim.sleep(10)
+
+        assert seed.is_running
+
+    monkeypatch.setattr(Hello, "is_member", property(lambda hello: not hello.is_client))  # as with e41f445
     with quiet():
         Simulation(WITH_DATABASE).run(story)
