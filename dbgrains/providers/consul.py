@@ -174,7 +174,8 @@ class ConsulRegistry:
             if "ACL not found" in answer.text:
                 raise StorageAuthError(f"consul {self._url}: it does not know the token: {answer.text}")
             raise self._lacks_permission(answer.text)
-        if not answer.is_success and not (answer.status == 404 and method == "GET") and answer.status != 409:
+        is_missing = answer.status == 404 and method == "GET" and not answer.body  # that of a proxy has a text
+        if not answer.is_success and not is_missing and answer.status != 409:
             raise answer.unexpected()
         return answer
 

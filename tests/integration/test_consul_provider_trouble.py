@@ -14,6 +14,8 @@ from pathlib import Path
 
 import pytest
 import trustme
+from aiohttp import web
+from aiohttp.test_utils import TestServer
 from structlog.testing import capture_logs
 
 from dbgrains import Cluster, ClusterConfig, PartitionIdentityLookup, RemoteConfig
@@ -249,6 +251,12 @@ async def test_a_proxy_that_answers_for_consul_is_named_at_start(scene: Provider
 
     with pytest.raises(StorageConfigError, match=r"Please log in.*no answer of this API.*proxy"):
         await ConsulProvider(consul.url).start(scene.services("a"))
+
+
+async def test_a_proxy_that_knows_no_such_page_is_not_taken_for_an_empty_list(scene: ProviderScene):
+    async with TestServer(web.Application()) as proxy:
+        with pytest.raises(StorageConfigError, match=r"status 404.*no answer of this API.*proxy"):
+            await scene.start(scene.services("client", is_client=True), ConsulProvider(str(proxy.make_url(""))))
 
 
 async def test_https_needs_a_certificate_of_the_right_authority(tmp_path: Path):
