@@ -4,8 +4,9 @@ A member writes its data into tags of its own task, once, and lists the running 
 whose process has ended, so nothing has to be renewed. Answers of ECS are some seconds old and have no order, so this is
 no `OrderedProvider`: use it with the database lookup. Gossip finds out who is dead, long before ECS tells.
 
-Tasks that start together don't find each other at first. So where the lookup decides by views, a member that finds no
-other one waits until ECS shows its own tags, and for one more look: then it shows those of earlier members as well.
+Tasks that start together don't find each other at first. So where the lookup decides by views, a member that hears of
+no other one that runs waits until ECS shows its own tags, and for one more look: then it shows those of earlier members
+as well. Tags alone prove nothing: their member may be gone.
 
     dbgrains:cluster          the name of the cluster
     dbgrains:member           the id of the member, and the number of the next tags
@@ -42,6 +43,7 @@ from dbgrains.errors import (
     StorageUnavailableError,
 )
 from dbgrains.logger import get_logger
+from dbgrains.membership.heartbeat import GossipKeys, MemberHeartbeat
 from dbgrains.registry.refresh_loop import RefreshLoop, log_fields
 from dbgrains.registry.rules import describe, read_members
 from dbgrains.sansio.topology import Member
@@ -59,6 +61,9 @@ START_ATTEMPTS: Final = 6
 
 START_PAUSE_S: Final = 0.5
 """Longest pause after the first attempt. Each following one is twice as long."""
+
+HEARD_WITHIN_ROUNDS: Final = 5
+"""Rounds of gossip in which a task that starts expects the heartbeat of a member that ECS shows."""
 
 CALLS_PER_S: Final = 10
 """Calls that all members together make to look for others: half of what ECS permits an account in a region."""
@@ -115,10 +120,11 @@ class EcsProvider:
         self._services = services
         try:
             await self._join(services)
-            if _must_find_others(services, self._reported or {}):
+            if services.uses_views and not services.is_client and not await _hears_of_a_member(services):
+                await self._join(services, until_shown=True)
                 log.warning("no member found, looks once more", **log_fields(services), for_s=self._pause_s)
                 await asyncio.sleep(self._pause_s)
-                await self._join(services)
+                await self._join(services, until_shown=True)
         except BaseException:
             await self.stop(graceful=True)
             raise
@@ -142,7 +148,7 @@ class EcsProvider:
     def trouble(self) -> str:
         return self._refreshing.trouble
 
-    async def _join(self, services: ClusterServices) -> None:
+    async def _join(self, services: ClusterServices, *, until_shown: bool = False) -> None:
         tags = {} if services.is_client or self._tags else tags_of(services.cluster_name, services.member)
         for attempt in range(1, START_ATTEMPTS + 1):
             try:
@@ -152,7 +158,7 @@ class EcsProvider:
                     self._tags = tags  # also when the answer gets lost
                     await self._ecs.tag(tags)
                     tags = {}
-                await self._look(services)
+                await self._look(services, until_shown=until_shown)
             except StorageUnavailableError as error:
                 if attempt == START_ATTEMPTS:
                     text = f"{error} (attempt {attempt}/{START_ATTEMPTS})"
@@ -161,8 +167,11 @@ class EcsProvider:
             else:
                 return
 
-    async def _look(self, services: ClusterServices) -> bool:
-        """Read the tags of all tasks, and report the members. Returns whether this member is still registered."""
+    async def _look(self, services: ClusterServices, *, until_shown: bool = False) -> bool:
+        """Read the tags of all tasks, and report the members. Returns whether this member is still registered.
+
+        With `until_shown` it raises StorageUnavailableError while its own tags are missing.
+        """
         ecs = self._ecs
         if ecs is None:
             return False
@@ -183,14 +192,14 @@ class EcsProvider:
             if self._are_all_missing:  # it has registered again, and the others may need one more look
                 self._are_all_missing = False
                 return True
+        elif until_shown:
+            raise StorageUnavailableError(
+                f"ecs: the tags of the tasks show no running member of {services.cluster_name!r} yet, not even this "
+                "one, so it is unknown whether others run its grains"
+            )
         elif self._reported is not None:  # at first ECS may not show it yet
             return await self._miss(services, ecs, described, registered)
         members, _ = read_members(described)
-        if registered != services.member.id and _must_find_others(services, members):
-            raise StorageUnavailableError(
-                f"ecs: the tags of the tasks show no member of {services.cluster_name!r} yet, not even this one, so it "
-                "is unknown whether others run its grains"
-            )
         if not services.is_client:
             members[services.member.id] = services.member
         if members != self._reported:
@@ -227,10 +236,15 @@ class EcsProvider:
         return f"EcsProvider({seen})"
 
 
-def _must_find_others(services: ClusterServices, members: Mapping[str, Member]) -> bool:
-    """True if this member would take all identities for its own. A former one at its address is dead."""
-    is_alone = all(member.address == services.member.address for member in members.values())
-    return is_alone and services.uses_views and not services.is_client
+async def _hears_of_a_member(services: ClusterServices) -> bool:
+    """True if gossip soon brings the heartbeat of a member that has joined. That one knows the others."""
+    for _ in range(HEARD_WITHIN_ROUNDS):
+        if not services.topology.members:
+            break
+        await asyncio.sleep(services.config.gossip.interval_s)
+        if any(isinstance(beat, MemberHeartbeat) and beat.state.hosts for beat in services.said(GossipKeys.HEARTBEAT)):
+            return True
+    return False
 
 
 def ecs_address() -> str:

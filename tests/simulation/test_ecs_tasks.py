@@ -91,6 +91,30 @@ def test_tasks_that_start_together_run_no_grain_twice(monkeypatch, lookup, delay
     assert not list(one_at_a_time(sim.history))
 
 
+@pytest.mark.parametrize("lookup", [PartitionIdentityLookup, ConsistentHashIdentityLookup])
+@pytest.mark.parametrize("delay_s", [3, 7])
+@pytest.mark.parametrize("crashes", [False, True], ids=["has left", "was killed"])
+def test_tasks_that_find_only_a_member_that_is_gone_run_no_grain_twice(monkeypatch, lookup, delay_s, crashes):
+    async def start_and_call(sim: Simulation, name: str) -> None:
+        member = await sim.add_member(name)
+        await asyncio.gather(*(member.request(f"g{number}", KIND, ACT, 25) for number in range(24)))
+        await asyncio.gather(*(member.request(f"g{number}", KIND, ACT, 25) for number in range(24)))
+
+    async def story(sim: Simulation) -> None:
+        former = await sim.add_member("former")
+        if crashes:
+            former.crash(power=False)
+        else:
+            await former.leave()
+        await asyncio.gather(start_and_call(sim, "a"), start_and_call(sim, "b"))
+
+    sim = simulation(monkeypatch, [delay_s] * 3, lookup)
+    with quiet():
+        sim.run(story)
+
+    assert not list(one_at_a_time(sim.history))
+
+
 def test_a_task_that_finds_a_member_does_not_wait_for_its_own_tags(monkeypatch):
     async def story(sim: Simulation) -> None:
         await sim.add_member("a")
