@@ -7,6 +7,7 @@ import math
 from collections.abc import Callable
 
 import pytest
+from structlog.testing import capture_logs
 
 from dbgrains.actor.actor_cell import ActorCell
 from dbgrains.actor.dead_letter import DeadLetter, DeadLetterResponse
@@ -528,6 +529,20 @@ async def test_names_are_learned_anew_on_each_stream(peers: Peers):
 
     for name in ("three", "one", "two"):
         assert await a.ask(b.pid(name), name).answer() == name
+
+
+async def test_a_connection_that_was_opened_again_is_logged_again_when_it_is_lost(peers: Peers):
+    a, b = await peers.start("a"), await peers.start("b")
+    assert peers.network is not None
+    echo = b.echo()
+
+    with capture_logs() as lines:
+        for losses in (1, 2):
+            await a.ask(echo, "warm").answer()
+            peers.network.break_streams("b")
+            await until(lambda losses=losses: a.remote.statistics.connections_lost == losses)
+
+    assert [line["event"] for line in lines].count("connection lost") == 2
 
 
 async def test_a_peer_cut_off_for_long_is_given_up(peers: Peers):
