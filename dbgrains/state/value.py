@@ -262,6 +262,11 @@ class State(Declaration[SavedValue[T]], Generic[T]):
         return compared(self, "==", value)
 
     def __ne__(self, value: object) -> NoReturn:
+        if value is None:
+            raise TypeError(
+                f"{self.what} != None: None is in no index, so a bound that all values meet finds the grains that "
+                'have one, such as >= "" for texts, or >= date.min'
+            )
         raise TypeError(
             f"{self.what} != {value!r:.80}: an index finds ==, <, <=, >, >= and startswith. Look at the values in the "
             "loop, or search below and above this one"

@@ -111,6 +111,7 @@ class Cart(Grain):
         (lambda: Order.status != "new", "Look at the values in the loop"),
         (lambda: Order.status == 5, "Order.status: got 5; expected str"),
         (lambda: Order.weight == None, "None is in no index"),  # noqa: E711
+        (lambda: Order.weight != None, "a bound that all values meet"),  # noqa: E711
         (lambda: Order.level.startswith("a"), "only texts begin with a text"),
         (lambda: "a" < Order.status < "b", "Two bounds are written as two arguments"),
         (lambda: (Order.status == "new") | (Order.status == "open"), "search once for each condition"),
