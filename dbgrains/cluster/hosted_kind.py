@@ -221,8 +221,19 @@ class PendingActivation:
     """An identity between two states, with the requests that wait for its next activation."""
 
     __slots__ = (
-        "answers_until", "cell", "dropped", "error", "has_started", "hosted", "identity", "inline", "is_late", "parked",
-        "phase", "ran_short", "timer",
+        "answers_until",
+        "cell",
+        "dropped",
+        "error",
+        "has_started",
+        "hosted",
+        "identity",
+        "inline",
+        "is_late",
+        "missed_deadline",
+        "parked",
+        "phase",
+        "timer",
     )  # fmt: skip
 
     def __init__(self, hosted: HostedKind, identity: str, phase: PendingPhase, cell: GrainCell | None = None) -> None:
@@ -247,8 +258,8 @@ class PendingActivation:
         """Time until which the activation may go on to give the answers that it owes; None if it stops without that."""
         self.is_late = False
         """True if the activation is started while its member leaves, because another one needs it for its own end."""
-        self.ran_short = False
-        """True if the start lacked an answer of another grain, because its own callers had no more time."""
+        self.missed_deadline: float | None = None
+        """The deadline of its callers, if the start lacked an answer of another grain because of it."""
 
     def park(self, item: Queued) -> None:
         if isinstance(item[1], ReplyTo):
@@ -295,6 +306,14 @@ class PendingActivation:
         if self.parked:
             self.park_first(self.take_wanted(now))
         return bool(self.parked)
+
+    def ran_short(self) -> bool:
+        """True if the start lacked time. Then the callers that gave it too little are refused: another member says
+        "no time" shortly before the deadline, and what is left is not worth another start."""
+        if self.missed_deadline is None:
+            return False
+        self.is_wanted(self.missed_deadline)
+        return True
 
     def expire(self, item: Queued) -> None:
         """Tell the sender that its request was not run, also if it has given up: it may record which ones ran."""

@@ -216,7 +216,7 @@ class ActivationStarter:
         pending = hosted.pending.get(identity)
         if pending is None or pending.cell is not cell or pending.phase is not PendingPhase.STARTING or pending.error:
             return  # a restart, or too late
-        if pending.ran_short:  # what the grain knows may be incomplete; callers that still wait get another start
+        if pending.ran_short():  # what the grain knows may be incomplete; callers that still wait get another start
             cell.stop_cell()
             return
         if cell.will_stop:
@@ -257,7 +257,7 @@ class ActivationStarter:
             and pending.error is None
         ):
             pending.end_timer()
-            if pending.ran_short:
+            if pending.ran_short():
                 return
             pending.error = (
                 reason

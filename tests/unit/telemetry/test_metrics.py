@@ -131,7 +131,7 @@ async def test_an_applications_own_metrics_server_answers_with_those_of_the_clus
     Counter("orders", "Orders", ["cluster"], registry=registry).labels("shop").inc()
     registry.register(ClusterCollector(cluster))
     server, thread = start_http_server(0, "127.0.0.1", registry)
-    async with httpx.AsyncClient() as client:
+    async with httpx.AsyncClient(verify=False) as client:  # to load certificates would stop the event loop
         answer = await client.get(f"http://127.0.0.1:{server.server_port}/metrics")
     await asyncio.to_thread(server.shutdown)
     server.server_close()
