@@ -9,8 +9,13 @@ import pytest
 
 
 def daily(values: Iterable[Any], count: int = 1) -> list[Any]:
-    """The values for `parametrize`: the first ones run in `make test`, the others in `make test-all` only."""
+    """The values for `parametrize`: the first ones run in `make test`, the others in `make test-all` only.
+
+    A tuple has the values of several parameters.
+    """
     return [
-        pytest.param(value, marks=[] if number < count else [pytest.mark.thorough])
+        pytest.param(
+            *(value if type(value) is tuple else [value]), marks=pytest.mark.thorough if number >= count else ()
+        )
         for number, value in enumerate(values)
     ]

@@ -7,6 +7,7 @@ from dataclasses import dataclass, replace
 
 import pytest
 
+from tests.daily import daily
 from tests.progress import say
 from tests.simulation import ablations, lease_world
 from tests.simulation.ablations import Ablation, without
@@ -45,15 +46,15 @@ RULES = [
     Rule("margin", ablations.no_margin, RUNNING, ("clock",)),
     Rule("quarantine", with_terms(quarantine=0.2), RUNNING, ("loss",)),
     Rule("gap", with_terms(gap=10), RUNNING, ("clock",)),
-    Rule("R1 verify only", ablations.restore_what_lapsed, TAKEN_OVER, events_max=4),
+    Rule("R4 confirm by", ablations.no_confirm_by, RUNNING, ("loss",)),
     Rule("R2 drop what lapsed", ablations.keep_what_lapsed, TAKEN_OVER, ("older data",)),
+    Rule("R1 verify only", ablations.restore_what_lapsed, TAKEN_OVER, events_max=4),
     Rule("R2 drop what nearly lapsed", ablations.keep_what_nearly_lapsed, LATE, ("fail-over",)),
     Rule("R2 one history", ablations.answers_of_any_history, BACK, ("older data",), 4),
-    Rule("R4 confirm by", ablations.no_confirm_by, RUNNING, ("loss",)),
 ]
 
 
-@pytest.mark.parametrize("rule", RULES, ids=[rule.name for rule in RULES])
+@pytest.mark.parametrize("rule", daily(RULES, 6), ids=[rule.name for rule in RULES])
 def test_without_the_rule_a_second_activation_is_found(rule: Rule):
     with without(rule.ablation):
         seen = walk(rule.start, events_max=rule.events_max, faults=rule.faults)
@@ -66,15 +67,18 @@ def test_without_the_rule_a_second_activation_is_found(rule: Rule):
 
 @pytest.mark.parametrize(
     ("start", "events_max", "faults"),
-    [
-        (RUNNING, 4, []),
-        (RUNNING, 3, FAULTS),
-        (TAKEN_OVER, 3, FAULTS),
-        (BACK, 3, FAULTS),
-        (LATE, 3, ["fail-over"]),
-        (THREE, 3, []),
-    ],
-    ids=["longer", "running", "taken over", "back", "late", "three members"],
+    daily(
+        [
+            (RUNNING, 4, []),
+            (THREE, 3, []),
+            (RUNNING, 3, FAULTS),
+            (TAKEN_OVER, 3, FAULTS),
+            (BACK, 3, FAULTS),
+            (LATE, 3, ["fail-over"]),
+        ],
+        3,
+    ),
+    ids=["longer", "three members", "running", "taken over", "back", "late"],
 )
 def test_no_order_of_events_gives_a_second_activation(start: World, events_max: int, faults: list[str]):
     seen = walk(start, events_max=events_max, faults=faults)

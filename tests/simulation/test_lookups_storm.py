@@ -48,7 +48,7 @@ def storm(seed: int, *, ordered: bool = True) -> Storm:
 
 
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("first", daily(SEEDS[::BLOCK], 2), ids=lambda first: f"seeds {first} to {first + BLOCK - 1}")
+@pytest.mark.parametrize("first", daily(SEEDS[::BLOCK]), ids=lambda first: f"seeds {first} to {first + BLOCK - 1}")
 def test_no_identity_runs_twice_in_a_storm_and_all_answer_after_it(first: int):
     """
     Goal: I1 to I3 of `lookup_world` under random faults, and what must be so in peace.

@@ -345,7 +345,7 @@ def test_a_call_that_waited_for_its_grain_does_not_leave_after_the_lease_of_its_
 
 
 @pytest.mark.parametrize("change", ["leave", "join"])
-@pytest.mark.parametrize("takes_s", [6, 40], ids=["some seconds", "longer than a member may take to leave"])
+@pytest.mark.parametrize("takes_s", daily([6, 40]), ids=["some seconds", "longer than a member may take to leave"])
 def test_reminders_at_work_are_finished_and_not_repeated_when_the_members_change(change: str, takes_s: float):
     began: Counter[str] = Counter()
     places: dict[str, str] = {}

@@ -25,7 +25,7 @@ def storm_of(seed: int) -> Storm:
     return replace(STORM, faults=tuple(fault for fault in ALL_FAULTS if fault not in without))
 
 
-@pytest.mark.parametrize("first", daily(SEEDS[::BLOCK], 2), ids=lambda first: f"seeds {first} to {first + BLOCK - 1}")
+@pytest.mark.parametrize("first", daily(SEEDS[::BLOCK]), ids=lambda first: f"seeds {first} to {first + BLOCK - 1}")
 def test_nothing_is_broken_in_a_storm_and_everything_answers_after_it(first: int):
     answered = answered_in(storm_of, SEEDS[first : first + BLOCK])
 

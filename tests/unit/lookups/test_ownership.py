@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 from dbgrains.lookups.handover_rules import VIEWS_MAX, Ownership, Tenure, install, next_token, told
 from dbgrains.sansio.placement import Rendezvous
 from dbgrains.sansio.topology import NO_VIEW, Member, Topology, View
+from tests.daily import daily
 
 NAMES = ["a", "b", "c", "d", "e"]
 IDENTITIES = [str(number) for number in range(40)]
@@ -45,7 +46,7 @@ def owned(t: Tenure) -> set[str]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("count", [3, 4, 8, 16, 32, 64])
+@pytest.mark.parametrize("count", daily([3, 4, 8, 16, 32, 64], 5))
 def test_no_member_has_more_than_fifteen_percent_above_the_mean(count: int):
     """10,000 identities, and more where a member would have so few that chance alone (1 / sqrt) exceeds the bound."""
     total = max(10_000, count * 1_000)

@@ -25,6 +25,7 @@ from dbgrains.sansio.identity import ulid
 from dbgrains.sansio.topology import Member
 from dbgrains.testing import virtual_clock
 from dbgrains.testing.conformance.cluster_provider import LEASE, RecordingServices
+from tests.daily import daily
 
 SEEDS = int(os.environ.get("DBGRAINS_REGISTRY_SEEDS", "8"))
 PROCESSES = 5
@@ -210,7 +211,7 @@ async def storm(seed: int, *, loses: str) -> Judge:
     return judge
 
 
-@pytest.mark.parametrize("loses", ["", "everything", "what is newer than a backup"])
+@pytest.mark.parametrize("loses", daily(["what is newer than a backup", "everything", ""]))
 def test_a_member_that_was_left_out_of_a_numbered_list_may_never_act_again(loses: str):
     left_out = 0
     for seed in range(SEEDS):
