@@ -132,8 +132,7 @@ async def split_with_redis_on_the_smaller_side(world: World, outcome: Outcome) -
     others = world.of_kind("p") - hit
     outcome.none_of("failed calls of the smaller side's grains", failures(calls, at, now(), others))
     await world.network.heal()
-    for node in majority:
-        await world.usable(node)
+    await world.agreed()  # the larger side may have blocked the smaller one, which hears of that only now
     await world.answers(now())
 
 

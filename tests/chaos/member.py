@@ -113,6 +113,8 @@ class Used(msgspec.Struct, frozen=True):
     kib: int
     names: dict[str, int] = {}
     """Tasks by what they are called, without numbers."""
+    members: frozenset[str] = frozenset()
+    """The incarnations on its list of members."""
 
     @property
     def links(self) -> int:
@@ -259,11 +261,11 @@ class Servant:
             case Increment():
                 return Count(0, context.token, context.system.id)
             case Usage():
-                return used(context.system.id)
+                return used(context.system.id, frozenset(member.id for member in context.system.cluster.members))
         return None
 
 
-def used(member: str) -> Used:
+def used(member: str, members: frozenset[str]) -> Used:
     """What this process holds."""
     tasks = asyncio.all_tasks()
     return Used(
@@ -272,6 +274,7 @@ def used(member: str) -> Used:
         len(tasks),
         int(Path("/proc/self/statm").read_text().split()[1]) * resource.getpagesize() // 1024,
         collections.Counter(task.get_name().translate(_WITHOUT_DIGITS) for task in tasks),
+        members,
     )
 
 

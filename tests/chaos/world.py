@@ -272,6 +272,18 @@ class World:
                 raise TimeoutError(f"nothing can be called on node {node}: {used}")
             await asyncio.sleep(0.1)
 
+    async def agreed(self) -> None:
+        """Wait until each member lists the present incarnations of all."""
+
+        async def all_agree() -> bool:
+            with contextlib.suppress(RequestError):
+                told = [await self._usage(node) for node in NODES]
+                ids = {used.member for used in told}
+                return len(ids) == len(NODES) and all(used.members == ids for used in told)
+            return False
+
+        await until(all_agree, timeout=60)
+
     @property
     def registrations(self) -> str:
         """The key that says until when each member may act: that of the leases, or of the list of members."""
