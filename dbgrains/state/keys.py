@@ -89,7 +89,9 @@ class KeyCodec:
         except (ValueError, OverflowError) as error:
             raise ValueError(f"{self._what}: the key {key!r:.80} cannot be stored: {error}") from None
         if len(data) > KEY_BYTES_MAX:
-            raise ValueError(f"{self._what}: the key {key!r:.40} has {len(data):,} bytes; expected {KEY_BYTES_MAX:,}")
+            raise ValueError(
+                f"{self._what}: the key {key!r:.40}... has {len(data):,} bytes; expected at most {KEY_BYTES_MAX:,}"
+            )
         return data
 
     def decode(self, data: bytes) -> Any:

@@ -254,3 +254,5 @@ def test_a_key_may_have_1024_bytes():
     longest = "é" * 512
 
     assert keys.decode(keys.encode(longest)) == longest
+    with pytest.raises(ValueError, match=r"\.\.\. has 1,025 bytes; expected at most 1,024"):
+        keys.encode(longest + "x")
