@@ -269,8 +269,11 @@ class FanOut:
             self._handled(delivery, [recipients.subscribers[index] for index in done])
 
     def _handled(self, delivery: InFlightDelivery, subscribers: Sequence[Subscriber]) -> None:
+        first = delivery.parts[0].sequence
         for subscriber in subscribers:
             subscriber.in_flight -= 1
+            if subscriber.reached_at < first:
+                subscriber.reached_at = first
         self.redelivery.handled(subscribers)
         if delivery.place[0].startswith(CLIENT_PREFIX):
             count = sum(part.left for part in delivery.parts)

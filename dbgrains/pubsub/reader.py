@@ -74,7 +74,7 @@ class Reader:
         self.attempts = 0
         """Failures in a run at this position."""
         self.losses = 0
-        """Processes in a row that were lost with the message at this position."""
+        """Times in a row that the message at this position was lost on the way."""
         self.timeouts = 0
         self.unsure_until = 0
         """The number of the last message that was handed over without a certain end."""

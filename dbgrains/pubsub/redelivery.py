@@ -14,6 +14,7 @@ way to the subscriber.
 
 from __future__ import annotations
 
+import sys
 from collections import deque
 from collections.abc import Coroutine, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
@@ -134,6 +135,7 @@ class Redelivery:
         type_name, text = describe(error)
         if not unsent:
             subscriber.unsure_until = max(subscriber.unsure_until, delivery.last_sequence)
+            subscriber.reached_at = max(subscriber.reached_at, delivery.parts[0].sequence)
         if subscriber.removed:
             for part in delivery.parts:
                 self._backlog.missed(subscriber, part)
@@ -147,7 +149,9 @@ class Redelivery:
         if isinstance(error, MessageError):
             self._backlog.all_lost(subscriber, delivery.parts, type_name, text)
         elif subscriber.ordered:
-            self._try_again(subscriber, delivery.parts[0], type_name, text, is_lost=is_grain or not unsent)
+            self._try_again(
+                subscriber, delivery.parts[0], type_name, text, is_lost=not unsent, is_unsent=is_grain and unsent
+            )
             self._hold_all(subscriber, delivery.parts[1:])
         elif unsent and (is_grain or isinstance(error, OverloadedError)):
             if subscriber.sought_since is None:
@@ -164,6 +168,8 @@ class Redelivery:
             self._statistics.delivered_to_clients += partial.position
         for part in handled:
             self._backlog.settle(part.batch, (subscriber,))
+        if partial.position or not partial.again:
+            subscriber.reached_at = max(subscriber.reached_at, delivery.parts[0].sequence)
         if not partial.behind and not partial.gone and (partial.ran or partial.error_type not in NOT_BEGUN):
             subscriber.unsure_until = max(subscriber.unsure_until, rest[0].sequence)
         if subscriber.removed:
@@ -204,11 +210,12 @@ class Redelivery:
         *,
         ran: bool = False,
         is_lost: bool = False,
+        is_unsent: bool = False,
     ) -> None:
         """Count a failure at the first message of `part`, for an at-least-once subscriber, and decide what follows.
 
         `ran`: the subscriber itself failed on it. `is_lost`: the subscriber's process was lost, or its grain has moved,
-        which is no failure of the subscriber.
+        which is no failure of the subscriber. `is_unsent`: it could not leave for a grain, and waits until it can.
         """
         config = self._config
         self._failing.add(subscriber)
@@ -217,15 +224,20 @@ class Redelivery:
             self._hold(subscriber, part)
             return
         subscriber.is_failed = True
-        if is_lost:
+        if is_unsent:
+            subscriber.refusals += 1
+            count, count_max = subscriber.refusals, sys.maxsize
+        elif is_lost:
             subscriber.losses += 1
+            count, count_max = subscriber.losses, LOSSES_MAX
         else:
             subscriber.attempts += 1
+            count, count_max = subscriber.attempts, config.deliveries_max
         step = after_failure(
-            subscriber.losses if is_lost else subscriber.attempts,
+            count,
             part.left,
             is_about_one=ran or is_lost or error_type in UNREADABLE,
-            attempts_max=LOSSES_MAX if is_lost else config.deliveries_max,
+            attempts_max=count_max,
             retry_min_s=config.retry_min_s,
             retry_max_s=config.retry_max_s,
             jitter=self._runtime.system.random.random(),
@@ -254,7 +266,7 @@ class Redelivery:
         for subscriber in subscribers:
             if subscriber in self._failing:
                 self._failing.discard(subscriber)
-                subscriber.attempts = subscriber.losses = subscriber.timeouts = 0
+                subscriber.attempts = subscriber.losses = subscriber.refusals = subscriber.timeouts = 0
                 subscriber.unreachable_since = None
             if subscriber.group is None:
                 self.advance_soon(subscriber)
@@ -291,12 +303,16 @@ class Redelivery:
             self._hold(subscriber, part)
 
     def _drop_old(self, subscriber: Subscriber) -> None:
-        """Give up messages that an at-most-once subscriber could not be sent for too long.
+        """Give up messages that an at-most-once subscriber could not be sent before later ones, or for too long.
 
         The time in which they only waited for their turn doesn't count.
         """
+        if subscriber.ordered:
+            return
+        while subscriber.held and subscriber.held[0].sequence < subscriber.reached_at:
+            self._backlog.lost(subscriber, subscriber.release(), "RequestTimeoutError", "later messages came first")
         oldest = self._now() - 2 * self._config.subscriber_timeout_s
-        if subscriber.ordered or subscriber.sought_since is None or subscriber.sought_since >= oldest:
+        if subscriber.sought_since is None or subscriber.sought_since >= oldest:
             return
         text = "it was not reached in time" + (f": {subscriber.refusal}" if subscriber.refusal else "")
         while subscriber.held and subscriber.held[0].batch.accepted_at < oldest:

@@ -6,7 +6,8 @@ After a delivery that an at-least-once subscriber has not handled:
     the subscriber failed, no attempts left                   GiveUp on the one message on which it failed
     its process can't decode a message, no attempts left      GiveUp on that message
     the subscriber can't be reached, no attempts left         GiveUp on the rest of the batch
-    the message was lost with its process                     Retry, and no attempt is counted
+    the message could not leave for a grain that was found    Retry, and nothing is counted
+    the message was lost with its process or connection       Retry, and no attempt is counted
     that has happened `LOSSES_MAX` times in a row             GiveUp on the one message that may be the cause
 
 Attempts are counted at one position: after a message was handled the count begins anew. Deliveries that were under way
@@ -38,7 +39,7 @@ from dbgrains.config.topics import BatchAction as BatchAction
 from dbgrains.config.topics import PublishingErrorDecision as PublishingErrorDecision
 
 LOSSES_MAX: Final = 8
-"""Processes in a row that may be lost with the same message. One that ends each process would end all of them."""
+"""Times in a row that the same message may be lost on the way. One that ends each process would end all of them."""
 
 
 @dataclass(frozen=True, slots=True)

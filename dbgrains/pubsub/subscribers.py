@@ -58,7 +58,9 @@ class Subscriber:
         "name_bytes",
         "ordered",
         "place",
+        "reached_at",
         "refusal",
+        "refusals",
         "removed",
         "sought_since",
         "subscription",
@@ -99,7 +101,11 @@ class Subscriber:
         self.attempts = 0
         """Failures in a run at one position."""
         self.losses = 0
-        """Processes in a row that were lost with the message at that position."""
+        """Times in a row that the message at that position was lost on the way."""
+        self.refusals = 0
+        """Times in a row that it could not leave for the process of the grain."""
+        self.reached_at = 0
+        """Number of the first message of the latest delivery that may have come to it."""
         self.is_failed = False
         """A failure was counted since the subscriber was sent something: the others of that time are the same one."""
         self.timeouts = 0
