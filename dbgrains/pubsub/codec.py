@@ -350,6 +350,7 @@ def _partial(value: m.PartialDelivery) -> pb.Setback:
         gone=value.gone,
         ran=value.ran,
         behind=value.behind,
+        first_failed=value.first_failed,
         error_type=cut_text(value.error_type, TEXT_CHARACTERS_MAX),
         text=cut_text(value.text, TEXT_CHARACTERS_MAX),
     )
@@ -366,4 +367,5 @@ def _read_partial(wire: pb.Setback) -> m.PartialDelivery:
         gone=wire.gone,
         ran=wire.ran,
         behind=wire.behind,
+        first_failed=wire.first_failed,
     )

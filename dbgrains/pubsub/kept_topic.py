@@ -25,7 +25,6 @@ from hashlib import blake2b
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Final
 
-from dbgrains.actor.pid import PID
 from dbgrains.actor.process import CHAIN_HEADER
 from dbgrains.actor.waiting_line import FullQueue, WaitingLine
 from dbgrains.cluster.idempotency import DIGEST_HEADER
@@ -607,8 +606,8 @@ class KeptTopic:
             reader, first, place, call_chain, self._now() + timeout_s + REPORT_GRACE_S, self._runtime.system.loop
         )
         local_id = reader.subscription.local_id
-        # The process of a grain may not have learned that its last subscription has ended.
-        is_first = reader.is_new and len(content) > 0 and not isinstance(reader.subscription.subscriber, PID)
+        # The subscriber's process may not know that its last subscription has ended, or still have deliveries of it.
+        is_first = reader.is_new and len(content) > 0
         deliver = Deliver(
             self.topic,
             self.epoch,

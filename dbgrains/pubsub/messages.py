@@ -465,6 +465,9 @@ class PartialDelivery:
     behind: bool = False
     """Refused because something before it had failed, and was not sent again yet."""
 
+    first_failed: int = 0
+    """With `again`: position of the first of the `failed` messages, which lie before `position`."""
+
 
 @dataclass(frozen=True, slots=True)
 class DeliveryReport:

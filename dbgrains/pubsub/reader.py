@@ -28,6 +28,7 @@ from dbgrains.errors import (
     DeliveryFailure,
     MessageError,
     Outcome,
+    OverloadedError,
     RequestTimeoutError,
     UnknownMessageTypeError,
 )
@@ -194,7 +195,8 @@ class Reader:
             partial = await self._topic.deliver(self, first, content, place, self._call_chain)
         except DbgrainsError as error:
             return self._not_delivered(first, content, error)
-        self._topic.note_not_new(self)
+        if partial is None or partial.error_type != OverloadedError.__name__:  # otherwise its queue has not taken it
+            self._topic.note_not_new(self)
         self._refusals, self._away_since = 0, None
         if partial is not None:
             return self._partly_handled(first, content, partial)
@@ -317,11 +319,11 @@ class Reader:
     def _partly_handled(self, first: int, content: Content, partial: PartialDelivery) -> float:
         if partial.error_type == RequestTimeoutError.__name__:
             self.timeouts += 1
-        if not partial.again:  # at most once: the others were handled
-            self._failures.report_failure(
-                self, self._slice(first + partial.position, content, partial.position), partial.failed,
-                partial.error_type, partial.text,
-            )  # fmt: skip
+        if partial.failed:  # at most once
+            offset = partial.first_failed if partial.again else partial.position
+            failed = self._slice(first + offset, content, offset)
+            self._failures.report_failure(self, failed, partial.failed, partial.error_type, partial.text)
+        if not partial.again:  # the others were handled
             self._advance(first + len(content) - 1)
             return 0.0
         timeouts = self.timeouts

@@ -180,7 +180,8 @@ class Redelivery:
             subscriber.timeouts += 1
             self._failing.add(subscriber)
         if partial.failed:
-            self._backlog.report_failure(subscriber, rest[0], partial.failed, partial.error_type, partial.text)
+            failed = delivery.cut(partial.first_failed)[1] if partial.again else rest
+            self._backlog.report_failure(subscriber, failed[0], partial.failed, partial.error_type, partial.text)
         if not partial.again:
             self._backlog.settle(rest[0].batch, (subscriber,))
             return

@@ -48,6 +48,9 @@ class OwnSubscription:
     position: str = ""
     """The position after which it was subscribed, if the topic keeps its messages."""
 
+    goes_on: bool = False
+    """It was subscribed again at the position that it had come to. The topic may take that for a new subscription."""
+
     on_gap: Callback[TopicGap] | None = None
     turn: asyncio.Lock = field(default_factory=asyncio.Lock)
     changes: int = 0
@@ -85,6 +88,11 @@ class OwnSubscriptions:
     def has_any(self, local_id: str) -> bool:
         """True if this actor is subscribed to any topic, or about to be."""
         return local_id in self._actors
+
+    def goes_on(self, topic: str, local_id: str) -> bool:
+        """True if this actor must not be given again what it got under its last subscription."""
+        own = self._actors.get(local_id, {}).get(topic)
+        return own is not None and own.goes_on
 
     def on_gap(self, topic: str, local_id: str) -> Callback[TopicGap] | None:
         own = self._actors.get(local_id, {}).get(topic)

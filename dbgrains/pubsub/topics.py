@@ -461,7 +461,7 @@ class Topics:
         """Tell the topic of `wanted`. An actor that was subscribed goes on where it was, also under another name."""
         delivery = self._attached().delivery
         position = "" if own.subscription is None else delivery.position(topic, wanted.local_id) or own.position
-        own.subscription = wanted
+        own.subscription, own.goes_on = wanted, bool(position)
         try:
             changed = await self._change(requests, topic, _subscribing(wanted, position or start), timeout_s)
         except ConfigError:  # the topic may keep its messages no longer

@@ -226,7 +226,7 @@ class FlightReport(_message.Message):
     def __init__(self, flight: _Optional[int] = ..., rest_is_done: bool = ..., done: _Optional[_Iterable[int]] = ..., setbacks: _Optional[_Iterable[_Union[Setback, _Mapping]]] = ..., cycles: _Optional[_Iterable[_Union[Setback, _Mapping]]] = ...) -> None: ...
 
 class Setback(_message.Message):
-    __slots__ = ("index", "position", "failed", "again", "gone", "ran", "behind", "error_type", "text")
+    __slots__ = ("index", "position", "failed", "again", "gone", "ran", "behind", "error_type", "text", "first_failed")
     INDEX_FIELD_NUMBER: _ClassVar[int]
     POSITION_FIELD_NUMBER: _ClassVar[int]
     FAILED_FIELD_NUMBER: _ClassVar[int]
@@ -236,6 +236,7 @@ class Setback(_message.Message):
     BEHIND_FIELD_NUMBER: _ClassVar[int]
     ERROR_TYPE_FIELD_NUMBER: _ClassVar[int]
     TEXT_FIELD_NUMBER: _ClassVar[int]
+    FIRST_FAILED_FIELD_NUMBER: _ClassVar[int]
     index: int
     position: int
     failed: int
@@ -245,7 +246,8 @@ class Setback(_message.Message):
     behind: bool
     error_type: str
     text: str
-    def __init__(self, index: _Optional[int] = ..., position: _Optional[int] = ..., failed: _Optional[int] = ..., again: bool = ..., gone: bool = ..., ran: bool = ..., behind: bool = ..., error_type: _Optional[str] = ..., text: _Optional[str] = ...) -> None: ...
+    first_failed: int
+    def __init__(self, index: _Optional[int] = ..., position: _Optional[int] = ..., failed: _Optional[int] = ..., again: bool = ..., gone: bool = ..., ran: bool = ..., behind: bool = ..., error_type: _Optional[str] = ..., text: _Optional[str] = ..., first_failed: _Optional[int] = ...) -> None: ...
 
 class ReadKept(_message.Message):
     __slots__ = ("start", "wait_ms")

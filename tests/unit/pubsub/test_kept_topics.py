@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from dbgrains import Cluster, ClusterIdentity, Grain, SingleNodeIdentityLookup, TopicGap, Topics
+from dbgrains import Cluster, ClusterIdentity, Grain, Props, SingleNodeIdentityLookup, TopicGap, Topics
 from dbgrains.config import ClusterConfig, RemoteConfig, TopicsConfig
 from dbgrains.errors import (
     AccessDeniedError,
@@ -847,3 +847,108 @@ async def test_a_grain_that_subscribes_anew_gets_the_old_messages_also_if_an_ear
         await cluster.publisher().publish("kept", 2, wait_for="delivered")
 
         assert got[-3:] == [0, 1, 2]
+
+
+async def test_an_actor_that_subscribes_anew_gets_the_old_messages_also_if_an_earlier_delivery_still_waits_for_it():
+    got, go = list[int](), asyncio.Event()
+
+    async def slow(context: Any) -> None:
+        if context.message == 1:
+            await go.wait()
+        got.append(context.message)
+
+    async with keeping(config=replace(QUICK, subscriber_timeout_s=0.3)) as cluster:
+        pid = cluster.system.root.spawn(Props.from_function(slow, messages_only=True))
+        delivery = cluster.pubsub._runtime.delivery
+        await cluster.subscribe("kept", pid, guarantee="at_least_once")
+        await cluster.publisher().publish("kept", 0, wait_for="delivered")
+        await cluster.publisher().publish("kept", 1)
+        await until(lambda: delivery.lag == 2)  # its time was over, so it has come again
+        await cluster.unsubscribe("kept", pid)
+        await cluster.subscribe("kept", pid, guarantee="at_least_once", start="first")
+        await until(lambda: delivery.lag > 2)
+
+        go.set()
+        await cluster.publisher().publish("kept", 2, wait_for="delivered")
+
+        assert got[-3:] == [0, 1, 2]
+
+
+async def test_a_grain_that_subscribes_anew_gets_the_old_messages_also_if_its_queue_was_full_at_first():
+    got, go = list[int](), asyncio.Event()
+
+    class Slow(Grain):
+        async def on_receive(self, message: int) -> None:
+            if message == 1:
+                await go.wait()
+            got.append(message)
+
+    config = replace(QUICK, subscriber_timeout_s=0.3, subscriber_queue_max=3)
+    async with keeping(config=config, kinds=[Slow]) as cluster:
+        slow, delivery = cluster.grain(Slow, "ada"), cluster.pubsub._runtime.delivery
+        await cluster.subscribe("kept", slow, guarantee="at_least_once")
+        await cluster.publisher().publish("kept", 0, wait_for="delivered")
+        await cluster.publisher().publish("kept", 1)
+        await until(lambda: delivery.lag == 2)  # its time was over, so it has come again
+        await cluster.unsubscribe("kept", slow)
+        await cluster.subscribe("kept", slow, guarantee="at_least_once", start="first")
+        await until(lambda: delivery.lag == 3)  # two messages were refused, and the first has come alone
+
+        go.set()
+        await cluster.publisher().publish("kept", 2, wait_for="delivered")
+
+        assert (got[:2], got[2:][-3:]) == ([0, 1], [0, 1, 2])
+
+
+async def test_a_grain_that_subscribes_anew_gets_the_old_messages_also_if_another_grain_publishes_meanwhile(
+    monkeypatch: pytest.MonkeyPatch,
+):
+    monkeypatch.setattr("dbgrains.pubsub.reader.DELIVERY_COUNT_MAX", 1)
+    got, go = list[int](), asyncio.Event()
+
+    class Slow(Grain):
+        async def on_receive(self, message: int) -> None:
+            if message == 3:
+                await go.wait()
+            got.append(message)
+
+        async def publish(self, message: int) -> None:
+            await self.context.cluster.publisher().publish("kept", message, wait_for="delivered")
+
+    async with keeping(config=replace(QUICK, subscriber_timeout_s=30.0), kinds=[Slow]) as cluster:
+        slow, runtime = cluster.grain(Slow, "ada"), cluster.pubsub._runtime
+        await cluster.subscribe("kept", slow, guarantee="at_least_once")
+        await cluster.publisher().publish_batch("kept", [0, 1, 2], wait_for="delivered")
+        await cluster.publisher().publish("kept", 3)
+        await until(lambda: runtime.delivery.lag == 1)
+        await cluster.unsubscribe("kept", slow)
+        await cluster.subscribe("kept", slow, guarantee="at_least_once", start="first")
+        await until(lambda: runtime.delivery.lag == 2)
+        publishing = asyncio.ensure_future(cluster.grain(Slow, "bob").publish(4))
+        await until(lambda: len(runtime.fan_outs["kept"]._under_way) == 4)  # two of them look for a cycle
+
+        go.set()
+        await publishing
+
+        assert got == [0, 1, 2, 3, 0, 1, 2, 3, 4]
+
+
+@pytest.mark.parametrize("topic", ["kept", "not kept"])
+async def test_a_failure_of_an_at_most_once_grain_is_reported_also_if_the_grain_ends_within_that_batch(topic: str):
+    got = list[int]()
+
+    class Ending(Grain):
+        async def on_receive(self, message: int) -> None:
+            if message == 0:
+                raise ValueError("fails on the first")
+            got.append(message)
+            if message == 1:
+                self.context.deactivate()
+
+    async with keeping(kinds=[Ending]) as cluster:
+        await cluster.subscribe(topic, cluster.grain(Ending, "ada"))
+
+        result = await cluster.publisher().publish_batch(topic, range(200), wait_for="delivered")
+
+        assert got == list(range(1, 200))
+        assert [(failure.sequence, failure.count) for failure in result.failures] == [(result.sequence, 1)]
