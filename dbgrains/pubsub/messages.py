@@ -466,7 +466,7 @@ class PartialDelivery:
     """Refused because something before it had failed, and was not sent again yet."""
 
     first_failed: int = 0
-    """With `again`: position of the first of the `failed` messages, which lie before `position`."""
+    """Position of the first of the `failed` messages if `again` is set: they lie before `position` then."""
 
 
 @dataclass(frozen=True, slots=True)

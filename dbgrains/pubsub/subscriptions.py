@@ -49,7 +49,7 @@ class OwnSubscription:
     """The position after which it was subscribed, if the topic keeps its messages."""
 
     goes_on: bool = False
-    """It was subscribed again at the position that it had come to. The topic may take that for a new subscription."""
+    """True if the actor was subscribed again where it was. The topic may take that for a new subscription."""
 
     on_gap: Callback[TopicGap] | None = None
     turn: asyncio.Lock = field(default_factory=asyncio.Lock)
