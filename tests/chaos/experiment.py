@@ -109,7 +109,7 @@ async def experiment(world: World, row: Row) -> Outcome:
     if row.keeps_state:
         lost = lost_updates([call for call in world.calls() if call.ended >= began])
         outcome.none_of("lost acknowledged writes", lost, in_each_row=True)
-    outcome.none_of("leaks", await _leaks(world, before), in_each_row=True)
+    outcome.none_of("leaks", await _leaks(world, before, row.new_tasks), in_each_row=True)
     return outcome
 
 
@@ -140,7 +140,7 @@ async def experiments(
                         break
 
 
-async def _leaks(world: World, before: dict[str, Used]) -> list[str]:
+async def _leaks(world: World, before: dict[str, Used], new_tasks: int) -> list[str]:
     """What members hold more than before, once they had the time to let go. A new process is not compared."""
     deadline = now() + SETTLED_S
     while True:
@@ -152,7 +152,7 @@ async def _leaks(world: World, before: dict[str, Used]) -> list[str]:
             links = used.links - was.links
             for what, more, limit in (
                 ("descriptors", used.descriptors - was.descriptors - links, DESCRIPTORS_MORE),
-                ("tasks", used.tasks - was.tasks - TASKS_PER_LINK * links, TASKS_MORE),
+                ("tasks", used.tasks - was.tasks - TASKS_PER_LINK * links - new_tasks, TASKS_MORE),
                 ("links than there are ways", used.links - LINKS_MAX, 0),
                 ("KiB", used.kib - was.kib, KIB_MORE),
             ):

@@ -501,7 +501,14 @@ ROWS = [
         promoted_with_lost_writes,
         keeps_state=False,
     ),
-    Row("42", "one primary of a Redis Cluster is killed", "redis cluster", a_primary_of_many_killed, keeps_state=False),
+    Row(
+        "42",
+        "one primary of a Redis Cluster is killed",
+        "redis cluster",
+        a_primary_of_many_killed,
+        keeps_state=False,
+        new_tasks=15,  # three clients for the new primary; those for the old one stay, because the URL names it
+    ),
     Row("43", "slots move to another node", "redis cluster", resharded),
     Row("44a", "Redis stands still for less than a lease", "redis", stalled_shortly),
     Row("44b", "Redis stands still for longer than the leases", "redis", stalled_for_long),

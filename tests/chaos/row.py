@@ -80,6 +80,8 @@ class Row:
     """Whether it is about records of activations, which only the database lookup keeps."""
     needs_places: bool = False
     """Whether it needs a grain on a certain member, which the consistent-hash lookup can't give."""
+    new_tasks: int = 0
+    """Tasks that each member needs in addition afterwards."""
 
     def why_not_with(self, lookup: str) -> str:
         """The reason why there is no such fault with this lookup; empty if there is."""
