@@ -795,7 +795,7 @@ async def test_a_grain_that_subscribes_anew_gets_the_old_messages_also_if_the_to
 
 def test_grains_that_subscribe_anew_get_the_old_messages_also_if_the_outbox_to_their_member_is_full(seed: int):
     inbox, store = dict[str, list[Any]](), MemorySubscriberStore()
-    users = [ClusterIdentity("user", str(number)) for number in range(20)]
+    users = [ClusterIdentity("user", str(number)) for number in range(60)]
 
     async def subscribe_twice(cluster: Cluster) -> None:
         await asyncio.gather(*(cluster.subscribe("kept", user) for user in users))
@@ -817,7 +817,7 @@ def test_grains_that_subscribe_anew_get_the_old_messages_also_if_the_outbox_to_t
         kinds=lambda _: [user_kind(inbox)],
         messages=(Number,),
         extensions=lambda _: [Topics(store, keep=KEEP)],
-        links=replace(simulated_links(), outbox_count_max=2),
+        links=replace(simulated_links(), outbox_count_max=20),  # a link ends when more than twice as many are refused
     )
     Simulation(stage, seed=seed).run(story)
 
