@@ -43,7 +43,7 @@ from dbgrains.errors import (
     StorageUnavailableError,
 )
 from dbgrains.logger import get_logger
-from dbgrains.membership.heartbeat import GossipKeys, MemberHeartbeat
+from dbgrains.membership.heartbeat import GossipKeys, MemberHeartbeat, MemberState
 from dbgrains.registry.refresh_loop import RefreshLoop, log_fields
 from dbgrains.registry.rules import describe, read_members
 from dbgrains.sansio.topology import Member
@@ -81,6 +81,9 @@ TASKS_PER_CALL: Final = 100
 MISSED_MAX: Final = 3
 """Looks in a row in which the own registration may be missing. ECS answers from the past."""
 
+SHOWN_WITHIN_S: Final = 15.0
+"""Time for which a registration that ECS has not shown yet may be missing, however often a member looks."""
+
 T = TypeVar("T")
 
 log = get_logger(__name__)
@@ -105,6 +108,8 @@ class EcsProvider:
         self._refreshing = RefreshLoop()
         self._ecs: Ecs | None = None
         self._tags: dict[str, str] = {}
+        self._shown_by = 0.0
+        """Time until which ECS may not have shown the own registration yet; 0 once it has."""
         self._missed = 0
         """Looks in a row in which the own registration was missing."""
         self._are_all_missing = False
@@ -157,6 +162,7 @@ class EcsProvider:
                 if tags:
                     self._tags = tags  # also when the answer gets lost
                     await self._ecs.tag(tags)
+                    self._shown_by = services.clock.now() + SHOWN_WITHIN_S
                     tags = {}
                 await self._look(services, until_shown=until_shown)
             except StorageUnavailableError as error:
@@ -188,7 +194,7 @@ class EcsProvider:
         self._pause_s = max(self._interval_s, look_interval_s(tasks, registered_tasks))
         registered = (data_of(own_tags) or ("",))[0] if own_tags.get(CLUSTER) == services.cluster_name else ""
         if services.is_client or registered == services.member.id:
-            self._missed = 0
+            self._missed, self._shown_by = 0, 0.0
             if self._are_all_missing:  # it has registered again, and the others may need one more look
                 self._are_all_missing = False
                 return True
@@ -218,7 +224,7 @@ class EcsProvider:
         others = (self._reported or {}).keys() - {services.member.id}
         if not registered and others.isdisjoint(described) and (others or not described):
             self._are_all_missing = True  # until the first of them has registered again
-        if self._missed < MISSED_MAX:
+        if self._missed < MISSED_MAX or services.clock.now() < self._shown_by:
             return True
         if self._are_all_missing and not registered:
             log.warning("the member list may have lost members; they register again", **log_fields(services))
@@ -237,12 +243,18 @@ class EcsProvider:
 
 
 async def _hears_of_a_member(services: ClusterServices) -> bool:
-    """True if gossip soon brings the heartbeat of a member that has joined. That one knows the others."""
+    """True if gossip soon brings the heartbeat of a member that has joined. That one knows the others.
+
+    False while gossip tells of a task that is not listed here: if that member ended, the two would not find each other.
+    """
     for _ in range(HEARD_WITHIN_ROUNDS):
         if not services.topology.members:
             break
         await asyncio.sleep(services.config.gossip.interval_s)
-        if any(isinstance(beat, MemberHeartbeat) and beat.state.hosts for beat in services.said(GossipKeys.HEARTBEAT)):
+        beats = [beat for beat in services.said(GossipKeys.HEARTBEAT) if isinstance(beat, MemberHeartbeat)]
+        running = {beat.member.id for beat in beats if beat.state.hosts or beat.state is MemberState.JOINING}
+        are_known = all(id in services.topology for id in running - {services.member.id})
+        if are_known and any(beat.state.hosts for beat in beats):
             return True
     return False
 

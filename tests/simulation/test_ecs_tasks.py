@@ -115,6 +115,47 @@ def test_tasks_that_find_only_a_member_that_is_gone_run_no_grain_twice(monkeypat
     assert not list(one_at_a_time(sim.history))
 
 
+@pytest.mark.parametrize("after_s", [0.4, 0.5])
+@pytest.mark.parametrize("crashes", [False, True], ids=["leaves", "is killed"])
+def test_tasks_that_find_a_member_just_before_it_ends_run_no_grain_twice(monkeypatch, after_s, crashes):
+    async def start_and_call(sim: Simulation, name: str) -> None:
+        member = await sim.add_member(name)
+        await sim.sleep(2.5)
+        for _ in range(2):
+            await asyncio.gather(*(member.request(f"g{number}", KIND, ACT, 25) for number in range(12)))
+
+    async def story(sim: Simulation) -> None:
+        former = await sim.add_member("former")
+        tasks = asyncio.gather(start_and_call(sim, "a"), start_and_call(sim, "b"))
+        await sim.sleep(after_s)
+        if crashes:
+            former.crash()
+        else:
+            await former.leave()
+        await tasks
+
+    sim = simulation(monkeypatch, [0, 7, 7], PartitionIdentityLookup)
+    with quiet():
+        sim.run(story)
+
+    assert not list(one_at_a_time(sim.history))
+
+
+def test_a_member_that_looks_often_is_not_lost_before_ecs_shows_its_tags(monkeypatch):
+    async def story(sim: Simulation) -> None:
+        await sim.open_database()
+        await sim.add_member("a")
+        member = await sim.add_member("b")
+        id = member.id
+        await sim.sleep(20)
+
+        assert member.id == id
+
+    monkeypatch.setattr(LateEcs, "provider", lambda *_: EcsProvider(poll_interval_s=1))
+    with quiet():
+        simulation(monkeypatch, [0, *[4] * 6]).run(story)
+
+
 def test_a_task_that_finds_a_member_does_not_wait_for_its_own_tags(monkeypatch):
     async def story(sim: Simulation) -> None:
         await sim.add_member("a")
