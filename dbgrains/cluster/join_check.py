@@ -18,7 +18,7 @@ other.
 
 A seed that was restarted may join before the members have found it. So its provider names the time in which they do. At
 the end of that time it stops if more members have come with other settings than there are others in its list. Until
-then its handshakes say that it still joins: otherwise two processes that began alone would stop each other.
+then it tells those that it refuses that it still joins: otherwise two processes that began alone would stop each other.
 
 `Node` brings the answers, and carries out what follows.
 """

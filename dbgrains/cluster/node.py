@@ -364,9 +364,9 @@ class Node:
         self._say_joined()
 
     def _say_joined(self) -> None:
-        """Say so in handshakes, but not while this process may still have to give way to members that find it."""
-        if self.remote is not None and self._has_joined and self._expecting is None:
-            self.remote.joined()
+        """Say so in handshakes, and whether this process may still have to give way to members that find it."""
+        if self.remote is not None and self._has_joined:
+            self.remote.joined(expects_members=self._expecting is not None)
 
     def _check_fits(self, reason_against: str | None) -> None:
         if reason_against is not None:

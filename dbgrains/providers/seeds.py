@@ -28,6 +28,7 @@ from typing import Final
 import msgspec
 
 from dbgrains.cluster.interfaces import ClusterServices
+from dbgrains.cluster.join_check import ASKS_AGAIN_S
 from dbgrains.config.checks import check_positive
 from dbgrains.errors import AlreadyStartedError, ConfigError, DbgrainsError, HandshakeError
 from dbgrains.logger import get_logger
@@ -134,7 +135,8 @@ class SeedProvider:
         wait_s = lease.ttl_s + FOUND_WITHIN_POLLS * self._interval_s
         self._waits_until = services.clock.now() + wait_s
         if not services.uses_views:  # leases decide who may act
-            services.expect_members(wait_s)
+            # A member counts when it asks again, and one of its questions may come just too early for that.
+            services.expect_members(wait_s + 2 * ASKS_AGAIN_S + self._interval_s)
             return
         log.warning("no member found, waits to be found by one", **log_fields(services), for_s=wait_s)
         while self._waits(services):

@@ -80,6 +80,10 @@ class Hello:
     joining: bool = False
     """This process has not joined yet. So if it accepts a peer, that says nothing about the cluster."""
 
+    expects_members: bool = False
+    """This process has joined, and may still have to give way to members that find it. It is sent as `joining`, except
+    to a peer that it accepts: that one fits the only cluster that is known."""
+
     lane: Lane = Lane.DATA
     protocol_min: int = PROTOCOL_MIN
     protocol_max: int = PROTOCOL_MAX
@@ -311,7 +315,7 @@ async def answer(
             verdict = Refused(RefusalCode.SETTINGS, f"access: {reason}")
     except HandshakeRefusedError as error:
         verdict = Refused(error.code, str(error))
-    frame = Frame(hello=_to_wire(own))
+    frame = Frame(hello=_to_wire(own, accepts=isinstance(verdict, Accepted)))
     if isinstance(verdict, Accepted):
         await stream.send(frame.SerializeToString())
         return peer
@@ -342,7 +346,7 @@ async def _first_frame(connection: AwaitableConnection, timeout_s: float) -> Fra
     return frame
 
 
-def _to_wire(hello: Hello) -> WireHello:
+def _to_wire(hello: Hello, *, accepts: bool = False) -> WireHello:
     return WireHello(
         protocol_min=hello.protocol_min,
         protocol_max=hello.protocol_max,
@@ -354,7 +358,7 @@ def _to_wire(hello: Hello) -> WireHello:
         lane=hello.lane.name,
         message_bytes_max=hello.message_bytes_max,
         traces=hello.traces,
-        joining=hello.joining,
+        joining=hello.joining or (hello.expects_members and not accepts),
         blocked=[Blocked(member_id=member_id, reason=reason) for member_id, reason in hello.blocked.items()],
     )
 

@@ -243,3 +243,43 @@ def test_a_new_seed_is_not_stopped_by_a_refused_process_that_does_not_say_that_i
     monkeypatch.setattr(Hello, "is_member", property(lambda hello: not hello.is_client))  # as with e41f445
     with quiet():
         Simulation(WITH_DATABASE).run(story)
+
+
+@pytest.mark.parametrize("poll_interval_s", [0.1, 0.2, 0.5])
+def test_a_seed_with_other_settings_stops_also_if_the_members_ask_often(monkeypatch, poll_interval_s: float):
+    async def story(sim: Simulation) -> None:
+        await sim.open_database()
+        seed, other = [await sim.add_member(name) for name in "ab"]
+        await sim.sleep(10)
+        seed.crash(power=False)
+
+        misfit = await add_misfit(sim, "a")
+        await sim.until(lambda: misfit.cluster.state is ClusterState.STOPPED, 10)
+
+        assert other.is_running
+
+    monkeypatch.setattr(Seeds, "provider", lambda *_: SeedProvider("127.0.0.1:10000", poll_interval_s=poll_interval_s))
+    with quiet():
+        Simulation(WITH_DATABASE).run(story)
+
+
+@pytest.mark.parametrize("later_s", [0, 0.001, 0.003, 0.01])
+def test_a_process_joins_a_new_cluster_although_a_seed_with_other_settings_starts_with_it(monkeypatch, later_s: float):
+    async def story(sim: Simulation) -> None:
+        await sim.open_database()
+        for name in "ab":
+            await sim.add_member(name)
+        await sim.sleep(1)
+
+        misfit = asyncio.create_task(add_misfit(sim, "c"))
+        await sim.sleep(later_s)
+        newcomer = await sim.add_member("d")
+
+        assert newcomer.is_running
+        with pytest.raises(HandshakeError, match="settings"):
+            await misfit
+
+    seeds = [f"127.0.0.1:{port}" for port in (10000, 10001, 10002)]
+    monkeypatch.setattr(Seeds, "provider", lambda *_: SeedProvider(*seeds))
+    with quiet():
+        Simulation(WITH_DATABASE).run(story)
