@@ -13,11 +13,11 @@ from tests.architecture.pages import run_examples
 from tests.released.packages import VERSIONS, pages_with_python, unpack
 
 PAGES = [
-    pytest.param(version, page, marks=[pytest.mark.thorough] if version == VERSIONS[-1] else [])
+    pytest.param(version, page, marks=[] if version == VERSIONS[0] else [pytest.mark.thorough])
     for version in VERSIONS
     for page in pages_with_python(version)
 ]
-"""Those of the last release are mostly those of today, which are run as well."""
+"""Those of later releases are mostly those of today, which are run as well."""
 
 
 @pytest.fixture(scope="session")

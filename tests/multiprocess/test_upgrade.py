@@ -9,7 +9,7 @@ import subprocess
 import sys
 from collections import Counter
 from collections.abc import Mapping
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, aclosing
 from datetime import timedelta
 from typing import Any
 
@@ -27,17 +27,19 @@ from dbgrains.storage.reminders import RedisReminderStore
 from dbgrains.testing.member_process import MemberProcess
 from dbgrains.testing.redis_server import EmbeddedRedis, free_port
 from tests.certificates import tls, write
+from tests.daily import daily
 from tests.multiprocess import saved_states
 from tests.multiprocess.exchanged_values import VALUES
 from tests.multiprocess.mail_member import NAME, Customer, mails
 from tests.multiprocess.shop_member import SALES, Ledger, Sale, Stall, Stock, shop
+from tests.multiprocess.stored_work import Invoice, invoices
 from tests.released.packages import VERSIONS, environment_of, unpack
 from tests.waiting import until
 
 pytestmark = pytest.mark.multiprocess
 
-OPTIONS = {"0.1.0": (), "e41f445": ("--transport", "grpcio")}
-"""Options of members of a released version with which they talk over Google's library, not our own HTTP/2. 0.1.0 has
+OPTIONS = {"0.1.0": (), "e41f445": ("--transport", "grpcio"), "0.2.0": ()}
+"""Options of members of a released version. Those of e41f445 talk over Google's library, not our own HTTP/2; 0.1.0 has
 no other way."""
 
 STALLS = [f"stall-{number}" for number in range(12)]
@@ -110,7 +112,7 @@ async def members_say_that_they_are_older(client: Cluster) -> None:
 
 @pytest.mark.thorough
 @pytest.mark.timeout(400)
-@pytest.mark.parametrize("released", ["0.1.0", "e41f445"])
+@pytest.mark.parametrize("released", VERSIONS)
 async def test_members_of_a_released_version_are_replaced_one_by_one_without_a_failed_call(released, tmp_path):
     old = environment_of(unpack(released, tmp_path))
     ports = {node: free_port() for node in "abc"}
@@ -220,6 +222,24 @@ async def test_a_member_without_an_outbox_leaves_its_calls_to_others(tmp_path):
             assert await ada.read() == ["Welcome"]
 
 
+@pytest.mark.timeout(120)
+async def test_indexes_stored_calls_and_kept_messages_of_0_2_0_are_opened(tmp_path):
+    old = os.environ | environment_of(unpack("0.2.0", tmp_path))
+    async with EmbeddedRedis() as redis:
+        command = [sys.executable, "-m", "tests.multiprocess.stored_work", redis.url]
+        await asyncio.to_thread(subprocess.run, command, env=old, timeout=60, check=True)
+
+        async with invoices(redis.url) as cluster:
+
+            async def found(status: str) -> list[str]:
+                return [one.cluster_identity.identity async for one in cluster.find(Invoice, Invoice.status == status)]
+
+            assert await until(lambda: found("late"), timeout=40) == ["2"]
+            assert await found("open") == ["1"]
+            async with aclosing(cluster.messages("invoices", start="first")) as messages:
+                assert [(await anext(messages)).value for _ in range(2)] == ["first", "second"]
+
+
 @pytest.mark.parametrize("released", VERSIONS)
 def test_values_that_we_send_are_read_by_a_released_version_and_its_own_by_us(released, tmp_path):
     codecs = [AnnotationCodec(annotation) for annotation, _, _ in VALUES]
@@ -255,7 +275,7 @@ def opener(number: int) -> type[Any]:
 
 
 @pytest.mark.timeout(120)
-@pytest.mark.parametrize("released", VERSIONS)
+@pytest.mark.parametrize("released", daily(VERSIONS, 2))
 async def test_states_that_a_released_version_has_saved_are_opened_whole_and_the_other_way_round(released, tmp_path):
     environment = os.environ | environment_of(unpack(released, tmp_path))
     count = len(saved_states.VALUES)
