@@ -273,7 +273,10 @@ class World:
             await asyncio.sleep(0.1)
 
     async def agreed(self) -> None:
-        """Wait until each member lists the present incarnations of all."""
+        """Wait until each member lists the present incarnations of all.
+
+        The question goes to a grain, and a member that was lost several times gets none for a minute.
+        """
 
         async def all_agree() -> bool:
             with contextlib.suppress(RequestError):
@@ -282,7 +285,7 @@ class World:
                 return len(ids) == len(NODES) and all(used.members == ids for used in told)
             return False
 
-        await until(all_agree, timeout=60)
+        await until(all_agree, timeout=120)
 
     @property
     def registrations(self) -> str:
