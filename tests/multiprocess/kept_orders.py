@@ -138,8 +138,10 @@ async def order(redis: EmbeddedRedis, count: int) -> list[str]:
                 over.append((victim, how))
 
         await asyncio.gather(faults(), *(customer() for _ in range(AT_ONCE)))
-        until = time.monotonic() + TIMEOUT_S
+        until, fewest = time.monotonic() + TIMEOUT_S, 0
         while (wrong := await _wrong(client, accepted)) and time.monotonic() < until:
+            if len(wrong) > 1 and (not fewest or len(wrong) < fewest):  # the ledgers are behind, and still catch up
+                until, fewest = time.monotonic() + TIMEOUT_S, len(wrong)
             await asyncio.sleep(1)
         return wrong
 
