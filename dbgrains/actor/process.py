@@ -58,6 +58,9 @@ class ReplyTo:
     def kept(self) -> None:
         """Called when the turn has ended well, and its handler has kept this sender: the answer may come later."""
 
+    def knows_key(self) -> None:
+        """Called when the receiver remembers the idempotency key itself: after an error the request may come again."""
+
     def pid(self) -> PID:
         """Return a PID to which other actors can send the answer."""
         raise NotImplementedError

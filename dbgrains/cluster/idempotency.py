@@ -167,8 +167,8 @@ class _Run(ReplyTo):
     """One run, and the callers that wait for its answer."""
 
     __slots__ = (
-        "_book", "_by_pid", "_error", "_has_begun", "_headers", "_reply", "_waiting", "asked_until", "digest",
-        "ended_at", "key", "size",
+        "_book", "_by_pid", "_error", "_has_begun", "_headers", "_is_known", "_reply", "_waiting", "asked_until",
+        "digest", "ended_at", "key", "size",
     )  # fmt: skip
 
     def __init__(
@@ -186,6 +186,8 @@ class _Run(ReplyTo):
         self._waiting = [(sender, deadline)]
         self._has_begun: bool | None = None
         """Has the meaning of `Future.has_begun`, and is passed on to all callers."""
+        self._is_known = False
+        """True if the receiver remembers the key itself."""
         self._reply: object = None
         self._headers: Headers | None = None
         self._error: DbgrainsError | None = None
@@ -217,8 +219,11 @@ class _Run(ReplyTo):
             # Only the method itself can ask for another attempt. After a lost lease it is unknown what the run did, and
             # the router would send the call again.
             runs_again = error.outcome is Outcome.NOT_STARTED or (error.outcome is Outcome.RAN and error.retryable)
-            for sender in self._end(is_remembered=not runs_again):
+            for sender in self._end(is_remembered=not (runs_again or self._is_known)):
                 sender.fail(error.again())
+
+    def knows_key(self) -> None:
+        self._is_known = True
 
     def queued(self) -> None:
         if self._has_begun is None:

@@ -364,6 +364,8 @@ class KeptTopic:
             self._leave(held)
             if held.key:
                 self._note_key(held.key, Position(self.kept_epoch, first), len(content), batch.at_ms)
+                if held.sender is not None:
+                    held.sender.knows_key()  # without a lease the answer becomes an error, which must not be repeated
             if held.sender is not None:
                 if held.publish.wait_delivered and subscribers:
                     awaited = PublishedBatch(first, content, len(subscribers), self._now())

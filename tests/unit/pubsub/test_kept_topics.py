@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from typing import Any
@@ -18,6 +18,7 @@ from dbgrains.errors import (
     AccessDeniedError,
     ConfigError,
     ConnectionLostError,
+    DbgrainsError,
     GrainError,
     StorageConfigError,
     StorageCorruptError,
@@ -952,3 +953,31 @@ async def test_a_failure_of_an_at_most_once_grain_is_reported_also_if_the_grain_
 
         assert got == list(range(1, 200))
         assert [(failure.sequence, failure.count) for failure in result.failures] == [(result.sequence, 1)]
+
+
+def test_a_publish_that_was_stored_while_its_topic_was_suspended_is_stored_once_when_it_comes_again(monkeypatch):
+    store = MemorySubscriberStore()
+    append = store.log.append
+
+    async def story(sim: Simulation) -> None:
+        await sim.open_database()
+        member = await sim.add_member("a")
+        publish = member.cluster.publisher().publish
+
+        async def while_suspended(*arguments: Any) -> Changed:
+            monkeypatch.setattr(store.log, "append", append)
+            member.cluster.pubsub._runtime.topics["kept"]._cell.gate.valid_until = 0.0  # until the next renewal
+            return await append(*arguments)
+
+        async def publish_until_accepted() -> int:
+            await publish("kept", Number(0))
+            monkeypatch.setattr(store.log, "append", while_suspended)
+            while True:
+                with suppress(DbgrainsError):
+                    return (await publish("kept", Number(1), idempotency_key="one")).sequence
+                await asyncio.sleep(1)
+
+        assert await member.process.run(publish_until_accepted()) == 2
+
+    stage = Stage(kinds=lambda _: [], messages=(Number,), extensions=lambda _: [Topics(store, keep=KEEP)])
+    Simulation(stage).run(story)
