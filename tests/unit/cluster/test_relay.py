@@ -147,7 +147,7 @@ async def test_the_grains_of_a_member_that_only_the_list_reaches_come_back_on_ot
     async with cluster_of(3, kinds=[grain_kind("near", Witness())], messages=MESSAGES, site=site) as cluster:
         one, two, lost = cluster.members
         id_before, address = lost.member_id, lost.member.address
-        theirs = [name for name in NAMES if await home_of(cluster, name) is lost]
+        theirs = [name for name in map(str, range(60)) if await home_of(cluster, name) is lost][:4]
         assert theirs
 
         site.cut(lost, one, two)
