@@ -364,9 +364,9 @@ class KeptTopic:
             self._leave(held)
             if held.key:
                 self._note_key(held.key, Position(self.kept_epoch, first), len(content), batch.at_ms)
-                if held.sender is not None:
-                    held.sender.knows_key()  # without a lease the answer becomes an error, which must not be repeated
             if held.sender is not None:
+                if held.key:  # without a lease the caller gets an error, and its next attempt must reach this topic
+                    held.sender.knows_key()
                 if held.publish.wait_delivered and subscribers:
                     awaited = PublishedBatch(first, content, len(subscribers), self._now())
                     awaited.waiting, awaited.call_chain = held.sender, held.call_chain
