@@ -259,7 +259,7 @@ class PendingActivation:
         self.is_late = False
         """True if the activation is started while its member leaves, because another one needs it for its own end."""
         self.missed_deadline: float | None = None
-        """The deadline of its callers, if the start lacked an answer of another grain because of it."""
+        """The callers' deadline, if it made a call of the start time out; otherwise None."""
 
     def park(self, item: Queued) -> None:
         if isinstance(item[1], ReplyTo):
@@ -308,8 +308,10 @@ class PendingActivation:
         return bool(self.parked)
 
     def ran_short(self) -> bool:
-        """True if the start lacked time. Then the callers that gave it too little are refused: another member says
-        "no time" shortly before the deadline, and what is left is not worth another start."""
+        """True if a call that the start made has timed out because of `missed_deadline`.
+
+        Refuses the callers whose deadlines are not later than that one: another start would end too late for them.
+        """
         if self.missed_deadline is None:
             return False
         self.is_wanted(self.missed_deadline)
