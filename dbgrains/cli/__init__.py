@@ -14,15 +14,22 @@ their tests are in `tests/unit/cli` and `tests/multiprocess`.
 
 from __future__ import annotations
 
+import gc
 import sys
 
 
 def main() -> None:
     """Run the command line. Without the `cli` extra, say which package is missing."""
+    gc.disable()  # imports leave hardly any garbage, and looking for it takes a fifth of their time
     try:
-        from dbgrains.cli.application import application
+        from dbgrains.cli.application import application_for
+
+        application = application_for(sys.argv[1:])
     except ModuleNotFoundError as error:
         if (error.name or "").partition(".")[0] not in ("typer", "rich"):
             raise
         sys.exit(f"The command line needs the package {error.name!r}: pip install 'dbgrains[cli,embedded]'")
+    finally:
+        gc.freeze()
+        gc.enable()
     application(prog_name="dbgrains")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib
 import os
 import sys
 from collections.abc import Mapping, Sequence
@@ -10,31 +11,34 @@ from typing import Annotated, Any, Final, cast, get_args
 import typer
 from typer.core import TyperCommand, TyperGroup
 
-from dbgrains.cli.bench_command import bench
-from dbgrains.cli.call_command import call
-from dbgrains.cli.cluster_commands import activations, members, where
-from dbgrains.cli.dashboard_command import dashboard
-from dbgrains.cli.demo_command import demo
-from dbgrains.cli.doctor_command import doctor
-from dbgrains.cli.drain_command import drain
-from dbgrains.cli.end_command import end
-from dbgrains.cli.events_command import events
-from dbgrains.cli.export_commands import export, import_
-from dbgrains.cli.find_command import find, index
-from dbgrains.cli.forget_command import forget
 from dbgrains.cli.options import address_options, with_address_options
 from dbgrains.cli.output import could_not_run
-from dbgrains.cli.reminder_commands import reminders
-from dbgrains.cli.run_command import run
-from dbgrains.cli.top_command import top
-from dbgrains.cli.topics_command import topics
-from dbgrains.cli.why_command import why
 from dbgrains.version import __version__
 
-COMMANDS: Final = (
-    run, demo, members, where, why, top, events, dashboard, activations, find, call, reminders, topics, end, forget,
-    export, import_, drain, index, bench, doctor,
-)  # fmt: skip
+COMMANDS: Final = {
+    "run": "run_command:run",
+    "demo": "demo_command:demo",
+    "members": "cluster_commands:members",
+    "where": "cluster_commands:where",
+    "why": "why_command:why",
+    "top": "top_command:top",
+    "events": "events_command:events",
+    "dashboard": "dashboard_command:dashboard",
+    "activations": "cluster_commands:activations",
+    "find": "find_command:find",
+    "call": "call_command:call",
+    "reminders": "reminder_commands:reminders",
+    "topics": "topics_command:topics",
+    "end": "end_command:end",
+    "forget": "forget_command:forget",
+    "export": "export_commands:export",
+    "import": "export_commands:import_",
+    "drain": "drain_command:drain",
+    "index": "find_command:index",
+    "bench": "bench_command:bench",
+    "doctor": "doctor_command:doctor",
+}
+"""The file and the function of each command, in the order of the help."""
 
 _USAGE_ERROR: Final[Any] = typer.BadParameter.__base__
 """The base class of errors about arguments. Its name is click's in some releases of typer, and private in others."""
@@ -91,9 +95,6 @@ class _Commands(TyperGroup):
             could_not_run(error.format_message(), type(error).__name__, as_json=True)
 
 
-application = typer.Typer(cls=_Commands, no_args_is_help=True, pretty_exceptions_enable=False)
-
-
 def show_version(is_asked: bool) -> None:
     if is_asked:
         print(f"dbgrains {__version__}")
@@ -135,7 +136,13 @@ def pass_on(context: typer.Context, name: str, given: Mapping[str, Any]) -> None
 
 
 with_address_options(before_each_command, hidden=True)
-application.callback()(before_each_command)
 
-for command in COMMANDS:
-    application.command(command.__name__.strip("_"), cls=_Command)(command)
+
+def application_for(arguments: Sequence[str]) -> typer.Typer:
+    """The command line. If the arguments begin with a command, only that one is loaded, which starts much faster."""
+    application = typer.Typer(cls=_Commands, no_args_is_help=True, pretty_exceptions_enable=False)
+    application.callback()(before_each_command)
+    for name in [name for name in arguments[:1] if name in COMMANDS] or COMMANDS:
+        file, _, function = COMMANDS[name].partition(":")
+        application.command(name, cls=_Command)(getattr(importlib.import_module(f"dbgrains.cli.{file}"), function))
+    return application

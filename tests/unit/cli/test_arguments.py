@@ -13,7 +13,7 @@ from click.testing import Result
 from typer.testing import CliRunner
 
 from dbgrains import Cluster
-from dbgrains.cli.application import application
+from dbgrains.cli.application import application_for
 from dbgrains.cli.output import EXIT_BAD_NEWS, EXIT_COULD_NOT_RUN
 from dbgrains.testing.redis_server import EmbeddedRedis
 from dbgrains.version import __version__
@@ -33,7 +33,7 @@ def _logs_as_before() -> Iterator[None]:
 
 def run(*arguments: str, **variables: str) -> Result:
     environment = {"DBGRAINS_REDIS": None, "DBGRAINS_CLUSTER": None, "COLUMNS": "200", **variables}
-    return CliRunner().invoke(application, list(arguments), env=environment)
+    return CliRunner().invoke(application_for(arguments), list(arguments), env=environment)
 
 
 @pytest.mark.parametrize(
@@ -152,7 +152,7 @@ def test_the_version_is_that_of_the_package():
 def test_a_shell_can_complete_commands():
     asked = {"_DBGRAINS_COMPLETE": "complete_bash", "COMP_WORDS": "dbgrains mem", "COMP_CWORD": "1"}
 
-    found = CliRunner().invoke(application, [], env=asked, prog_name="dbgrains")
+    found = CliRunner().invoke(application_for([]), [], env=asked, prog_name="dbgrains")
 
     assert found.stdout.split() == ["members"]
 
