@@ -74,8 +74,6 @@ class Row:
     run: Callable[[Any, Outcome], Awaitable[None]]
     keeps_state: bool = True
     """Whether acknowledged writes must survive it."""
-    needs_new_world: bool = False
-    """Whether what it leaves behind would disturb the next one."""
     needs_records: bool = False
     """Whether it is about records of activations, which only the database lookup keeps."""
     needs_places: bool = False
