@@ -22,6 +22,7 @@ FORBIDDEN_MODULES = {
     "marshal": "runs code that a peer chose",
     "shelve": "is pickle",
 }
+SUSPECT = re.compile(rf"\b({'|'.join([*LAST_WORDS, *FORBIDDEN_MODULES])})\b")
 OWN_IMPORT = re.compile(r"^ *from ((?:benchmarks|dbgrains|tests)(?:\.\w+)+) import", re.MULTILINE)
 
 
@@ -41,6 +42,7 @@ def test_nothing_forbidden_is_used():
     used = [
         f"{source.name}:{line} {name}: {why}"
         for source in sources(PACKAGE, ROOT / "benchmarks", ROOT / "tests", ROOT / "protos")
+        if SUSPECT.search(source.path.read_text(encoding="utf-8"))  # much faster than to parse each file
         for line, name, why in _forbidden(source.tree)
         if name != "asyncio.wait_for" or not source.name.startswith("tests/")  # tests wait as users do
     ]

@@ -139,6 +139,7 @@ async def seen_in(cluster: Cluster, counts: Sequence[int]) -> list[object]:
     return list(await asyncio.gather(*(cluster.grain(Cart, f"c {count}").seen() for count in counts)))
 
 
+@pytest.mark.thorough
 async def test_grains_move_from_redis_to_postgres_and_to_a_redis_cluster(
     tmp_path: Path,
     valkey: RedisServer,

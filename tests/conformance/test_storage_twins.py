@@ -80,6 +80,7 @@ async def on_fakeredis(monkeypatch: pytest.MonkeyPatch, seed: int, operations: i
         return set(twins.seen)
 
 
+@pytest.mark.thorough
 async def test_on_fakeredis_with_a_clock_that_is_stepped(monkeypatch: pytest.MonkeyPatch, seed: int):
     await on_fakeredis(monkeypatch, seed, OPERATIONS)
 

@@ -116,6 +116,7 @@ async def test_a_proxy_passes_on_what_buyers_need_and_nothing_else(name: str, tm
     assert large.status_code == 413
 
 
+@pytest.mark.thorough
 @pytest.mark.timeout(60)
 @pytest.mark.parametrize("name", PROXIES)
 async def test_an_address_may_have_20_pages_open_and_can_still_buy(name: str, tmp_path: Path):

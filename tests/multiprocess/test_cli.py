@@ -183,6 +183,7 @@ async def test_topics_are_listed_with_their_subscribers_and_what_they_keep():
     assert view["last"] == messages[-1]["position"]
 
 
+@pytest.mark.thorough
 async def test_all_reminders_of_a_kind_that_have_failed_are_called_again_at_once():
     Subscription.bank_is_open = False
     async with EmbeddedRedis() as redis, Cluster("shop", kinds=[Subscription], redis=redis.url) as cluster:

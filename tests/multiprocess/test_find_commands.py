@@ -128,6 +128,7 @@ async def test_grains_that_a_released_version_has_stored_are_found_after_dbgrain
             assert await find(cluster) == {"open": [], "paid": [], "sent": everyone, "all": everyone}
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("released", ["0.1.0", pytest.param("e41f445", marks=pytest.mark.thorough)])
 async def test_grains_that_a_released_version_has_stored_move_to_another_redis(released, tmp_path):
     file, names = str(tmp_path / "orders.jsonl"), stored_orders.IDENTITIES

@@ -50,6 +50,7 @@ async def shop() -> AsyncIterator[Shop]:
         yield Shop(("--redis", redis.url, "--cluster", "shop", "--timeout", "30"), hosts)
 
 
+@pytest.mark.thorough
 async def test_the_command_why_names_the_turn_since_when_it_runs_and_whom_it_waits_for(shop: Shop):
     async with asyncio.timeout(60):  # a turn counts as stuck after a second
         while (found := await run("why", "order/7", *shop.options))[0] == 0:

@@ -15,7 +15,6 @@ from dbgrains.sansio.flapping import PROVEN_S
 from dbgrains.sansio.load_balance import BUSY, JOINED_S, TRIED_FIRST, has_clearly_more
 from dbgrains.testing.simulation.simulation import Simulation, Stage, simulated_config
 from dbgrains.testing.simulation.storm import quiet
-from tests.daily import daily
 from tests.simulation.rolling_restart import rolling_restart
 from tests.simulation.told import events_of, logged
 
@@ -175,6 +174,7 @@ def test_operators_are_not_told_that_three_grains_are_divided_unevenly():
     Simulation(Stage(kinds=lambda sim: [Working], config=CONFIG)).run(story)
 
 
+@pytest.mark.thorough
 def test_members_that_get_grains_and_hand_over_others_at_the_same_time_soon_have_their_shares():
     """As after a rolling restart: the later a member has joined, the fewer it has."""
 
@@ -296,7 +296,8 @@ def test_a_member_that_was_lost_again_and_again_gets_no_grains_until_it_has_stay
     assert "member is lost again and again" in lines
 
 
-@pytest.mark.parametrize(("busy", "expected"), daily([(0.9, (10, 25)), (0.2, (25, 35))]))
+@pytest.mark.thorough
+@pytest.mark.parametrize(("busy", "expected"), [(0.9, (10, 25)), (0.2, (25, 35))])
 def test_a_member_that_is_much_busier_than_others_gets_fewer_grains(busy: float, expected: tuple[int, int]):
     """The first of two members uses so much of a processor, whatever it has to do; the other one a tenth."""
     much_busier = "this member is much busier than others"

@@ -29,7 +29,7 @@ from tests.simulation.lookup_storm import NAMES, Storm
 from tests.simulation.lookup_world import LEASE, LOOKUPS, World
 
 SEEDS = range(int(os.environ.get("DBGRAINS_STORM_SEEDS", "200")))
-BLOCK = 50
+BLOCK = 25
 
 
 @pytest.fixture(autouse=True)

@@ -163,6 +163,7 @@ def test_a_state_that_is_saved_with_the_acknowledgement_changes_once_for_each_du
     Simulation(alarm, seed=seed).run(story)
 
 
+@pytest.mark.thorough
 def test_after_a_rolling_restart_each_reminder_goes_on():
     logs: list[Log] = []
     alarm = stage(logs)

@@ -43,6 +43,7 @@ def _printed(program: str, hashes: str) -> str:
     ).stdout  # fmt: skip
 
 
+@pytest.mark.thorough
 def test_a_seed_is_the_same_run_in_another_process_whatever_its_hashes():
     here = [run_storm(storm_of(seed), seed).fingerprint for seed in SEEDS]
 

@@ -14,7 +14,7 @@ from tests.simulation.many_seeds import answered_in
 from tests.simulation.workload import STORM
 
 SEEDS = range(int(os.environ.get("DBGRAINS_STORM_SEEDS", "200")))
-BLOCK = 50
+BLOCK = 25
 """Seeds per test: few enough that a report is read, many enough that pytest costs nothing."""
 
 
