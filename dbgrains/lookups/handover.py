@@ -11,7 +11,7 @@ side by side, until the next view makes it begin again:
 
 Some providers can't put their lists of members in an order (`services.orders_views` is false). Then the handover is
 best effort: members agree by the content of their lists, and a member that does not answer for `lease.ttl_s` is given
-up.
+up. One that answers that it runs grains by another list is waited for: the lists will agree.
 
 `OwnerLookup` computes the owner of an identity, and asks it where the identity is active.
 """
@@ -128,6 +128,8 @@ class Handover:
         """The last view as of which each member has told us everything."""
         self._departed: dict[str, Member] = {}
         """Members that were left out of the list and may still hold something. Only where views have no order."""
+        self._disagreed_at: dict[str, float] = {}
+        """Time of the last answer of each member that runs grains by another list. Only where views have no order."""
         self._prepared = False
         self._pulled: set[str] = set()
         self._stopped = False
@@ -246,6 +248,7 @@ class Handover:
         self._prepared = False
         self._progress.clear()
         self._pulled.clear()
+        self._disagreed_at.clear()
         self._had_all = {id: tag for id, tag in self._had_all.items() if id in view}
         self._began = self.services.clock.now()
         self._holdings.installed(self.tenure, was.now)
@@ -290,9 +293,11 @@ class Handover:
             missing = self.tenure.missing - {tenure.me}
             if not missing:
                 return
-            if not self.services.orders_views and self._age_s() > self.services.config.lease.ttl_s:
-                self._give_up(missing)
-                return
+            if not self.services.orders_views:
+                since = self.services.clock.now() - self.services.config.lease.ttl_s
+                if silent := frozenset(id for id in missing if self._disagreed_at.get(id, self._began) < since):
+                    self._give_up(silent)
+                    missing -= silent
             members = [m for id in sorted(missing) if (m := tenure.now.view.topology.get(id) or self._departed.get(id))]
             await asyncio.gather(*(self._remind(member, tenure) for member in members))
             pause_s = min(PAUSE_MAX_S, max(PAUSE_MIN_S, pause_s * 2))
@@ -314,6 +319,8 @@ class Handover:
                 self._gone(member)
             elif PieceVerdict(reply.verdict) is PieceVerdict.OLDER:
                 self.services.refresh_view()
+            elif PieceVerdict(reply.verdict) is PieceVerdict.DIFFERENT and not reply.idle and not departed:
+                self._disagreed_at[member.id] = self.services.clock.now()
 
     def _gone(self, member: Member) -> None:
         """Take note that a member that was left out of the list holds nothing any more."""

@@ -141,6 +141,25 @@ def test_tasks_that_find_a_member_just_before_it_ends_run_no_grain_twice(monkeyp
     assert not list(one_at_a_time(sim.history))
 
 
+def test_a_task_starts_no_grain_of_a_member_that_answers_and_has_an_older_list(monkeypatch):
+    async def story(sim: Simulation) -> None:
+        first = await sim.add_member("a")
+        await asyncio.gather(*(first.request(f"g{number}", KIND, ACT) for number in range(24)))
+        together = asyncio.gather(*(sim.add_member(name) for name in "bcd"))  # some of them wait for their tags
+        await sim.sleep(3)
+
+        last = await sim.add_member("e")  # its list has those that wait, and that of the first member has not
+        await asyncio.gather(*(last.request(f"g{number}", KIND, ACT, 30) for number in range(24)))
+        await together
+
+    monkeypatch.setattr(LateEcs, "provider", lambda *_: EcsProvider(poll_interval_s=15))
+    sim = simulation(monkeypatch, [2] * 5, PartitionIdentityLookup)
+    with quiet():
+        sim.run(story)
+
+    assert not list(one_at_a_time(sim.history))
+
+
 def test_a_member_that_looks_often_is_not_lost_before_ecs_shows_its_tags(monkeypatch):
     async def story(sim: Simulation) -> None:
         await sim.open_database()
