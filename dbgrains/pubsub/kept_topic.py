@@ -189,18 +189,32 @@ class KeptTopic:
         await self._log.note_active(self.topic, True)
 
     async def _read_keys(self, size_bytes: int) -> None:
-        """Read the keys of about as many of the last messages as stay in memory. The log has `size_bytes`."""
-        count = min(RECENT_COUNT_MAX, 1 + self.kept_count * RECENT_BYTES_MAX // max(1, size_bytes))
-        after = await self._log.find(self.topic, int(self._runtime.system.clock.wall() * 1000) - self._key_ttl_ms)
+        """Read the keys of about as many of the last messages as stay in memory. The log has `size_bytes`.
+
+        The last messages may be much smaller than the average, so it reads more until it has enough bytes.
+        """
+        since = await self._log.find(self.topic, int(self._runtime.system.clock.wall() * 1000) - self._key_ttl_ms)
+        count_max = min(RECENT_COUNT_MAX, self.kept_count, self.sequence - since.sequence)
+        count = min(count_max, 1 + self.kept_count * RECENT_BYTES_MAX // max(1, size_bytes))
+        while await self._read_last_keys(since, count) < RECENT_BYTES_MAX and count < count_max:
+            count = min(count_max, 2 * count)
+
+    async def _read_last_keys(self, after: Position, count: int) -> int:
+        """Read the keys of the last `count` messages that follow a position. Returns the size of these messages."""
+        size_bytes = 0
         while after < self._before:
             after = Position(after.epoch, max(after.sequence, self.sequence - count))
             if not (batches := await self._log.read(self.topic, after, READ_BYTES)):
                 break
             for batch in batches:
-                first = batch.last.sequence - batch.count + 1
-                for key in read_stored_keys(batch.data) if isinstance(batch.data, bytes) else ():
-                    self._note_key(key.digest, Position(batch.last.epoch, first + key.offset), key.length, batch.at_ms)
+                if isinstance(batch.data, bytes) and batch.last.sequence > self.sequence - count:
+                    size_bytes += len(batch.data)
+                    first = batch.last.sequence - batch.count + 1
+                    for key in read_stored_keys(batch.data):
+                        position = Position(batch.last.epoch, first + key.offset)
+                        self._note_key(key.digest, position, key.length, batch.at_ms)
             after = batches[-1].last
+        return size_bytes
 
     def _note_key(self, key: bytes, first: Position, count: int, at_ms: int) -> None:
         """Remember the key of a publish that is in the log, and forget those that are not among the last messages."""

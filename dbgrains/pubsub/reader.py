@@ -51,6 +51,9 @@ DELIVERY_COUNT_MAX: Final = 1_000
 
 LEASE_POLL_S: Final = 0.25
 
+DEAD_LETTER_WAIT_S: Final = 60.0
+"""Time that a reader waits for the dead-letter topic at most. Its producer gives up before."""
+
 
 class Reader:
     """One subscriber, and how far it is."""
@@ -194,12 +197,12 @@ class Reader:
         try:
             partial = await self._topic.deliver(self, first, content, place, self._call_chain)
         except DbgrainsError as error:
-            return self._not_delivered(first, content, error)
+            return await self._not_delivered(first, content, error)
         if partial is None or partial.error_type != OverloadedError.__name__:  # otherwise its queue has not taken it
             self._topic.note_not_new(self)
         self._refusals, self._away_since = 0, None
         if partial is not None:
-            return self._partly_handled(first, content, partial)
+            return await self._partly_handled(first, content, partial)
         if place[0].startswith(CLIENT_PREFIX):
             self._runtime.statistics.delivered_to_clients += len(content)
         self._advance(first + len(content) - 1)
@@ -297,9 +300,9 @@ class Reader:
             if now - self._away_since > limit_s and (is_client or who.member_id not in self._runtime.member_ids()):
                 self._topic.remove_gone(self, f"its process was not reached for {limit_s:g} s")
 
-    def _not_delivered(self, first: int, content: Content, error: DbgrainsError) -> float:
+    async def _not_delivered(self, first: int, content: Content, error: DbgrainsError) -> float:
         if isinstance(error, MessageError):  # it can't travel there
-            return self._give_up(first, content, len(content), *describe(error))
+            return await self._give_up(first, content, len(content), *describe(error))
         self._remove_if_gone()
         if error.outcome is Outcome.NOT_STARTED:
             self._take_back()
@@ -307,8 +310,8 @@ class Reader:
         self.unsure_until = max(self.unsure_until, first + len(content) - 1)
         if not self.ordered:
             self._refused(error)
-            return self._give_up(first, content, len(content), *describe(error))
-        return max(self._refused(error), self._failed(first, content, *describe(error), is_lost=True))
+            return await self._give_up(first, content, len(content), *describe(error))
+        return max(self._refused(error), await self._failed(first, content, *describe(error), is_lost=True))
 
     def _take_back(self) -> None:
         """Store how far an at-most-once subscriber really is, because a delivery did not begin. It may take long until
@@ -316,7 +319,7 @@ class Reader:
         if not self.ordered and not self._removed:
             self._store(self.position)
 
-    def _partly_handled(self, first: int, content: Content, partial: PartialDelivery) -> float:
+    async def _partly_handled(self, first: int, content: Content, partial: PartialDelivery) -> float:
         if partial.error_type == RequestTimeoutError.__name__:
             self.timeouts += 1
         if partial.failed:  # at most once
@@ -340,9 +343,11 @@ class Reader:
         if not self.ordered:
             self._take_back()
             return self._config.retry_min_s
-        return self._failed(rest, content, partial.error_type, partial.text, ran=partial.ran, is_lost=partial.gone)
+        return await self._failed(
+            rest, content, partial.error_type, partial.text, ran=partial.ran, is_lost=partial.gone
+        )
 
-    def _failed(
+    async def _failed(
         self, first: int, content: Content, error_type: str, text: str, *, ran: bool = False, is_lost: bool = False
     ) -> float:
         """Count a failure on message `first` of an at-least-once subscriber, and decide what follows."""
@@ -361,7 +366,7 @@ class Reader:
             jitter=self._runtime.system.random.random(),
         )
         if not isinstance(step, Retry):
-            return self._give_up(first, content, step.count, error_type, text, ran=ran)
+            return await self._give_up(first, content, step.count, error_type, text, ran=ran)
         self._runtime.statistics.redelivered += 1
         self._failures.publish_failure(self, error_type, text)
         who, place = self.subscription.subscriber, self.place
@@ -369,14 +374,17 @@ class Reader:
             self._runtime.move_to_newer(who, place, self.attempts)
         return step.after_s
 
-    def _give_up(
+    async def _give_up(
         self, first: int, content: Content, count: int, error_type: str, text: str, *, ran: bool = False
     ) -> float:
-        """Go on behind messages that the subscriber did not handle."""
+        """Go on behind messages that the subscriber did not handle. Their dead letters are published first: they would
+        be lost with this process, and the next activation would not bring the messages again."""
         part = self._slice(first, content)
         if self.ordered:
             letters = BatchSlice.of(PublishedBatch(first, content, 1, 0.0))
             self._failures.dead_letter(self, letters, count, error_type, text, ran=ran)
+            assert self._runtime.dead_letters is not None
+            await self._runtime.dead_letters.emptied(DEAD_LETTER_WAIT_S)
         self._failures.report_failure(self, part, count, error_type, text)
         self._advance(first + count - 1)
         return 0.0
