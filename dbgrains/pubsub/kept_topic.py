@@ -612,7 +612,14 @@ class KeptTopic:
         return self._cell.may_act
 
     async def deliver(
-        self, reader: Reader, first: int, content: Content, place: tuple[str, str], call_chain: str | None
+        self,
+        reader: Reader,
+        first: int,
+        content: Content,
+        place: tuple[str, str],
+        call_chain: str | None,
+        *,
+        is_first: bool = False,
     ) -> PartialDelivery | None:
         """Hand messages to a subscriber. None: it has handled them. Raises the reason why they did not arrive, or why
         nothing is known of them."""
@@ -622,8 +629,6 @@ class KeptTopic:
             reader, first, place, call_chain, self._now() + timeout_s + REPORT_GRACE_S, self._runtime.system.loop
         )
         local_id = reader.subscription.local_id
-        # The subscriber's process may not know that its last subscription has ended, or still have deliveries of it.
-        is_first = reader.is_new and len(content) > 0
         deliver = Deliver(
             self.topic,
             self.epoch,

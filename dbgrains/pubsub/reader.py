@@ -28,7 +28,6 @@ from dbgrains.errors import (
     DeliveryFailure,
     MessageError,
     Outcome,
-    OverloadedError,
     RequestTimeoutError,
     UnknownMessageTypeError,
 )
@@ -68,7 +67,7 @@ class Reader:
         self.epoch = after.epoch
         """The epoch of that message, or of the next ones when they are being handed over."""
         self.is_new = False
-        """True if no delivery has reached it since it subscribed, in any activation of the topic."""
+        """True until its process knows that it has subscribed anew: any activation of the topic may tell it."""
         self._stored = 0
         """The position that is stored for it, or soon will be."""
         self.awaited: deque[PublishedBatch] = deque()
@@ -184,6 +183,9 @@ class Reader:
         pause_s = 0.0
         while self._is_behind and self.position < last and not pause_s:
             self.epoch = batches[0].last.epoch
+            if self.is_new:
+                pause_s = await self._announce(place)
+                continue
             if not self.ordered and self._stored <= self.position:
                 self._store(min(self.position + DELIVERY_COUNT_MAX, last))
                 await self._topic.moved()
@@ -193,13 +195,37 @@ class Reader:
             pause_s = await self._hand_over(first + offset, part, place)
         return pause_s
 
+    async def _announce(self, place: tuple[str, str]) -> float:
+        """Tell the subscriber's process to forget the position of an earlier subscription. Returns the pause after it.
+
+        This delivery has no messages. It may come twice, and would then hide a gap after them, or bring them again.
+        """
+        try:
+            partial = await self._topic.deliver(
+                self, self.position + 1, Content((), ()), place, self._call_chain, is_first=True
+            )
+        except DbgrainsError as error:
+            self._remove_if_gone()
+            return self._refused(error)
+        if partial is None:
+            self._topic.note_not_new(self)
+            return 0.0
+        if partial.gone:
+            self._note_gone(partial.text)
+        return self._config.retry_min_s
+
+    def _note_gone(self, reason: str) -> None:
+        """The subscriber is not at its place: an actor has ended, and a grain must be searched for."""
+        if isinstance(self.subscription.subscriber, PID):
+            self._topic.remove_gone(self, reason)
+        else:
+            self.place = None
+
     async def _hand_over(self, first: int, content: Content, place: tuple[str, str]) -> float:
         try:
             partial = await self._topic.deliver(self, first, content, place, self._call_chain)
         except DbgrainsError as error:
             return await self._not_delivered(first, content, error)
-        if partial is None or partial.error_type != OverloadedError.__name__:  # otherwise its queue has not taken it
-            self._topic.note_not_new(self)
         self._refusals, self._away_since = 0, None
         if partial is not None:
             return await self._partly_handled(first, content, partial)
@@ -333,11 +359,10 @@ class Reader:
         self._advance(first + partial.position - 1)
         self.timeouts = timeouts
         rest, content = first + partial.position, content.part(partial.position, len(content))
-        if partial.gone and isinstance(self.subscription.subscriber, PID):
-            self._topic.remove_gone(self, partial.text)
-            return 0.0
         if partial.gone:
-            self.place = None
+            self._note_gone(partial.text)
+            if self._removed:
+                return 0.0
         elif partial.ran or partial.error_type not in NOT_BEGUN:
             self.unsure_until = max(self.unsure_until, rest)
         if not self.ordered:

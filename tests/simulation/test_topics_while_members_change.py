@@ -281,10 +281,12 @@ def _is_in_order(notes: list[tuple[int, int]]) -> bool:
 @pytest.mark.parametrize("is_kept", [False, True])
 @pytest.mark.parametrize("seed", daily(range(20), 2))
 def test_topics_lose_and_double_only_what_the_table_of_guarantees_allows(seed: int, is_kept: bool):
-    broken = History(seed, is_kept=is_kept).broken_promises()
-    if (seed, is_kept, broken) == (12, True, ["function-b-at_most_once: no gap"]):
-        pytest.xfail("a new subscriber of a kept topic sees no gap until one of its reports has reached the topic")
-    assert broken == []
+    assert History(seed, is_kept=is_kept).broken_promises() == []
+
+
+@pytest.mark.thorough
+def test_deliveries_that_are_late_at_nearly_the_same_moment_do_not_keep_the_event_loop_busy():
+    assert History(436, is_kept=False).broken_promises() == []
 
 
 async def kept_topics(sim: Simulation) -> Any:

@@ -825,6 +825,11 @@ def test_grains_that_subscribe_anew_get_the_old_messages_also_if_the_outbox_to_t
     assert [[message.value for message, _ in inbox[user.identity]] for user in users] == [[0, 0, 1]] * len(users)
 
 
+def new_subscription_waits(cluster: Cluster) -> bool:
+    """True if the delivery that announces a subscription waits behind earlier ones."""
+    return any(delivery.is_first for queue in cluster.pubsub._runtime.delivery.busy for delivery, _, _ in queue._queue)
+
+
 async def test_a_grain_that_subscribes_anew_gets_the_old_messages_also_if_an_earlier_delivery_still_waits_for_it():
     got, go = list[int](), asyncio.Event()
 
@@ -842,7 +847,7 @@ async def test_a_grain_that_subscribes_anew_gets_the_old_messages_also_if_an_ear
         await until(lambda: delivery.lag == 2)  # its time was over, so it has come again
         await cluster.unsubscribe("kept", slow)
         await cluster.subscribe("kept", slow, guarantee="at_least_once", start="first")
-        await until(lambda: delivery.lag > 2)
+        await until(lambda: new_subscription_waits(cluster))
 
         go.set()
         await cluster.publisher().publish("kept", 2, wait_for="delivered")
@@ -867,7 +872,7 @@ async def test_an_actor_that_subscribes_anew_gets_the_old_messages_also_if_an_ea
         await until(lambda: delivery.lag == 2)  # its time was over, so it has come again
         await cluster.unsubscribe("kept", pid)
         await cluster.subscribe("kept", pid, guarantee="at_least_once", start="first")
-        await until(lambda: delivery.lag > 2)
+        await until(lambda: new_subscription_waits(cluster))
 
         go.set()
         await cluster.publisher().publish("kept", 2, wait_for="delivered")
@@ -875,7 +880,7 @@ async def test_an_actor_that_subscribes_anew_gets_the_old_messages_also_if_an_ea
         assert got[-3:] == [0, 1, 2]
 
 
-async def test_a_grain_that_subscribes_anew_gets_the_old_messages_also_if_its_queue_was_full_at_first():
+async def test_a_grain_that_subscribes_anew_gets_the_old_messages_also_if_its_queue_has_no_room_for_them():
     got, go = list[int](), asyncio.Event()
 
     class Slow(Grain):
@@ -893,7 +898,7 @@ async def test_a_grain_that_subscribes_anew_gets_the_old_messages_also_if_its_qu
         await until(lambda: delivery.lag == 2)  # its time was over, so it has come again
         await cluster.unsubscribe("kept", slow)
         await cluster.subscribe("kept", slow, guarantee="at_least_once", start="first")
-        await until(lambda: delivery.lag == 3)  # two messages were refused, and the first has come alone
+        await until(lambda: new_subscription_waits(cluster))
 
         go.set()
         await cluster.publisher().publish("kept", 2, wait_for="delivered")
@@ -924,7 +929,7 @@ async def test_a_grain_that_subscribes_anew_gets_the_old_messages_also_if_anothe
         await until(lambda: runtime.delivery.lag == 1)
         await cluster.unsubscribe("kept", slow)
         await cluster.subscribe("kept", slow, guarantee="at_least_once", start="first")
-        await until(lambda: runtime.delivery.lag == 2)
+        await until(lambda: new_subscription_waits(cluster))
         publishing = asyncio.ensure_future(cluster.grain(Slow, "bob").publish(4))
         await until(lambda: len(runtime.fan_outs["kept"]._under_way) == 4)  # two of them look for a cycle
 
