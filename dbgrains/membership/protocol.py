@@ -688,7 +688,8 @@ class Membership:
         horizon = now - self._config.gossip.forget_after_s
         gone = set()
         for id_ in self.state:
-            if id_ != self.my_id and id_ not in self.view:
+            # An old list would bring back a member of which it was forgotten that it has left.
+            if id_ != self.my_id and id_ not in self.view and id_ not in self._listed:
                 known = self.watched.get(id_)
                 if known is None or known.heard_at < horizon:
                     gone.add(id_)

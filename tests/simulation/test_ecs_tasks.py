@@ -160,6 +160,30 @@ def test_a_task_starts_no_grain_of_a_member_that_answers_and_has_an_older_list(m
     assert not list(one_at_a_time(sim.history))
 
 
+def test_an_old_list_does_not_bring_back_a_member_that_has_left(monkeypatch):
+    tasks = Task.tasks
+
+    def refused_to_b(task: Task) -> AsyncIterator[tuple[str, dict[str, str]]]:
+        if task.task_arn == "task-1":
+            raise StorageUnavailableError("ecs: too many calls")
+        return tasks(task)
+
+    async def story(sim: Simulation) -> None:
+        a, b, c = [await sim.add_member(name) for name in "abc"]
+        await sim.sleep(8)
+        monkeypatch.setattr(Task, "tasks", refused_to_b)
+        await c.leave()
+        await sim.sleep(sim.stage.config.gossip.forget_after_s + 10)
+
+        d = await sim.add_member("d")
+
+        await asyncio.gather(*(d.request(f"g{number}", KIND, ACT, 8) for number in range(24)))
+        assert {member.id for member in b.cluster.members} == {a.id, b.id, d.id}
+
+    with quiet():
+        simulation(monkeypatch, [2] * 4, PartitionIdentityLookup).run(story)
+
+
 def test_a_member_that_looks_often_is_not_lost_before_ecs_shows_its_tags(monkeypatch):
     async def story(sim: Simulation) -> None:
         await sim.open_database()
