@@ -73,7 +73,7 @@ class ConsistentHashIdentityLookup(HandoverLookup):
         owner = tenure.now.owner_of(identity.kind, identity.identity)
         if owner is not None and owner.id != tenure.me:
             return Elsewhere(owner.id, owner.address)
-        if owner is None or not handover.may_act or not tenure.settled(identity.kind, identity.identity):
+        if owner is None or not handover.may_act or not handover.settled(identity.kind, identity.identity):
             return handover.later()
         self._last_token = token = next_token(self._last_token, tenure.now.view)
         return Granted(token, services.registration)

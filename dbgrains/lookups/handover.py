@@ -11,7 +11,9 @@ side by side, until the next view makes it begin again:
 
 Some providers can't put their lists of members in an order (`services.orders_views` is false). Then the handover is
 best effort: members agree by the content of their lists, and a member that does not answer for `lease.ttl_s` is given
-up. One that answers that it runs grains by another list is waited for: the lists will agree.
+up. One that answers that it runs grains is waited for. A member that leaves is out of the lists before its grains have
+ended, and they may call other grains meanwhile. So it is asked about each identity for which a request waits. Members
+that have joined since then hear of it from the others.
 
 `OwnerLookup` computes the owner of an identity, and asks it where the identity is active.
 """
@@ -20,7 +22,8 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from typing import Any, Final, Protocol
 
 from google.protobuf.message import Message
@@ -36,6 +39,7 @@ from dbgrains.lookups.handover_codec import (
     HeldIdentity,
     chunk_to_wire,
     identities_from_wire,
+    identities_to_wire,
     piece_from_wire,
     tag_from_wire,
     tag_to_wire,
@@ -116,7 +120,7 @@ class Handover:
         self._holdings = holdings
         self._log = log.bind(cluster=services.cluster_name, member=services.member.id)
         self._tasks = TaskSet(self._log, "handover failed")
-        self._sender = HandoverSender(services, holdings, self._tasks)
+        self._sender = HandoverSender(services, holdings, self._tasks, lambda: self._departed)
         self._waiting = WaitingRequests()
         self._pull = pull
         self._handlers: dict[type[Message], Callable[[Any], object]] = {
@@ -128,8 +132,12 @@ class Handover:
         """The last view as of which each member has told us everything."""
         self._departed: dict[str, Member] = {}
         """Members that were left out of the list and may still hold something. Only where views have no order."""
-        self._disagreed_at: dict[str, float] = {}
-        """Time of the last answer of each member that runs grains by another list. Only where views have no order."""
+        self._wanted: dict[HeldIdentity, None] = {}
+        """Identities about which the departed members are asked in the next round."""
+        self._ended: dict[str, set[HeldIdentity]] = {}
+        """Identities that each departed member does not run, by its answers."""
+        self._answered_at: dict[str, float] = {}
+        """Time of the last answer of each member that is worth waiting for. Counts only where views have no order."""
         self._prepared = False
         self._pulled: set[str] = set()
         self._stopped = False
@@ -201,6 +209,22 @@ class Handover:
         """True if a member that is not in the view may still run activations. Never true where views have an order."""
         return member_id in self._departed
 
+    def may_still_run(self, member_id: str, kind: str, identity: str) -> bool:
+        """True if a member that is not in the view may still run this identity. Then it is asked about it soon."""
+        wanted = HeldIdentity(kind, identity)
+        if member_id not in self._departed or wanted in self._ended.get(member_id, ()):
+            return False
+        self._wanted[wanted] = None
+        return True
+
+    def settled(self, kind: str, identity: str) -> bool:
+        """True if this member owns the identity, and knows of each member whether it runs it."""
+        tenure = self.tenure
+        return tenure.settled(kind, identity) or (
+            tenure.owns(kind, identity)
+            and all(id in self._departed and not self.may_still_run(id, kind, identity) for id in tenure.missing)
+        )
+
     @property
     def may_act(self) -> bool:
         """True if this member is certainly still in the list. While it may not be, it starts no activation."""
@@ -248,7 +272,9 @@ class Handover:
         self._prepared = False
         self._progress.clear()
         self._pulled.clear()
-        self._disagreed_at.clear()
+        self._answered_at.clear()
+        self._wanted.clear()
+        self._ended.clear()
         self._had_all = {id: tag for id, tag in self._had_all.items() if id in view}
         self._began = self.services.clock.now()
         self._holdings.installed(self.tenure, was.now)
@@ -295,15 +321,20 @@ class Handover:
                 return
             if not self.services.orders_views:
                 since = self.services.clock.now() - self.services.config.lease.ttl_s
-                if silent := frozenset(id for id in missing if self._disagreed_at.get(id, self._began) < since):
+                if silent := frozenset(id for id in missing if self._answered_at.get(id, self._began) < since):
                     self._give_up(silent)
                     missing -= silent
             members = [m for id in sorted(missing) if (m := tenure.now.view.topology.get(id) or self._departed.get(id))]
-            await asyncio.gather(*(self._remind(member, tenure) for member in members))
+            wanted, self._wanted = list(self._wanted), {}
+            parts = [wanted[at : at + CHUNK_COUNT_MAX] for at in range(0, len(wanted), CHUNK_COUNT_MAX)] or [[]]
+            questions = [(m, part) for m in members for part in (parts if m.id in self._departed else [[]])]
+            await asyncio.gather(*(self._remind(member, tenure, part) for member, part in questions))
             pause_s = min(PAUSE_MAX_S, max(PAUSE_MIN_S, pause_s * 2))
 
-    async def _remind(self, member: Member, tenure: Tenure) -> None:
+    async def _remind(self, member: Member, tenure: Tenure, wanted: Sequence[HeldIdentity]) -> None:
         pull = Pull(view=tag_to_wire(tenure.now.view.tag), member_id=tenure.me)
+        if wanted:
+            pull.wanted.CopyFrom(identities_to_wire(wanted))
         departed = member.id in self._departed
         try:
             reply = await self.services.ask(member, SERVICE, pull, ANSWER_TIMEOUT_S)
@@ -317,10 +348,22 @@ class Handover:
                 return
             if departed and reply.idle:
                 self._gone(member)
+            elif departed and reply.has_left:
+                self._answered_at[member.id] = self.services.clock.now()
+                self._ended.setdefault(member.id, set()).update(wanted[row] for row in reply.ended if row < len(wanted))
+                self._waiting.wake()
             elif PieceVerdict(reply.verdict) is PieceVerdict.OLDER:
                 self.services.refresh_view()
-            elif PieceVerdict(reply.verdict) is PieceVerdict.DIFFERENT and not reply.idle and not departed:
-                self._disagreed_at[member.id] = self.services.clock.now()
+            elif not reply.idle and not departed:
+                self._answered_at[member.id] = self.services.clock.now()
+
+    def _heard_of_departed(self, addresses: Mapping[str, str]) -> None:
+        """Wait also for members that left the list of another one before this member knew them."""
+        for id, address in sorted(addresses.items()):
+            if id not in self.tenure.now.view and id not in self._departed and id not in self._had_all:
+                self._departed[id] = Member(id, address)
+                self._answered_at[id] = self.services.clock.now()
+                self.tenure = replace(self.tenure, missing=self.tenure.missing | {id})
 
     def _gone(self, member: Member) -> None:
         """Take note that a member that was left out of the list holds nothing any more."""
@@ -371,6 +414,8 @@ class Handover:
             self._progress[piece.source] = taken.progress
         if taken.verdict is PieceVerdict.ACCEPTED:
             superseded = self._holdings.take(piece.source, rows)
+            if piece.source in self.tenure.missing and not self.services.orders_views:
+                self._heard_of_departed(chunk.departed)
             if piece.last:
                 self._heard_all(piece.source)
         elif taken.verdict is PieceVerdict.NEWER:
@@ -393,7 +438,12 @@ class Handover:
         elif verdict is PieceVerdict.NEWER:
             self.services.refresh_view()
         idle = not self.services.orders_views and next(iter(self.services.activations()), None) is None
-        return PullReply(verdict=verdict.value, idle=idle)  # type: ignore[arg-type]
+        reply = PullReply(verdict=verdict.value, idle=idle)  # type: ignore[arg-type]
+        if not self.services.orders_views and not self.tenure.is_member:
+            reply.has_left = True
+            names = [ClusterIdentity(one.kind, one.identity) for one in identities_from_wire(pull.wanted)]
+            reply.ended.extend(row for row, name in enumerate(names) if self.services.find_activation(name) is None)
+        return reply
 
     def _age_s(self) -> float:
         return self.services.clock.now() - self._began
@@ -410,8 +460,11 @@ class HandoverSender:
     it needs everything.
     """
 
-    def __init__(self, services: ClusterServices, holdings: Holdings, tasks: TaskSet) -> None:
+    def __init__(
+        self, services: ClusterServices, holdings: Holdings, tasks: TaskSet, departed: Callable[[], dict[str, Member]]
+    ) -> None:
         self.bytes_sent = 0
+        self._departed = departed
         self._services = services
         self._holdings = holdings
         self._tasks = tasks
@@ -468,6 +521,7 @@ class HandoverSender:
         chunk = chunk_to_wire(
             piece, [HeldIdentity(n.kind, n.identity, a.token) for n, a in zip(names, part, strict=True)]
         )
+        chunk.departed.update({id: one.address for id, one in self._departed().items()})
         self.bytes_sent += chunk.ByteSize()
         try:
             reply = await self._services.ask(member, SERVICE, chunk, ANSWER_TIMEOUT_S)

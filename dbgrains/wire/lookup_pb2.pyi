@@ -55,7 +55,14 @@ class Identities(_message.Message):
     def __init__(self, kinds: _Optional[_Iterable[str]] = ..., kind_rows: _Optional[_Iterable[int]] = ..., names: _Optional[_Iterable[str]] = ..., tokens: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class Chunk(_message.Message):
-    __slots__ = ("view", "member_id", "session", "number", "last", "since", "held")
+    __slots__ = ("view", "member_id", "session", "number", "last", "since", "held", "departed")
+    class DepartedEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: str
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
     VIEW_FIELD_NUMBER: _ClassVar[int]
     MEMBER_ID_FIELD_NUMBER: _ClassVar[int]
     SESSION_FIELD_NUMBER: _ClassVar[int]
@@ -63,6 +70,7 @@ class Chunk(_message.Message):
     LAST_FIELD_NUMBER: _ClassVar[int]
     SINCE_FIELD_NUMBER: _ClassVar[int]
     HELD_FIELD_NUMBER: _ClassVar[int]
+    DEPARTED_FIELD_NUMBER: _ClassVar[int]
     view: ViewTag
     member_id: str
     session: int
@@ -70,7 +78,8 @@ class Chunk(_message.Message):
     last: bool
     since: ViewTag
     held: Identities
-    def __init__(self, view: _Optional[_Union[ViewTag, _Mapping]] = ..., member_id: _Optional[str] = ..., session: _Optional[int] = ..., number: _Optional[int] = ..., last: bool = ..., since: _Optional[_Union[ViewTag, _Mapping]] = ..., held: _Optional[_Union[Identities, _Mapping]] = ...) -> None: ...
+    departed: _containers.ScalarMap[str, str]
+    def __init__(self, view: _Optional[_Union[ViewTag, _Mapping]] = ..., member_id: _Optional[str] = ..., session: _Optional[int] = ..., number: _Optional[int] = ..., last: bool = ..., since: _Optional[_Union[ViewTag, _Mapping]] = ..., held: _Optional[_Union[Identities, _Mapping]] = ..., departed: _Optional[_Mapping[str, str]] = ...) -> None: ...
 
 class ChunkReply(_message.Message):
     __slots__ = ("verdict", "expected", "superseded")
@@ -83,20 +92,26 @@ class ChunkReply(_message.Message):
     def __init__(self, verdict: _Optional[_Union[Verdict, str]] = ..., expected: _Optional[int] = ..., superseded: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class Pull(_message.Message):
-    __slots__ = ("view", "member_id")
+    __slots__ = ("view", "member_id", "wanted")
     VIEW_FIELD_NUMBER: _ClassVar[int]
     MEMBER_ID_FIELD_NUMBER: _ClassVar[int]
+    WANTED_FIELD_NUMBER: _ClassVar[int]
     view: ViewTag
     member_id: str
-    def __init__(self, view: _Optional[_Union[ViewTag, _Mapping]] = ..., member_id: _Optional[str] = ...) -> None: ...
+    wanted: Identities
+    def __init__(self, view: _Optional[_Union[ViewTag, _Mapping]] = ..., member_id: _Optional[str] = ..., wanted: _Optional[_Union[Identities, _Mapping]] = ...) -> None: ...
 
 class PullReply(_message.Message):
-    __slots__ = ("verdict", "idle")
+    __slots__ = ("verdict", "idle", "has_left", "ended")
     VERDICT_FIELD_NUMBER: _ClassVar[int]
     IDLE_FIELD_NUMBER: _ClassVar[int]
+    HAS_LEFT_FIELD_NUMBER: _ClassVar[int]
+    ENDED_FIELD_NUMBER: _ClassVar[int]
     verdict: Verdict
     idle: bool
-    def __init__(self, verdict: _Optional[_Union[Verdict, str]] = ..., idle: bool = ...) -> None: ...
+    has_left: bool
+    ended: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, verdict: _Optional[_Union[Verdict, str]] = ..., idle: bool = ..., has_left: bool = ..., ended: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class Find(_message.Message):
     __slots__ = ("kind", "identity")

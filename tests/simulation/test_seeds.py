@@ -15,7 +15,7 @@ from dbgrains.testing.simulation.checkers import one_at_a_time
 from dbgrains.testing.simulation.simulation import SimulatedMember, Simulation, simulated_config
 from dbgrains.testing.simulation.storm import quiet
 from dbgrains.testing.simulation.timeline import SimulatedProcess, Timeline
-from tests.simulation.scenes import ACT, KIND, LEASE, STAGE
+from tests.simulation.scenes import ACT, KIND, LEASE, STAGE, Tell
 
 CONFIG = replace(STAGE.config, gossip=replace(STAGE.config.gossip, forget_after_s=5.0))
 
@@ -108,6 +108,53 @@ def test_the_only_seed_starts_no_grain_that_runs_elsewhere_when_it_is_restarted(
         await sim.sleep(1)
 
     sim = Simulation(replace(SEEDED, config=simulated_config(LeaseConfig()), lookup=lambda *_: lookup()))
+    with quiet():
+        sim.run(story)
+
+    assert not list(one_at_a_time(sim.history))
+
+
+@pytest.mark.parametrize("lookup", [PartitionIdentityLookup, ConsistentHashIdentityLookup])
+@pytest.mark.parametrize(
+    ("turn_s", "called_after_s", "caller"), [(9, 6.5, "b"), (4, 0.5, "new")], ids=["for long", "and another one joins"]
+)
+def test_no_grain_starts_while_it_is_in_a_turn_on_a_member_that_leaves(lookup, turn_s, called_after_s, caller):
+    async def story(sim: Simulation) -> None:
+        a, _, c = [await sim.add_member(name) for name in "abc"]
+        await sim.sleep(3)
+        await asyncio.gather(*(a.request(f"g{number}", KIND, ACT, 5) for number in range(30)))
+        names = list(c.active(KIND))
+        turns = asyncio.gather(*(a.request(name, KIND, Tell(turn_s, timeout_s=2), 20) for name in names))
+        await sim.sleep(0.2)
+
+        leaving = asyncio.ensure_future(c.leave())
+        await sim.sleep(called_after_s)
+        member = sim.member(caller) or await sim.add_member(caller)
+        again = asyncio.gather(*(member.request(name, KIND, ACT, 15) for name in names))
+        await asyncio.gather(*(member.request(f"other{number}", KIND, ACT, 2) for number in range(30)))
+        assert not turns.done()  # other grains have not waited for them
+        await asyncio.gather(turns, again, leaving)
+
+    config = replace(simulated_config(LeaseConfig()), shutdown_timeout_s=15)
+    sim = Simulation(replace(SEEDED, config=config, lookup=lambda *_: lookup()))
+    with quiet():
+        sim.run(story)
+
+    assert not list(one_at_a_time(sim.history))
+
+
+def test_a_new_owner_waits_for_a_turn_that_is_longer_than_the_lease():
+    async def story(sim: Simulation) -> None:
+        first = await sim.add_member("a")
+        await asyncio.gather(*(first.request(f"g{number}", KIND, ACT, 5) for number in range(12)))
+        turns = [asyncio.ensure_future(first.request(f"g{number}", KIND, Tell(4.5), 20)) for number in range(12)]
+
+        second = await sim.add_member("b")
+        await asyncio.gather(*(second.request(f"g{number}", KIND, ACT, 15) for number in range(12)))
+        await asyncio.gather(*turns, return_exceptions=True)
+
+    config = simulated_config(LeaseConfig.fast())
+    sim = Simulation(replace(SEEDED, config=config, lookup=lambda *_: ConsistentHashIdentityLookup()))
     with quiet():
         sim.run(story)
 

@@ -68,14 +68,14 @@ class Directory:
         """Decide whether `member_id`, which has no activation of the identity, may start one."""
         handover = self._handover
         tenure = handover.tenure
-        if not handover.may_act or not tenure.settled(kind, identity):
+        if not handover.may_act or not handover.settled(kind, identity):
             return Later(handover.again_s, handover.why_not_settled())
         entry = self._get(kind, identity)
         if entry is not None and entry.member_id != member_id:
             member = tenure.now.view.topology.get(entry.member_id)
             if member is not None:
                 return Elsewhere(member.id, member.address)
-            if handover.may_still_hold(entry.member_id):
+            if handover.may_still_run(entry.member_id, kind, identity):
                 return Later(handover.again_s, f"{entry.member_id} left the list of members, and may still run it")
         self._last_token = token = next_token(self._last_token, tenure.now.view)
         self._layers[-1].put(kind, identity, DirectoryEntry(member_id, token))
