@@ -112,22 +112,25 @@ class FailureReports:
         dead_letters = self._runtime.dead_letters
         assert dead_letters is not None, "topics run between start and detach"
         sequence, batch, offset = part
-        for number in range(count):
-            may_have_run = sequence + number <= subscriber.unsure_until
-            outcome = Outcome.RAN if ran else Outcome.MAY_HAVE_RUN if may_have_run else Outcome.NOT_STARTED
-            dead_letters.take(
-                TopicDeadLetter(
-                    self.topic,
-                    self.epoch,
-                    sequence + number,
-                    subscriber.key,
-                    max(1, subscriber.attempts),
-                    error_type,
-                    text,
-                    batch.content.part(offset + number, offset + number + 1),
-                    outcome,
+        begun = count if ran else min(count, max(0, subscriber.unsure_until + 1 - sequence))
+        for start, stop, outcome in (
+            (0, begun, Outcome.RAN if ran else Outcome.MAY_HAVE_RUN),
+            (begun, count, Outcome.NOT_STARTED),
+        ):
+            if start < stop:
+                dead_letters.take(
+                    TopicDeadLetter(
+                        self.topic,
+                        self.epoch,
+                        sequence + start,
+                        subscriber.key,
+                        max(1, subscriber.attempts),
+                        error_type,
+                        text,
+                        batch.content.part(offset + start, offset + stop),
+                        outcome,
+                    )
                 )
-            )
 
 
 class Backlog(FailureReports):

@@ -7,65 +7,116 @@ a message, the message is logged and dropped.
 from __future__ import annotations
 
 import asyncio
+from collections import deque
+from contextlib import suppress
+from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
 from dbgrains.actor.failure_text import text_of
 from dbgrains.config import BatchingProducerConfig
 from dbgrains.config.topics import PublishingErrorDecision, PubSubBatch
-from dbgrains.errors import ProducerQueueFullError, ProducerStoppedError
+from dbgrains.errors import ProducerStoppedError
+from dbgrains.pubsub.messages import TopicDeadLetter
 from dbgrains.pubsub.producer import BatchingProducer
 
 if TYPE_CHECKING:
-    from dbgrains.pubsub.messages import TopicDeadLetter
     from dbgrains.pubsub.publisher import Publisher
     from dbgrains.pubsub.runtime import TopicRuntime
 
 ATTEMPTS_MAX: Final = 5
 PAUSE_S: Final = 0.2
 
+WAITING_COUNT_MAX: Final = 1_000_000
+"""Dead letters that wait in one process: as many as a hundred subscribers can be behind."""
+
+WAITING_BYTES_MAX: Final = 256 * 1024 * 1024
+
 
 class DeadLetterPublisher:
-    """Gives the dead letters of all topics of a process to one producer."""
+    """Gives the dead letters of all topics of a process to one producer, as fast as that publishes them.
+
+    Subscribers that are gone leave thousands in one step. These wait as they came, several messages in one letter.
+    """
 
     def __init__(self, runtime: TopicRuntime, publisher: Publisher) -> None:
         self._topic = runtime.config.dead_letter_topic
         self._runtime = runtime
+        self._publisher = publisher
         config = BatchingProducerConfig(on_error=self._decide)
         self._producer = BatchingProducer(runtime.system, publisher, self._topic, config)
+        self._waiting: deque[TopicDeadLetter | asyncio.Future[None]] = deque()
+        """Letters that the producer has not taken, and futures that are done when all before them have ended."""
+        self._count = self._bytes = 0
         self._last: asyncio.Future[int] | None = None
-        """The last dead letter that was taken. All others are published before it."""
+        """The last dead letter that the producer has taken. All others are published before it."""
 
-    def take(self, letter: TopicDeadLetter) -> None:
-        """Publish a dead letter soon. While too many wait, it is logged and dropped."""
-        self._runtime.statistics.dead_lettered += 1
-        if letter.topic == self._topic:
+    def take(self, letters: TopicDeadLetter) -> None:
+        """Publish a dead letter for each message in `letters` soon. While too many wait they are logged and dropped."""
+        count = len(letters.content)
+        self._runtime.statistics.dead_lettered += count
+        if letters.topic == self._topic:
             return
-        try:
-            produced = self._producer.produce(letter)
-        except (ProducerQueueFullError, ProducerStoppedError) as error:
-            self._log_loss(letter.topic, 1, error)
-            return
-        if produced.done():  # it can't travel
-            self._log_loss(letter.topic, 1, produced.exception())
+        if self._producer.is_stopped:
+            self._log_loss(letters.topic, count, "the member has left")
+        elif self._count >= WAITING_COUNT_MAX or self._bytes >= WAITING_BYTES_MAX:
+            self._log_loss(letters.topic, count, f"{self._count} dead letters with {self._bytes} bytes wait already")
         else:
-            self._last = produced
+            self._count += count
+            self._bytes += letters.content.size_bytes
+            self._waiting.append(letters)
+            if len(self._waiting) == 1:
+                self._runtime.run(self._produce_all(), "dead letters")
+
+    async def _produce_all(self) -> None:
+        with suppress(ProducerStoppedError):  # `close` has logged what is left
+            while self._waiting:
+                first = self._waiting[0]
+                if isinstance(first, TopicDeadLetter):
+                    await self._produce(first)
+                else:
+                    self._end_after_last(first)
+                self._waiting.popleft()
+
+    async def _produce(self, letters: TopicDeadLetter) -> None:
+        for place in range(len(letters.content)):
+            await self._publisher.turn()
+            letter = replace(letters, sequence=letters.sequence + place, content=letters.content.part(place, place + 1))
+            produced = await self._producer.produce_wait(letter)
+            self._count -= 1
+            if produced.done() and (error := produced.exception()) is not None:  # it can't travel
+                self._log_loss(letters.topic, 1, text_of(error))
+            else:
+                self._last = produced
+        self._bytes -= letters.content.size_bytes
+
+    def _end_after_last(self, ended: asyncio.Future[None]) -> None:
+        if self._last is None:
+            ended.set_result(None)
+        else:
+            self._last.add_done_callback(lambda _: ended.set_result(None))
 
     def _decide(self, retries: int, error: Exception, batch: PubSubBatch) -> PublishingErrorDecision:
         if retries + 1 < ATTEMPTS_MAX:
             return PublishingErrorDecision.retry_batch_after(PAUSE_S * 2**retries)
-        self._log_loss(self._topic, len(batch.messages), error)
+        self._log_loss(self._topic, len(batch.messages), text_of(error))
         return PublishingErrorDecision.FAIL_BATCH_AND_CONTINUE
 
-    def _log_loss(self, topic: str, count: int, error: BaseException | None) -> None:
-        about = {"topic": topic, "count": count, "text": "" if error is None else text_of(error)}
+    def _log_loss(self, topic: str, count: int, text: str) -> None:
+        about = {"topic": topic, "count": count, "text": text}
         self._runtime.summary.error("dead letters lost", about, member=self._runtime.system.id)
 
     async def emptied(self, timeout_s: float) -> None:
-        """Wait until all are published, but not long."""
-        if self._last is not None:
-            await asyncio.wait((self._last,), timeout=timeout_s)
+        """Wait until all that were taken so far are published, but not long."""
+        ended: asyncio.Future[None] = self._runtime.system.loop.create_future()
+        if self._waiting:
+            self._waiting.append(ended)
+        else:
+            self._end_after_last(ended)
+        await asyncio.wait((ended,), timeout=timeout_s)
 
     async def close(self) -> None:
+        if left := self._count + self._producer.waiting_count:
+            self._log_loss(self._topic, left, "the member has left")
         await self._producer.aclose(0.0)
 
     def __repr__(self) -> str:

@@ -7,11 +7,13 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
+from structlog.testing import capture_logs
 
 from dbgrains import ClusterIdentity, ClusterKind, Props
 from dbgrains.actor.slices import Slices
 from dbgrains.config import TopicsConfig
 from dbgrains.errors import ActorFailedError, Outcome, RequestTimeoutError, TopicOverloadedError
+from dbgrains.pubsub import dead_letters
 from dbgrains.pubsub.delivery import Deliverer
 from dbgrains.pubsub.messages import TOPIC_KIND, Deliver, DeliveryReport, Publish, SubscriberFailing, TopicDeadLetter
 from dbgrains.pubsub.publisher import Publisher, WaitFor
@@ -489,6 +491,38 @@ async def test_dead_letters_that_are_too_large_for_one_batch_arrive_in_several()
         await member.publisher().publish_batch("news", [Chat("x" * 100_000)] * 20)
 
         await until(lambda: letters.count == 40)
+
+
+async def test_all_dead_letters_arrive_when_subscribers_leave_more_at_once_than_a_producer_takes():
+    async with alone() as cluster:
+        letters = Collector()
+        await cluster.subscribe("dead-letters", letters, guarantee="at_least_once")
+        for _ in range(3):
+            pid, _ = spawn_inbox(cluster)
+            await cluster.subscribe("news", pid, guarantee="at_least_once")
+            await cluster.system.root.stop_and_wait(pid)
+
+        await cluster.publisher().publish_batch("news", range(4_000))
+
+        await until(lambda: letters.count == 12_000)
+        assert [(one.sequence, one.message) for one in letters.messages] == list(enumerate(range(4_000), 1)) * 3
+
+
+async def test_dead_letters_beyond_the_bound_are_logged(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(dead_letters, "WAITING_COUNT_MAX", 3)
+    async with alone() as cluster:
+        letters = Collector()
+        await cluster.subscribe("dead-letters", letters)
+        for _ in range(2):
+            pid, _ = spawn_inbox(cluster)
+            await cluster.subscribe("news", pid, guarantee="at_least_once")
+            await cluster.system.root.stop_and_wait(pid)
+
+        with capture_logs() as logs:
+            await cluster.publisher().publish_batch("news", range(3), wait_for="delivered")
+
+        await until(lambda: letters.count == 3)
+        assert [line["count"] for line in logs if line["event"] == "dead letters lost"] == [3]
 
 
 async def test_dead_letters_go_on_after_an_error_that_is_not_of_dbgrains(monkeypatch: pytest.MonkeyPatch):
