@@ -129,6 +129,22 @@ async def test_one_way_calls_that_a_leaving_member_has_accepted_run_on_another_o
         assert Busy.notes == [0, 1, 2, 3]
 
 
+async def test_the_last_member_runs_the_one_way_calls_that_it_has_accepted_before_it_leaves():
+    notes = list[int]()
+
+    class Slow(Grain):
+        @oneway
+        async def note(self, number: int) -> None:
+            await asyncio.sleep(0.001)
+            notes.append(number)
+
+    async with Cluster("shop", kinds=[Slow]) as cluster:
+        for number in range(20):
+            await cluster.grain(Slow, "s").note(number)
+
+    assert notes == list(range(20))
+
+
 async def test_calls_that_a_grain_makes_at_once_start_in_order_whether_they_are_one_way_or_not():
     async with cluster_of(2, kinds=[Auction, Busy]) as cluster:
         for receiver in "abcd":  # some of them run on the other member
