@@ -9,6 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from dbgrains.actor.message_copy import copied
 from dbgrains.actor.messages import Terminated, TerminatedWhy, Watch
 from dbgrains.actor.pid import PID
 from dbgrains.actor.process import Headers, Process, ReplyTo, Sender
@@ -64,7 +65,7 @@ class DeadLetters:
         self.count += 1
         self._log(target, message, error)
         if not isinstance(message, DeadLetter):  # a dead letter about a dead letter would never end
-            self._system.event_stream.publish(DeadLetter(target, message, sender, headers))
+            self._system.event_stream.publish(DeadLetter(target, copied(message), sender, headers))
         if isinstance(sender, ReplyTo):
             sender.fail(error if error is not None else NotHereError(f"no actor {target}; nothing was run"))
         elif sender is not None and not isinstance(message, DeadLetterResponse):

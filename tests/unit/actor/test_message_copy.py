@@ -20,6 +20,7 @@ from google.protobuf.struct_pb2 import Struct as ProtobufStruct
 from dbgrains import PID, Cluster, ClusterKind
 from dbgrains.actor.batching_mailbox import MessageBatch, batching
 from dbgrains.actor.context import Context
+from dbgrains.actor.dead_letter import DeadLetter
 from dbgrains.actor.message_copy import copied, is_fixed
 from dbgrains.actor.props import Props
 from dbgrains.actor.router import group
@@ -442,6 +443,18 @@ async def test_actors_and_async_handlers_get_events_as_they_were_published(syste
 
     await until(lambda: len(by_actor) == len(by_handler) == 3)
     assert by_actor == by_handler == [[0], [1], [2]]
+
+
+async def test_a_dead_letter_has_the_message_as_it_was_sent(system: ActorSystem):
+    letters: list[DeadLetter] = []
+    system.event_stream.subscribe(DeadLetter, letters.append)
+    line = Line("tea", 0)
+
+    for count in range(3):
+        line.count = count
+        system.root.send(system.pid_of("gone"), line)
+
+    assert [letter.message for letter in letters] == [Line("tea", count) for count in range(3)]
 
 
 async def test_headers_that_another_thread_sends_arrive_as_they_were(system: ActorSystem):
