@@ -25,9 +25,14 @@ T = TypeVar("T")
 LAST_MAX = 4
 KEYS = "abc"
 PATIENCE_S = 0.05
-"""Time after which a program gives a save up."""
+"""Time after which a program gives a save up, at the latest."""
 
 FAULTS = ("lost", "unanswered", "late", "given up", "given up after all")
+
+
+def patience_s(rng: random.Random) -> float:
+    """Some time limits are so short that they end at any moment of a save, as they do in a process that stood still."""
+    return rng.choice([0.0, 0.001]) if rng.random() < 0.15 else PATIENCE_S
 
 
 class FaultyStates:
@@ -166,7 +171,7 @@ class Notebook(Grain, listed=True):
     @reentrant
     async def note(self, key: str) -> None:
         """Count in place, beside other calls, and note `key` in the same step."""
-        async with asyncio.timeout(PATIENCE_S), atomic(self):
+        async with asyncio.timeout(patience_s(random.Random(key))), atomic(self):
             self.count.value += 1
             await self.count.save()
             await self.entries.put(key, self.count.value)
@@ -204,7 +209,7 @@ class Program:
         change = Change()
         outcome, self.is_connected = "saved", False
         try:
-            async with asyncio.timeout(PATIENCE_S):
+            async with asyncio.timeout(patience_s(self.random)):
                 await self._step(change, 0) if self.random.random() < 0.5 else await self._one(change)
         except (StorageUnavailableError, TimeoutError):
             outcome = "unknown"

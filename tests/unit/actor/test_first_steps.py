@@ -228,3 +228,31 @@ async def test_actors_that_call_each_other_from_their_first_steps_all_get_their_
     pids += [spawn(system, descend) for _ in range(100)]
 
     assert await system.root.request_async(pids[99], "99", 5.0) == 99
+
+
+async def test_a_turn_that_is_cancelled_before_its_new_worker_has_run_sees_the_cancellation(
+    system: ActorSystem,
+) -> None:
+    seen: list[type[BaseException]] = []
+
+    async def wait(context: Context) -> object:
+        if context.message == "start":
+            return "started"
+        task = asyncio.current_task()
+        assert task is not None
+        task.cancel()  # as `asyncio.timeout` does when the process has stood still
+        try:
+            await asyncio.Event().wait()
+        except BaseException as error:  # noqa: BLE001
+            task.uncancel()
+            seen.append(type(error))
+        await asyncio.sleep(0)
+        return "cleaned up"
+
+    pids = [spawn(system, wait) for _ in range(8)]  # more than there are workers
+    for pid in pids:
+        await system.root.request_async(pid, "start")
+
+    answers = await asyncio.gather(*(system.root.request_async(pid, "wait") for pid in pids), return_exceptions=True)
+
+    assert (seen, answers) == ([asyncio.CancelledError] * 8, ["cleaned up"] * 8)
