@@ -30,6 +30,9 @@ STOPPED_S = 0.5
 STOPPED = "stood still"
 """The property of a second run's reports that says for how long."""
 
+FIRST_FAILURE = "first failure"
+"""The property that says why the first run failed."""
+
 
 class StandstillWatch:
     """A thread that looks at two clocks: the wall's and this process's own."""
@@ -80,10 +83,12 @@ class SecondRuns:
         reports = runtestprotocol(item, log=False, nextitem=nextitem)
         stopped_s = self._watch.stopped_s - before_s
         if stopped_s > STOPPED_S and isinstance(item, pytest.Function) and any(report.failed for report in reports):
+            first = next(report.longreprtext for report in reports if report.failed)
+            reason = next((line[1:].strip() for line in reversed(first.splitlines()) if line.startswith("E ")), first)
             item._initrequest()  # what its fixtures gave is gone
             reports = runtestprotocol(item, log=False, nextitem=nextitem)
             for report in reports:
-                report.user_properties.append((STOPPED, stopped_s))
+                report.user_properties += [(STOPPED, stopped_s), (FIRST_FAILURE, reason)]
         for report in reports:
             item.ihook.pytest_runtest_logreport(report=report)
         item.ihook.pytest_runtest_logfinish(nodeid=item.nodeid, location=item.location)
@@ -96,12 +101,13 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
-    """Says which tests needed their second run."""
+    """Says which tests needed their second run, and why."""
     for reports in terminalreporter.stats.values():
         for report in reports:
             if isinstance(report, pytest.TestReport) and report.when == "call":
-                stopped_s = dict(report.user_properties).get(STOPPED)
-                if stopped_s is not None:
+                properties = dict(report.user_properties)
+                if (stopped_s := properties.get(STOPPED)) is not None:
                     terminalreporter.write_line(
                         f"{report.nodeid}: run again, the machine stood still for {stopped_s:.1f} s: {report.outcome}"
                     )
+                    terminalreporter.write_line(f"  its first run failed with: {properties[FIRST_FAILURE]!s:.300}")

@@ -53,6 +53,7 @@ class TestSecondRuns:
 
         assert result.returncode == 0, result.stdout
         assert "test_inner.py::test_it: run again, the machine stood still for" in result.stdout
+        assert "its first run failed with: " in result.stdout
         assert (tmp_path / "runs").read_text() == "xx"
 
     def test_a_second_failure_counts(self, tmp_path: Path) -> None:
