@@ -13,7 +13,8 @@ Some providers can't put their lists of members in an order (`services.orders_vi
 best effort: members agree by the content of their lists, and a member that does not answer for `lease.ttl_s` is given
 up. One that answers that it runs grains is waited for. A member that leaves is out of the lists before its grains have
 ended, and they may call other grains meanwhile. So it is asked about each identity for which a request waits. Members
-that have joined since then hear of it from the others.
+that have joined since then hear of it from the others, and by gossip. A list may also change and change back on one
+member alone, so the others tell it again when it asks.
 
 `OwnerLookup` computes the owner of an identity, and asks it where the identity is active.
 """
@@ -32,7 +33,7 @@ from dbgrains.actor.task_set import TaskSet
 from dbgrains.cluster.interfaces import Activation, ClusterServices, Later, Placement
 from dbgrains.errors import MessageError, NotHereError, RequestError, SerializationError, UnreachableError
 from dbgrains.logger import get_logger
-from dbgrains.lookups.batching import ACTIVATIONS_PER_STEP
+from dbgrains.lookups.batching import ACTIVATIONS_PER_STEP, in_steps
 from dbgrains.lookups.handover_codec import (
     ANSWER_TIMEOUT_S,
     SERVICE,
@@ -63,6 +64,7 @@ from dbgrains.lookups.handover_rules import (
     take,
     told,
 )
+from dbgrains.membership.heartbeat import GossipKeys, MemberHeartbeat, MemberState
 from dbgrains.sansio.identity import ClusterIdentity
 from dbgrains.sansio.topology import NO_VIEW, Member, View, ViewTag
 from dbgrains.wire.lookup_pb2 import Chunk, ChunkReply, Find, Found, Pull, PullReply
@@ -266,6 +268,8 @@ class Handover:
             waits_for.add(was.me)
         if not self.services.orders_views:
             self._departed |= {m.id: m for m in was.now.view.topology.members if m.id not in view}
+            if not self.has_opened:
+                self._departed |= self._leaving_members()
             self._departed = {id: m for id, m in self._departed.items() if id not in view}
             waits_for |= self._departed.keys()
         self.tenure = install(was, view, frozenset(waits_for) if was.me in view else frozenset())
@@ -275,16 +279,22 @@ class Handover:
         self._answered_at.clear()
         self._wanted.clear()
         self._ended.clear()
-        self._had_all = {id: tag for id, tag in self._had_all.items() if id in view}
+        # An earlier view may come again where views have no order, and what was told for it is forgotten by then.
+        self._had_all = {id: tag for id, tag in self._had_all.items() if id in view and tag == was.now.view.tag}
         self._began = self.services.clock.now()
         self._holdings.installed(self.tenure, was.now)
         self._tasks.cancel()
-        self._sender.installed(view, was.now.view)
+        self._sender.installed(self.tenure.now, was.now.view)
         if self.tenure.is_member:
             self._tasks.spawn(self._hold(self.tenure, was.now), "handover as holder")
             self._tasks.spawn(self._own(self.tenure), "handover as owner")
         self.has_opened = self.has_opened or self._is_settled
         self._waiting.wake()
+
+    def _leaving_members(self) -> dict[str, Member]:
+        """Members that still end their grains, by gossip. A new member may never have had them in its list."""
+        beats = [beat for beat in self.services.said(GossipKeys.HEARTBEAT) if isinstance(beat, MemberHeartbeat)]
+        return {beat.member.id: beat.member for beat in beats if beat.state is MemberState.LEAVING}
 
     def _drop_what_may_act(self) -> None:
         """Drop activations whose gate is still open, after this member was left out of the list.
@@ -354,7 +364,7 @@ class Handover:
                 self._waiting.wake()
             elif PieceVerdict(reply.verdict) is PieceVerdict.OLDER:
                 self.services.refresh_view()
-            elif not reply.idle and not departed:
+            elif not reply.idle and not departed and (reply.tells or reply.verdict == PieceVerdict.DIFFERENT.value):
                 self._answered_at[member.id] = self.services.clock.now()
 
     def _heard_of_departed(self, addresses: Mapping[str, str]) -> None:
@@ -439,6 +449,7 @@ class Handover:
             self.services.refresh_view()
         idle = not self.services.orders_views and next(iter(self.services.activations()), None) is None
         reply = PullReply(verdict=verdict.value, idle=idle)  # type: ignore[arg-type]
+        reply.tells = not self.services.orders_views and verdict is PieceVerdict.ACCEPTED
         if not self.services.orders_views and not self.tenure.is_member:
             reply.has_left = True
             names = [ClusterIdentity(one.kind, one.identity) for one in identities_from_wire(pull.wanted)]
@@ -468,30 +479,35 @@ class HandoverSender:
         self._services = services
         self._holdings = holdings
         self._tasks = tasks
-        self._view = self._before = NO_VIEW
+        self._now = Ownership(NO_VIEW)
+        self._before = NO_VIEW
         self._told: dict[str, ViewTag] = {}
         """The last view as of which each member has received everything."""
         self._numbers = itertools.count(1)
         self._sessions: dict[str, asyncio.Task[None]] = {}
 
-    def installed(self, view: View, before: View) -> None:
+    def installed(self, now: Ownership, before: View) -> None:
         """Begin a new view. The sessions of the view before have been cancelled."""
-        self._view, self._before = view, before
-        self._told = {id: tag for id, tag in self._told.items() if id in view}
+        self._now, self._before = now, before
+        self._told = {id: tag for id, tag in self._told.items() if id in now.view}
         self._sessions.clear()
 
     def start_session(self, member: Member) -> None:
-        """Begin a session, unless one is running or the member has received everything."""
+        """Begin a session, unless one is running or the member has received everything.
+
+        Where views have no order, a member that asks again has had another view meanwhile, and is told again.
+        """
         task = self._sessions.get(member.id)
-        if self._told.get(member.id) != self._view.tag and (task is None or task.done()):
-            session = self._session(member, self._view, self._before)
+        is_told = self._services.orders_views and self._told.get(member.id) == self._now.view.tag
+        if not is_told and (task is None or task.done()):
+            session = self._session(member, self._now.view, self._before)
             self._sessions[member.id] = self._tasks.spawn(session, f"handover to {member.id}")
 
     async def _session(self, member: Member, view: View, before: View) -> None:
         """Send one member everything that belongs to its share now. Ends when the member has received it."""
         me, pause_s = self._services.member.id, PAUSE_MIN_S
         changes_only = member.id in before and self._told.pop(member.id, None) == before.tag
-        held = self._holdings.held_for(member.id, everything=not changes_only)
+        held = self._holdings.held_for(member.id, everything=False) if changes_only else await self._share_of(member)
         session, number = next(self._numbers), 0
         while True:
             end = (number + 1) * CHUNK_COUNT_MAX
@@ -508,13 +524,26 @@ class HandoverSender:
                     pause_s = PAUSE_MIN_S
                 case SendAll():
                     changes_only = False
-                    held = self._holdings.held_for(member.id, everything=True)
+                    held = await self._share_of(member)
                     session, number = next(self._numbers), 0
                 case SendAgain(refresh):
                     if refresh:
                         self._services.refresh_view()
                     await asyncio.sleep(spread(self._services, pause_s))
                     pause_s = min(PAUSE_MAX_S, pause_s * 2)
+
+    async def _share_of(self, member: Member) -> Sequence[Activation]:
+        """All activations here that `member` owns. Where it may be told again, also those newer than the view."""
+        if self._services.orders_views:
+            return self._holdings.held_for(member.id, everything=True)
+        held: list[Activation] = []
+        async for activations in in_steps(list(self._services.activations())):
+            for activation in activations:
+                name = activation.cluster_identity
+                owner = self._now.owner_of(name.kind, name.identity)
+                if owner is not None and owner.id == member.id:
+                    held.append(activation)
+        return held
 
     async def _send(self, member: Member, piece: Piece, part: Sequence[Activation]) -> Next:
         names = [activation.cluster_identity for activation in part]
@@ -538,7 +567,7 @@ class HandoverSender:
         return self._services.find_activation(activation.cluster_identity) is activation
 
     def __repr__(self) -> str:
-        return f"HandoverSender({self._view!r}, to={sorted(self._sessions)})"
+        return f"HandoverSender({self._now.view!r}, to={sorted(self._sessions)})"
 
 
 class WaitingRequests:

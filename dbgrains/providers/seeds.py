@@ -14,6 +14,9 @@ A seed that was restarted can't tell itself from the first member of a new clust
 member that knows the cluster waits until the members would have found it. Where the lookup decides by views, it joins
 after that time. Otherwise it joins at once, and stops after that time if the members have other settings.
 
+Where the lookup decides by views, a member also names those that join or leave. So a new member knows of all that may
+run grains, also if the one that it has asked leaves at once.
+
 Members have no common list, so this is no `OrderedProvider`. Use it with the database lookup, whose leases decide who
 may act.
 """
@@ -85,6 +88,8 @@ class SeedProvider:
         self._refreshing = RefreshLoop()
         self._answered: dict[str, tuple[Member, float]] = {}
         """The other members by id, and when they last answered."""
+        self._met: dict[str, Member] = {}
+        """Members that have asked or answered, until they give no answer. Only where the lookup decides by views."""
         self._found: dict[str, str] = {}
         """Id of the process that has answered at a seed's address. A member may advertise another address."""
         self._silent: dict[str, str] = {}
@@ -111,7 +116,7 @@ class SeedProvider:
         self._services = services
         self._alone_until = services.clock.now() + services.config.lease.ttl_s
         if not services.is_client:
-            services.serve(SERVICE, lambda question, asker: _introduce(services, waits=self._waits(services)))
+            services.serve(SERVICE, lambda question, asker: self._introduce(services, question, asker))
         try:
             await self._ask_all(services)
             is_seed = services.member.address in self._seed_addresses or services.member.id in self._found.values()
@@ -152,7 +157,8 @@ class SeedProvider:
         others = [member for member in services.topology.members if member.id != me]
         self._silent = {}
         self._strangers = {}
-        asking, asked = [*others, *await self._unknown_seeds(services, others)], {me}
+        known = self._met | {member.id: member for member in others}
+        asking, asked = [*known.values(), *await self._unknown_seeds(services, others)], {me}
         while asking:
             answers = await asyncio.gather(*(self._ask(services, one) for one in asking))
             named: dict[str, Member] = {}
@@ -160,6 +166,7 @@ class SeedProvider:
                 asked.add(one.id)
                 if isinstance(answer, str):
                     self._silent[one.address] = answer
+                    self._met.pop(one.id, None)
                     continue
                 id, members = answer
                 asked.add(id)
@@ -167,6 +174,8 @@ class SeedProvider:
                     self._found[one.address] = id
                 if id != me:
                     self._answered[id] = (members[id], services.clock.now())
+                    if services.uses_views:
+                        self._met[id] = members[id]
                 named |= members
             # Members that only others name are asked as well: what others say proves nothing, they may have it from us.
             asking = [member for id, member in named.items() if id not in asked]
@@ -215,8 +224,9 @@ class SeedProvider:
 
     async def _ask(self, services: ClusterServices, member: Member) -> tuple[str, dict[str, Member]] | str:
         """Id of the process that answers there, and the members that it knows; or the reason why there is none."""
+        question = {"member": _text_of(services.member)} if services.uses_views and not services.is_client else {}
         try:
-            answer = msgspec.convert(await services.ask(member, SERVICE, {}, TIMEOUT_S), _Introduction)
+            answer = msgspec.convert(await services.ask(member, SERVICE, question, TIMEOUT_S), _Introduction)
         except (DbgrainsError, msgspec.ValidationError) as error:
             is_stranger = isinstance(error, HandshakeRefusedError) and error.code is RefusalCode.CLUSTER
             if is_stranger and member.address in self._seed_addresses:
@@ -228,6 +238,15 @@ class SeedProvider:
         if not answer.waits:
             self._waits_until = -math.inf
         return answer.id, members
+
+    def _introduce(self, services: ClusterServices, question: object, asker: str | None) -> object:
+        """Say which member this is and which others it knows, and remember the one that asks."""
+        text = question.get("member") if isinstance(question, dict) else None
+        if asker is not None and asker != services.member.id and isinstance(text, str):
+            self._met |= read_members({asker: msgspec.Raw(text.encode())})[0]
+        members = self._met | {one.id: one for one in (*services.topology.members, services.member)}
+        described = {id: _text_of(member) for id, member in members.items()}
+        return msgspec.to_builtins(_Introduction(services.member.id, described, self._waits(services)))
 
     def __repr__(self) -> str:
         seen = "not started" if self._services is None else f"{len(self._reported or ())} members"
@@ -245,7 +264,5 @@ class _Introduction(msgspec.Struct, frozen=True):
     """True while it waits to be found: it may know none of the members that run grains."""
 
 
-def _introduce(services: ClusterServices, *, waits: bool) -> object:
-    members = {one.id: one for one in (*services.topology.members, services.member)}
-    described = {id: bytes(describe(member)).decode() for id, member in members.items()}
-    return msgspec.to_builtins(_Introduction(services.member.id, described, waits))
+def _text_of(member: Member) -> str:
+    return bytes(describe(member)).decode()

@@ -201,7 +201,7 @@ class SimulatedMember:
         raise NotImplementedError
 
     def said(self, key: str) -> list[object]:
-        raise NotImplementedError
+        return []
 
     def activations(self) -> list[Grain]:
         return list(self.active.values())

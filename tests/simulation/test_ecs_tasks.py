@@ -13,7 +13,7 @@ from dbgrains import ConsistentHashIdentityLookup, EcsProvider, LeaseConfig, Par
 from dbgrains.errors import StorageUnavailableError
 from dbgrains.providers.ecs import Ecs
 from dbgrains.testing.simulation.checkers import one_at_a_time
-from dbgrains.testing.simulation.simulation import Simulation, simulated_config
+from dbgrains.testing.simulation.simulation import SimulatedMember, Simulation, simulated_config
 from dbgrains.testing.simulation.storm import quiet
 from dbgrains.testing.simulation.timeline import SimulatedProcess, Timeline
 from tests.fake_ecs import Metadata, no_amazon
@@ -28,6 +28,8 @@ class LateEcs:
         self.timeline = timeline
         self.delays_s: list[float] = []
         self.shown: dict[str, dict[str, str]] = {}
+        self.missed: set[tuple[str, str]] = set()
+        """Pairs of tasks: the first one never looks while the second one is shown."""
 
     def provider(self, process: SimulatedProcess) -> EcsProvider:
         return EcsProvider()
@@ -50,7 +52,8 @@ class Task:
     async def tasks(self) -> AsyncIterator[tuple[str, dict[str, str]]]:
         await asyncio.sleep(0.05)
         for arn, tags in list(self.ecs.shown.items()):
-            yield arn, dict(tags)
+            if (self.task_arn, arn) not in self.ecs.missed:
+                yield arn, dict(tags)
 
     def close(self) -> None: ...
 
@@ -154,6 +157,40 @@ def test_a_task_starts_no_grain_of_a_member_that_answers_and_has_an_older_list(m
 
     monkeypatch.setattr(LateEcs, "provider", lambda *_: EcsProvider(poll_interval_s=15))
     sim = simulation(monkeypatch, [2] * 5, PartitionIdentityLookup)
+    with quiet():
+        sim.run(story)
+
+    assert not list(one_at_a_time(sim.history))
+
+
+@pytest.mark.parametrize("lookup", [PartitionIdentityLookup, ConsistentHashIdentityLookup])
+@pytest.mark.parametrize("one_leaves", [False, True], ids=["and nothing else", "and at once another one leaves"])
+def test_all_grains_answer_once_after_a_task_was_killed_that_only_one_member_listed(monkeypatch, lookup, one_leaves):
+    async def call_all(member: SimulatedMember, prefix: str) -> None:
+        await asyncio.gather(*(member.request(f"{prefix}{number}", KIND, ACT, 3) for number in range(60)))
+
+    async def story(sim: Simulation) -> None:
+        await call_all(await sim.add_member("a"), "g")
+        for name in "bc":
+            await sim.sleep(1.5)
+            await sim.add_member(name)
+        await sim.sleep(8)
+        a, b, c = sim.members
+
+        sim.registry.missed = {("task-0", "task-3"), ("task-2", "task-3")}
+        killed = await sim.add_member("d")
+        killed.crash()
+        await sim.until(lambda: len(b.cluster.members) == 4)
+        del sim.registry.shown["task-3"]
+        await sim.until(lambda: len(b.cluster.members) == 3)
+        if one_leaves:
+            await c.leave()
+
+        for member in (a, b):
+            await call_all(member, "g")
+            await call_all(member, "new")
+
+    sim = simulation(monkeypatch, [2] * 4, lookup)
     with quiet():
         sim.run(story)
 
