@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Callable, Coroutine, Generator
-from contextvars import copy_context
+from contextvars import Context, copy_context
 from functools import partial
 from types import coroutine
 from typing import Any, TypeVar
@@ -25,6 +25,17 @@ def is_cancelled() -> bool:
     """True if the current task itself was cancelled, and not only something that it awaits."""
     task = asyncio.current_task()
     return task is not None and task.cancelling() > 0
+
+
+def task_for_started(work: Coroutine[Any, Any, T], name: str, context: Context) -> asyncio.Task[T]:
+    """Return a task that goes on with a coroutine which has started.
+
+    The task factory of the event loop does not get it: those of tracing tools await it, which Python refuses.
+    """
+    loop = asyncio.get_running_loop()
+    if loop.get_task_factory() is None:
+        return loop.create_task(work, name=name, context=context)
+    return asyncio.Task(work, loop=loop, name=name, context=context)
 
 
 class TaskSet:
@@ -52,7 +63,7 @@ class TaskSet:
             rest.send(None)
         except StopIteration as end:
             rest = _result(end.value)
-        return self._add(asyncio.get_running_loop().create_task(rest, name=name, context=context))
+        return self._add(task_for_started(rest, name, context))
 
     def _add(self, task: asyncio.Task[T]) -> asyncio.Task[T]:
         self._tasks[task] = None
