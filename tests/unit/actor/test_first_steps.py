@@ -256,3 +256,23 @@ async def test_a_turn_that_is_cancelled_before_its_new_worker_has_run_sees_the_c
     answers = await asyncio.gather(*(system.root.request_async(pid, "wait") for pid in pids), return_exceptions=True)
 
     assert (seen, answers) == ([asyncio.CancelledError] * 8, ["cleaned up"] * 8)
+
+
+async def test_a_turn_that_cancels_its_task_and_returns_cancels_no_turn_of_another_actor(system: ActorSystem) -> None:
+    async def receive(context: Context) -> object:
+        if context.message == "cancel":
+            task = asyncio.current_task()
+            assert task is not None
+            task.cancel()
+        else:
+            await asyncio.sleep(0)
+        return context.message
+
+    pids = [spawn(system, receive) for _ in range(16)]  # more than there are workers
+    for pid in pids:
+        await system.root.request_async(pid, "start")
+    messages = ["cancel", "wait"] * 8
+
+    answers = await asyncio.gather(*map(system.root.request_async, pids, messages), return_exceptions=True)
+
+    assert answers == messages
