@@ -11,7 +11,8 @@ import datetime
 import decimal
 import enum
 import uuid
-from collections import deque
+from array import array
+from collections import UserDict, UserList, deque
 from copy import copy, deepcopy
 from dataclasses import fields
 from functools import lru_cache
@@ -78,7 +79,7 @@ def _copy(value: Any, copies: dict[int, Any]) -> Any:
     elif isinstance(value, dict):
         new = copies[id(value)] = copy(value)
         _copy_items(new, copies)
-    elif isinstance(value, set | bytearray):
+    elif isinstance(value, set | bytearray | array):
         new = copy(value)  # what is in a set can't change, or must not
     elif isinstance(value, tuple):
         items = [_copy(item, copies) for item in value]
@@ -86,7 +87,10 @@ def _copy(value: Any, copies: dict[int, Any]) -> Any:
         copies[id(value)] = new
     elif _has_fields(cls):
         new = copies[id(value)] = copy(value)
-        for name in _fields(cls):
+        names = _fields(cls)
+        if len(getattr(new, "__dict__", ())) > len(names):  # `__post_init__` may set more than the fields
+            _copy_items(new.__dict__, copies)
+        for name in names:
             if (item := getattr(value, name, None)).__class__ not in FIXED:
                 _set(new, name, _copy(item, copies))
     elif hasattr(cls, "__pydantic_private__"):  # pydantic's own deep copy would also copy events and connections
@@ -95,6 +99,9 @@ def _copy(value: Any, copies: dict[int, Any]) -> Any:
             _copy_items(items or {}, copies)
     elif hasattr(cls, "SerializeToString"):
         new = deepcopy(value)
+    elif isinstance(value, UserList | UserDict):
+        new = copies[id(value)] = copy(value)
+        new.data = _copy(value.data, copies)
     else:
         new = value
     return new

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import array
 import asyncio
 import datetime
 import enum
 import threading
-from collections import OrderedDict, defaultdict, deque
+from collections import OrderedDict, UserDict, UserList, defaultdict, deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any, ClassVar, NamedTuple
@@ -472,3 +473,35 @@ async def test_headers_that_another_thread_sends_arrive_as_they_were(system: Act
 
     await until(lambda: len(got) == 3)
     assert got == [None, "ada", "bob"]
+
+
+def test_arrays_and_the_lists_and_dicts_of_users_are_copied():
+    line = Line("tea", 1)
+    numbers, lines, named = array.array("i", [1]), UserList([line]), UserDict(first=line)
+
+    got = copied([numbers, lines, named])
+    numbers[0] = line.count = 2
+    lines.clear()
+    named.clear()
+
+    assert got == [array.array("i", [1]), [Line("tea", 1)], {"first": Line("tea", 1)}]
+    assert [type(part) for part in got] == [array.array, UserList, UserDict]
+
+
+def test_data_that_a_dataclass_keeps_beside_its_fields_is_copied():
+    @dataclass
+    class Basket:
+        first: Line
+
+        def __post_init__(self) -> None:
+            self.lines = [self.first]
+            self.lock = threading.Lock()
+
+    basket = Basket(Line("tea", 1))
+
+    got = copied(basket)
+    basket.lines.append(Line("milk", 1))
+
+    assert got.lines == [Line("tea", 1)]
+    assert got.lines[0] is got.first is not basket.first
+    assert got.lock is basket.lock
