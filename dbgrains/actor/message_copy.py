@@ -81,6 +81,8 @@ def _copy(value: Any, copies: dict[int, Any]) -> Any:
         _copy_items(new, copies)
     elif isinstance(value, set | bytearray | array):
         new = copy(value)  # what is in a set can't change, or must not
+    elif isinstance(value, memoryview) and (value.format, value.ndim) == ("B", 1):
+        new = memoryview(bytes(value) if value.readonly else bytearray(value))
     elif isinstance(value, tuple):
         items = [_copy(item, copies) for item in value]
         new = cls(items) if cls is tuple else cls._make(items) if hasattr(cls, "_make") else value

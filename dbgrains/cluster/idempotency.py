@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+from array import array
 from collections import deque
 from collections.abc import Callable, MutableMapping, Sequence
 from enum import Enum
@@ -332,11 +333,13 @@ def _comparable(value: Any, *, is_message: bool = False) -> Any:
     """
     cls: Any = type(value)
     content: Any
-    if cls in FIXED:
+    if cls in FIXED and cls is not complex:
         return value
-    if isinstance(value, dict | set | frozenset):
+    if isinstance(value, complex | range):
+        content = repr(value)
+    elif isinstance(value, dict | set | frozenset):
         content = sorted(_encoded(_comparable(item)) for item in (value.items() if isinstance(value, dict) else value))
-    elif isinstance(value, list | tuple | deque):
+    elif isinstance(value, list | tuple | deque | array):
         content = [_comparable(item) for item in value]
     elif isinstance(value, Enum):
         content = _comparable(value.value)

@@ -505,3 +505,12 @@ def test_data_that_a_dataclass_keeps_beside_its_fields_is_copied():
     assert got.lines == [Line("tea", 1)]
     assert got.lines[0] is got.first is not basket.first
     assert got.lock is basket.lock
+
+
+def test_a_view_of_a_buffer_that_is_filled_again_keeps_its_bytes():
+    buffer = bytearray(b"first")
+    message = copied({"chunk": memoryview(buffer)[:3], "empty": memoryview(b"")})
+
+    buffer[:] = b"later"
+
+    assert message == {"chunk": b"fir", "empty": b""}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from array import array
 from collections.abc import Callable
 from dataclasses import dataclass
 
@@ -246,6 +247,9 @@ class Login(pydantic.BaseModel):
         lambda number: {number: "tea"},
         lambda number: {number, "tea"},
         lambda number: 2**70 + number,
+        lambda number: Pay(array("i", [number])),
+        lambda number: Pay(range(number)),
+        lambda number: Pay(complex(1, number)),
         lambda number: f"\udc80{number}",
         lambda number: Pay((Pay, Refund)[number](5)),
         lambda number: Pay([number, asyncio.Event()]),
