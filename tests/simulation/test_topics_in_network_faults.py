@@ -85,8 +85,9 @@ def test_subscribers_get_each_message_in_order_or_its_publisher_is_told(seed: in
                 publishes.create_task(publish(number))
                 await asyncio.sleep(draw.choice([0.001, 0.001, 0.002, 0.05]))
 
-    async def story(sim: Simulation) -> None:
+    async def story(sim: Simulation) -> bool:
         home, other = await two_members(sim)
+        first_id = other.cluster.member.id
         for guarantee in GUARANTEES:
             await other.process.run(subscribe(other.cluster, await user_on(sim, other, guarantee), guarantee))
         publishing = home.spawn(publish_all(home.cluster))
@@ -100,16 +101,18 @@ def test_subscribers_get_each_message_in_order_or_its_publisher_is_told(seed: in
         while not publishing.done():
             await sim.sleep(0.5)
         publishing.result()
+        return other.cluster.member.id != first_id
 
     keep = {"news": timedelta(days=1)} if is_kept else {}
     stage = Stage(kinds=lambda _: [User], extensions=lambda _: [Topics(store, CONFIG, keep=keep)])
-    Simulation(stage, seed=seed).run(story)
+    was_blocked = Simulation(stage, seed=seed).run(story)
 
     assert results
     for name, (key, guarantee) in subscribers.items():
         told = {n for n, result in results.items() if any(one.subscriber.endswith(key) for one in result.failures)}
         if guarantee == "at_least_once":
-            assert (list(dict.fromkeys(got[name])), told) == (sorted(set(got[name])), set()), name
+            assert list(dict.fromkeys(got[name])) == sorted(set(got[name])), name
+            assert not told or (name == guarantee and was_blocked), name  # a function's PID ends with its member id
         else:
             assert got[name] == sorted(set(got[name])), name
         assert results.keys() - told - set(got[name]) == set(), name
