@@ -12,6 +12,7 @@ import asyncio
 import collections
 import math
 import os
+import random
 import resource
 import signal
 import sys
@@ -39,7 +40,6 @@ from dbgrains import (
     Props,
     Reminders,
     RemoteConfig,
-    RoundRobinStrategy,
     Started,
     StateLostError,
 )
@@ -292,6 +292,16 @@ async def hold(file: Path, *, deaf: bool) -> None:
                 raise
 
 
+class AnyMember:
+    """Draws the member to ask. With round robin, a client that calls its grains in turn asks the same one for each."""
+
+    def __init__(self, seed: str) -> None:
+        self._draw = random.Random(seed)
+
+    def choose(self, request: Any) -> Any:
+        return self._draw.choice(request.hosts)
+
+
 class OnNode:
     """Places an identity `node/...` on that node, and all others anywhere by their name."""
 
@@ -339,7 +349,7 @@ def cluster_of(options: argparse.Namespace, *, client: bool = False, servants: M
     )
     hooks = Hooks(str(Path(options.trace).parent))
     ulid = options.ulid
-    anywhere = RoundRobinStrategy() if options.anywhere else None
+    anywhere = AnyMember(options.node) if options.anywhere else None
     lease: LeaseConfig = getattr(LeaseConfig, options.lease)() if options.lease != "default" else LeaseConfig()
     return Cluster(
         name=options.cluster,
@@ -388,7 +398,7 @@ def parser() -> argparse.ArgumentParser:
     made.add_argument("--locks", default="")
     made.add_argument("--lookup", default=DATABASE, choices=LOOKUPS)
     made.add_argument("--accounts", default="", help="where accounts are stored; there are none without")
-    made.add_argument("--anywhere", action="store_true", help="start grains on each member in turn")
+    made.add_argument("--anywhere", action="store_true", help="start grains on members that are drawn")
     made.add_argument("--places", type=int, default=100_000, help="places of grains that a process remembers")
     made.add_argument("--unfenced", action="store_true", help="act without a lease")
     made.add_argument("--ulid", default="", help="be this incarnation, as a copy of a process would")

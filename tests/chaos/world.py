@@ -96,7 +96,7 @@ class World:
         self.folder = Path(tempfile.mkdtemp(prefix="dbgrains-chaos-"))
         self.nodes = nodes
         self._anywhere = anywhere
-        """Whether grains start on each member in turn, and the first client forgets where they are."""
+        """Whether grains start on members that are drawn, and the first client forgets where they are."""
         self._unfenced = unfenced
         """The node whose member acts without a lease."""
         self._accounts = accounts
