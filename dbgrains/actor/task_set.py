@@ -21,15 +21,13 @@ from dbgrains.logger import Logger
 T = TypeVar("T")
 
 
-def is_cancelled() -> bool:
-    """True if the current task itself was cancelled, and not only something that it awaits."""
-    task = asyncio.current_task()
-    return task is not None and task.cancelling() > 0
+def is_cancelled(task: asyncio.Task[Any] | None = None) -> bool:
+    """True if `task`, or else the current task, was cancelled itself, and not only something that it awaits.
 
-
-def is_being_cancelled(task: asyncio.Task[Any]) -> bool:
-    """True if `task` was cancelled. Before Python 3.13 its next wait raises even if `uncancel` has followed."""
-    return task.cancelling() > 0 or getattr(task, "_must_cancel", False)
+    Before Python 3.13 that holds even if `uncancel` has followed: its next wait raises all the same.
+    """
+    task = task or asyncio.current_task()
+    return task is not None and (task.cancelling() > 0 or getattr(task, "_must_cancel", False))
 
 
 def task_for_started(work: Coroutine[Any, Any, T], name: str, context: Context) -> asyncio.Task[T]:
