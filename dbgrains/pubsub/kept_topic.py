@@ -548,7 +548,7 @@ class KeptTopic:
         key = subscription.key
         start = self._starts.pop(key, None)
         if (known := self.by_key.get(key)) is not None:
-            known.subscription = subscription
+            known.change(subscription)
             return
         after = start or self._in_log(self._positions.get(key, BEFORE_ALL))
         self.by_key[key] = reader = Reader(self, subscription, after, self._runtime)
@@ -682,6 +682,10 @@ class KeptTopic:
         finally:
             del self._under_way[number]
 
+    def sent_until(self) -> dict[Reader, int]:
+        """The number of the last message that is under way, for each subscriber that has some."""
+        return {one.reader: one.first + one.count - 1 for one in self._under_way.values() if one.count}
+
     def _find_cycles(self, call_chain: str | None) -> None:
         if call_chain is not None:
             for under_way in {one.reader: one for one in self._under_way.values()}.values():
@@ -808,7 +812,7 @@ class KeptTopic:
     def _correct_positions(self) -> None:
         """Store how far at-most-once subscribers really are. A later position was stored for each delivery before it
         began, and some don't begin any more."""
-        sent_until = {one.reader: one.first + one.count - 1 for one in self._under_way.values() if one.count}
+        sent_until = self.sent_until()
         for key, reader in self.by_key.items():
             if self.is_ending and not reader.ordered and reader.position < self.sequence:
                 self.move(key, Position(reader.epoch, sent_until.get(reader, reader.position)))

@@ -112,6 +112,13 @@ class Reader:
             self._topic.reading += 1
             self._task = self._runtime.run(self._read(), "reader")
 
+    def change(self, subscription: TopicSubscription) -> None:
+        """Take another guarantee. The stored position must fit it: it is behind the messages that are under way for an
+        at-most-once subscriber, and before them for an at-least-once one."""
+        was_ordered, self.subscription = self.ordered, subscription
+        if self.ordered != was_ordered:
+            self._store(self.position if self.ordered else self._topic.sent_until().get(self, self.position))
+
     def end(self, *, is_gone: bool) -> None:
         """The subscriber was removed. `is_gone`: what it has not handled counts as failed."""
         self._removed = True
@@ -308,7 +315,7 @@ class Reader:
         self.attempts = self.losses = self.timeouts = 0
         while self.awaited and self.awaited[0].sequence + len(self.awaited[0].content) - 1 <= position:
             self._topic.done_with(self.awaited.popleft())
-        if self.ordered and not self._removed:  # the position of others is stored before
+        if (self.ordered or position > self._stored) and not self._removed:  # or it was stored before
             self._store(position)
 
     def _store(self, position: int) -> None:

@@ -24,7 +24,7 @@ from dbgrains.errors import (
     StorageCorruptError,
     StorageUnavailableError,
 )
-from dbgrains.pubsub.kept_topic import OLD_READERS_MAX
+from dbgrains.pubsub.kept_topic import OLD_READERS_MAX, SAVE_S
 from dbgrains.pubsub.message_log import Changed
 from dbgrains.pubsub.messages import TOPIC_KIND, KeptMessages, ReadKept
 from dbgrains.pubsub.replay import replay
@@ -986,3 +986,36 @@ def test_a_publish_that_was_stored_while_its_topic_was_suspended_is_stored_once_
 
     stage = Stage(kinds=lambda _: [], messages=(Number,), extensions=lambda _: [Topics(store, keep=KEEP)])
     Simulation(stage).run(story)
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "again"), [("at_most_once", "at_least_once", [0, 1, 2]), ("at_least_once", "at_most_once", [])]
+)
+def test_a_guarantee_that_was_changed_during_a_delivery_holds_when_the_member_is_killed(
+    before: Any, after: Any, again: list[int]
+):
+    begun: list[int] = []
+    ada = ClusterIdentity("user", "ada")
+
+    class User(Grain):
+        async def on_receive(self, number: int) -> None:
+            begun.append(number)
+            if len(begun) == 2:
+                await asyncio.Event().wait()
+
+    async def story(sim: Simulation) -> None:
+        await sim.open_database()
+        killed, client = await sim.add_member("one"), await sim.add_client("client")
+        run, publisher = client.process.run, client.cluster.publisher()
+        await run(client.cluster.subscribe("kept", ada, guarantee=before))
+        await run(publisher.publish_batch("kept", [0, 1, 2]))
+        await until(lambda: len(begun) == 2)
+        await run(client.cluster.subscribe("kept", ada, guarantee=after))
+        await asyncio.sleep(2 * SAVE_S)  # virtual time
+        killed.crash()
+        await sim.add_member("two")
+        await run(publisher.publish("kept", 3, wait_for="delivered", idempotency_key="last"))
+
+    Simulation(Stage(kinds=lambda _: [User], extensions=lambda _: [Topics(keep=KEEP)]), seed=1).run(story)
+
+    assert begun == [0, 1, *again, 3]
