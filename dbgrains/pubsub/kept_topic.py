@@ -32,7 +32,9 @@ from dbgrains.errors import (
     ConnectionLostError,
     DbgrainsError,
     FencedError,
+    GrainError,
     NotHereError,
+    Outcome,
     RequestTimeoutError,
     StorageCorruptError,
     StorageUnavailableError,
@@ -99,6 +101,9 @@ RETRY_MIN_S: Final = 0.05
 
 RETRY_MAX_S: Final = 1.0
 
+KEY_BYTES: Final = 16
+"""Size of the digest of an idempotency key. That of its messages follows it, unless they come from a producer."""
+
 BEFORE_ALL: Final = Position(0, 0)
 
 NEW: Final = "new:"
@@ -160,8 +165,8 @@ class KeptTopic:
         self._unwritten: deque[HeldPublish] = deque()
         self._unwritten_count = self._unwritten_bytes = 0
         self._is_writing = False
-        self._earlier: OrderedDict[bytes, tuple[Position, int, int]] = OrderedDict()
-        """The last publishes by their keys, oldest first: first position, count, and moment in ms."""
+        self._earlier: OrderedDict[bytes, tuple[Position, int, int, bytes]] = OrderedDict()
+        """The last publishes by their keys, oldest first: first position, count, moment in ms, digest of messages."""
         self._key_ttl_ms = int(runtime.cluster.config.idempotency_ttl_s * 1000)
         self._line: WaitingLine[HeldPublish] = WaitingLine(runtime.system.waiting_lines, self._refuse, self._describe)
         self._recent: list[KeptBatch] = []
@@ -225,10 +230,11 @@ class KeptTopic:
 
     def _note_key(self, key: bytes, first: Position, count: int, at_ms: int) -> None:
         """Remember the key of a publish that is in the log, and forget those that are not among the last messages."""
-        self._earlier[key] = first, count, at_ms
+        key, digest = key[:KEY_BYTES], key[KEY_BYTES:]
+        self._earlier[key] = first, count, at_ms, digest
         self._earlier.move_to_end(key)
         while self._earlier:
-            first, count, at_ms = next(iter(self._earlier.values()))
+            first, count, at_ms, _ = next(iter(self._earlier.values()))
             if self.sequence - (first.sequence + count - 1) < RECENT_COUNT_MAX and self._is_remembered(at_ms):
                 break
             self._earlier.popitem(last=False)
@@ -262,17 +268,33 @@ class KeptTopic:
         held = HeldPublish(
             publish, sender, headers.get(CHAIN_HEADER) if publish.wait_delivered else None, _key_of(headers)
         )
-        if held.key in self._earlier:
-            first, count, at_ms = self._earlier[held.key]
+        key, digest = held.key[:KEY_BYTES], held.key[KEY_BYTES:]
+        if key in self._earlier:
+            first, count, at_ms, earlier_digest = self._earlier[key]
             if self._is_remembered(at_ms):
-                self._answer(held, first, count, is_repeated=True)
-                self._find_cycles(held.call_chain)
+                if digest and earlier_digest and digest != earlier_digest:
+                    self._refuse_other_messages(held, first)
+                else:
+                    self._answer(held, first, count, is_repeated=True)
+                    self._find_cycles(held.call_chain)
                 return None
         if self._line or self._is_full:
             self._line.add(held, until=until, size=publish.content.size_bytes)
         else:
             self._take(held)
         return None
+
+    def _refuse_other_messages(self, held: HeldPublish, first: Position) -> None:
+        """Refuse a publish whose key belongs to the messages that begin at `first`."""
+        error = GrainError(
+            f"topic {self.topic!r}: this idempotency key belongs to other messages, which are published as "
+            f"#{first.sequence}; nothing was published. Use a new key for each publish",
+            code="idempotency_key_reused",
+        )
+        error.outcome = Outcome.REJECTED
+        if held.sender is not None:
+            held.sender.knows_key()  # or the right messages would be refused from now on
+        self._refuse(held, error)
 
     def _take(self, held: HeldPublish) -> None:
         self._unwritten.append(held)
@@ -852,9 +874,11 @@ class KeptTopic:
 
 
 def _key_of(headers: Headers) -> bytes:
-    """The digest of the idempotency key of a publish and of its messages; empty if it has no key."""
-    key = headers.get(IDEMPOTENCY_HEADER)
-    return blake2b(f"{headers.get(DIGEST_HEADER, '')} {key}".encode(), digest_size=16).digest() if key else b""
+    """The digest of the idempotency key of a publish, and then that of its messages; empty if it has no key."""
+    if not (key := headers.get(IDEMPOTENCY_HEADER)):
+        return b""
+    texts = filter(None, (key, headers.get(DIGEST_HEADER)))
+    return b"".join(blake2b(text.encode(), digest_size=KEY_BYTES).digest() for text in texts)
 
 
 def _keys_of(publishes: Sequence[HeldPublish]) -> list[PublishKey]:

@@ -20,6 +20,7 @@ from dbgrains.errors import (
     ConnectionLostError,
     DbgrainsError,
     GrainError,
+    Outcome,
     StorageConfigError,
     StorageCorruptError,
     StorageUnavailableError,
@@ -1019,3 +1020,19 @@ def test_a_guarantee_that_was_changed_during_a_delivery_holds_when_the_member_is
     Simulation(Stage(kinds=lambda _: [User], extensions=lambda _: [Topics(keep=KEEP)]), seed=1).run(story)
 
     assert begun == [0, 1, *again, 3]
+
+
+async def test_another_message_with_a_key_is_refused_also_by_the_next_activation():
+    store = MemorySubscriberStore()
+    async with cluster_of(1, messages=MESSAGES, extensions=lambda: [Topics(store, QUICK, keep=KEEP)]) as cluster:
+        await cluster.members[0].publisher().publish("kept", Number(1), idempotency_key="order")
+    async with cluster_of(
+        1, client=True, messages=MESSAGES, extensions=lambda: [Topics(store, QUICK, keep=KEEP)]
+    ) as cluster:
+        publish = cluster.client.publisher().publish
+        with pytest.raises(GrainError) as refused:
+            await publish("kept", Number(2), idempotency_key="order")
+
+        assert (refused.value.code, refused.value.outcome) == ("idempotency_key_reused", Outcome.REJECTED)
+        assert (await publish("kept", Number(1), idempotency_key="order")).sequence == 1
+        assert (await publish("kept", Number(2))).sequence == 2
