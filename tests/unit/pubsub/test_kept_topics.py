@@ -32,6 +32,7 @@ from dbgrains.pubsub.replay import replay
 from dbgrains.pubsub.subscriber_store import MemorySubscriberStore
 from dbgrains.testing.cluster_fixture import MemorySite, Parts, cluster_of
 from dbgrains.testing.simulation.simulation import Simulation, Stage, simulated_links
+from tests.simulation.told import logged
 from tests.unit.pubsub.scene import (
     MESSAGES,
     QUICK,
@@ -1036,3 +1037,26 @@ async def test_another_message_with_a_key_is_refused_also_by_the_next_activation
         assert (refused.value.code, refused.value.outcome) == ("idempotency_key_reused", Outcome.REJECTED)
         assert (await publish("kept", Number(1), idempotency_key="order")).sequence == 1
         assert (await publish("kept", Number(2))).sequence == 2
+
+
+def test_a_subscriber_goes_on_when_its_dead_letter_cannot_be_published():
+    class Store(MemorySubscriberStore):
+        async def open(self, topic: str) -> Any:
+            if topic == "dead-letters":
+                raise StorageUnavailableError("the database is away")
+            return await super().open(topic)
+
+    thrower = ThrowingCollector(lambda message: message == 0)
+
+    async def story(sim: Simulation) -> None:
+        await sim.open_database()
+        member = await sim.add_member("one")
+        run, cluster = member.process.run, member.cluster
+        await run(cluster.subscribe("kept", thrower, guarantee="at_least_once"))
+        await run(cluster.publisher().publish_batch("kept", [0, 1], wait_for="delivered", timeout=60))
+
+    with logged() as events:
+        Simulation(Stage(extensions=lambda _: [Topics(Store(), QUICK, keep=KEEP)]), seed=1).run(story)
+
+    assert thrower.messages == [1]
+    assert "dead letters lost" in events
