@@ -52,7 +52,6 @@ from dbgrains.grains.pydantic_models import (
     has_reset_fields,
     hidden_extras,
     is_other_form,
-    may_choose_subclass,
     model_of,
     models_in,
     plain_model,
@@ -420,8 +419,6 @@ class Dump:
         base = readers[0] if len(readers) == 1 and cls not in named else None
         if base is not None and is_checked(cls) and not has_keys_of(cls, base):
             base = None  # it is read back as its own class
-        if base is not None and may_choose_subclass(base):
-            base = None
         write = partial(self._write_masked if masks and serialized_fields(cls) else self._write, base)
         left_out = hidden_extras(cls, readers) if self._hides and cls not in named else frozenset()
         plan = _Plan(write if is_checked(cls) else None, base, left_out)

@@ -167,7 +167,7 @@ def is_other_form(one: Any, cls: Any) -> bool:
     return origin is not None and origin is not cls and issubclass(cls, origin)
 
 
-def may_choose_subclass(cls: Any) -> bool:
+def _may_choose_subclass(cls: Any) -> bool:
     """True if a validator of `cls` could let a subclass read the plain form."""
     return any(one.info.mode == "wrap" for one in cls.__pydantic_decorators__.model_validators.values())
 
@@ -412,9 +412,10 @@ class _Form:
         ]
         """Name, keys of the value in the plain form, and default of each field."""
         self.moments = {name for name, field in cls.model_fields.items() if holds_moments(field.annotation)}
+        reader = cls if base is None or _may_choose_subclass(base) else base
         self.open = {
             name: one
-            for one in (cls, base or cls)
+            for one in (cls, reader)
             for name, field in one.model_fields.items()
             if has_open_places(field.annotation)
         }
@@ -454,14 +455,14 @@ class _Form:
         if self.writes_itself:
             self.doubtful = self.serialized = frozenset({WHOLE, *(() if self.is_root else cls.model_fields)})
         if base is not None:
-            self._fit_to(base)
+            self._fit_to(base, reader)
 
-    def _fit_to(self, base: Any) -> None:
-        """Write the fields under the keys that `base` reads, and send defaults that it would not learn."""
-        theirs = {name: (keys, _default_of(base.model_fields[name])) for name, keys in _keys_of(base)}
+    def _fit_to(self, base: Any, reader: Any) -> None:
+        """Send defaults that `base` would not learn, and write its fields under the keys that `reader` reads."""
+        theirs = dict(_keys_of(reader))
         for place, (name, _, default) in enumerate(self.fields):
-            if name in theirs:
-                keys, other = theirs[name]
+            if name in base.model_fields:
+                keys, other = theirs[name], _default_of(base.model_fields[name])
                 is_lost = not (self.takes_defaults or name in self.written or _is_alike(default, other))
                 kind: Any = type(default)
                 self.fields[place] = name, keys, _NO_DEFAULT if is_lost and can_be_encoded(kind) else default

@@ -292,6 +292,23 @@ def test_a_model_whose_validator_chooses_the_subclass_arrives_with_the_fields_of
     assert for_grains_and_web(Payment, Card(feeCents=3, cents=500))[0] == Card(feeCents=3, cents=500)
 
 
+def test_a_validator_that_chooses_the_subclass_sees_the_defaults_of_that():
+    class Payment(BaseModel):
+        kind: str = "cash"
+
+        @model_validator(mode="wrap")
+        @classmethod
+        def choose(cls, plain, read):
+            is_card = cls is Payment and isinstance(plain, dict) and plain.get("kind") == "card"
+            return Card.model_validate(plain) if is_card else read(plain)
+
+    class Card(Payment):
+        kind: str = "card"
+        cents: int
+
+    assert described(for_grains_and_web(Payment, Card(cents=500))[0]) == described(Card(cents=500))
+
+
 def test_web_clients_do_not_see_what_the_parameter_of_a_generic_result_masks():
     masked = Annotated[str, PlainSerializer(lambda _: "****"), BeforeValidator(str)]
 
