@@ -605,6 +605,8 @@ def _has_plain_form(annotation: Any) -> bool:
     origin, arguments = typing.get_origin(annotation), typing.get_args(annotation)
     if isinstance(annotation, typing.TypeVar) or annotation is ... or origin is typing.Literal:
         return True
+    if type(annotation).__name__ == "PydanticRecursiveRef":  # stands for a generic model within itself
+        return True
     if origin is typing.Annotated:
         inner, *metadata = arguments
         # Others have a form of their own for what is outside, as `Base64Bytes` and `Json` have.

@@ -4,7 +4,7 @@ import dataclasses
 import datetime
 import enum
 from collections import OrderedDict, deque
-from typing import Annotated, Any
+from typing import Annotated, Any, Generic, TypeVar
 
 import pytest
 from pydantic import BaseModel, BeforeValidator, Field, PlainSerializer, SecretStr, model_validator
@@ -20,6 +20,8 @@ from dbgrains.grains.json_method import to_json
 from dbgrains.remote import large_values, read_back
 from dbgrains.testing.cluster_fixture import cluster_of
 from tests.integration import value_zoo as zoo
+
+T = TypeVar("T")
 
 CASES = {"same": zoo.SAME, "refused": zoo.REFUSED, "warned": zoo.WARNED, "documented": zoo.DOCUMENTED}
 
@@ -313,6 +315,20 @@ def test_web_clients_do_not_see_what_the_parameter_of_a_generic_result_masks():
     masked = Annotated[str, PlainSerializer(lambda _: "****"), BeforeValidator(str)]
 
     assert for_grains_and_web(zoo.Envelope, zoo.Envelope[masked](content="1234"))[1] == b'{"content":"****"}'
+
+
+def test_a_generic_model_within_itself_keeps_its_secrets():
+    class Tree(BaseModel, Generic[T]):
+        content: T
+        branches: "list[Tree[T]]" = []
+
+    cls = Tree[zoo.Password]
+    tree = cls(content=zoo.PASSWORD, branches=[cls(content=zoo.PASSWORD)])
+
+    came, shown = for_grains_and_web(cls, tree)
+
+    assert described(came) == described(tree)
+    assert b"s3" not in shown
 
 
 def test_a_serializer_beside_none_does_not_round_under_any():
