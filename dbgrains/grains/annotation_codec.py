@@ -10,6 +10,7 @@ A reference to a grain is sent as kind and identity. The code that decodes it sa
 
 from __future__ import annotations
 
+import copy
 import dataclasses
 import datetime
 import json
@@ -59,6 +60,7 @@ from dbgrains.grains.pydantic_models import (
     serialized_fields,
     shows_alike,
     text_of_invalid,
+    with_parameters,
 )
 from dbgrains.grains.stand_ins import for_msgspec
 from dbgrains.remote.large_values import decode_in_parts, has_parts
@@ -380,6 +382,8 @@ class _Plan(NamedTuple):
     """The class that reads them, if it is not their own."""
     left_out: frozenset[object]
     """Keys that are not sent, because the reading class would show their secrets to web clients."""
+    written_as: Any
+    """For a generic class without parameters, as in `Page(items=...)`: the one with those of the annotation."""
 
 
 class Dump:
@@ -397,7 +401,11 @@ class Dump:
     def __call__(self, value: Any) -> Any:
         if not is_model(cls := type(value)):
             return _plain(value)
-        write, base, left_out = self._plans.get(cls) or self._plan(cls)
+        write, base, left_out, written_as = self._plans.get(cls) or self._plan(cls)
+        if written_as is not None:
+            value = copy.copy(value)
+            object.__setattr__(value, "__class__", written_as)
+            return self(value)
         if write is None:
             plain = plain_model(value, self, with_defaults=self._is_stored, base=base)
         else:
@@ -421,7 +429,7 @@ class Dump:
             base = None  # it is read back as its own class
         write = partial(self._write_masked if masks and serialized_fields(cls) else self._write, base)
         left_out = hidden_extras(cls, readers) if self._hides and cls not in named else frozenset()
-        plan = _Plan(write if is_checked(cls) else None, base, left_out)
+        plan = _Plan(write if is_checked(cls) else None, base, left_out, with_parameters(cls, named))
         if len(self._plans) < _PLANS_MAX:
             self._plans[cls] = plan
         return plan

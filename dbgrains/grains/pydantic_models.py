@@ -167,6 +167,14 @@ def is_other_form(one: Any, cls: Any) -> bool:
     return origin is not None and origin is not cls and issubclass(cls, origin)
 
 
+def with_parameters(cls: Any, named: Collection[Any]) -> Any:
+    """The generic class `cls` with the parameters that it has among the `named`. None if these are unclear or open."""
+    forms = [one for one in named if cls in (one, one.__pydantic_generic_metadata__["origin"])]
+    if len(forms) != 1 or forms[0] is cls:
+        return None
+    return None if any(map(has_open_places, forms[0].__pydantic_generic_metadata__["args"])) else forms[0]
+
+
 def _may_choose_subclass(cls: Any) -> bool:
     """True if a validator of `cls` could let a subclass read the plain form."""
     return any(one.info.mode == "wrap" for one in cls.__pydantic_decorators__.model_validators.values())

@@ -262,6 +262,24 @@ def test_web_clients_see_no_secrets_in_a_generic_model_whose_annotation_leaves_i
     assert shown == b'{"content":{"kind":"password","secret":"**********","tries":null}}'
 
 
+def test_a_generic_model_that_is_made_without_parameters_arrives_as_one_with_those_of_the_annotation():
+    class Change(BaseModel):
+        at: datetime.datetime
+        email: str | None = None
+        secret: SecretStr
+
+    change = Change(at="2026-01-02T01:00:00+09:00", secret="s3")
+    sent = zoo.Envelope(content=change)
+
+    came, shown = for_grains_and_web(zoo.Envelope[Change], sent)
+
+    assert came.content.model_fields_set == {"at", "secret"}
+    assert came.content.secret.get_secret_value() == "s3"
+    assert shown == b'{"content":{"at":"2026-01-02T01:00:00+09:00","email":null,"secret":"**********"}}'
+    assert type(sent) is zoo.Envelope
+    assert b"s3" not in for_grains_and_web(zoo.Envelope[dict], sent)[1]
+
+
 def test_a_serializer_that_encrypts_is_kept_within_lists_and_beside_none():
     sealed = Annotated[
         str,
