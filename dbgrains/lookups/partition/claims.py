@@ -162,9 +162,19 @@ class ClaimService:
         is_outdated = not self._handover.stands(claim.view) or claim.reminders != self._handover.reminders
         if isinstance(admission, Granted) and is_outdated:
             admission = Later(self._handover.again_s, "members changed while its owner was asked")
+        admission = self.checked(claim.held.kind, claim.held.identity, admission)
         if not claim.asker.admitted(admission) and isinstance(admission, Granted):
             held = claim.held._replace(token=admission.token)
             self._tasks.spawn(self.release(held), "give an unwanted grant back")
+
+    def checked(self, kind: str, identity: str, admission: Admission) -> Admission:
+        """Return `admission`, or `Later` for a grant that equals one which is still to be given back.
+
+        Where views have no order, two owners may give the same token. The old release would then free the new grant.
+        """
+        if isinstance(admission, Granted) and HeldIdentity(kind, identity, admission.token) in self._unreleased:
+            return Later(self._handover.again_s, "its last activation had the same token")
+        return admission
 
     # --- giving back --------------------------------------------------------------------------------------
 

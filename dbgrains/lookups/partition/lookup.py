@@ -148,7 +148,7 @@ class _PartitionMember:
         tenure = self.handover.tenure
         match self.directory.claim(tenure.me, kind, identity):
             case Granted(token, _):
-                return Granted(token, self._services.registration)
+                return self._claims.checked(kind, identity, Granted(token, self._services.registration))
             case Later() as later:
                 return later if tenure.settled(kind, identity) else self.handover.later()
             case elsewhere:
