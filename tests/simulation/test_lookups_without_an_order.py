@@ -59,3 +59,30 @@ def test_a_release_that_waits_for_a_dead_owner_does_not_free_the_next_activation
         sim.run(story)
 
     assert not list(one_at_a_time(sim.history))
+
+
+def test_the_entry_of_a_member_that_leaves_does_not_end_an_activation_on_one_that_stays():
+    async def story(_):
+        a, leaving = [await sim.add_member(name) for name in "ac"]
+        await sim.sleep(3)
+        await call_all(leaving, 0.0)
+        sim.network.cut("n")
+        alone = await sim.add_member("n")
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(leaving.request("last", KIND, 9.0, 20))
+            await sim.sleep(0.1)
+            tasks.create_task(leaving.leave())
+            await sim.until(lambda: not leaving.active(KIND).keys() & set(NAMES))
+            for name in NAMES:
+                await alone.request(f"before {name}", KIND, 0.0, 20)  # so that its tokens are the larger ones
+            tokens = await call_all(alone, 0.0)
+
+            sim.network.heal_everything()
+            await sim.until(lambda: len(a.cluster.members) == len(alone.cluster.members) == 2)
+            await sim.sleep(1)
+
+            assert await call_all(a, 0.0) == tokens
+
+    sim = simulation_of(PartitionIdentityLookup)
+    with quiet():
+        sim.run(story)

@@ -122,18 +122,20 @@ class Directory:
 
     def take(self, source: str, rows: Sequence[HeldIdentity]) -> list[Superseded]:
         """Take over the activations of `source` in our share. Returns the duplicates that must end."""
-        superseded = []
+        superseded, view = [], self._handover.tenure.now.view
         for held in rows:
             kind, identity, token = held
             if not self._handover.tenure.owns(kind, identity):
                 continue
             self._last_token = max(self._last_token, token)
             known, offered = self._get(kind, identity), DirectoryEntry(source, token)
+            if known is not None and known.member_id not in view and source in view:
+                known = None  # its activation has ended, or is about to: a member that has left releases nothing
             merged = merge(known, offered)
             if known is not None and merged.end == known and self._is_complete_for(kind, identity):
                 merged = Merged(known, end=offered)  # the row may be late, and its activation may have ended since
             self._layers[-1].put(kind, identity, merged.keep)
-            if merged.end is not None and merged.end.member_id in self._handover.tenure.now.view:
+            if merged.end is not None and merged.end.member_id in view:
                 self.duplicates += 1
                 superseded.append(Superseded(merged.end.member_id, HeldIdentity(kind, identity, merged.end.token)))
                 log.error(
