@@ -75,7 +75,7 @@ class ConsistentHashIdentityLookup(HandoverLookup):
             return Elsewhere(owner.id, owner.address)
         if owner is None or not handover.may_act or not handover.settled(identity.kind, identity.identity):
             return handover.later()
-        self._last_token = token = next_token(self._last_token, tenure.now.view)
+        self._last_token = token = next_token(self._last_token, tenure.now.view, services.clock.wall)
         return Granted(token, services.registration)
 
     async def release(self, identity: ClusterIdentity, token: int) -> None:

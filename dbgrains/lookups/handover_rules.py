@@ -37,7 +37,7 @@ identity that had a third owner in between would be on neither side's list.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from enum import Enum
 from typing import Final, TypeAlias
@@ -158,9 +158,12 @@ def _complete(tenure: Tenure) -> Tenure:
 # --- tokens -----------------------------------------------------------------------------------------------
 
 
-def next_token(last: int, view: View) -> int:
-    """A token that is larger than `last`, and than all tokens that were granted by older views."""
-    return max(last, view.number << TOKEN_BITS) + 1
+def next_token(last: int, view: View, wall: Callable[[], float]) -> int:
+    """A token that is larger than `last`, and than all tokens that were granted by older views.
+
+    A view without a number goes by the time of day, in milliseconds. Then tokens grow as far as clocks agree.
+    """
+    return max(last, (view.number or int(wall() * 1000)) << TOKEN_BITS) + 1
 
 
 # --- the receiving side -----------------------------------------------------------------------------------

@@ -4,7 +4,9 @@ import asyncio
 from collections import Counter
 from dataclasses import replace
 
-from dbgrains import ClusterKind, LocalAffinityStrategy, PartitionIdentityLookup, Props
+import pytest
+
+from dbgrains import ClusterKind, ConsistentHashIdentityLookup, LocalAffinityStrategy, PartitionIdentityLookup, Props
 from dbgrains.lookups.partition.directory import Directory
 from dbgrains.testing.simulation.checkers import one_at_a_time
 from dbgrains.testing.simulation.simulation import Simulation
@@ -63,18 +65,16 @@ def test_a_release_that_waits_for_a_dead_owner_does_not_free_the_next_activation
 
 def test_the_entry_of_a_member_that_leaves_does_not_end_an_activation_on_one_that_stays():
     async def story(_):
-        a, leaving = [await sim.add_member(name) for name in "ac"]
+        a, leaving = [await sim.add_member(name, offset_s=0) for name in "ac"]
         await sim.sleep(3)
         await call_all(leaving, 0.0)
         sim.network.cut("n")
-        alone = await sim.add_member("n")
+        alone = await sim.add_member("n", offset_s=0)
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(leaving.request("last", KIND, 9.0, 20))
             await sim.sleep(0.1)
             tasks.create_task(leaving.leave())
             await sim.until(lambda: not leaving.active(KIND).keys() & set(NAMES))
-            for name in NAMES:
-                await alone.request(f"before {name}", KIND, 0.0, 20)  # so that its tokens are the larger ones
             tokens = await call_all(alone, 0.0)
 
             sim.network.heal_everything()
@@ -84,5 +84,24 @@ def test_the_entry_of_a_member_that_leaves_does_not_end_an_activation_on_one_tha
             assert await call_all(a, 0.0) == tokens
 
     sim = simulation_of(PartitionIdentityLookup)
+    with quiet():
+        sim.run(story)
+
+
+@pytest.mark.parametrize("lookup", [PartitionIdentityLookup, ConsistentHashIdentityLookup])
+def test_with_equal_clocks_tokens_grow_when_a_member_joins_and_when_all_are_started_again(lookup):
+    async def story(_):
+        a = await sim.add_member("a", offset_s=0)
+        first = await call_all(a, "end")
+        b = await sim.add_member("b", offset_s=0)
+        await sim.sleep(3)
+        second = await call_all(a, "end")
+        await b.leave()
+        await a.leave()
+        third = await call_all(await sim.add_member("a", offset_s=0), "end")
+
+        assert all(one < two < three for one, two, three in zip(first, second, third, strict=True))
+
+    sim = simulation_of(lookup)
     with quiet():
         sim.run(story)

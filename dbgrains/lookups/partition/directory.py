@@ -77,7 +77,7 @@ class Directory:
                 return Elsewhere(member.id, member.address)
             if handover.may_still_run(entry.member_id, kind, identity):
                 return Later(handover.again_s, f"{entry.member_id} left the list of members, and may still run it")
-        self._last_token = token = next_token(self._last_token, tenure.now.view)
+        self._last_token = token = next_token(self._last_token, tenure.now.view, handover.services.clock.wall)
         self._layers[-1].put(kind, identity, DirectoryEntry(member_id, token))
         return Granted(token, None)
 

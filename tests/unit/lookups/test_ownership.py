@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections import Counter
 from itertools import pairwise
 
@@ -218,12 +219,12 @@ def test_tokens_grow_within_a_view_and_along_views():
     tokens = []
     last = 0
     for number in (1, 1, 1, 2, 9, 9):
-        last = next_token(last, view(number, "a"))
+        last = next_token(last, view(number, "a"), time.time)
         tokens.append(last)
 
     assert all(one < other for one, other in pairwise(tokens))
-    assert next_token(0, view(10, "b")) > tokens[-1]
+    assert next_token(0, view(10, "b"), time.time) > tokens[-1]
 
 
 def test_a_token_by_a_clock_in_milliseconds_fits_into_63_bits():
-    assert next_token(0, view(8_000_000_000_000, "a")) < 1 << 63
+    assert next_token(0, view(8_000_000_000_000, "a"), time.time) < 1 << 63
