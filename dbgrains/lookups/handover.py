@@ -66,7 +66,7 @@ from dbgrains.lookups.handover_rules import (
     told,
 )
 from dbgrains.membership.heartbeat import GossipKeys, MemberHeartbeat, MemberState
-from dbgrains.sansio.identity import ClusterIdentity
+from dbgrains.sansio.identity import NAME_BYTES_MAX, ClusterIdentity
 from dbgrains.sansio.topology import NO_VIEW, Member, View, ViewTag
 from dbgrains.wire.lookup_pb2 import Chunk, ChunkReply, Find, Found, Pull, PullReply
 
@@ -349,7 +349,8 @@ class Handover:
                     missing -= silent
             members = [m for id in sorted(missing) if (m := tenure.now.view.topology.get(id) or self._departed.get(id))]
             wanted, self._wanted = list(self._wanted), {}
-            parts = [wanted[at : at + CHUNK_COUNT_MAX] for at in range(0, len(wanted), CHUNK_COUNT_MAX)] or [[]]
+            count = rows_max(self.services)
+            parts = [wanted[at : at + count] for at in range(0, len(wanted), count)] or [[]]
             questions = [(m, part) for m in members for part in (parts if m.id in self._departed else [[]])]
             await asyncio.gather(*(self._remind(member, tenure, part) for member, part in questions))
             pause_s = min(PAUSE_MAX_S, max(PAUSE_MIN_S, pause_s * 2))
@@ -536,14 +537,14 @@ class HandoverSender:
 
     async def _session(self, member: Member, view: View, before: View) -> None:
         """Send one member everything that belongs to its share now. Ends when the member has received it."""
-        me, pause_s = self._services.member.id, PAUSE_MIN_S
+        me, pause_s, count = self._services.member.id, PAUSE_MIN_S, rows_max(self._services)
         changes_only = member.id in before and self._told.pop(member.id, None) == before.tag
         held = self._holdings.held_for(member.id, everything=False) if changes_only else await self._share_of(member)
         session, number = next(self._numbers), 0
         while True:
-            end = (number + 1) * CHUNK_COUNT_MAX
+            end = (number + 1) * count
             last = end >= len(held)
-            part = [a for a in held[end - CHUNK_COUNT_MAX : end] if self._is_held(a)]
+            part = [a for a in held[end - count : end] if self._is_held(a)]
             piece = Piece(view.tag, me, session, number, last, before.tag if changes_only else None)
             step = await self._send(member, piece, part)
             match step:
@@ -698,6 +699,15 @@ class OwnerLookup:
         if placement is None:
             return Found()
         return Found(member_id=placement.member_id, address=placement.address, token=placement.token)
+
+
+def rows_max(services: ClusterServices) -> int:
+    """Identities in one message: so few that it fits through the links, however long their names are.
+
+    A cluster checks that its links take four times as much as a message of gossip. A row has two names, and some
+    numbers.
+    """
+    return min(CHUNK_COUNT_MAX, 4 * services.config.gossip.message_bytes_max // (3 * NAME_BYTES_MAX))
 
 
 def spread(services: ClusterServices, seconds: float) -> float:

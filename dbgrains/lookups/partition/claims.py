@@ -17,7 +17,7 @@ from dbgrains.cluster.interfaces import Admission, Asker, Elsewhere, Granted, La
 from dbgrains.errors import DbgrainsError, RequestError, StorageError, StorageUnavailableError, UnreachableError
 from dbgrains.logger import get_logger
 from dbgrains.lookups.batching import Batcher, StopSignal
-from dbgrains.lookups.handover import Handover
+from dbgrains.lookups.handover import Handover, rows_max
 from dbgrains.lookups.handover_codec import (
     ANSWER_TIMEOUT_S,
     SERVICE,
@@ -27,7 +27,7 @@ from dbgrains.lookups.handover_codec import (
     tag_from_wire,
     tag_to_wire,
 )
-from dbgrains.lookups.handover_rules import CHUNK_COUNT_MAX, PieceVerdict, judge
+from dbgrains.lookups.handover_rules import PieceVerdict, judge
 from dbgrains.lookups.partition.directory import Directory
 from dbgrains.sansio.topology import NO_VIEW, Member
 from dbgrains.wire.lookup_pb2 import ELSEWHERE, GRANTED, LATER, Claims, ClaimsReply, Releases, ReleasesReply
@@ -105,7 +105,7 @@ class ClaimService:
                 perform,
                 self._answered,
                 _failed,
-                batch_max=CHUNK_COUNT_MAX,
+                batch_max=rows_max(self._services),
                 waiting_max=WAITING_MAX,
             )
         return batcher
@@ -194,7 +194,7 @@ class ClaimService:
 
     async def _release_all(self) -> None:
         """Give back all grants, each to its present owner."""
-        go_on = True
+        go_on, count = True, rows_max(self._services)
         try:
             await asyncio.sleep(0)  # activations that end in this iteration are included
             while self._unreleased and go_on:
@@ -206,7 +206,7 @@ class ClaimService:
                         self._released(held)
                     else:
                         rows = by_owner.setdefault(owner, [])
-                        if len(rows) < CHUNK_COUNT_MAX:
+                        if len(rows) < count:
                             rows.append(held)
                 asked = sum(map(len, by_owner.values()))
                 known = sum(await asyncio.gather(*(self._release_some(*some) for some in by_owner.items())))
