@@ -214,6 +214,8 @@ class Membership:
         """Member id → questions of this process in a row without an answer."""
         self._queue: list[str] = []
         self._ticked_at: float | None = None
+        self._in_minority_at = -math.inf
+        """Last time at which this member had lost touch with the majority."""
         self._steps: list[Step] = []
 
     @property
@@ -505,10 +507,15 @@ class Membership:
     def _publish_votes(self, now: float) -> None:
         if self._is_client:
             return
+        votes = self._votes(now)
+        self._write({key: ids for key, ids in votes.items() if ids != self._gossip.value_of(self.my_id, key, {})}, now)
+
+    def _votes(self, now: float) -> dict[str, dict[str, int]]:
+        """Gossip key → the members that this one votes against, with their incarnation numbers."""
         watched = self.watched.items()
         # Where packets get lost, most members fail to connect now and then. So each waits before it votes.
         since = now - self._config.failure_detection.unreachable_s
-        votes = {
+        return {
             GossipKeys.SUSPECTS: {id_: known.incarnation for id_, known in watched if known.suspected_at is not None},
             GossipKeys.UNREACHED: {
                 id_: known.incarnation
@@ -516,19 +523,31 @@ class Membership:
                 if known.unreached_at is not None and known.unreached_at <= since
             },
         }
-        self._write({key: ids for key, ids in votes.items() if ids != self._gossip.value_of(self.my_id, key, {})}, now)
 
     def _block_lost(self, now: float, wall: float) -> None:
         """Block the members that are dead, or that no member can connect to, by the rules of failure detection.
 
-        A client blocks none, and neither does a member that is leaving or was blocked itself.
+        A client blocks none, and neither does a member that is leaving or was blocked itself. One that was without the
+        majority a moment ago waits: when a network comes back, connections open one after the other.
         """
         if self._me is None or self._is_over:
+            return
+        if self._is_in_minority(now):
+            self._in_minority_at = now
+        if now - self._in_minority_at < self._config.failure_detection.unreachable_s:
             return
         for id_, known in list(self.watched.items()):
             member = self._member(id_)
             if member is not None and (reason := self._reason_to_block(member, known, now)):
                 self._blocks_changed(self.block_list.block(id_, reason, self.my_id, now, wall), now)
+
+    def _is_in_minority(self, now: float) -> bool:
+        """True if the members that this one doesn't vote against, itself included, are no majority."""
+        against = {id_ for ids in self._votes(now).values() for id_ in ids}
+        if not against:
+            return False
+        electorate = self._electorate()
+        return not is_majority(set(electorate) - against, electorate)
 
     def _reason_to_block(self, member: Member, known: Watched, now: float) -> str:
         health, spread_s, detection = self.health, self._spread_s(), self._config.failure_detection

@@ -308,6 +308,23 @@ def test_members_that_are_all_cut_off_from_each_other_never_block_one(seed):
 
 
 @pytest.mark.parametrize("seed", SEEDS)
+def test_a_member_that_died_while_all_were_cut_off_is_blocked_when_the_others_are_back(seed):
+    world = settled(3, seed)
+    first, second, dead = world.members
+    world.split([first], [second, dead])
+    world.split([second], [dead])
+    world.run(10)
+    world.kill(dead)
+
+    world.heal()
+    took = world.run_until(world.agree, 20)
+
+    assert took is not None
+    assert took >= world.config.failure_detection.unreachable_s - world.config.gossip.interval_s
+    assert blocked(world) == {dead.id}
+
+
+@pytest.mark.parametrize("seed", SEEDS)
 def test_a_cut_that_heals_in_time_is_forgotten(seed):
     world = settled(5, seed)
 

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import replace
+from itertools import combinations
 
 import pytest
 
-from dbgrains import GossipKeys, MemberHeartbeat
+from dbgrains import ClusterConfig, GossipKeys, MemberHeartbeat, RemoteConfig
 from dbgrains.membership.member_list import SUSPICION_S
 from dbgrains.testing.simulation.membership import SimulatedRegistry
 from dbgrains.testing.simulation.simulation import SimulatedMember, Simulation
@@ -239,3 +240,24 @@ def test_a_member_that_restarts_at_its_address_at_once_is_called_and_counted_onc
 
     with quiet():
         Simulation(STAGE, seed=seed).run(story)
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_no_member_is_blocked_when_the_network_comes_back_for_all_of_them(seed: int):
+    async def story(sim: Simulation) -> None:
+        await sim.open_database()
+        members = [await sim.add_member(name) for name in "abcde"]
+        ids = {member.id for member in members}
+        await sim.sleep(2)  # until each has heard of each
+        for one, other in combinations("abcde", 2):
+            sim.network.cut(one, other)
+        await sim.sleep(15)
+
+        sim.network.heal_everything()
+        await sim.sleep(7)
+
+        for member in members:
+            assert {one.id for one in member.cluster.members} == ids
+
+    with quiet():
+        Simulation(replace(STAGE, config=ClusterConfig(), links=RemoteConfig()), seed=seed).run(story)
