@@ -349,12 +349,17 @@ class Membership:
                 self._steps.append(Ask(member, request, timeout_s))
 
     def announcements(self) -> list[Step]:
-        """Send own entries to all members at once: for news that can't wait for the next round, such as leaving."""
-        news = self._gossip.own_news()
-        if not news:
-            return []
-        announcement = GossipRequest(self.cluster, self.my_id, news)
-        return [Tell(member, announcement) for member in self.view.members if member.id != self.my_id]
+        """Send own entries to all members at once: for news that can't wait for the next round, such as leaving.
+
+        They may need several messages, and the latest entry is in the last one.
+        """
+        others = [member for member in self.view.members if member.id != self.my_id]
+        steps: list[Step] = []
+        since = 0
+        while (news := self._gossip.own_news(since)) and news[0].entries:
+            steps += [Tell(member, GossipRequest(self.cluster, self.my_id, news)) for member in others]
+            since = news[0].entries[-1][1].sequence
+        return steps
 
     def published(self, member_id: str, key: str) -> object:
         return self._gossip.value_of(member_id, key)

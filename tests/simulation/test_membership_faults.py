@@ -518,6 +518,21 @@ def test_a_member_that_leaves_is_gone_at_once_and_not_blocked(seed):
     assert world.agree()
 
 
+def test_a_member_whose_values_do_not_fit_into_one_message_is_gone_at_once_when_it_leaves():
+    config = ClusterConfig.for_lan()
+    config = replace(config, gossip=replace(config.gossip, message_bytes_max=16 * 1024))
+    world = settled(3, 1, config=config)
+    leaving, *rest = world.members
+    values = {f"key{n}": n for n in range(500)}  # the simulation counts 100 bytes for each
+    world._do(leaving, leaving.machine.publish(values, world.now))
+    world.run(5)
+
+    world.leave(leaving)
+    world.kill(leaving)
+
+    assert world.run_until(lambda: world.agree(rest), config.gossip.interval_s) is not None
+
+
 @pytest.mark.parametrize("seed", daily(range(4)))
 def test_whatever_happens_all_agree_once_it_is_over(seed):
     """
