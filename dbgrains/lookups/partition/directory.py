@@ -18,7 +18,7 @@ from dbgrains.logger import get_logger
 from dbgrains.lookups.batching import in_steps
 from dbgrains.lookups.handover import Handover
 from dbgrains.lookups.handover_codec import HeldIdentity
-from dbgrains.lookups.handover_rules import DirectoryEntry, Merged, Ownership, Tenure, merge, next_token
+from dbgrains.lookups.handover_rules import DirectoryEntry, Ownership, Tenure, merge, next_token
 
 log = get_logger(__name__)
 
@@ -131,9 +131,11 @@ class Directory:
             known, offered = self._get(kind, identity), DirectoryEntry(source, token)
             if known is not None and known.member_id not in view and source in view:
                 known = None  # its activation has ended, or is about to: a member that has left releases nothing
+            if known is not None and known.member_id != source and self._is_complete_for(kind, identity):
+                # The row is late, and its activation has ended since. If not, its member ends it and logs that.
+                superseded.append(Superseded(source, held))
+                continue
             merged = merge(known, offered)
-            if known is not None and merged.end == known and self._is_complete_for(kind, identity):
-                merged = Merged(known, end=offered)  # the row may be late, and its activation may have ended since
             self._layers[-1].put(kind, identity, merged.keep)
             if merged.end is not None and merged.end.member_id in view:
                 self.duplicates += 1

@@ -248,6 +248,7 @@ def test_an_owner_that_goes_by_ordered_lists_keeps_its_grant_against_a_late_row(
 
         assert list(reply.superseded) == [0]
         assert await other.call(name) != "ok"
+        assert owner.lookup.duplicates == 0
 
     in_a_cluster(story)
 
