@@ -557,13 +557,16 @@ class KeptTopic:
     # --- subscribers --------------------------------------------------------------------------------------
 
     async def prepare(self, starts: Mapping[str, str]) -> None:
-        """Store where new subscribers begin, before they are subscribed."""
+        """Store where new subscribers begin, before they are subscribed. NotHereError if the topic ends: their
+        positions may not be stored then, and the next activation would bring them all that is kept."""
         for key, start in starts.items():
             self._starts[key] = await self._place_of(start)
             self.move(key, self._starts[key])
             self.move(NEW + key, self._starts[key])
         if starts:
             await self.moved()
+            if self.is_ending:
+                raise NotHereError(f"topic {self.topic!r} ended here; nothing was changed")
 
     def subscribe(self, subscription: TopicSubscription) -> None:
         """Add a subscriber, or change the guarantee of a known one."""

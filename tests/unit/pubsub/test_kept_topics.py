@@ -1060,3 +1060,31 @@ def test_a_subscriber_goes_on_when_its_dead_letter_cannot_be_published():
 
     assert thrower.messages == [1]
     assert "dead letters lost" in events
+
+
+async def test_who_subscribes_while_the_topic_ends_gets_no_older_messages(monkeypatch):
+    store = MemorySubscriberStore()
+    change, is_changing, may_change = store.change, asyncio.Event(), asyncio.Event()
+
+    async def slow_change(*arguments: Any) -> Changed:
+        is_changing.set()
+        await may_change.wait()
+        return await change(*arguments)
+
+    async with keeping(store) as cluster:
+        publisher, first, second = cluster.publisher(), Collector(), Collector()
+        await publisher.publish("kept", Number(0))
+        topics = cluster.pubsub._runtime.topics
+        monkeypatch.setattr(store, "change", slow_change)
+        subscribing = [asyncio.create_task(cluster.subscribe("kept", first))]
+        await is_changing.wait()
+        subscribing.append(asyncio.create_task(cluster.subscribe("kept", second)))
+        await until(lambda: topics["kept"]._changes)
+        topics["kept"]._cell.deactivate()
+        await until(lambda: "kept" not in topics)
+        may_change.set()
+        await asyncio.gather(*subscribing)
+
+        await publisher.publish("kept", Number(1), wait_for="delivered")
+
+        assert first.messages == second.messages == [Number(1)]
