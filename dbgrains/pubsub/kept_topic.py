@@ -757,6 +757,11 @@ class KeptTopic:
         """True if all subscribers have all messages."""
         return not self.reading and not self._unwritten and not self._is_writing
 
+    @property
+    def is_behind(self) -> bool:
+        """True if the log has messages that a subscriber has not handled."""
+        return any(reader.position < self.sequence for reader in self.by_key.values())
+
     is_idle = False
     """There is always something to look after: messages become too old."""
 
@@ -823,7 +828,7 @@ class KeptTopic:
                     await asyncio.sleep(DRAIN_POLL_S)
                 self._correct_positions()
                 await self.moved()
-                if self.may_act and all(reader.position >= self.sequence for reader in self.by_key.values()):
+                if self.may_act and not self.is_behind:
                     await self._log.note_active(self.topic, False)
         except (TimeoutError, DbgrainsError):
             pass  # others begin the topic again, and it finds nothing to do

@@ -46,9 +46,12 @@ class TopicRuntime:
         config: TopicsConfig,
         on_unsubscribed: Callable[[Unsubscribed], None],
         keep_s: Callable[[str], float | None],
+        begin_again: Callable[[str], None],
     ) -> None:
-        """`keep_s` tells for how long a topic keeps its messages; None: it keeps none."""
+        """`keep_s` tells for how long a topic keeps its messages; None: it keeps none. `begin_again` activates a topic
+        that has ended with messages for its subscribers."""
         self.keep_s = keep_s
+        self.begin_again = begin_again
         self.cluster = cluster
         self.system = cluster.system
         self.config = config

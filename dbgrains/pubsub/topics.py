@@ -275,7 +275,9 @@ class Topics:
         self._moves.clear()
         cluster.pubsub = self
         self._cluster = cluster
-        runtime = self._runtime = TopicRuntime(cluster, self.config, self._unsubscribed, self._keep_s)
+        runtime = self._runtime = TopicRuntime(
+            cluster, self.config, self._unsubscribed, self._keep_s, self._begin_again
+        )
         cluster.system.registry.add(DELIVERY_ID, runtime.delivery)
         if cluster.remote is not None:
             register_messages(cluster.remote.serializers)
@@ -702,11 +704,16 @@ class Topics:
         if self._keep and is_last:
             runtime.run(self._begin_topics(), "begin")
 
-    async def _begin_topics(self) -> None:
+    def _begin_again(self, topic: str) -> None:
+        """The topics of a member that leaves are left to `_begin_lost` of another one."""
+        if self._ticker is not None and not self._ticker.done():
+            self._attached().run(self._begin_topics(topic), "begin")
+
+    async def _begin_topics(self, only: str | None = None) -> None:
         kept = log_of(self._store)
         for attempt in range(BEGIN_ATTEMPTS):
             try:
-                active, known = await kept.active(), self._attached().fan_outs
+                active, known = await kept.active() if only is None else [only], self._attached().fan_outs
                 topics = [one for one in active if one not in known and self._keep_s(one) is not None]
                 waiting = iter(topics)
                 await asyncio.gather(*(self._begin_some(waiting) for _ in topics[:BEGUN_AT_ONCE]))

@@ -16,6 +16,7 @@ from dbgrains import (
     ClusterIdentity,
     ClusterState,
     Grain,
+    GrainError,
     SingleNodeIdentityLookup,
     State,
     Topics,
@@ -128,11 +129,12 @@ async def test_the_next_activation_of_a_topic_knows_a_key_for_the_same_messages_
         await cluster.leave(cluster.owner_of("kept", TOPIC_KIND))
 
         same = await publish("kept", Number(2), idempotency_key="order 2")
-        other = await publish("kept", Number(4), idempotency_key="order 1")
+        with pytest.raises(GrainError, match="belongs to other messages"):
+            await publish("kept", Number(4), idempotency_key="order 1")
         monkeypatch.setattr(cluster.owner_of("kept", TOPIC_KIND).pubsub._runtime.fan_outs["kept"], "_key_ttl_ms", 0)
         late = await publish("kept", Number(3), idempotency_key="order 3")
 
-        assert (same.sequence, other.sequence, late.sequence) == (2, 4, 5)
+        assert (same.sequence, late.sequence) == (2, 4)
 
 
 @pytest.mark.timeout(60)

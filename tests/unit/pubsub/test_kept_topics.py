@@ -738,6 +738,8 @@ async def test_an_actor_is_subscribed_again_to_a_topic_that_keeps_nothing_any_mo
 
 
 async def end_topic(cluster: Cluster) -> None:
+    """End the topic until it is used again, as if its member had left."""
+    cluster.pubsub._runtime.begin_again = lambda _: None
     cluster.pubsub._runtime.topics["kept"]._cell.deactivate()
     await until(lambda: not cluster.pubsub.statistics().topics)
 
@@ -1088,3 +1090,22 @@ async def test_who_subscribes_while_the_topic_ends_gets_no_older_messages(monkey
         await publisher.publish("kept", Number(1), wait_for="delivered")
 
         assert first.messages == second.messages == [Number(1)]
+
+
+async def test_a_topic_that_is_ended_while_a_subscriber_is_behind_begins_again():
+    store, collector = MemorySubscriberStore(), Collector()
+    async with keeping(store) as cluster:
+        for first in range(0, 3000, 1000):
+            await cluster.publisher().publish_batch("kept", [Number(first + one) for one in range(1000)])
+        topic = cluster.pubsub._runtime.topics["kept"]
+
+        async def end_the_topic(context):
+            collector.messages.append(context.message)
+            if context.message == Number(0):
+                topic._cell.deactivate()
+                await until(lambda: topic._fan_out.is_ending)
+
+        await cluster.subscribe("kept", end_the_topic, guarantee="at_least_once", start="first")
+
+        await until(lambda: len(collector.messages) >= 3000)
+        assert collector.messages == [Number(one) for one in range(3000)]
