@@ -121,6 +121,10 @@ class ClusterThread:
             raise self._closed()
 
     def _check_thread(self) -> None:
+        if self.process != os.getpid():
+            raise ClusterNotRunningError(
+                f"a stream of cluster {self.cluster.name!r} can't be read in a process that was forked after it began"
+            )
         if self._thread is threading.current_thread():
             raise WrongLoopError(
                 f"SyncCluster {self.cluster.name!r} was called on its own event loop, which would wait for itself; in "
@@ -266,10 +270,22 @@ class SyncCluster:
                     "other members; add redis='redis://localhost:6379', so that processes share their grains"
                 )
             if is_inherited or thread.is_over:
-                thread = self._thread = ClusterThread(self._make())
+                thread = self._thread = ClusterThread(self._make_another(is_inherited))
             if starts and thread.process is None:
                 thread.start()
             return thread
+
+    def _make_another(self, is_inherited: bool) -> Cluster:
+        try:
+            return self._make()
+        except ConfigError as error:  # the same arguments were right before: a part of the program is still in use
+            why = (
+                "runs in the process from which this one was forked; fork before its first call, or close it before"
+                if is_inherited
+                else "is leaving; call again when it has left"
+            )
+            name = self._thread.cluster.name
+            raise ClusterNotRunningError(f"the extensions of cluster {name!r} belong to one that {why}") from error
 
     def __repr__(self) -> str:
         thread = self._thread

@@ -219,9 +219,10 @@ class Reminders:
 
     def attach(self, cluster: Cluster) -> Iterable[ClusterKind]:
         """Add the kind of the queues, and their messages. The cluster calls this when it is made."""
-        if self._cluster is not None:
+        if self._cluster is not None and not self._cluster.stopped.is_reached:
             raise ConfigError(f"these reminders belong to cluster {self._cluster.name!r} already; make others")
         self._cluster = cluster
+        self._active_until.clear()
         self.slices = Slices(cluster.system)
         cluster.reminders = self
         if cluster.remote is not None:

@@ -10,6 +10,7 @@ import threading
 from collections.abc import AsyncIterator, Iterator
 from concurrent.futures import CancelledError, ThreadPoolExecutor
 from contextlib import suppress
+from datetime import timedelta
 from typing import Any
 
 import pytest
@@ -22,8 +23,11 @@ from dbgrains import (
     DbgrainsError,
     Grain,
     GrainError,
+    InMemoryAgent,
+    InMemoryProvider,
     Outcome,
     PartitionIdentityLookup,
+    Reminders,
     StorageUnavailableError,
     StreamLostError,
     SyncCluster,
@@ -210,6 +214,44 @@ def test_the_first_message_arrives_in_a_forked_process_and_after_a_close(extensi
         return got
 
     assert [forked(publish), publish(), publish()] == [["open"]] * 3
+
+
+def refusal_of(work: Any) -> str:
+    with pytest.raises(ClusterNotRunningError) as refused:
+        work()
+    return str(refused.value)
+
+
+def test_a_forked_process_is_told_that_it_cannot_read_on_in_a_stream(cluster: SyncCluster):
+    numbers = cluster.grain(Counter, "clicks").upto(1000)
+    assert next(numbers) == 0
+
+    assert "forked" in forked(lambda: refusal_of(lambda: next(numbers)))
+    assert next(numbers) == 1
+
+
+def test_a_forked_process_is_told_what_helps_when_the_parent_uses_its_extensions():
+    with SyncCluster(
+        "shop", provider=InMemoryProvider(InMemoryAgent()), lookup=PartitionIdentityLookup(), extensions=[Topics()]
+    ) as cluster:
+        assert "fork before its first call" in forked(lambda: refusal_of(cluster.start))
+
+
+def test_reminders_of_the_program_serve_the_cluster_that_follows_a_close():
+    alarms = threading.Semaphore(0)
+
+    class Alarm(Grain):
+        async def set(self) -> None:
+            await self.reminders.set("ring", self.ring, after=timedelta(milliseconds=10))
+
+        async def ring(self) -> None:
+            alarms.release()
+
+    cluster = SyncCluster("shop", kinds=[Alarm], extensions=[Reminders()])
+    for _ in range(2):
+        with cluster:
+            cluster.grain(Alarm, "one").set()
+            assert alarms.acquire(timeout=20)
 
 
 def test_a_stream_that_is_read_when_the_cluster_is_closed_ends_with_an_error(cluster: SyncCluster):
