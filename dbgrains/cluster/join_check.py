@@ -52,6 +52,10 @@ class JoinCheck:
     def is_accepted(self) -> bool:
         return self._fits or bool(self._joining)
 
+    def joins_too(self, member_id: str) -> bool:
+        """True if that peer had not joined yet when it accepted this process."""
+        return member_id in self._joining
+
     def accepted(self, member_id: str, *, joining: bool = False) -> None:
         """Note that a peer accepted our handshake. `joining`: it has not joined yet."""
         self._refusals.pop(member_id, None)

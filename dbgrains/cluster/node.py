@@ -240,6 +240,8 @@ class Node:
                 self.gossiper.register(self.member)
             await self._await_join_check()
             await self._await_reached()
+            self._has_joined = True
+            self._say_joined()
         except BaseException:
             await self.stop(graceful=True)
             raise
@@ -367,8 +369,6 @@ class Node:
                     self._answered.clear()
                     await self._answered.wait()
         self._check_fits(check.reason_against_joining(earlier, waits=False))
-        self._has_joined = True
-        self._say_joined()
 
     def _say_joined(self) -> None:
         """Say so in handshakes, and whether this process may still have to give way to members that find it."""
@@ -522,14 +522,24 @@ class Node:
         others = [member for member in members if member.id != self.member.id and member.id not in self._earlier]
         if not others:
             return True
-        asked = self.random.sample(others, min(len(others), REACHED_BY_MAX))
-        enough = (len(asked) + 1) // 2 if majority else 1  # the majority, with this one
-        reached, unreached = await self.gossiper.ask_who_reaches(self.member, asked, enough)
+        # Processes that join together may be behind the same firewall. So they count only if no other member answers.
+        joins = self._join_check.joins_too
+        asked = self.random.sample(others, len(others))
+        asked = (asked if majority else sorted(asked, key=lambda member: joins(member.id)))[:REACHED_BY_MAX]
+
+        def is_enough(answers: Mapping[str, bool]) -> bool:
+            if majority:
+                return 2 * sum(answers.values()) >= len(asked)  # the majority, with this one
+            judges = [member.id for member in asked if not joins(member.id)] or answers
+            return any(map(answers.get, judges))
+
+        answers = await self.gossiper.ask_who_reaches(self.member, asked, is_enough)
         if not self._has_joined:  # once it is listed, it owns identities, and grains move to it
             self._check_fits(self._join_check.reason_against_joining([member.id for member in asked], waits=True))
         if majority:
-            return reached >= enough
-        if reached or not unreached:
+            return is_enough(answers)
+        verdicts = [reaches for id, reaches in answers.items() if not joins(id)] or list(answers.values())
+        if any(verdicts) or not verdicts:
             return True
         now = self.clock.now()
         if self._unreached_at is None:

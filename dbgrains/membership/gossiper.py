@@ -12,7 +12,8 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Final, Protocol
 
 from dbgrains.actor.failure_text import failure_fields
@@ -190,30 +191,32 @@ class Gossiper(Process):
     def clear(self, member_id: str) -> None:
         self._do(self.machine.clear(member_id, self._now(), self._system.clock.wall()))
 
-    async def ask_who_reaches(self, me: Member, members: Sequence[Member], enough: int) -> tuple[int, int]:
+    async def ask_who_reaches(
+        self, me: Member, members: Sequence[Member], is_enough: Callable[[Mapping[str, bool]], bool]
+    ) -> Mapping[str, bool]:
         """Ask these members to connect to this process, as they try for any other member.
 
-        Returns the number of those that reach it, and of those that tried and don't; others gave no answer. Returns as
-        soon as `enough` members reach it.
+        Returns member id → whether it reaches this process, of those that have answered. Waits for no more answers once
+        `is_enough` says so of them.
         """
         probe = gossip_codec.probe_to_wire(ProbeRequest(self.machine.cluster, self.machine.my_id, me))
-        contacts: list[Contact | None] = []
+        answers: dict[str, bool] = {}
+        waiting = {member.id for member in members}
         done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
-        def finish(contact: Contact | None) -> None:
-            contacts.append(contact)
-            if not done.done() and (len(contacts) == len(members) or contacts.count(Contact.ANSWERED) >= enough):
+        def finish(member_id: str, answer: object) -> None:
+            waiting.discard(member_id)
+            contact = gossip_codec.tried_from_wire(answer) if isinstance(answer, wire.ProbeReply) else None
+            if contact is not None:
+                answers[member_id] = contact is Contact.ANSWERED
+            if not done.done() and (not waiting or is_enough(answers)):
                 done.set_result(None)
 
-        def answered(message: object) -> None:
-            finish(gossip_codec.tried_from_wire(message) if isinstance(message, wire.ProbeReply) else None)
-
         for member in members:
-            self._request(member, probe, 2 * self._timeout_s, answered, lambda _: finish(None))
+            self._request(member, probe, 2 * self._timeout_s, partial(finish, member.id), partial(finish, member.id))
         if members:
             await done
-        reached = contacts.count(Contact.ANSWERED)
-        return reached, len(contacts) - reached - contacts.count(None)
+        return answers
 
     # --- requests of peers --------------------------------------------------------------------------------
 

@@ -1,0 +1,52 @@
+"""Several processes start at once behind a wrong firewall, and reach each other: whole clusters in virtual time."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import replace
+from itertools import product
+
+import pytest
+
+from dbgrains import LeaseConfig, PartitionIdentityLookup, UnreachableError
+from dbgrains.testing.simulation.simulation import Simulation, simulated_config
+from dbgrains.testing.simulation.storm import quiet
+from tests.simulation import test_ecs_tasks
+from tests.simulation.test_ecs_tasks import call_some, in_a_task  # noqa: F401
+from tests.simulation.test_seeds import SEEDED
+
+
+@pytest.fixture(params=["seeds", "ecs"])
+def unordered(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Simulation:
+    if request.param == "ecs":
+        return test_ecs_tasks.simulation(monkeypatch, [2] * 5, PartitionIdentityLookup)
+    return Simulation(replace(SEEDED, config=simulated_config(LeaseConfig())))
+
+
+def test_newcomers_to_which_no_member_can_connect_do_not_join_although_they_reach_each_other(unordered: Simulation):
+    async def story(sim: Simulation) -> None:
+        members = [await sim.add_member(name) for name in "ab"]
+        ids = {member.id for member in members}
+        await sim.sleep(9)
+        for old, new in product("ab", "xyz"):
+            sim.network.reject(old, new)
+
+        ends = await asyncio.gather(*(sim.add_member(name) for name in "xyz"), return_exceptions=True)
+
+        assert [type(end) for end in ends] == [UnreachableError] * 3
+        await sim.until(lambda: all({one.id for one in member.cluster.members} == ids for member in members), 15)
+        await call_some(members[0], 10)
+
+    with quiet():
+        unordered.run(story)
+
+
+def test_all_members_of_a_new_cluster_can_start_at_once(unordered: Simulation):
+    async def story(sim: Simulation) -> None:
+        members = await asyncio.gather(*(sim.add_member(name) for name in "abcde"))
+
+        await sim.until(lambda: all(len(member.cluster.members) == 5 for member in members))
+        await call_some(members[0])
+
+    with quiet():
+        unordered.run(story)
