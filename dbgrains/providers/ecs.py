@@ -6,7 +6,8 @@ no `OrderedProvider`: use it with the database lookup. Gossip finds out who is d
 
 Tasks that start together don't find each other at first. So where the lookup decides by views, a member that hears of
 no other one that runs waits until ECS shows its own tags, and for one more look: then it shows those of earlier members
-as well. Tags alone prove nothing: their member may be gone.
+as well. Tags alone prove nothing: their member may be gone. A task that hears of a running member joins at once, and
+lists the other tasks that this member has heard of.
 
 A task that ECS stops is no longer listed as running, but behind a load balancer it runs for minutes more. Its member
 goes on looking, and the others keep it for as long as gossip hears of it. Listing it would keep a dead one as long.
@@ -131,14 +132,8 @@ class EcsProvider:
         self._services = services
         try:
             await self._join(services)
-            if services.uses_views and not services.is_client and not await _hears_of_a_member(services):
-                await self._join(services, until_shown=True)
-                # A member that ECS doesn't show finds this one at its next look, and is then heard by gossip.
-                wait_s = self._pause_s + HEARD_WITHIN_ROUNDS * services.config.gossip.interval_s
-                log.warning("no member found, looks once more", **log_fields(services), for_s=wait_s)
-                await self._look_for_stopping(services)
-                await asyncio.sleep(wait_s)
-                await self._join(services, until_shown=True)
+            if services.uses_views and not services.is_client:
+                await self._find_members(services)
         except BaseException:
             await self.stop(graceful=True)
             raise
@@ -181,6 +176,39 @@ class EcsProvider:
                 await asyncio.sleep(START_PAUSE_S * 2 ** (attempt - 1) * services.random.uniform(0.5, 1.0))
             else:
                 return
+
+    async def _find_members(self, services: ClusterServices) -> None:
+        """Wait until this task knows all members that may run grains. No longer: once its tags show, it has a share."""
+        heard_within_s = HEARD_WITHIN_ROUNDS * services.config.gossip.interval_s
+        if services.topology.members and await self._hears_of_a_member(services, heard_within_s):
+            return
+        await self._join(services, until_shown=True)
+        # A member that ECS doesn't show finds this one at its next look, and is then heard by gossip.
+        wait_s = self._pause_s + heard_within_s
+        log.warning("no member found, looks once more", **log_fields(services), for_s=wait_s)
+        await self._look_for_stopping(services)
+        await self._hears_of_a_member(services, wait_s)
+        await self._join(services, until_shown=True)
+
+    async def _hears_of_a_member(self, services: ClusterServices, within_s: float) -> bool:
+        """True as soon as gossip brings the heartbeat of a member that has joined. That one knows the others.
+
+        Tasks of which only gossip tells are reported first, until the next look, and get a round of gossip: otherwise
+        they and this one would not find each other if that member ended.
+        """
+        interval_s = services.config.gossip.interval_s
+        for _ in range(round(within_s / interval_s)):
+            await asyncio.sleep(interval_s)
+            beats = [beat for beat in services.said(GossipKeys.HEARTBEAT) if isinstance(beat, MemberHeartbeat)]
+            if not any(beat.state.hosts for beat in beats):
+                continue
+            running = [beat.member for beat in beats if beat.state.hosts or beat.state is MemberState.JOINING]
+            reported = self._reported or {}
+            unknown = {one.id: one for one in running if one.id not in reported and one.id not in services.topology}
+            if not unknown:
+                return True
+            self._report(services, {**reported, **unknown})
+        return False
 
     async def _look(self, services: ClusterServices, *, until_shown: bool = False) -> bool:
         """Read the tags of all tasks, and report the members. Returns whether this member is still registered.
@@ -269,23 +297,6 @@ class EcsProvider:
     def __repr__(self) -> str:
         seen = "not started" if self._services is None else f"{len(self._reported or ())} members"
         return f"EcsProvider({seen})"
-
-
-async def _hears_of_a_member(services: ClusterServices) -> bool:
-    """True if gossip soon brings the heartbeat of a member that has joined. That one knows the others.
-
-    False while gossip tells of a task that is not listed here: if that member ended, the two would not find each other.
-    """
-    for _ in range(HEARD_WITHIN_ROUNDS):
-        if not services.topology.members:
-            break
-        await asyncio.sleep(services.config.gossip.interval_s)
-        beats = [beat for beat in services.said(GossipKeys.HEARTBEAT) if isinstance(beat, MemberHeartbeat)]
-        running = {beat.member.id for beat in beats if beat.state.hosts or beat.state is MemberState.JOINING}
-        are_known = all(id in services.topology for id in running - {services.member.id})
-        if are_known and any(beat.state.hosts for beat in beats):
-            return True
-    return False
 
 
 def ecs_address() -> str:

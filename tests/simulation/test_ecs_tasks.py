@@ -378,6 +378,45 @@ def test_a_task_that_finds_a_member_does_not_wait_for_its_own_tags(monkeypatch):
         simulation(monkeypatch, [0, 7], PartitionIdentityLookup).run(story)
 
 
+@pytest.mark.parametrize("lookup", [PartitionIdentityLookup, ConsistentHashIdentityLookup])
+def test_tasks_that_start_together_and_hear_of_a_member_do_not_wait_for_their_tags(monkeypatch, lookup):
+    async def start_and_call(sim: Simulation, name: str, after_s: float) -> None:
+        await sim.sleep(after_s)
+        began = sim.now
+        member = await sim.add_member(name)
+        assert sim.now - began < 1.5
+        await call_some(member)
+
+    async def story(sim: Simulation) -> None:
+        a, _ = [await sim.add_member(name) for name in "ab"]
+        await sim.sleep(9)
+        await call_some(a)
+
+        await asyncio.gather(*(start_and_call(sim, name, 0.1 * place) for place, name in enumerate("xyz")))
+
+    sim = simulation(monkeypatch, [2] * 5, lookup)
+    with quiet():
+        sim.run(story)
+
+    assert not list(one_at_a_time(sim.history))
+
+
+def test_a_task_that_waits_goes_on_when_it_hears_of_a_member(monkeypatch):
+    async def story(sim: Simulation) -> None:
+        await sim.add_member("a")
+        sim.network.cut("a", "b")
+        starting = asyncio.ensure_future(sim.add_member("b"))
+        await sim.sleep(2)
+
+        sim.network.heal_everything()
+
+        await sim.until(starting.done, 3)
+        await starting
+
+    with quiet():
+        simulation(monkeypatch, [0, 0], PartitionIdentityLookup).run(story)
+
+
 def test_with_a_database_the_first_task_does_not_wait(monkeypatch):
     async def story(sim: Simulation) -> None:
         await sim.open_database()
