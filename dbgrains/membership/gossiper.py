@@ -395,10 +395,10 @@ class _Exchange(ReplyTo):
     def fail(self, error: DbgrainsError) -> None:
         if not self._over:
             self._over = True
-            self._failed(_contact(error))
+            self._failed(contact_of(error))
 
 
-def _contact(error: DbgrainsError) -> Contact:
+def contact_of(error: DbgrainsError) -> Contact:
     """The contact that an error stands for: whether the process is there.
 
     The error is a fresh finding: `Remote.post_probe` answers nothing from memory that would count as a refusal.

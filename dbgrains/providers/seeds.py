@@ -35,6 +35,8 @@ from dbgrains.cluster.join_check import ASKS_AGAIN_S
 from dbgrains.config.checks import check_positive
 from dbgrains.errors import AlreadyStartedError, ConfigError, DbgrainsError, HandshakeError
 from dbgrains.logger import get_logger
+from dbgrains.membership.failure_detector import Contact
+from dbgrains.membership.gossiper import contact_of
 from dbgrains.registry.refresh_loop import RefreshLoop, log_fields
 from dbgrains.registry.rules import describe, read_members
 from dbgrains.remote.addresses import join, split
@@ -94,6 +96,8 @@ class SeedProvider:
         """Id of the process that has answered at a seed's address. A member may advertise another address."""
         self._silent: dict[str, str] = {}
         """Seeds and members that gave no answer the last time, and why."""
+        self._gone: set[str] = set()
+        """Ids of listed members whose process was not at its address the last time. A new one may be there."""
         self._strangers: dict[str, str] = {}
         """Seeds at which a process of another cluster answered the last time, and what was said."""
         self._seed_addresses: set[str] = set()
@@ -158,7 +162,9 @@ class SeedProvider:
         self._silent = {}
         self._strangers = {}
         known = self._met | {member.id: member for member in others}
-        asking, asked = [*known.values(), *await self._unknown_seeds(services, others)], {me}
+        gone, self._gone = self._gone, set()
+        seeds = await self._unknown_seeds(services, [member for member in others if member.id not in gone])
+        asking, asked = [*known.values(), *seeds], {me}
         while asking:
             answers = await asyncio.gather(*(self._ask(services, one) for one in asking))
             named: dict[str, Member] = {}
@@ -231,6 +237,8 @@ class SeedProvider:
             is_stranger = isinstance(error, HandshakeRefusedError) and error.code is RefusalCode.CLUSTER
             if is_stranger and member.address in self._seed_addresses:
                 self._strangers[member.address] = str(error)
+            if isinstance(error, DbgrainsError) and contact_of(error) is Contact.REFUSED:
+                self._gone.add(member.id)
             return str(error) or type(error).__name__
         members, unreadable = read_members({id: msgspec.Raw(data.encode()) for id, data in answer.members.items()})
         if answer.id not in members:

@@ -355,3 +355,22 @@ def test_a_process_joins_a_new_cluster_although_a_seed_with_other_settings_start
     monkeypatch.setattr(Seeds, "provider", lambda *_: SeedProvider(*seeds))
     with quiet():
         Simulation(WITH_DATABASE).run(story)
+
+
+@pytest.mark.parametrize("crashes", [False, True], ids=["has left", "was killed"])
+def test_a_client_finds_a_restarted_seed_while_it_still_lists_the_former_member(crashes: bool):
+    async def story(sim: Simulation) -> None:
+        await sim.open_database()
+        former = await sim.add_member("a")
+        client = await sim.add_client("web")
+        if crashes:
+            former.crash(power=False)
+        else:
+            await former.leave()
+
+        seed = await sim.add_member("a")
+
+        await sim.until(lambda: [member.id for member in client.cluster.members] == [seed.id], 3)
+
+    with quiet():
+        Simulation(replace(WITH_DATABASE, config=simulated_config(LeaseConfig()))).run(story)
