@@ -159,15 +159,22 @@ def unreached(watched: Watched, now: float) -> Watched:
     return replace(watched, suspected_at=now)
 
 
-def slept(watched: Watched, gap_s: float) -> Watched:
-    """State after this member itself did not run for `gap_s`: it could hear no other member in that time."""
+def slept(watched: Watched, gap_s: float, now: float) -> Watched:
+    """State after this member itself did not run for `gap_s`: it could hear no other member in that time.
+
+    No time moves beyond `now`: messages that waited may have been read before the gap is noticed.
+    """
+
+    def moved(at: float) -> float:
+        return min(at + gap_s, now)
+
     return Watched(
-        watched.heard_at + gap_s,
+        moved(watched.heard_at),
         watched.incarnation,
-        None if watched.missed_at is None else watched.missed_at + gap_s,
-        None if watched.refused_at is None else watched.refused_at + gap_s,
-        None if watched.suspected_at is None else watched.suspected_at + gap_s,
-        None if watched.unreached_at is None else watched.unreached_at + gap_s,
+        None if watched.missed_at is None else moved(watched.missed_at),
+        None if watched.refused_at is None else moved(watched.refused_at),
+        None if watched.suspected_at is None else moved(watched.suspected_at),
+        None if watched.unreached_at is None else moved(watched.unreached_at),
     )
 
 

@@ -314,7 +314,7 @@ class Membership:
         gap_s = now - before - self._config.gossip.interval_s
         if gap_s > self._config.failure_detection.loop_lag_s:
             self.health = self.health.worse()
-            self.watched = {id_: failure_detector.slept(known, gap_s) for id_, known in self.watched.items()}
+            self.watched = {id_: failure_detector.slept(known, gap_s, now) for id_, known in self.watched.items()}
         else:
             self.health = self.health.better()
 

@@ -116,11 +116,17 @@ def test_time_in_which_this_member_did_not_run_is_not_held_against_others(after_
     votes = Votes(2, 2, True)
     awake = standing(suspect(), 2.0 + after_s, votes, WELL, SPREAD_S, HEARTBEAT_S, CONFIG)
 
-    shifted = slept(suspect(), gap_s)
+    shifted = slept(suspect(), gap_s, 2.0 + gap_s)
 
     # The same story, later: a verdict depends on differences of local times only.
     late = standing(shifted, 2.0 + after_s + gap_s + 1e-6, votes, WELL, SPREAD_S, HEARTBEAT_S, CONFIG)
     assert late is awake or after_s == pytest.approx(suspicion_s(votes, SPREAD_S, CONFIG), abs=1e-4)
+
+
+def test_what_was_noted_just_after_a_pause_does_not_move_into_the_future():
+    after_the_pause = unreached(missed(Watched(40.0), 40.0, Contact.REFUSED), 40.0)
+
+    assert slept(after_the_pause, 39.0, 40.0) == after_the_pause
 
 
 def test_any_word_ends_a_suspicion():
