@@ -90,7 +90,7 @@ class FailureDetectionConfig:
     """A turn that blocks the event loop for this long is reported by name."""
 
     block_expiry_s: float = 24 * 3600.0
-    """Time for which a blocked incarnation is remembered. Ids are never used again, so this only bounds the list."""
+    """Time for which a member keeps a block after it has heard of it. Ids never come back: it only bounds the list."""
 
     def __post_init__(self) -> None:
         for name in (

@@ -1,8 +1,8 @@
 """The block list for applications: `cluster.block_list` shows the blocked incarnations and changes the list.
 
 An entry is about one incarnation. Its process may come back at the same address at any time, with a new id; nothing
-here keeps it away. Entries are gossiped, so all members hold the same ones, and expire after `block_expiry_s`. How
-members agree on them is in `blocks`.
+here keeps it away. Entries are gossiped, and each member keeps them for `block_expiry_s` after it has received them.
+How members agree on them is in `blocks`.
 """
 
 from __future__ import annotations
