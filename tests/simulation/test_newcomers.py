@@ -8,10 +8,12 @@ from itertools import product
 
 import pytest
 
-from dbgrains import LeaseConfig, PartitionIdentityLookup, UnreachableError
+from dbgrains import ClusterConfig, LeaseConfig, PartitionIdentityLookup, RemoteConfig, UnreachableError
 from dbgrains.testing.simulation.simulation import Simulation, simulated_config
 from dbgrains.testing.simulation.storm import quiet
 from tests.simulation import test_ecs_tasks
+from tests.simulation.redis_members import RedisRegistry, open_list
+from tests.simulation.scenes import STAGE
 from tests.simulation.test_ecs_tasks import call_some, in_a_task  # noqa: F401
 from tests.simulation.test_seeds import SEEDED
 
@@ -50,3 +52,26 @@ def test_all_members_of_a_new_cluster_can_start_at_once(unordered: Simulation):
 
     with quiet():
         unordered.run(story)
+
+
+@pytest.mark.parametrize("lookup", [None, PartitionIdentityLookup])
+@pytest.mark.parametrize(("running", "newcomers"), [("abc", "xy"), ("ab", "xy")], ids=["fewer", "as many"])
+def test_no_more_newcomers_than_members_throw_out_none_if_they_reach_only_each_other(lookup, running, newcomers):
+    async def story(sim: Simulation) -> None:
+        await sim.open_database()
+        open_list(sim)
+        members = [await sim.add_member(name, offset_s=0) for name in running]
+        ids = {member.id for member in members}
+        await sim.sleep(9)
+        for old, new in product(running, newcomers):
+            sim.network.cut(old, new)
+
+        await asyncio.gather(*(sim.add_member(name, offset_s=0) for name in newcomers))
+        await sim.sleep(70)
+
+        assert {member.id for member in members if member.is_running} == ids
+        await call_some(members[0], 15)
+
+    stage = replace(STAGE, config=ClusterConfig(), links=RemoteConfig(), registry=RedisRegistry)
+    with quiet():
+        Simulation(stage if lookup is None else replace(stage, lookup=lambda *_: lookup())).run(story)
