@@ -92,7 +92,8 @@ local function history(rows, ttl, gap, quarantine, known, seen)
   if known ~= generation and seen > before then
     redis.call('HSET', KEYS[1], 'seen', dec(seen))
   end
-  if closes or newest > number then
+  -- A member from before may know the present number for another list: both servers have counted on from the same one.
+  if closes or newest > number or (known ~= generation and seen == number) then
     redis.call('HSET', KEYS[1], 'view', dec(newest), 'list', '') -- the present list gets the next number
   end
   return generation

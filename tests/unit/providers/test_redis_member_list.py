@@ -187,6 +187,21 @@ def test_after_a_loss_all_members_register_again_before_any_list_has_a_number(
     assert after.largest_before == before.number
 
 
+def test_a_number_that_a_replaced_server_gave_is_not_given_to_another_list(server: Server):
+    opened(server, "ab")
+    server.now -= 3600  # from now on numbers grow by one
+    opened(server, "ab")
+    older = server.picture()
+    server.renew("c")
+    before = server.renew("b")
+
+    restart_from_an_older_picture(server, older)
+    after = opened(server, "ab")
+
+    assert (before.members, after.members) == ("abc", "ab")
+    assert after.number > before.number
+
+
 def test_a_restart_is_noticed_by_readers_too(server: Server):
     opened(server, "ab")
     assert server.look().number > 0
