@@ -291,6 +291,9 @@ def explain_change(snapshot: Snapshot, own: OwnRegistration) -> RegistrationChan
         if found.address != own.address:
             return Duplicate()
         return LateWrite() if found.beats > own.acknowledged else Forgotten()
+    if snapshot.list is not None and snapshot.list.generation != own.generation:
+        # Numbers of different lists don't tell who is newer. A newer member that lives removes this one again.
+        return Forgotten()
     rank = (own.found, own.member_id)
     newer = [
         id for id, other in snapshot.registrations.items() if other.address == own.address and (other.found, id) > rank
@@ -299,7 +302,7 @@ def explain_change(snapshot: Snapshot, own: OwnRegistration) -> RegistrationChan
         return Removed(by=max(newer))
     if not own.acknowledged:  # it never had one: the first write is still to come
         return Forgotten()
-    if snapshot.list is None or snapshot.list.generation != own.generation:
+    if snapshot.list is None:
         return Forgotten()
     # Others take one member off the list after the other, and stay on it themselves.
     missing = snapshot.list.members.keys() - snapshot.registrations.keys()

@@ -288,6 +288,31 @@ def test_a_process_with_a_shorter_lease_removes_no_member():
         virtual_clock.run(story())
 
 
+def test_a_member_that_began_without_a_list_stays_when_a_backup_has_an_earlier_one_at_its_address():
+    async def story() -> None:
+        server = MemoryRegistry(Judge())
+        earlier = [process(server, number, LEASE) for number in (1, 2)]
+        for provider, services in earlier:
+            await provider.start(services)
+        await asyncio.sleep(2 * LEASE.ttl_s)
+        for provider, _ in earlier:
+            await provider.stop(graceful=False)
+        backup, server.entries = server.entries, {}
+        provider, member = process(server, 3, LEASE)
+        member.member = replace(member.member, address="127.0.0.1:2")
+        await provider.start(member)
+
+        server.entries = backup
+        await asyncio.sleep(3 * LEASE.ttl_s)
+        await provider.stop(graceful=False)
+
+        assert member.losses == []
+        assert member.seen == ["m3"]
+
+    with capture_logs():
+        virtual_clock.run(story())
+
+
 def test_a_process_that_waits_to_join_removes_no_member_after_the_registry_took_no_writes():
     async def story(for_s: float) -> None:
         server = MemoryRegistry(Judge())
