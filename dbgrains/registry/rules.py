@@ -231,6 +231,9 @@ def vanished(snapshot: Snapshot) -> list[str]:
 
 
 def is_blocked(snapshot: Snapshot, member_id: str) -> bool:
+    """True if the majority has blocked a member. There is none until all had the time to register in a new list."""
+    if snapshot.list is None or not snapshot.list.settled:
+        return False
     voters = {id for id, other in snapshot.registrations.items() if member_id in other.blocked and id != member_id}
     return bool(voters) and is_majority(voters, snapshot.registrations)
 

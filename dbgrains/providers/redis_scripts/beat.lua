@@ -58,7 +58,8 @@ end
 rows[member] = { ends = now + ttl, address = address, data = data }
 write_row(member, rows[member])
 
-if uses_views and (voted[1] or voted[2] or unwanted ~= '') then
+-- While members may be missing, the few that have registered again are no majority.
+if uses_views and is_open(generation, ttl) and (voted[1] or voted[2] or unwanted ~= '') then
   vote(member, unwanted, rows, voted[1] or '', voted[2] or '')
 end
 local number = number_list(rows)

@@ -53,11 +53,11 @@ class Server:
             return f"run_id:{self.process:040}\r\n".encode()
         return f"master_replid:{self.process:040}\r\nmaster_replid2:{0:040}\r\n".encode()
 
-    def renew(self, member: str, *, uses_views: bool = True, lease: LeaseConfig = LEASE) -> Answer:
+    def renew(self, member: str, *, uses_views: bool = True, lease: LeaseConfig = LEASE, against: str = "") -> Answer:
         generation, seen = self.known.get(member, ("", 0))
         times = [round(seconds * 1_000_000) for seconds in (lease.ttl_s, lease.gap_s, lease.quarantine_s)]
-        arguments = (member, times[0], generation, f"{member}:1", self.data, "", int(uses_views), "", *times[1:], seen)
-        code, generation, *rest = self._run("beat", KEYS, *arguments)
+        arguments = (member, times[0], generation, f"{member}:1", self.data, "", int(uses_views), against)
+        code, generation, *rest = self._run("beat", KEYS, *arguments, *times[1:], seen)
         if code != "OK":
             return Answer(code, generation)
         self.known[member] = (generation, max(seen, int(rest[0])))
@@ -200,6 +200,16 @@ def test_a_number_that_a_replaced_server_gave_is_not_given_to_another_list(serve
 
     assert (before.members, after.members) == ("abc", "ab")
     assert after.number > before.number
+
+
+def test_the_first_members_in_a_list_that_is_made_anew_outvote_nobody(server: Server):
+    opened(server, "abcde")
+    server.load({})
+
+    server.renew("b")
+    server.renew("a", against="b\nc\nd\ne")
+
+    assert server.renew("b").code == "OK"
 
 
 def test_a_restart_is_noticed_by_readers_too(server: Server):

@@ -171,15 +171,20 @@ def test_of_two_members_with_one_address_exactly_one_displaces_the_other():
     ],
 )
 def test_more_than_half_of_the_members_block_one(votes: dict[str, tuple[str, ...]], blocked: list[str]):
-    found = Snapshot({id: registration(id, blocked=votes.get(id, ())) for id in ("a.1", "b.2", "c.3")})
+    found = snapshot(listing(7), **{id: registration(id, blocked=votes.get(id, ())) for id in ("a.1", "b.2", "c.3")})
 
     assert [id for id in found.registrations if rules.is_blocked(found, id)] == blocked
 
 
 def test_of_two_members_the_older_one_decides():
-    found = Snapshot({"a.1": registration("h:1", blocked=("b.2",)), "b.2": registration("h:2", blocked=("a.1",))})
+    found = snapshot(listing(7), a_1=registration("h:1", blocked=("b.2",)), b_2=registration("h:2", blocked=("a.1",)))
 
     assert (rules.is_blocked(found, "a.1"), rules.is_blocked(found, "b.2")) == (False, True)
+
+
+@pytest.mark.parametrize("shared", [None, listing(7, settled=False)])
+def test_the_first_members_in_a_list_that_is_made_anew_block_nobody(shared: SharedList | None):
+    assert not rules.is_blocked(snapshot(shared, a_1=registration("h:1", blocked=("b.2",)), b_2=B), "b.2")
 
 
 def test_an_entry_is_as_old_as_it_certainly_has_not_changed():
