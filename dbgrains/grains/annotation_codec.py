@@ -41,18 +41,20 @@ from dbgrains.grains.annotations import (
     refers_to_grains,
     unsupported,
 )
-from dbgrains.grains.checked_models import Write, checked_plain, is_checked
+from dbgrains.grains.checked_models import Write, best_way, checked_plain, is_checked
 from dbgrains.grains.constraints import UncheckedConstraintError, constraint_check
 from dbgrains.grains.exact_values import exact, has_extensions, read_extension, read_small_extension
 from dbgrains.grains.open_places import OpenPlaces
 from dbgrains.grains.pydantic_models import (
     DEFAULTS,
     NOT_SET,
+    Base,
     fields_read_here,
     has_keys_of,
     has_reset_fields,
     hidden_extras,
     is_other_form,
+    is_written_alike,
     model_of,
     models_in,
     plain_model,
@@ -338,7 +340,7 @@ def _read_json(cls: Any, plain: Any) -> Any:
 
 
 def _json_fields(message_class: Any, value: Any, plainly: Collection[str] = ()) -> Any:
-    plain = plain_model(value, dump, plainly=plainly, base=_dump_of(message_class).base_of(value.__class__))
+    plain = plain_model(value, dump, plainly=plainly, base=_dump_of(message_class).base_of(value))
     hook = partial(_json_form, message_class)
     try:
         plain = msgspec.to_builtins(plain, builtin_types=(bytes,), str_keys=True, enc_hook=hook)
@@ -378,12 +380,15 @@ class _Plan(NamedTuple):
 
     write: Write | None
     """Writer for models that the sender decodes and compares; None for others."""
-    base: Any
-    """The class that reads them, if it is not their own."""
+    base: Base | None
     left_out: frozenset[object]
     """Keys that are not sent, because the reading class would show their secrets to web clients."""
     written_as: Any
     """For a generic class without parameters, as in `Page(items=...)`: the one with those of the annotation."""
+    reader: Any
+    """The class that the annotation names in their place; None if it names their own, or several."""
+    ways: tuple[_Plan, ...] = ()
+    """Plans of which only the value tells the right one. Each model is read back by all of them."""
 
 
 class Dump:
@@ -399,22 +404,31 @@ class Dump:
         self._plans: dict[type, _Plan] = {}
 
     def __call__(self, value: Any) -> Any:
-        if not is_model(cls := type(value)):
-            return _plain(value)
-        write, base, left_out, written_as = self._plans.get(cls) or self._plan(cls)
+        if (plan := self._plans.get(cls := type(value))) is None:
+            if not is_model(cls):
+                return _plain(value)
+            plan = self._plan(cls)
+        return self._written(value, best_way(value, plan.ways, self._arrival) if plan.ways else plan)
+
+    def base_of(self, model: Any) -> Base | None:
+        """The class for whose keys, defaults and open places `model` is written, if not its own."""
+        plan = self._plans.get(type(model)) or self._plan(type(model))
+        return (best_way(model, plan.ways, self._arrival) if plan.ways else plan).base
+
+    def _written(self, model: Any, plan: _Plan) -> Any:
+        write, base, left_out, written_as, _, _ = plan
         if written_as is not None:
-            value = copy.copy(value)
-            object.__setattr__(value, "__class__", written_as)
-            return self(value)
+            model = copy.copy(model)
+            object.__setattr__(model, "__class__", written_as)
+            return self(model)
         if write is None:
-            plain = plain_model(value, self, with_defaults=self._is_stored, base=base)
+            plain = plain_model(model, self, with_defaults=self._is_stored, base=base)
         else:
-            plain = checked_plain(value, write, self._read, is_stored=self._is_stored)
+            plain = checked_plain(model, write, self._read, is_stored=self._is_stored)
         return {key: item for key, item in plain.items() if key not in left_out} if left_out else plain
 
-    def base_of(self, cls: Any) -> Any:
-        """The class for whose keys, defaults and open places the models of `cls` are written, if not their own."""
-        return (self._plans.get(cls) or self._plan(cls)).base
+    def _arrival(self, model: Any, way: _Plan) -> Any:
+        return self._read(way.reader, self._written(model, way))
 
     def _plan(self, cls: Any) -> _Plan:
         named = models_in(self._annotation)
@@ -424,20 +438,27 @@ class Dump:
             readers = [one for one in named if is_other_form(one, cls)]
         # The gateway shows what the reading class shows. If that doesn't mask, the serializers must do it here.
         masks = self._hides and not all(shows_alike(cls, one) for one in readers or (() if cls in named else bases))
-        base = readers[0] if len(readers) == 1 and cls not in named else None
-        if base is not None and is_checked(cls) and not has_keys_of(cls, base):
-            base = None  # it is read back as its own class
-        write = partial(self._write_masked if masks and serialized_fields(cls) else self._write, base)
+        write = self._write_masked if masks and serialized_fields(cls) else self._write
+        reader = readers[0] if len(readers) == 1 and cls not in named else None
         left_out = hidden_extras(cls, readers) if self._hides and cls not in named else frozenset()
-        plan = _Plan(write if is_checked(cls) else None, base, left_out, with_parameters(cls, named))
+
+        def way(base: Base | None) -> _Plan:
+            checked = partial(write, base) if is_checked(cls) else None
+            return _Plan(checked, base, left_out, with_parameters(cls, named), reader)
+
+        plan = way(None if reader is None else Base(reader))
+        if reader is not None and not is_written_alike(cls, reader):
+            own = way(Base(reader, reads=False))
+            # `checked_plain` reads a model back as its own class, so that one needs its own keys.
+            plan = own._replace(ways=(own,) if is_checked(cls) and not has_keys_of(cls, reader) else (plan, own))
         if len(self._plans) < _PLANS_MAX:
             self._plans[cls] = plan
         return plan
 
-    def _write(self, base: Any, model: Any, plainly: Collection[str]) -> Any:
+    def _write(self, base: Base | None, model: Any, plainly: Collection[str]) -> Any:
         return plain_model(model, self, with_defaults=self._is_stored, plainly=plainly, base=base)
 
-    def _write_masked(self, base: Any, model: Any, _: Collection[str]) -> Any:
+    def _write_masked(self, base: Base | None, model: Any, _: Collection[str]) -> Any:
         return self._write(base, model, ())
 
     def _read(self, cls: Any, plain: Any) -> Any:

@@ -8,6 +8,8 @@ For two kinds of models only the value tells whether it would arrive right:
 - They have a union. The plain form names no classes, so pydantic chooses again, and of `Deposit | Withdrawal` with the
   same fields always the first. A value that would arrive as another class is refused.
 
+And a model that is not of the class that its annotation names may have several forms: `best_way` tries them.
+
 Other changes get the warning of `dbgrains.remote.read_back`.
 """
 
@@ -15,16 +17,18 @@ from __future__ import annotations
 
 import copy
 import enum
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 from contextvars import ContextVar
 from functools import lru_cache
 from itertools import islice
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
 
 from dbgrains.grains.pydantic_models import WHOLE, doubtful_fields, serialized_fields
 from dbgrains.logger import get_logger
 from dbgrains.remote.read_back import Change, changes, warn_of
 from dbgrains.remote.type_parts import fields_schema, schemas_in
+
+W = TypeVar("W")
 
 Write: TypeAlias = Callable[[Any, Collection[str]], Any]
 """Returns the plain form of a model, without the serializers of the given fields."""
@@ -46,6 +50,8 @@ log = get_logger(__name__)
 _CHOSEN: ContextVar[dict[int, tuple[Any, Any]] | None] = ContextVar("dbgrains_chosen_forms", default=None)
 """While a model is read back: the models within it and their plain forms, by id, so that each is tried once."""
 
+_WAYS: ContextVar[dict[int, tuple[Any, Any]] | None] = ContextVar("dbgrains_chosen_ways", default=None)
+"""The same for `best_way`."""
 
 _BEGUN: Final = object()
 """Stands there for the form of a model that is being tried."""
@@ -59,6 +65,16 @@ class _Trial(NamedTuple):
     found: list[Change]
     wrong: list[str]
     """For each value that comes back unequal, the field of the model that has it."""
+
+
+class _Faults(NamedTuple):
+    """What is wrong with a model that was read back, the worst first."""
+
+    lost_count: int = 0
+    is_other_class: bool = False
+    change_count: int = 0
+    lost: tuple[str, ...] = ()
+    """Fields that were set, and arrive with a default."""
 
 
 class _CycleError(RecursionError):
@@ -103,6 +119,45 @@ def checked_plain(model: Any, write: Write, read: Read, *, is_stored: bool = Fal
                 )
     warn_of(found)
     return _plain_of(model, best, write, is_stored)
+
+
+def best_way(model: Any, ways: Sequence[W], arrival: Callable[[Any, W], Any]) -> W:
+    """The first of the `ways` to write `model` by which it arrives best. TypeError if it would lose a field.
+
+    `arrival` returns the model that a receiver gets.
+    """
+    if (chosen := _WAYS.get()) is None:
+        token = _WAYS.set({})
+        try:
+            return best_way(model, ways, arrival)
+        except RecursionError:  # too deep to be read back
+            return ways[0]
+        finally:
+            _WAYS.reset(token)
+    if id(model) not in chosen:
+        tried = [(faults, way) for way in ways if (faults := _faults_of(model, way, arrival)) is not None]
+        # If no way can be read, the writer or the reader reports why.
+        faults, way = min(tried, key=lambda one: one[0], default=(_Faults(), ways[0]))
+        if faults.lost:
+            raise TypeError(
+                f"this {type(model).__name__} would lose its {', '.join(faults.lost)}, because the class that reads it "
+                "has other aliases. Give a model and its subclasses the same ones"
+            )
+        chosen[id(model)] = model, way
+    found: W = chosen[id(model)][1]
+    return found
+
+
+def _faults_of(model: Any, way: W, arrival: Callable[[Any, W], Any]) -> _Faults | None:
+    try:
+        read = arrival(model, way)
+        wrong = [change.outer_field for change in changes(model, read) if not change.is_expected]
+        lost = (model.model_fields_set - read.model_fields_set).intersection(wrong)
+    except RecursionError:
+        raise
+    except Exception:  # noqa: BLE001  whatever the code of a user's class raises
+        return None
+    return _Faults(len(lost), not isinstance(read, type(model)), len(wrong), tuple(sorted(lost)))
 
 
 def _plain_of(model: Any, best: _Trial | None, write: Write, is_stored: bool) -> Any:

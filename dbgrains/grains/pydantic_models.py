@@ -21,7 +21,7 @@ import typing
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import lru_cache
-from typing import Any, Final, Protocol
+from typing import Any, Final, NamedTuple, Protocol
 
 import msgspec
 
@@ -73,14 +73,26 @@ class ModelWriter(Protocol):
         """The value of a field of `cls`, with plain values where its annotation names no type."""
 
 
+class Base(NamedTuple):
+    """The class that an annotation names in the place of a model's own."""
+
+    cls: Any
+    reads: bool = True
+    """False if it lets the model's own class read, as a validator can."""
+
+
 def plain_model(
-    model: Any, dump: ModelWriter, *, with_defaults: bool = False, plainly: Collection[str] = (), base: Any = None
+    model: Any,
+    dump: ModelWriter,
+    *,
+    with_defaults: bool = False,
+    plainly: Collection[str] = (),
+    base: Base | None = None,
 ) -> Any:
     """The fields of `model` as its constructor takes them.
 
     `with_defaults`: write fields that were not set as well, because the class may have other defaults when it is read.
-    `plainly`: those of the `doubtful_fields` that pydantic shall not write. `base`: the class that reads it, if that is
-    not its own.
+    `plainly`: those of the `doubtful_fields` that pydantic shall not write.
     """
     form = _form_of(model.__class__) if base is None else _form_of(model.__class__, base)
     if form.writes_itself and WHOLE not in plainly:
@@ -175,9 +187,17 @@ def with_parameters(cls: Any, named: Collection[Any]) -> Any:
     return None if any(map(has_open_places, forms[0].__pydantic_generic_metadata__["args"])) else forms[0]
 
 
-def _may_choose_subclass(cls: Any) -> bool:
-    """True if a validator of `cls` could let a subclass read the plain form."""
-    return any(one.info.mode == "wrap" for one in cls.__pydantic_decorators__.model_validators.values())
+def is_written_alike(cls: Any, base: Any) -> bool:
+    """True if it needs no trial whether `base` reads the models of `cls`, or lets their own class read."""
+    origin = cls.__pydantic_generic_metadata__["origin"]
+    if origin is not None and origin in (base, base.__pydantic_generic_metadata__["origin"]):
+        return True  # it is the same class with other parameters, and no subclass that could be chosen
+    one, other = _form_of(cls, Base(base)), _form_of(cls, Base(base, reads=False))
+    return _keys_in(one) == _keys_in(other) and one.open.keys() == other.open.keys()
+
+
+def _keys_in(form: _Form) -> list[tuple[str | int, ...]]:
+    return [keys for _, keys, _ in form.fields]
 
 
 def has_keys_of(cls: Any, base: Any) -> bool:
@@ -400,7 +420,7 @@ def _reader_of(cls: Any, name: str) -> Any:
 class _Form:
     """Plan by which the models of one class are turned into plain values."""
 
-    def __init__(self, cls: Any, base: Any) -> None:
+    def __init__(self, cls: Any, base: Base | None) -> None:
         decorators = cls.__pydantic_decorators__
         self.is_root = bool(getattr(cls, "__pydantic_root_model__", False))
         self.writes_itself = bool(decorators.model_serializers) and any(
@@ -420,7 +440,7 @@ class _Form:
         ]
         """Name, keys of the value in the plain form, and default of each field."""
         self.moments = {name for name, field in cls.model_fields.items() if holds_moments(field.annotation)}
-        reader = cls if base is None or _may_choose_subclass(base) else base
+        reader = base.cls if base is not None and base.reads else cls
         self.open = {
             name: one
             for one in (cls, reader)
@@ -463,7 +483,7 @@ class _Form:
         if self.writes_itself:
             self.doubtful = self.serialized = frozenset({WHOLE, *(() if self.is_root else cls.model_fields)})
         if base is not None:
-            self._fit_to(base, reader)
+            self._fit_to(base.cls, reader)
 
     def _fit_to(self, base: Any, reader: Any) -> None:
         """Send defaults that `base` would not learn, and write its fields under the keys that `reader` reads."""
@@ -487,7 +507,7 @@ class _Form:
 
 
 @lru_cache(maxsize=1024)
-def _form_of(cls: Any, base: Any = None) -> _Form:
+def _form_of(cls: Any, base: Base | None = None) -> _Form:
     return _Form(cls, base)
 
 

@@ -410,3 +410,70 @@ async def test_a_reference_to_a_grain_is_not_taken_for_a_change():
             AnnotationCodec(Invitation).pack(invitation)
 
     assert logs == []
+
+
+class Logged(BaseModel):
+    fee_cents: int = 0
+    more: Any = None
+
+    @model_validator(mode="wrap")
+    @classmethod
+    def log(cls, plain, read):
+        return read(plain)
+
+
+def test_a_subclass_is_written_for_a_base_whose_validator_does_not_choose_it():
+    class Camel(Logged, alias_generator=to_camel):
+        pass
+
+    class Narrow(Logged):
+        more: zoo.Password
+
+    came, shown = for_grains_and_web(Logged, Narrow(more=zoo.PASSWORD))
+
+    assert for_grains_and_web(Logged, Camel(feeCents=3))[0] == Logged(fee_cents=3)
+    assert came.more == {"kind": "password", "secret": "s3", "note": "n", "tries": None}
+    assert b"s3" not in shown
+
+
+def test_a_model_whose_model_validate_chooses_the_subclass_arrives_with_the_fields_of_that():
+    class Payment(BaseModel):
+        fee_cents: int = 0
+
+        @classmethod
+        def model_validate(cls, plain, **options):
+            return Card.model_validate(plain) if cls is Payment else super().model_validate(plain, **options)
+
+    class Card(Payment, alias_generator=to_camel):
+        pass
+
+    assert for_grains_and_web(Payment, Card(feeCents=3))[0] == Card(feeCents=3)
+
+
+def test_a_subclass_that_would_lose_a_field_of_its_base_is_refused():
+    class Returned(Logged, alias_generator=to_camel):
+        reason: zoo.Refund | zoo.Cancel = zoo.Refund.DAMAGED
+
+    with pytest.raises(ValueError, match="this Returned would lose its fee_cents"):
+        AnnotationCodec(Logged).pack(Returned(feeCents=3))
+    assert for_grains_and_web(Logged, Returned(more=1))[0] == Logged(more=1)
+
+
+def test_subclasses_within_each_other_are_not_tried_in_all_combinations():
+    checks = []
+
+    class Link(BaseModel):
+        link_before: "Link | None" = None
+
+        def model_post_init(self, _):
+            checks.append(1)
+
+    class Camel(Link, alias_generator=to_camel):
+        pass
+
+    chain = expected = None
+    for _ in range(12):
+        chain, expected = Camel(linkBefore=chain), Link(link_before=expected)
+
+    assert for_grains_and_web(Link, chain)[0] == expected
+    assert len(checks) < 2**11
