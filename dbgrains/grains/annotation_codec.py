@@ -443,11 +443,12 @@ class Dump:
         left_out = hidden_extras(cls, readers) if self._hides and cls not in named else frozenset()
 
         def way(base: Base | None) -> _Plan:
-            checked = partial(write, base) if is_checked(cls) else None
-            return _Plan(checked, base, left_out, with_parameters(cls, named), reader)
+            return _Plan(partial(write, base) if is_checked(cls) else None, base, left_out, None, reader)
 
         plan = way(None if reader is None else Base(reader))
-        if reader is not None and not is_written_alike(cls, reader):
+        if forms := tuple(plan._replace(written_as=one, reader=one) for one in with_parameters(cls, named)):
+            plan = forms[0]._replace(ways=forms if len(forms) > 1 else ())
+        elif reader is not None and not is_written_alike(cls, reader):
             own = way(Base(reader, reads=False))
             # `checked_plain` reads a model back as its own class, so that one needs its own keys.
             plan = own._replace(ways=(own,) if is_checked(cls) and not has_keys_of(cls, reader) else (plan, own))

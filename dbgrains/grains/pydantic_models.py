@@ -179,12 +179,16 @@ def is_other_form(one: Any, cls: Any) -> bool:
     return origin is not None and origin is not cls and issubclass(cls, origin)
 
 
-def with_parameters(cls: Any, named: Collection[Any]) -> Any:
-    """The generic class `cls` with the parameters that it has among the `named`. None if these are unclear or open."""
-    forms = [one for one in named if cls in (one, one.__pydantic_generic_metadata__["origin"])]
-    if len(forms) != 1 or forms[0] is cls:
-        return None
-    return None if any(map(has_open_places, forms[0].__pydantic_generic_metadata__["args"])) else forms[0]
+def with_parameters(cls: Any, named: Collection[Any]) -> list[Any]:
+    """The generic class `cls` with the parameters that it has among the `named`.
+
+    Empty if one of these is open, or if pydantic writes the content for one of them and not for another.
+    """
+    forms = [one for one in named if one.__pydantic_generic_metadata__["origin"] is cls]
+    if cls in named or any(has_open_places(arg) for one in forms for arg in one.__pydantic_generic_metadata__["args"]):
+        return []
+    is_clear = len(forms) == 1 or all(_form_of(one).written == _form_of(cls).written for one in forms)
+    return sorted(forms, key=repr) if is_clear else []
 
 
 def is_written_alike(cls: Any, base: Any) -> bool:

@@ -280,6 +280,20 @@ def test_a_generic_model_that_is_made_without_parameters_arrives_as_one_with_tho
     assert b"s3" not in for_grains_and_web(zoo.Envelope[dict], sent)[1]
 
 
+def test_a_generic_model_without_parameters_is_written_for_those_of_the_annotation_that_fit_it():
+    class Change(BaseModel):
+        at: datetime.datetime
+        email: str | None = None
+
+    change = Change(at="2026-01-02T01:00:00+09:00")
+    contents = [change, change.at, 1, "a"]
+    annotation = tuple[tuple(zoo.Envelope[type(content)] for content in contents)]
+
+    came, _ = for_grains_and_web(annotation, tuple(zoo.Envelope(content=content) for content in contents))
+
+    assert described([one.content for one in came]) == described(contents)
+
+
 def test_a_serializer_that_encrypts_is_kept_within_lists_and_beside_none():
     sealed = Annotated[
         str,
