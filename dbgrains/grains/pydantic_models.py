@@ -52,6 +52,8 @@ WHOLE: Final = "*"
 
 _NO_DEFAULT: Final = object()
 
+_NO_FORM: Final = object()
+
 _SERIALIZERS: Final = ("PlainSerializer", "WrapSerializer")
 
 _READERS: Final = ("BeforeValidator", "PlainValidator", "WrapValidator")
@@ -119,6 +121,8 @@ def plain_model(
             not_set.append(name)
         if name in written:
             value = written[name]
+        elif name in form.excluded and (own := _written_alone(model.__class__, name, value)) is not _NO_FORM:
+            value = own
         elif name in form.prepared:
             if name in form.ordered:
                 value = with_dicts_in_order(value)
@@ -272,6 +276,28 @@ def _written_fields(model: Any, form: _Form, plainly: Collection[str] = ()) -> d
         model, mode="json", include=names, by_alias=False, round_trip=True, warnings=False
     )
     return found
+
+
+def _written_alone(cls: Any, name: str, value: Any) -> Any:
+    """A field that its model leaves out, as pydantic writes its type. `_NO_FORM` if that would not be read as it."""
+    if (adapter := _writer_of(cls, name)) is not None:
+        with suppress(Exception):  # whatever the code of a user's class raises
+            plain = adapter.dump_python(value, mode="json", round_trip=True, warnings=False)
+            if _is_alike(adapter.validate_python(plain, strict=False), value):
+                return plain
+    return _NO_FORM
+
+
+@lru_cache(maxsize=4096)
+def _writer_of(cls: Any, name: str) -> Any:
+    from pydantic import TypeAdapter
+
+    field = cls.model_fields[name]
+    annotation: Any = typing.Annotated[(field.annotation, *field.metadata, None)]
+    try:
+        return TypeAdapter(annotation, config=cls.model_config)
+    except Exception:  # noqa: BLE001  a type that pydantic knows only within its model
+        return None
 
 
 def _written_with_aliases(model: Any, names: set[str]) -> dict[str, Any]:
@@ -476,6 +502,12 @@ class _Form:
             for name in (() if self.is_root else self.written)
             if name in serialized or _may_hide(cls.model_fields[name].annotation)
         ).union(self.aliased)
+        self.excluded = {
+            name
+            for name in self.written - self.doubtful
+            if cls.model_fields[name].exclude or getattr(cls.model_fields[name], "exclude_if", None)
+        }
+        """Fields that only pydantic can write, and that it may leave out of the model."""
         self.serialized = self.doubtful & serialized
         self.serialized_within = {
             name

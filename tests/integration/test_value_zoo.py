@@ -7,7 +7,17 @@ from collections import OrderedDict, deque
 from typing import Annotated, Any, Generic, TypeVar
 
 import pytest
-from pydantic import BaseModel, BeforeValidator, Field, PlainSerializer, SecretStr, model_validator
+from pydantic import (
+    AwareDatetime,
+    Base64Bytes,
+    BaseModel,
+    BeforeValidator,
+    Field,
+    PlainSerializer,
+    SecretStr,
+    SkipValidation,
+    model_validator,
+)
 from pydantic.alias_generators import to_camel
 from structlog.testing import capture_logs
 
@@ -491,3 +501,17 @@ def test_subclasses_within_each_other_are_not_tried_in_all_combinations():
 
     assert for_grains_and_web(Link, chain)[0] == expected
     assert len(checks) < 2**11
+
+
+def test_excluded_fields_of_types_that_only_pydantic_writes_arrive_and_are_not_shown():
+    class Upload(BaseModel):
+        at: AwareDatetime | None = Field(None, exclude=True)
+        content: Base64Bytes = Field(exclude=True)
+        unchecked: SkipValidation[bytes] = Field(exclude=True)
+
+    upload = Upload(at="2026-01-02T01:00:00+09:00", content=b"YWJj", unchecked=b"a")
+
+    came, shown = for_grains_and_web(Upload, upload)
+
+    assert described(came) == described(upload)
+    assert shown == b"{}"
