@@ -574,9 +574,12 @@ def reference_in_model(cls: Any) -> Any:
     """The schema with which pydantic reads a field of a model that is annotated with the grain class `cls`."""
     from pydantic_core import core_schema
 
-    return core_schema.no_info_plain_validator_function(
-        lambda value: value if isinstance(value, cls) else _reference(cls, value)
-    )
+    def read(value: Any) -> Any:
+        identity = getattr(value, "cluster_identity", None)  # the references of a `SyncCluster` are no instances
+        is_reference = isinstance(identity, ClusterIdentity) and _class_of_kind(cls, identity.kind) is not None
+        return value if is_reference or isinstance(value, cls) else _reference(cls, value)
+
+    return core_schema.no_info_plain_validator_function(read)
 
 
 def _reference(cls: Any, plain: Any) -> Any:

@@ -13,6 +13,7 @@ from contextlib import suppress
 from datetime import timedelta
 from typing import Any
 
+import pydantic
 import pytest
 from structlog.testing import capture_logs
 
@@ -66,7 +67,14 @@ class Phone(Grain):
         return f"{self.context.identity} calls {number}"
 
 
+class Desk(pydantic.BaseModel):
+    phone: Phone
+
+
 class Office(Grain):
+    async def ring_at(self, desk: Desk) -> str:
+        return await desk.phone.call()
+
     async def phone(self) -> Phone:
         return self.context.grain(Phone, "desk")
 
@@ -451,6 +459,15 @@ def test_grains_in_results_can_be_called_and_passed_on():
         assert [phone.call("1") for phone in office.phones()] == ["desk calls 1", "door calls 1"]
         assert [phone.call("1") for phone in office.each_phone()] == ["desk calls 1"]
         assert office.ring(office.phone()) == "desk calls 112"
+
+
+def test_a_reference_can_be_a_field_of_a_model_that_names_its_kind():
+    with SyncCluster("shop", kinds=[Office, Phone]) as cluster:
+        office = cluster.grain(Office, "a")
+
+        assert office.ring_at(Desk(phone=cluster.grain(Phone, "door"))) == "door calls 112"
+        with pytest.raises(pydantic.ValidationError):
+            Desk(phone=office)
 
 
 def test_references_to_one_grain_are_equal_and_can_be_copied(cluster: SyncCluster):
