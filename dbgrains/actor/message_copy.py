@@ -14,9 +14,10 @@ import uuid
 from array import array
 from collections import ChainMap, OrderedDict, UserDict, UserList, deque
 from collections.abc import Callable
+from contextlib import suppress
 from copy import copy, deepcopy
 from dataclasses import fields
-from functools import lru_cache
+from functools import lru_cache, partial
 from types import MappingProxyType
 from typing import Any, Final, TypeVar, cast
 
@@ -27,6 +28,9 @@ FIXED: Final = frozenset({
     datetime.date, datetime.datetime, datetime.time, datetime.timedelta,
 })  # fmt: skip
 """Classes of single values that can't change."""
+
+_CONTAINERS: Final = (list, dict, set, deque)
+"""Classes whose subclasses may have attributes beside their items."""
 
 _VIEWS: Final[dict[type, str]] = {
     type(getattr(cls(), name)()): name for cls in (dict, OrderedDict) for name in ("keys", "values", "items")
@@ -54,7 +58,9 @@ def is_fixed(value: Any) -> bool:
             return False
         for name in names:
             item = getattr(one, name, None)
-            if item.__class__ not in FIXED:
+            if name == "__dict__":
+                rest += [part for part in (item or {}).values() if part.__class__ not in FIXED]
+            elif item.__class__ not in FIXED:
                 rest.append(item)
     return True
 
@@ -95,6 +101,8 @@ class _Copier:
             return self._copies[id(value)][1]
         try:
             new = self._shallow_copy(value)
+            if isinstance(value, _CONTAINERS) and value.__class__ not in _CONTAINERS and new is not value:
+                self._shallow.append((partial(self._replace_attributes, value), new))
         except Exception:  # noqa: BLE001  what refuses to be copied is no data
             new = value
         self._copies[id(value)] = value, new
@@ -120,7 +128,8 @@ class _Copier:
             elif hasattr(cls, "_make") and not isinstance(value, enum.Enum):
                 new = cls._make(items)
         elif _has_fields(cls):
-            self._shallow.append((self._replace_fields, new := copy(value)))
+            new = _copy_of_error(value) if isinstance(value, BaseException) else copy(value)
+            self._shallow.append((self._replace_fields, new))
         elif hasattr(cls, "__pydantic_private__"):  # pydantic's own deep copy would also copy events and connections
             new = copy(value)
             for name in ("__dict__", "__pydantic_extra__", "__pydantic_private__"):
@@ -152,6 +161,12 @@ class _Copier:
                 else:
                     new[key] = self._copy(item)
 
+    def _replace_attributes(self, original: Any, new: Any) -> None:
+        old, own = getattr(original, "__dict__", {}), getattr(new, "__dict__", {})
+        if own is not old and own is not new:
+            # What the class has made anew for its copy stays: it may be an index of the items.
+            own.update({name: self._copy(item) for name, item in old.items() if own.get(name, item) is item})
+
     def _replace_fields(self, new: Any) -> None:
         names = _fields(new.__class__)
         if len(getattr(new, "__dict__", ())) > len(names):  # `__post_init__` may set more than the fields
@@ -178,14 +193,38 @@ def _fields(cls: Any) -> tuple[str, ...]:
 
 @lru_cache(maxsize=4096)
 def _frozen_fields(cls: Any) -> tuple[str, ...] | None:
-    """Names of the fields if the class can't change but through them; None if it can."""
+    """Names of the fields if the class can't change but through them; None if it can.
+
+    `__dict__` is among them if the `__post_init__` of a dataclass may set more than the fields.
+    """
     if issubclass(cls, enum.Enum) or hasattr(cls, "__dbgrains_fixed__"):
         return ()
     if hasattr(cls, "__struct_config__"):
         is_frozen = cls.__struct_config__.frozen
     else:
         is_frozen = "__dataclass_params__" in cls.__dict__ and cls.__dataclass_params__.frozen
-    return _fields(cls) if is_frozen else None
+    if not is_frozen:
+        return None
+    has_more = hasattr(cls, "__post_init__") and not hasattr(cls, "__struct_config__")
+    return (*_fields(cls), "__dict__") if has_more else _fields(cls)
+
+
+def _copy_of_error(error: Any) -> Any:
+    """A shallow copy of an exception with fields."""
+    with suppress(TypeError, AttributeError):
+        return copy(error)  # fails if it was made with keywords, or is frozen
+    new = error.__class__.__new__(error.__class__, *error.args)
+    vars(new).update(vars(error))
+    for name in (
+        *_fields(error.__class__),
+        "args",
+        "__traceback__",
+        "__context__",
+        "__cause__",
+        "__suppress_context__",
+    ):
+        _set(new, name, getattr(error, name))
+    return new
 
 
 def _set(new: Any, name: str, value: object) -> None:

@@ -569,3 +569,45 @@ def test_a_dict_whose_keys_are_its_attributes_has_one_copy_of_both():
 
     assert copy.lines is copy["lines"]
     assert copy.lines == [1]
+
+
+def test_data_that_a_frozen_dataclass_keeps_beside_its_fields_is_copied():
+    @dataclass(frozen=True)
+    class Page:
+        number: int
+
+        def __post_init__(self) -> None:
+            object.__setattr__(self, "lines", [] if self.number else ())
+
+    page = Page(1)
+
+    assert copied(page).lines is not page.lines
+    assert is_fixed(Page(0))
+
+
+@pytest.mark.parametrize("base", [list, dict, set, deque, OrderedDict, defaultdict])
+def test_the_attributes_of_a_subclass_of_a_container_are_copied(base: type):
+    page = type("Page", (base,), {})()
+    page.notes, page.lock, page.first = ["a"], threading.Lock(), page
+
+    got = copied(page)
+    page.notes.append("b")
+
+    assert got.notes == ["a"]
+    assert got.lock is page.lock
+    assert got.first is got
+
+
+def test_an_exception_with_fields_that_was_made_with_keywords_is_copied():
+    @dataclass
+    class MissingError(Exception):
+        articles: list[str]
+
+    error = MissingError(articles=["tea"])
+    error.__cause__ = KeyError("tea")
+
+    got = copied(error)
+    error.articles.append("milk")
+
+    assert got.articles == ["tea"]
+    assert got.__cause__ is error.__cause__
