@@ -506,6 +506,7 @@ class _Form:
             name
             for name in self.written - self.doubtful
             if cls.model_fields[name].exclude or getattr(cls.model_fields[name], "exclude_if", None)
+            if not {name, "*"} & read  # such a validator may take only the object
         }
         """Fields that only pydantic can write, and that it may leave out of the model."""
         self.serialized = self.doubtful & serialized

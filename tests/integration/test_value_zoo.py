@@ -16,6 +16,7 @@ from pydantic import (
     PlainSerializer,
     SecretStr,
     SkipValidation,
+    field_validator,
     model_validator,
 )
 from pydantic.alias_generators import to_camel
@@ -515,3 +516,17 @@ def test_excluded_fields_of_types_that_only_pydantic_writes_arrive_and_are_not_s
 
     assert described(came) == described(upload)
     assert shown == b"{}"
+
+
+def test_the_validator_of_an_excluded_moment_gets_a_moment():
+    class Upload(BaseModel):
+        at: AwareDatetime = Field(exclude=True)
+
+        @field_validator("at", mode="before")
+        @classmethod
+        def in_utc(cls, at):
+            return at.astimezone(datetime.UTC)
+
+    upload = Upload(at=datetime.datetime(2026, 1, 2, tzinfo=datetime.UTC))
+
+    assert for_grains_and_web(Upload, upload)[0] == upload
