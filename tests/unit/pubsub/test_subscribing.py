@@ -522,3 +522,25 @@ async def test_a_method_of_a_grain_stays_subscribed_however_often_it_fails():
             await publisher.publish("news", text, wait_for="delivered")
 
         assert await room.heard() == [1, 2]
+
+
+@pytest.mark.parametrize("stays", [True, False])
+async def test_the_change_after_one_whose_answer_was_lost_is_stored(monkeypatch: pytest.MonkeyPatch, *, stays: bool):
+    store, ada = MemorySubscriberStore(), ClusterIdentity("user", "ada")
+    change = store.change
+
+    async def change_without_answer(*arguments: Any) -> None:
+        await change(*arguments)
+        raise StorageUnavailableError("no answer")
+
+    async with Cluster("chat", kinds=[user_kind({})], extensions=[Topics(store)]) as cluster:
+        failing, last = (cluster.unsubscribe, cluster.subscribe) if stays else (cluster.subscribe, cluster.unsubscribe)
+        await last("news", ada)
+        with monkeypatch.context() as patch:
+            patch.setattr(store, "change", change_without_answer)
+            with pytest.raises(StorageUnavailableError):
+                await failing("news", ada)
+
+        await last("news", ada)
+
+    assert len((await store.open("news")).subscriptions) == stays
