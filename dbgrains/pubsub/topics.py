@@ -244,6 +244,8 @@ class Topics:
         self._cluster: Cluster | None = None
         self._runtime: TopicRuntime | None = None
         self._producers: WeakSet[BatchingProducer] = WeakSet()
+        self._unsubscribing: dict[tuple[str, object], object] = {}
+        """A mark of each `unsubscribe` that is under way, by topic and subscriber, until a later change replaces it."""
         self._member_id = ""
         self._refresh_at = 0.0
         self._refresher: asyncio.Task[None] | None = None
@@ -414,6 +416,7 @@ class Topics:
             check_function("on_gap", on_gap, "a TopicGap")
         runtime = self._attached()
         timeout_s = self._timeout_s(timeout)
+        self._unsubscribing.pop(self._name_of(topic, subscriber), None)
         if not runtime.slices.has_room():
             await runtime.slices.room()
         if is_handler(subscriber):
@@ -493,12 +496,33 @@ class Topics:
         check_topic(topic)
         runtime = self._attached()
         timeout_s = self._timeout_s(timeout)
+        name, mark = self._name_of(topic, subscriber), object()
+        self._unsubscribing[name] = mark
+
+        def take_mark() -> bool:
+            return self._unsubscribing.get(name) is mark and self._unsubscribing.pop(name) is mark
+
+        async def again() -> None:
+            if take_mark():  # or it would undo a later `subscribe`
+                await self._unsubscribe(runtime, requests, topic, subscriber, timeout_s)
+
+        repetition = None
         try:
             return await self._unsubscribe(runtime, requests, topic, subscriber, timeout_s)
         except asyncio.CancelledError:
             # A web page that was closed unsubscribes while it is being cancelled: each further `await` ends at once.
-            runtime.run(self._unsubscribe(runtime, requests, topic, subscriber, timeout_s), "unsubscribe")
+            repetition = runtime.run(again(), "unsubscribe")
             raise
+        finally:
+            if repetition is None:
+                take_mark()
+
+    def _name_of(self, topic: str, subscriber: Any) -> tuple[str, object]:
+        """The name of a subscription, which is the same for a function and its actor."""
+        runtime = self._attached()
+        if is_handler(subscriber):
+            return topic, runtime.handlers.find(topic, subscriber) or id(subscriber)
+        return topic, subscriber_of(subscriber, runtime.cluster)
 
     async def _unsubscribe(
         self, runtime: TopicRuntime, requests: Any, topic: str, subscriber: Any, timeout_s: float

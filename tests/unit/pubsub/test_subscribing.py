@@ -544,3 +544,19 @@ async def test_the_change_after_one_whose_answer_was_lost_is_stored(monkeypatch:
         await last("news", ada)
 
     assert len((await store.open("news")).subscriptions) == stays
+
+
+@pytest.mark.parametrize("is_grain", [True, False])
+async def test_an_unsubscribe_that_was_cancelled_does_not_undo_a_later_subscribe(*, is_grain: bool):
+    async with alone(kinds=(user_kind({}),)) as cluster:
+        subscriber = ClusterIdentity("user", "ada") if is_grain else Collector()
+        await cluster.subscribe("news", subscriber)
+        with pytest.raises(TimeoutError):
+            async with asyncio.timeout(0):
+                await cluster.unsubscribe("news", subscriber)
+
+        await cluster.subscribe("news", subscriber)
+
+        await cluster.pubsub._runtime._tasks.idle()
+        assert (await cluster.publisher().publish("news", "open", wait_for="delivered")).subscribers == 1
+        assert not cluster.pubsub._unsubscribing
