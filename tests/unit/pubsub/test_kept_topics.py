@@ -1109,3 +1109,24 @@ async def test_a_topic_that_is_ended_while_a_subscriber_is_behind_begins_again()
 
         await until(lambda: len(collector.messages) >= 3000)
         assert collector.messages == [Number(one) for one in range(3000)]
+
+
+async def test_who_is_being_stored_while_the_topic_ends_gets_what_is_kept(monkeypatch):
+    store, collector = MemorySubscriberStore(), Collector()
+    change = store.change
+
+    async def change_and_end(*arguments: Any) -> Changed:
+        monkeypatch.undo()
+        changed = await change(*arguments)
+        cluster.pubsub._runtime.topics["kept"]._cell.deactivate()
+        await until(lambda: not cluster.pubsub.statistics().topics)
+        return changed
+
+    async with keeping(store) as cluster:
+        await cluster.publisher().publish("kept", Number(0))
+        monkeypatch.setattr(store, "change", change_and_end)
+
+        await cluster.subscribe("kept", collector, start="first")
+
+        await until(lambda: collector.messages)
+        assert collector.messages == [Number(0)]
