@@ -169,6 +169,8 @@ class Node:
         self._expecting: asyncio.TimerHandle | None = None
         self._unreached_at: float | None = None
         """Time since when members answer that they can't connect to this one, which wants to join."""
+        self._is_reached: dict[str, bool] = {}
+        """Member id → its last answer whether it can connect to this one. It stands while that member is silent."""
         self.flapping = FlappingMembers()
         machine = self.gossiper.machine
         self._member_chooser = MemberChooser(
@@ -538,6 +540,8 @@ class Node:
             self._check_fits(self._join_check.reason_against_joining([member.id for member in asked], waits=True))
         if majority:
             return is_enough(answers)
+        self._is_reached |= answers
+        answers = {member.id: self._is_reached[member.id] for member in asked if member.id in self._is_reached}
         verdicts = [reaches for id, reaches in answers.items() if not joins(id)] or list(answers.values())
         if any(verdicts) or not verdicts:
             return True

@@ -75,3 +75,21 @@ def test_no_more_newcomers_than_members_throw_out_none_if_they_reach_only_each_o
     stage = replace(STAGE, config=ClusterConfig(), links=RemoteConfig(), registry=RedisRegistry)
     with quiet():
         Simulation(stage if lookup is None else replace(stage, lookup=lambda *_: lookup())).run(story)
+
+
+def test_newcomers_to_which_no_member_can_connect_do_not_join_while_the_members_pause(unordered: Simulation):
+    async def story(sim: Simulation) -> None:
+        members = [await sim.add_member(name) for name in "ab"]
+        await sim.sleep(9)
+        for old, new in product("ab", "xyz"):
+            sim.network.reject(old, new)
+        starts = asyncio.gather(*(sim.add_member(name) for name in "xyz"), return_exceptions=True)
+        await sim.sleep(4)
+
+        for member in members:
+            member.pause(2)
+
+        assert [type(end) for end in await starts] == [UnreachableError] * 3
+
+    with quiet():
+        unordered.run(story)
