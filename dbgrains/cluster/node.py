@@ -382,8 +382,8 @@ class Node:
             raise HandshakeError(f"this process cannot join cluster {self.cluster_name!r}: {reason_against}")
 
     async def _await_reached_by_one(self) -> None:
-        """Before a lost process says that it is active, wait until one member can connect to it."""
-        if self._earlier and self.uses_views and not self.orders_views:
+        """Before this process says that it is active, and gets a share, wait until one member can connect to it."""
+        if self.uses_views and not self.orders_views:
             while not self._lost and not await self.is_reached_by(self.topology.members):
                 await asyncio.sleep(self.config.lease.renew_interval_s)
 

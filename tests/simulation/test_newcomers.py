@@ -93,3 +93,22 @@ def test_newcomers_to_which_no_member_can_connect_do_not_join_while_the_members_
 
     with quiet():
         unordered.run(story)
+
+
+def test_with_seeds_no_call_fails_while_a_process_starts_to_which_no_member_can_connect():
+    async def story(sim: Simulation) -> None:
+        members = [await sim.add_member(name) for name in "ab"]
+        await sim.until(lambda: len(members[0].cluster.members) == 2)
+        for old in "ab":
+            sim.network.reject(old, "x")
+        start = asyncio.ensure_future(sim.add_member("x"))
+
+        while not start.done():
+            await call_some(members[0], 1)
+            assert len(members[0].cluster.members) == 2
+            await sim.sleep(0.5)
+
+        assert isinstance(start.exception(), UnreachableError)
+
+    with quiet():
+        Simulation(replace(SEEDED, config=simulated_config(LeaseConfig()))).run(story)
