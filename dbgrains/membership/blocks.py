@@ -19,6 +19,9 @@ from typing import Final, TypeAlias
 GOSSIPED_MAX: Final = 500
 """Entries that a member publishes: the latest. All members know the older ones by then."""
 
+ENTRY_BYTES: Final = 512
+"""Room for one entry in a message of gossip: two ids and a reason."""
+
 KEPT_MAX: Final = 10_000
 
 FORGOTTEN_MAX: Final = 10_000
@@ -90,9 +93,13 @@ def merged(blocks: Blocks, others: Iterable[tuple[str, BlockEntry]], forgotten: 
     return blocks if result is None else _bounded(result)
 
 
-def gossiped(blocks: Blocks) -> tuple[tuple[str, BlockEntry], ...]:
-    """Entries that a member publishes, sorted by id: members that know the same publish the same."""
-    latest = sorted(blocks.items(), key=lambda item: (-item[1].since, item[0]))[:GOSSIPED_MAX]
+def gossiped(blocks: Blocks, bytes_max: int = GOSSIPED_MAX * ENTRY_BYTES) -> tuple[tuple[str, BlockEntry], ...]:
+    """Entries that a member publishes, sorted by id: members that know the same publish the same.
+
+    They must fit into one message of `bytes_max`: all that their member publishes later would wait behind them.
+    """
+    count = min(GOSSIPED_MAX, bytes_max // ENTRY_BYTES)
+    latest = sorted(blocks.items(), key=lambda item: (-item[1].since, item[0]))[:count]
     return tuple(sorted(latest))
 
 

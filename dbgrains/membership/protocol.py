@@ -696,7 +696,8 @@ class Membership:
 
     def _publish_blocks(self, now: float) -> None:
         if not self._is_client:
-            self._write({GossipKeys.BLOCKED: block_entries.gossiped(self.block_list.blocks)}, now)
+            entries = block_entries.gossiped(self.block_list.blocks, self._config.gossip.message_bytes_max)
+            self._write({GossipKeys.BLOCKED: entries}, now)
 
     # --- the view -----------------------------------------------------------------------------------------
 

@@ -7,6 +7,7 @@ from dataclasses import replace
 import pytest
 
 from dbgrains.config import ClusterConfig
+from dbgrains.membership.codec import size_of
 from dbgrains.membership.failure_detector import SCORE_MAX, Contact
 from dbgrains.membership.gossip_state import HASHES_END, Digest, News, StateEntry, hash_of
 from dbgrains.membership.heartbeat import GossipKeys, MemberHeartbeat, MemberState
@@ -471,3 +472,15 @@ def test_a_member_counts_only_those_for_its_part_that_it_has_heard_and_reaches()
     scene.miss(C)
 
     assert scene.machine.part == {ME.id, B.id}
+
+
+def test_the_blocks_that_a_member_publishes_fit_into_a_small_message():
+    config = replace(CONFIG, gossip=replace(CONFIG.gossip, message_bytes_max=16 * 1024))
+    machine = Membership("shop", ME.id, config, draw=lambda below: 0, size_of=size_of)
+
+    for number in range(500):
+        machine.block(f"gone.01{number:024}", "it does not answer " * 10, 0.0, wall=number)
+
+    published = machine.published(ME.id, GossipKeys.BLOCKED)
+    assert size_of(published) <= config.gossip.message_bytes_max
+    assert published[-1][0] == f"gone.01{499:024}"
