@@ -18,7 +18,7 @@ from contextlib import suppress
 from copy import copy, deepcopy
 from dataclasses import fields
 from functools import lru_cache, partial
-from types import MappingProxyType
+from types import MappingProxyType, MemberDescriptorType
 from typing import Any, Final, TypeVar, cast
 
 T = TypeVar("T")
@@ -210,19 +210,15 @@ def _frozen_fields(cls: Any) -> tuple[str, ...] | None:
 
 
 def _copy_of_error(error: Any) -> Any:
-    """A shallow copy of an exception with fields."""
-    with suppress(TypeError, AttributeError):
-        return copy(error)  # fails if it was made with keywords, or is frozen
+    """A shallow copy of an exception with fields. `copy` would call its class again, with `args` for the fields."""
     new = error.__class__.__new__(error.__class__, *error.args)
     vars(new).update(vars(error))
-    for name in (
-        *_fields(error.__class__),
-        "args",
-        "__traceback__",
-        "__context__",
-        "__cause__",
-        "__suppress_context__",
-    ):
+    for cls in error.__class__.__mro__[:-1]:  # slots, and what built-in classes keep, such as `errno`
+        for name, place in vars(cls).items():
+            if isinstance(place, MemberDescriptorType) and getattr(error, name, None) is not getattr(new, name, ...):
+                with suppress(AttributeError):  # it is not set, or `__new__` has set it for good
+                    place.__set__(new, place.__get__(error))
+    for name in ("args", "__traceback__", "__context__", "__cause__", "__suppress_context__"):
         _set(new, name, getattr(error, name))
     return new
 

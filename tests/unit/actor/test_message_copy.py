@@ -611,3 +611,27 @@ def test_an_exception_with_fields_that_was_made_with_keywords_is_copied():
 
     assert got.articles == ["tea"]
     assert got.__cause__ is error.__cause__
+
+
+def test_an_exception_with_fields_keeps_its_text_and_its_slots():
+    @dataclass
+    class SoldOutError(OSError):
+        article: str
+
+        def __post_init__(self) -> None:
+            super().__init__(28, f"{self.article} is sold out")
+
+    @dataclass
+    class MissingError(Exception):
+        article: str
+
+        def __post_init__(self) -> None:
+            super().__init__(f"{self.article} is missing")
+
+    @dataclass(slots=True)
+    class DeclinedError(Exception):
+        code: int = 0
+
+    assert str(copied(MissingError("tea"))) == "tea is missing"
+    assert str(copied(SoldOutError("tea"))) == "[Errno 28] tea is sold out"
+    assert copied(DeclinedError(code=3)).code == 3
