@@ -418,9 +418,10 @@ class Dump:
     def _written(self, model: Any, plan: _Plan) -> Any:
         write, base, left_out, written_as, _, _ = plan
         if written_as is not None:
-            model = copy.copy(model)
-            object.__setattr__(model, "__class__", written_as)
-            return self(model)
+            twin = copy.copy(model)
+            object.__setattr__(twin, "__class__", written_as)
+            object.__setattr__(twin, "__dict__", model.__dict__)  # by which `checked_plain` knows it again
+            return self(twin)
         if write is None:
             plain = plain_model(model, self, with_defaults=self._is_stored, base=base)
         else:

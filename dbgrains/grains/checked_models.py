@@ -47,8 +47,8 @@ _ITEMS_MAX: Final = 8
 
 log = get_logger(__name__)
 
-_CHOSEN: ContextVar[dict[int, tuple[Any, Any]] | None] = ContextVar("dbgrains_chosen_forms", default=None)
-"""While a model is read back: the models within it and their plain forms, by id, so that each is tried once."""
+_CHOSEN: ContextVar[dict[Any, tuple[Any, Any]] | None] = ContextVar("dbgrains_chosen_forms", default=None)
+"""While a model is read back: the models within it and their plain forms, so that each is tried once."""
 
 _WAYS: ContextVar[dict[int, tuple[Any, Any]] | None] = ContextVar("dbgrains_chosen_ways", default=None)
 """The same for `best_way`."""
@@ -91,17 +91,18 @@ def checked_plain(model: Any, write: Write, read: Read, *, is_stored: bool = Fal
     """The plain form of `model` that arrives best. TypeError if a part of it would be read as another class."""
     cls = model.__class__
     if (chosen := _CHOSEN.get()) is not None:  # the model around it is compared as a whole
-        if id(model) not in chosen:
-            chosen[id(model)] = model, _BEGUN
+        key = cls, id(model.__dict__)
+        if key not in chosen:
+            chosen[key] = model, _BEGUN
             try:
                 best = _best_form(model, write, read) if doubtful_fields(cls) else None
                 form = _plain_of(model, best, write, is_stored)
             finally:
-                del chosen[id(model)]
-            chosen[id(model)] = model, form
-        elif chosen[id(model)][1] is _BEGUN:
+                del chosen[key]
+            chosen[key] = model, form
+        elif chosen[key][1] is _BEGUN:
             raise _CycleError(f"this {cls.__name__} contains itself")
-        return chosen[id(model)][1]
+        return chosen[key][1]
     if (short := _shortened(model)) is not model:
         best = _outermost_form(short, write, read)
         if best is not None and all(change.is_expected for change in best.found):

@@ -530,3 +530,22 @@ def test_the_validator_of_an_excluded_moment_gets_a_moment():
     upload = Upload(at=datetime.datetime(2026, 1, 2, tzinfo=datetime.UTC))
 
     assert for_grains_and_web(Upload, upload)[0] == upload
+
+
+def test_generic_models_without_parameters_within_each_other_are_not_tried_at_each_level_again():
+    checks = []
+
+    class Thread(BaseModel, Generic[T]):
+        content: T
+        answers: "list[Thread[T]]" = []
+
+        def model_post_init(self, _):
+            checks.append(1)
+
+    thread = Thread(content=None)
+    for _ in range(12):
+        thread = Thread(content=None, answers=[thread])
+
+    AnnotationCodec(Thread[tuple[AwareDatetime, Number] | None]).pack(thread)
+
+    assert len(checks) < 2**10
