@@ -527,8 +527,9 @@ class _Form:
         theirs = dict(_keys_of(reader))
         for place, (name, _, default) in enumerate(self.fields):
             if name in base.model_fields:
-                keys, other = theirs[name], _default_of(base.model_fields[name])
-                is_lost = not (self.takes_defaults or name in self.written or _is_alike(default, other))
+                keys, field = theirs[name], base.model_fields[name]
+                is_known = self.takes_defaults or name in self.written or _is_alike(default, _default_of(field))
+                is_lost = field.is_required() or not is_known
                 kind: Any = type(default)
                 self.fields[place] = name, keys, _NO_DEFAULT if is_lost and can_be_encoded(kind) else default
 

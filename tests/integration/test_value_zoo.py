@@ -549,3 +549,13 @@ def test_generic_models_without_parameters_within_each_other_are_not_tried_at_ea
     AnnotationCodec(Thread[tuple[AwareDatetime, Number] | None]).pack(thread)
 
     assert len(checks) < 2**10
+
+
+def test_a_default_of_a_subclass_arrives_for_a_field_that_its_base_requires():
+    class Event(BaseModel):
+        kind: str
+
+    class Paid(Event):
+        kind: str = "paid"
+
+    assert for_grains_and_web(Event, Paid())[0].kind == "paid"
