@@ -121,7 +121,7 @@ def plain_model(
             not_set.append(name)
         if name in written:
             value = written[name]
-        elif name in form.excluded and (own := _written_alone(model.__class__, name, value)) is not _NO_FORM:
+        elif name in form.alone and (own := _written_alone(model.__class__, name, value)) is not _NO_FORM:
             value = own
         elif name in form.prepared:
             if name in form.ordered:
@@ -279,7 +279,7 @@ def _written_fields(model: Any, form: _Form, plainly: Collection[str] = ()) -> d
 
 
 def _written_alone(cls: Any, name: str, value: Any) -> Any:
-    """A field that its model leaves out, as pydantic writes its type. `_NO_FORM` if that would not be read as it."""
+    """A field without its model, as pydantic writes its type. `_NO_FORM` if that would not be read as it."""
     if (adapter := _writer_of(cls, name)) is not None:
         with suppress(Exception):  # whatever the code of a user's class raises
             plain = adapter.dump_python(value, mode="json", round_trip=True, warnings=False)
@@ -497,18 +497,15 @@ class _Form:
         }
         """Fields that only pydantic can write: of a type that nothing else knows, or with a serializer of their own
         and a validator that reads what it writes."""
-        self.doubtful = frozenset(
+        hiding = {name for name in self.written if name in serialized or _may_hide(cls.model_fields[name].annotation)}
+        self.doubtful = frozenset(() if self.is_root else hiding).union(self.aliased)
+        self.alone = {
             name
-            for name in (() if self.is_root else self.written)
-            if name in serialized or _may_hide(cls.model_fields[name].annotation)
-        ).union(self.aliased)
-        self.excluded = {
-            name
-            for name in self.written - self.doubtful
-            if cls.model_fields[name].exclude or getattr(cls.model_fields[name], "exclude_if", None)
+            for name in self.written - hiding - self.aliased
+            if self.is_root or cls.model_fields[name].exclude or getattr(cls.model_fields[name], "exclude_if", None)
             if not {name, "*"} & read  # such a validator may take only the object
         }
-        """Fields that only pydantic can write, and that it may leave out of the model."""
+        """Fields that only pydantic can write, and not through their model: excluded ones, and a root."""
         self.serialized = self.doubtful & serialized
         self.serialized_within = {
             name

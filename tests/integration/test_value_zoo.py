@@ -14,6 +14,7 @@ from pydantic import (
     BeforeValidator,
     Field,
     PlainSerializer,
+    RootModel,
     SecretStr,
     SkipValidation,
     field_validator,
@@ -559,3 +560,11 @@ def test_a_default_of_a_subclass_arrives_for_a_field_that_its_base_requires():
         kind: str = "paid"
 
     assert for_grains_and_web(Event, Paid())[0].kind == "paid"
+
+
+def test_a_root_of_a_type_that_only_pydantic_writes_arrives():
+    moments = RootModel[dict[str, AwareDatetime]]({"opens": "2026-01-02T09:00:00+09:00"})
+    content = RootModel[Base64Bytes](b"WVdKalpBPT0=")
+
+    assert for_grains_and_web(type(moments), moments)[1] == b'{"opens":"2026-01-02T09:00:00+09:00"}'
+    assert for_grains_and_web(type(content), content)[0] == content

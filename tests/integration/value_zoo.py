@@ -420,6 +420,7 @@ SAME = [
     TaxedPages([ITEMS], Vat.LOW),
     Tagged(frozenset("ab")),
     Settings("s3"),
+    p.RootModel[p.Base64Bytes](b"ZEdWaA=="),
 ]
 
 REFUSED = [
@@ -444,7 +445,6 @@ WARNED = [
     model("Midnight", dt.date | dt.datetime, dt.datetime.fromisoformat("2026-01-01T00:00")),
     model("Unchecked", p.SkipValidation[Item], ITEMS[0]),
     model("CheckedJobs", CheckedJob, changed(CheckedJob(), status="done")),
-    p.RootModel[p.Base64Bytes](b"ZEdWaA=="),
 ]
 
 DOCUMENTED = [
