@@ -525,8 +525,8 @@ class _Form:
         for place, (name, _, default) in enumerate(self.fields):
             if name in base.model_fields:
                 keys, field = theirs[name], base.model_fields[name]
-                is_known = self.takes_defaults or name in self.written or _is_alike(default, _default_of(field))
-                is_lost = field.is_required() or not is_known
+                is_told = self.takes_defaults and name not in self.written and not field.is_required()
+                is_lost = not (is_told or _is_alike(default, _default_of(field)))
                 kind: Any = type(default)
                 self.fields[place] = name, keys, _NO_DEFAULT if is_lost and can_be_encoded(kind) else default
 

@@ -568,3 +568,15 @@ def test_a_root_of_a_type_that_only_pydantic_writes_arrives():
 
     assert for_grains_and_web(type(moments), moments)[1] == b'{"opens":"2026-01-02T09:00:00+09:00"}'
     assert for_grains_and_web(type(content), content)[0] == content
+
+
+def test_a_default_of_a_subclass_arrives_for_a_field_that_only_pydantic_writes():
+    end = datetime.datetime(2026, 1, 2, tzinfo=datetime.UTC)
+
+    class Offer(BaseModel):
+        ends_at: AwareDatetime | None = None
+
+    class WinterSale(Offer):
+        ends_at: AwareDatetime | None = end
+
+    assert for_grains_and_web(Offer, WinterSale())[0].ends_at == end
