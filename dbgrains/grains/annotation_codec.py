@@ -51,6 +51,7 @@ from dbgrains.grains.pydantic_models import (
     Base,
     fields_read_here,
     has_keys_of,
+    has_reading_code,
     has_reset_fields,
     hidden_extras,
     is_other_form,
@@ -451,8 +452,10 @@ class Dump:
             plan = forms[0]._replace(ways=forms if len(forms) > 1 else ())
         elif reader is not None and not is_written_alike(cls, reader):
             own = way(Base(reader, reads=False))
-            # `checked_plain` reads a model back as its own class, so that one needs its own keys.
-            plan = own._replace(ways=(own,) if is_checked(cls) and not has_keys_of(cls, reader) else (plan, own))
+            if is_checked(cls) and not has_keys_of(cls, reader):
+                plan = own._replace(ways=(own,))  # `checked_plain` reads it back as its own class, by its own keys
+            elif has_reading_code(reader):
+                plan = own._replace(ways=(plan, own))
         if len(self._plans) < _PLANS_MAX:
             self._plans[cls] = plan
         return plan

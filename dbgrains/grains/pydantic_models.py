@@ -204,6 +204,13 @@ def is_written_alike(cls: Any, base: Any) -> bool:
     return _keys_in(one) == _keys_in(other) and one.open.keys() == other.open.keys()
 
 
+def has_reading_code(cls: Any) -> bool:
+    """True if code of a model's class sees its plain form, and so could let a subclass read it."""
+    hooks = {"__new__", "__init__", "model_validate", "__get_pydantic_core_schema__"}
+    own_classes = [one for one in cls.__mro__ if one.__module__.partition(".")[0] not in ("pydantic", "builtins")]
+    return bool(cls.__pydantic_decorators__.model_validators) or any(hooks & vars(one).keys() for one in own_classes)
+
+
 def _keys_in(form: _Form) -> list[tuple[str | int, ...]]:
     return [keys for _, keys, _ in form.fields]
 
