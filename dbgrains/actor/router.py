@@ -20,7 +20,7 @@ from dbgrains.actor.mailbox import Mailbox
 from dbgrains.actor.messages import Lifecycle, Started, Stopped, Stopping, Terminated
 from dbgrains.actor.pid import PID
 from dbgrains.actor.props import Props, SpawnCall
-from dbgrains.actor.router_cell import RetirePool, RouterCell, RouterManagement
+from dbgrains.actor.router_cell import CatchUp, RetirePool, RouterCell, RouterManagement
 from dbgrains.actor.routing import Broadcast, ConsistentHash, RandomChoice, RoundRobin, Routees, Strategy
 from dbgrains.config import check_count
 
@@ -128,7 +128,7 @@ class GroupActor:
                 cell.remove_routee(pid)
                 context.unwatch(pid)
                 return self.listed()
-            case GetRoutees():
+            case GetRoutees() | CatchUp():
                 return self.listed()
             case BroadcastMessage(message):
                 cell.broadcast(message, cell.kept_sender, context.headers, None)

@@ -10,6 +10,7 @@ import pytest
 
 from dbgrains.actor.context import Context
 from dbgrains.actor.dead_letter import DeadLetter
+from dbgrains.actor.mailbox import bounded
 from dbgrains.actor.messages import Started, Stopped
 from dbgrains.actor.pid import PID
 from dbgrains.actor.props import Props
@@ -351,3 +352,17 @@ async def test_a_broadcast_request_that_one_routee_has_run_never_counts_as_not_s
 
     with pytest.raises(error):
         await answer
+
+
+async def test_send_wait_waits_for_room_also_behind_a_message_for_the_router_itself(
+    system: ActorSystem, log: list[tuple[str, object]]
+) -> None:
+    props = Props.from_producer(lambda context: SlowWorker(context, log)).with_mailbox(bounded(2, "wait"))
+    router = system.root.spawn(pool(props, 1, RoundRobin()))
+
+    system.root.send(router, BroadcastMessage(0))
+    for number in range(1, 20):
+        await system.root.send_wait(router, number)
+
+    await system.root.poison_and_wait(router)
+    assert [message for _, message in log if isinstance(message, int)] == list(range(20))
