@@ -245,7 +245,8 @@ class Topics:
         self._runtime: TopicRuntime | None = None
         self._producers: WeakSet[BatchingProducer] = WeakSet()
         self._unsubscribing: dict[tuple[str, object], object] = {}
-        """A mark of each `unsubscribe` that is under way, by topic and subscriber, until a later change replaces it."""
+        """A mark of each `unsubscribe` that is under way, or the task that repeats a cancelled one. By topic and
+        subscriber, until a later change replaces it."""
         self._member_id = ""
         self._refresh_at = 0.0
         self._refresher: asyncio.Task[None] | None = None
@@ -416,7 +417,7 @@ class Topics:
             check_function("on_gap", on_gap, "a TopicGap")
         runtime = self._attached()
         timeout_s = self._timeout_s(timeout)
-        self._unsubscribing.pop(self._name_of(topic, subscriber), None)
+        self._end_repetition(self._name_of(topic, subscriber))
         if not runtime.slices.has_room():
             await runtime.slices.room()
         if is_handler(subscriber):
@@ -497,25 +498,30 @@ class Topics:
         runtime = self._attached()
         timeout_s = self._timeout_s(timeout)
         name, mark = self._name_of(topic, subscriber), object()
+        self._end_repetition(name)
         self._unsubscribing[name] = mark
 
-        def take_mark() -> bool:
-            return self._unsubscribing.get(name) is mark and self._unsubscribing.pop(name) is mark
+        def forget(own: object) -> None:
+            if self._unsubscribing.get(name) is own:
+                del self._unsubscribing[name]
 
-        async def again() -> None:
-            if take_mark():  # or it would undo a later `subscribe`
-                await self._unsubscribe(runtime, requests, topic, subscriber, timeout_s)
-
-        repetition = None
         try:
             return await self._unsubscribe(runtime, requests, topic, subscriber, timeout_s)
         except asyncio.CancelledError:
             # A web page that was closed unsubscribes while it is being cancelled: each further `await` ends at once.
-            repetition = runtime.run(again(), "unsubscribe")
+            if self._unsubscribing.get(name) is mark:
+                again = self._unsubscribe(runtime, requests, topic, subscriber, timeout_s)
+                repetition = self._unsubscribing[name] = runtime.run(again, "unsubscribe")
+                repetition.add_done_callback(forget)
             raise
         finally:
-            if repetition is None:
-                take_mark()
+            forget(mark)
+
+    def _end_repetition(self, name: tuple[str, object]) -> None:
+        """Repeat an earlier `unsubscribe` no more: it could undo the change that begins now."""
+        earlier = self._unsubscribing.pop(name, None)
+        if isinstance(earlier, asyncio.Task):
+            earlier.cancel()
 
     def _name_of(self, topic: str, subscriber: Any) -> tuple[str, object]:
         """The name of a subscription, which is the same for a function and its actor."""

@@ -560,3 +560,36 @@ async def test_an_unsubscribe_that_was_cancelled_does_not_undo_a_later_subscribe
         await cluster.pubsub._runtime._tasks.idle()
         assert (await cluster.publisher().publish("news", "open", wait_for="delivered")).subscribers == 1
         assert not cluster.pubsub._unsubscribing
+
+
+async def test_a_cancelled_unsubscribe_that_is_tried_again_does_not_undo_a_later_subscribe(
+    monkeypatch: pytest.MonkeyPatch,
+):
+    store, ada = MemorySubscriberStore(), ClusterIdentity("user", "ada")
+    asked, fails = asyncio.Event(), asyncio.Event()
+
+    async def fail_once(*_: object) -> None:
+        monkeypatch.undo()
+        asked.set()
+        await fails.wait()
+        raise StorageUnavailableError("away")
+
+    async with several(1, kinds=(user_kind({}),), store=store) as fixture:
+        (cluster,) = fixture.members
+        runtime = cluster.pubsub._runtime
+        await cluster.subscribe("news", ada)
+        with monkeypatch.context() as patch:
+            patch.setattr(cluster.pubsub, "_change", AsyncMock(side_effect=asyncio.CancelledError))
+            with pytest.raises(asyncio.CancelledError):
+                await cluster.unsubscribe("news", ada)
+        monkeypatch.setattr(store, "change", fail_once)
+        await asked.wait()
+
+        subscribing = asyncio.create_task(cluster.subscribe("news", ada))
+        await until(lambda: bool(runtime.topics["news"]._changes))
+        fails.set()
+        await subscribing
+
+        await runtime._tasks.idle()
+        assert (await cluster.publisher().publish("news", "open", wait_for="delivered")).subscribers == 1
+        assert not cluster.pubsub._unsubscribing
