@@ -45,6 +45,19 @@ async def test_a_list_without_subscribers_stays_in_redis_for_a_while_only(valkey
     await store.stop()
 
 
+async def test_a_subscriber_that_is_added_after_an_empty_list_was_closed_stays_in_redis(valkey: RedisServer):
+    store = RedisSubscriberStore(valkey.url, timeout_s=TIMEOUT_S)
+    await store.start("cluster")
+    opened = await store.open("late")
+    await store.close("late", opened.epoch, 0)
+
+    await store.change("late", opened.epoch, [TopicSubscription(ClusterIdentity("user", "42"))], [])
+
+    async with Redis.from_url(valkey.url) as client:
+        assert await client.ttl("{dg:cluster:T:late}") == -1
+    await store.stop()
+
+
 class TestRedis(SubscriberStoreSuite):
     @pytest.fixture
     def make_store(self, redis_server: RedisServer) -> MakeStore:
