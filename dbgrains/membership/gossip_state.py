@@ -238,10 +238,12 @@ class GossipReplica:
     What it returns for a message fits into one message.
     """
 
-    __slots__ = ("_committed", "_config", "_index", "_my_id", "_size_of", "_turn", "state")
+    __slots__ = ("_committed", "_config", "_index", "_my_id", "_size_of", "_turn", "state", "withheld")
 
     def __init__(self, my_id: str, config: GossipConfig, size_of: Callable[[object], int]) -> None:
         self.state: State = {}
+        self.withheld: frozenset[str] = frozenset()
+        """Owners whose entries are not passed on."""
         self._my_id = my_id
         self._config = config
         self._size_of = size_of
@@ -314,7 +316,8 @@ class GossipReplica:
 
     def _news(self, ahead: Iterable[tuple[str, int]]) -> tuple[News, ...]:
         state = self.state
-        return self._cut(news_of(owner, state[owner], since) for owner, since in ahead if owner in state)
+        passed_on = ((owner, since) for owner, since in ahead if owner in state and owner not in self.withheld)
+        return self._cut(news_of(owner, state[owner], since) for owner, since in passed_on)
 
     def _cut(self, news: Iterable[News]) -> tuple[News, ...]:
         return cut(news, self._config.max_send, self._config.message_bytes_max, self._size_of)

@@ -739,14 +739,22 @@ class Membership:
         }
 
     def _forget_old(self, now: float) -> None:
-        horizon = now - self._config.gossip.forget_after_s
-        gone = set()
+        """Forget the entries of members that are long gone.
+
+        Entries of one that was gone before this process heard of it are not passed on. Otherwise each new member would
+        hand them to the next one, and they would stay for as long as members are replaced.
+        """
+        horizon, lately = now - self._config.gossip.forget_after_s, now - self._grace_s()
+        gone, withheld = set(), set()
         for id_ in self.state:
             # An old list would bring back a member of which it was forgotten that it has left.
             if id_ != self.my_id and id_ not in self.view and id_ not in self._listed:
                 known = self.watched.get(id_)
                 if known is None or known.heard_at < horizon:
                     gone.add(id_)
+                elif id_ not in self._proven and known.heard_at < lately:
+                    withheld.add(id_)
+        self._gossip.withheld = frozenset(withheld)
         if not gone >= self._missing.keys():
             gone -= self._missing.keys()  # one by one, the last of them would be judged by too few
         if gone:

@@ -484,3 +484,16 @@ def test_the_blocks_that_a_member_publishes_fit_into_a_small_message():
     published = machine.published(ME.id, GossipKeys.BLOCKED)
     assert size_of(published) <= config.gossip.message_bytes_max
     assert published[-1][0] == f"gone.01{499:024}"
+
+
+@pytest.mark.parametrize("has_heard_it", [False, True])
+def test_a_member_passes_on_the_entries_of_one_that_is_gone_only_if_it_has_heard_that_one(has_heard_it):
+    scene = Scene(B)
+    if has_heard_it:
+        scene.hear(C, said(C, 1, GossipKeys.HEARTBEAT, MemberHeartbeat(C, MemberState.LEFT)))
+    scene.hear(B, said(C, 1, GossipKeys.HEARTBEAT, MemberHeartbeat(C, MemberState.LEFT)))
+    scene.wait(10, B)
+
+    reply, _ = scene.machine.asked(GossipRequest("shop", D.id, (), Digest(0, HASHES_END, (), ())), scene.now)
+
+    assert (C.id in [news.owner for news in reply.news]) is has_heard_it
