@@ -261,8 +261,10 @@ class ConsensusCheck:
         read, value_of = self._read, self._value_of
         if read is not None:
             return agreement(state, members, self.keys, lambda value: read(value_of(value)))
-        found = agreement(state, members, self.keys)
-        return None if found is None else Agreement(tuple(map(value_of, found.values)))
+        if (found := agreement(state, members, self.keys)) is not None:
+            return Agreement(tuple(map(value_of, found.values)))
+        # Equal values may have different bytes, as dicts in another order do. One that can't be decoded keeps its own.
+        return agreement(state, members, self.keys, lambda said: said if (value := value_of(said)) is None else value)
 
     async def _wait(self, condition: Callable[[], bool], timeout: float) -> None:
         async with asyncio.timeout(check_positive("timeout", timeout)):

@@ -175,6 +175,16 @@ class TestConsensus:
         assert await check.wait_for_consensus(10) == "1.5"
         check.close()
 
+    async def test_equal_values_agree_although_their_bytes_differ(self, cluster):
+        first, *others = cluster.members
+        check = first.gossip.register_consensus_check("shop:features")
+
+        await first.gossip.set_state("shop:features", {"cart": 1, "search": 2})
+        for member in others:
+            await member.gossip.set_state("shop:features", {"search": 2, "cart": 1})
+
+        assert await check.wait_for_consensus(10) == {"cart": 1, "search": 2}
+
     async def test_a_member_more_has_to_agree_as_well(self, cluster):
         check = cluster.client.gossip.register_consensus_check("a", "b")
         for member in cluster.members:
