@@ -249,6 +249,8 @@ class Node:
             raise
         if self._lost:
             await self.stop(graceful=False)
+            if self._unreached_at is not None:  # members that list it block it before its own wait is over
+                raise self._unreached_error()
             raise ClusterNotRunningError(f"{self.member.id} was blocked while it joined {self.cluster_name!r}")
         self.activator.run_until_closed(self.always_running.run(), "dbgrains always running")
         if not self.uses_views:
@@ -549,12 +551,15 @@ class Node:
         if self._unreached_at is None:
             self._unreached_at = now
         if now - self._unreached_at >= REACHED_WITHIN_S:
-            raise UnreachableError(
-                f"{self.member.id} cannot join cluster {self.cluster_name!r}: it reaches other members, and none of "
-                f"them can connect to its address {self.member.address}. Open that port for them, or set the address "
-                "that they see: RemoteConfig(advertised_host=..., advertised_port=...)"
-            )
+            raise self._unreached_error()
         return False
+
+    def _unreached_error(self) -> UnreachableError:
+        return UnreachableError(
+            f"{self.member.id} cannot join cluster {self.cluster_name!r}: it reaches other members, and none of "
+            f"them can connect to its address {self.member.address}. Open that port for them, or set the address "
+            "that they see: RemoteConfig(advertised_host=..., advertised_port=...)"
+        )
 
     def expect_members(self, within_s: float) -> None:
         if not self._earlier:  # a process that joins again brings no new settings

@@ -112,3 +112,17 @@ def test_with_seeds_no_call_fails_while_a_process_starts_to_which_no_member_can_
 
     with quiet():
         Simulation(replace(SEEDED, config=simulated_config(LeaseConfig()))).run(story)
+
+
+def test_a_process_that_is_blocked_while_no_member_can_connect_to_it_names_its_address():
+    async def story(sim: Simulation) -> None:
+        for old in "ab":
+            await sim.add_member(old)
+            sim.network.reject(old, "x")
+        await sim.sleep(3)
+
+        with pytest.raises(UnreachableError, match=r"connect to its address 127\.0\.0\.1:\d+"):
+            await sim.add_member("x")
+
+    with quiet():
+        Simulation(replace(STAGE, config=ClusterConfig())).run(story)
