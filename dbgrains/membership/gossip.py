@@ -97,6 +97,7 @@ class Gossip:
         """Values of the members under `key`: member id → value.
 
         Values of other types are left out, and so are lost members; `snapshot` has what is still known of them.
+        A member that has left in good order is among them for a minute or two more.
         """
         entries = await self.get_state_entry(key)
         return {id_: entry.value for id_, entry in entries.items() if isinstance(entry.value, value_type)}
