@@ -366,3 +366,22 @@ async def test_send_wait_waits_for_room_also_behind_a_message_for_the_router_its
 
     await system.root.poison_and_wait(router)
     assert [message for _, message in log if isinstance(message, int)] == list(range(20))
+
+
+@pytest.mark.parametrize("steps", range(4))
+async def test_no_send_wait_overtakes_one_that_has_waited_behind_a_message_for_the_router(
+    system: ActorSystem, log: list[tuple[str, object]], steps: int
+) -> None:
+    router = system.root.spawn(pool(Props.from_producer(lambda context: SlowWorker(context, log)), 1, RoundRobin()))
+    await system.root.request_async(router, GetRoutees())
+
+    sending = [asyncio.create_task(system.root.send_wait(router, 0))]
+    system.root.send(router, GetRoutees())
+    for number in range(1, 4):
+        sending.append(asyncio.create_task(system.root.send_wait(router, number)))
+        for _ in range(steps):
+            await asyncio.sleep(0)
+    await asyncio.gather(*sending)
+
+    await system.root.poison_and_wait(router)
+    assert [message for _, message in log if isinstance(message, int)] == [0, 1, 2, 3]
