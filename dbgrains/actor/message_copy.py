@@ -29,7 +29,7 @@ FIXED: Final = frozenset({
 })  # fmt: skip
 """Classes of single values that can't change."""
 
-_CONTAINERS: Final = (list, dict, set, deque)
+_CONTAINERS: Final = (list, dict, set, deque, UserList, UserDict)
 """Classes whose subclasses may have attributes beside their items."""
 
 _VIEWS: Final[dict[type, str]] = {

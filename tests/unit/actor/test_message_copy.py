@@ -585,7 +585,7 @@ def test_data_that_a_frozen_dataclass_keeps_beside_its_fields_is_copied():
     assert is_fixed(Page(0))
 
 
-@pytest.mark.parametrize("base", [list, dict, set, deque, OrderedDict, defaultdict])
+@pytest.mark.parametrize("base", [list, dict, set, deque, OrderedDict, defaultdict, UserList, UserDict])
 def test_the_attributes_of_a_subclass_of_a_container_are_copied(base: type):
     page = type("Page", (base,), {})()
     page.notes, page.lock, page.first = ["a"], threading.Lock(), page
