@@ -168,10 +168,7 @@ class _Copier:
             own.update({name: self._copy(item) for name, item in old.items() if own.get(name, item) is item})
 
     def _replace_fields(self, new: Any) -> None:
-        names = _fields(new.__class__)
-        if len(getattr(new, "__dict__", ())) > len(names):  # `__post_init__` may set more than the fields
-            names = (*{*names, *new.__dict__},)
-        for name in names:
+        for name in {*_fields(new.__class__), *getattr(new, "__dict__", ())}:  # `__post_init__` may set more
             if (item := getattr(new, name, None)).__class__ not in FIXED:
                 _set(new, name, self._copy(item))
 

@@ -635,3 +635,18 @@ def test_an_exception_with_fields_keeps_its_text_and_its_slots():
     assert str(copied(MissingError("tea"))) == "tea is missing"
     assert str(copied(SoldOutError("tea"))) == "[Errno 28] tea is sold out"
     assert copied(DeclinedError(code=3)).code == 3
+
+
+def test_an_attribute_beside_the_fields_is_copied_also_if_a_field_is_kept_by_the_class():
+    @dataclass
+    class Job:
+        tries: int = field(default=0, init=False)
+
+        def __post_init__(self) -> None:
+            self.steps = ["pack"]
+
+    job = Job()
+    got = copied(job)
+    job.steps.append("ship")
+
+    assert got.steps == ["pack"]
