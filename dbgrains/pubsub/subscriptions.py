@@ -161,7 +161,7 @@ class HandlerActors:
 
     def find(self, topic: str, handler: TopicHandler) -> PID | None:
         """The actor of a handler, be it about to stop, or gone; None when it has none."""
-        local_id = self._local_ids.get(_name_of(topic, handler))
+        local_id = self._local_ids.get(handler_name(topic, handler))
         return None if local_id is None else self._system.pid_of(local_id)
 
     def is_ending(self, pid: PID) -> bool:
@@ -179,7 +179,7 @@ class HandlerActors:
         if self._system.propagation is not None:
             props = props.with_receive_middleware(self._system.propagation.middleware(_label(handler)))
         pid = parent.spawn_prefix(props, "topic-handler-")
-        name = _name_of(topic, handler)
+        name = handler_name(topic, handler)
         if name in self._local_ids:
             del self._names[self._local_ids[name]]
         self._local_ids[name] = pid.id
@@ -210,7 +210,7 @@ def _is_method_of(grain: GrainCell, handler: TopicHandler) -> bool:
     return owner is not None and (owner is actor or owner is getattr(actor, "grain", None))
 
 
-def _name_of(topic: str, handler: TopicHandler) -> _Name:
+def handler_name(topic: str, handler: TopicHandler) -> _Name:
     """A handler is the same if it is the same object, whatever it says of being equal to others.
 
     But a method is another object each time it is named, and equal if it is the same method of the same object.

@@ -74,6 +74,7 @@ from dbgrains.pubsub.subscriptions import (
     LEFT_MIN_S,
     OwnSubscription,
     check_reachable,
+    handler_name,
     is_handler,
     is_own,
     subscriber_of,
@@ -527,7 +528,7 @@ class Topics:
         """The name of a subscription, which is the same for a function and its actor."""
         runtime = self._attached()
         if is_handler(subscriber):
-            return topic, runtime.handlers.find(topic, subscriber) or id(subscriber)
+            return topic, runtime.handlers.find(topic, subscriber) or handler_name(topic, subscriber)
         return topic, subscriber_of(subscriber, runtime.cluster)
 
     async def _unsubscribe(

@@ -7,6 +7,7 @@ import functools
 import gc
 import weakref
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any
 from unittest.mock import AsyncMock
 
@@ -24,6 +25,7 @@ from dbgrains import (
     SingleNodeIdentityLookup,
     cancellable,
 )
+from dbgrains.actor.slices import BEGUN_MAX
 from dbgrains.errors import Outcome, RequestTimeoutError, StorageUnavailableError
 from dbgrains.pubsub.messages import ChangeSubscription
 from dbgrains.pubsub.rules import TopicGap
@@ -593,3 +595,22 @@ async def test_a_cancelled_unsubscribe_that_is_tried_again_does_not_undo_a_later
         await runtime._tasks.idle()
         assert (await cluster.publisher().publish("news", "open", wait_for="delivered")).subscribers == 1
         assert not cluster.pubsub._unsubscribing
+
+
+async def test_a_cancelled_unsubscribe_of_a_method_without_an_actor_does_not_undo_a_later_subscribe():
+    class Page:
+        async def show(self, context: object) -> None:
+            pass
+
+        async def open(self) -> None:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(0):
+                    await cluster.unsubscribe("news", self.show)
+            await cluster.subscribe("news", self.show)
+
+    async with alone() as cluster:
+        pages = [Page() for _ in range(3 * BEGUN_MAX)]  # so many that some must wait before they begin
+        await asyncio.gather(*(page.open() for page in pages))
+
+        await cluster.pubsub._runtime._tasks.idle()
+        assert (await cluster.publisher().publish("news", "open", wait_for="delivered")).subscribers == len(pages)
