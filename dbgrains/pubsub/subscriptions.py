@@ -164,6 +164,10 @@ class HandlerActors:
         local_id = self._local_ids.get(handler_name(topic, handler))
         return None if local_id is None else self._system.pid_of(local_id)
 
+    def name_of(self, local_id: str) -> _Name | None:
+        """The `handler_name` for which an actor was made; None if it was not made here."""
+        return self._names[local_id][0] if local_id in self._names else None
+
     def is_ending(self, pid: PID) -> bool:
         """True if the actor has stopped, or is about to."""
         actor = self._system.registry.get(pid.id)

@@ -525,11 +525,13 @@ class Topics:
             earlier.cancel()
 
     def _name_of(self, topic: str, subscriber: Any) -> tuple[str, object]:
-        """The name of a subscription, which is the same for a function and its actor."""
+        """The name of a subscription, which is the same for a function and its actor, whether it has one or not."""
         runtime = self._attached()
         if is_handler(subscriber):
-            return topic, runtime.handlers.find(topic, subscriber) or handler_name(topic, subscriber)
-        return topic, subscriber_of(subscriber, runtime.cluster)
+            return handler_name(topic, subscriber)
+        who = subscriber_of(subscriber, runtime.cluster)
+        name = runtime.handlers.name_of(who.id) if is_own(who, runtime.cluster) else None
+        return name if name is not None and name[0] == topic else (topic, who)
 
     async def _unsubscribe(
         self, runtime: TopicRuntime, requests: Any, topic: str, subscriber: Any, timeout_s: float

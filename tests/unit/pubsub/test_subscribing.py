@@ -614,3 +614,24 @@ async def test_a_cancelled_unsubscribe_of_a_method_without_an_actor_does_not_und
 
         await cluster.pubsub._runtime._tasks.idle()
         assert (await cluster.publisher().publish("news", "open", wait_for="delivered")).subscribers == len(pages)
+
+
+async def test_a_cancelled_unsubscribe_that_ends_the_actor_of_a_function_does_not_undo_a_later_subscribe(
+    monkeypatch: pytest.MonkeyPatch,
+):
+    async with alone() as cluster:
+        page, runtime = Collector(), cluster.pubsub._runtime
+        pid = await cluster.subscribe("news", page)
+
+        async def cancelled(*_: object) -> None:
+            runtime.handlers.end(pid.id)
+            raise asyncio.CancelledError
+
+        with monkeypatch.context() as patch:
+            patch.setattr(cluster.pubsub, "_change", cancelled)
+            with pytest.raises(asyncio.CancelledError):
+                await cluster.unsubscribe("news", page)
+        await cluster.subscribe("news", page)
+
+        await runtime._tasks.idle()
+        assert await cluster.unsubscribe("news", page)
