@@ -13,7 +13,7 @@ import enum
 import uuid
 from array import array
 from collections import ChainMap, OrderedDict, UserDict, UserList, deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from copy import copy, deepcopy
 from dataclasses import fields
@@ -117,6 +117,8 @@ class _Copier:
             self._shallow.append((self._replace_values, new := copy(value)))
             if cls is not dict and getattr(value, "__dict__", None) is value:  # its keys are its attributes
                 new.__dict__ = new
+        elif cls in (set, frozenset) and _has_identities(value):
+            new = cls(map(self._copy_key, value))
         elif isinstance(value, set | bytearray | array):
             new = copy(value)  # what is in a set can't change, or must not
         elif isinstance(value, memoryview) and (value.format, value.ndim) == ("B", 1):
@@ -128,6 +130,8 @@ class _Copier:
             elif hasattr(cls, "_make") and not isinstance(value, enum.Enum):
                 new = cls._make(items)
         elif _has_fields(cls):
+            if _is_hashed_by_identity(cls) and is_fixed(value):
+                return value  # a copy of such a constant would not be equal to it
             new = _copy_of_error(value) if isinstance(value, BaseException) else copy(value)
             self._shallow.append((self._replace_fields, new))
         elif hasattr(cls, "__pydantic_private__"):  # pydantic's own deep copy would also copy events and connections
@@ -153,7 +157,15 @@ class _Copier:
             if item.__class__ not in FIXED:
                 new[place] = self._copy(item)
 
+    def _copy_key(self, key: Any) -> Any:
+        """A key that is found by its identity must be the same copy as in the rest of the message."""
+        return self._copy(key) if _is_hashed_by_identity(key.__class__) else key
+
     def _replace_values(self, new: dict[Any, Any]) -> None:
+        if _has_identities(new):
+            items = [(self._copy_key(key), item) for key, item in new.items()]
+            new.clear()
+            new.update(dict(items))
         for key, item in new.items():
             if item.__class__ not in FIXED:
                 if isinstance(new, OrderedDict):  # a subclass may move a key that is set
@@ -176,6 +188,16 @@ class _Copier:
 @lru_cache(maxsize=4096)
 def _has_fields(cls: type) -> bool:
     return any(hasattr(cls, mark) for mark in ("__dataclass_fields__", "__struct_fields__", "__attrs_attrs__"))
+
+
+@lru_cache(maxsize=4096)
+def _is_hashed_by_identity(cls: type) -> bool:
+    """True for classes with fields and `eq=False`."""
+    return _has_fields(cls) and cls.__hash__ is object.__hash__ and not issubclass(cls, enum.Enum)
+
+
+def _has_identities(keys: Iterable[Any]) -> bool:
+    return any(map(_is_hashed_by_identity, set(map(type, keys))))
 
 
 @lru_cache(maxsize=4096)

@@ -7,7 +7,7 @@ import asyncio
 import datetime
 import enum
 import threading
-from collections import ChainMap, OrderedDict, UserDict, UserList, defaultdict, deque
+from collections import ChainMap, Counter, OrderedDict, UserDict, UserList, defaultdict, deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from types import MappingProxyType
@@ -650,3 +650,29 @@ def test_an_attribute_beside_the_fields_is_copied_also_if_a_field_is_kept_by_the
     job.steps.append("ship")
 
     assert got.steps == ["pack"]
+
+
+@pytest.mark.parametrize("make_set", [set, frozenset])
+@pytest.mark.parametrize("make_dict", [dict, OrderedDict, Counter])
+def test_an_object_without_equality_is_the_same_copy_as_item_key_and_member_of_a_set(make_set, make_dict):
+    @dataclass(eq=False)
+    class Player:
+        name: str
+
+    ann = Player("ann")
+    players, ready, scores = copied(([ann], make_set({ann}), make_dict({"bank": 1, ann: 3})))
+    ann.name = "bob"
+
+    assert ready == {players[0]}
+    assert list(scores.items()) == [("bank", 1), (players[0], 3)]
+    assert players[0].name == "ann"
+
+
+def test_a_constant_without_equality_is_still_found_in_a_copy():
+    @dataclass(frozen=True, eq=False)
+    class Role:
+        name: str
+
+    admin = Role("admin")
+
+    assert copied([admin, {admin: 1}]) == [admin, {admin: 1}]
