@@ -51,7 +51,7 @@ _CHOSEN: ContextVar[dict[Any, tuple[Any, Any]] | None] = ContextVar("dbgrains_ch
 """While a model is read back: the models within it and their plain forms, so that each is tried once."""
 
 _WAYS: ContextVar[dict[int, tuple[Any, Any]] | None] = ContextVar("dbgrains_chosen_ways", default=None)
-"""The same for `best_way`."""
+"""While `best_way` tries a model: the models within it and their ways, by id."""
 
 _BEGUN: Final = object()
 """Stands there for the form of a model that is being tried."""
@@ -68,7 +68,7 @@ class _Trial(NamedTuple):
 
 
 class _Faults(NamedTuple):
-    """What is wrong with a model that was read back, the worst first."""
+    """Faults of a model that was read back, the worst first."""
 
     lost_count: int = 0
     is_other_class: bool = False
