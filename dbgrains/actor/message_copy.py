@@ -109,7 +109,7 @@ class _Copier:
         return new
 
     def _shallow_copy(self, value: Any) -> Any:
-        cls = value.__class__
+        cls: Any = value.__class__
         new: Any = value
         if isinstance(value, list | deque):
             self._shallow.append((self._replace_items, new := copy(value)))
@@ -117,7 +117,7 @@ class _Copier:
             self._shallow.append((self._replace_values, new := copy(value)))
             if cls is not dict and getattr(value, "__dict__", None) is value:  # its keys are its attributes
                 new.__dict__ = new
-        elif cls in (set, frozenset) and _has_identities(value):
+        elif type(value) in (set, frozenset) and _has_identities(value):
             new = cls(map(self._copy_key, value))
         elif isinstance(value, set | bytearray | array):
             new = copy(value)  # what is in a set can't change, or must not
