@@ -44,7 +44,8 @@ class ProcessFailedError(DbgrainsError):
 class MemberProcess:
     """A child process. After `async with` it has ended, whatever state it was in.
 
-    It is asked to leave by SIGTERM, and killed when it takes longer than `terminate_timeout_s`.
+    It is asked to leave by SIGTERM, and killed when it takes longer than `terminate_timeout_s`. If the block fails
+    after the child has ended, the error gets a note with the end of the child's output.
     """
 
     def __init__(self, process: subprocess.Popen[bytes], name: str, terminate_timeout_s: float) -> None:
@@ -203,6 +204,8 @@ class MemberProcess:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
+        if isinstance(error, Exception) and self.exit_code is not None:
+            error.add_note(self._text(f"had ended with {self.exit_code}"))
         self.resume()  # a paused process takes no SIGTERM
         await self.terminate()
 

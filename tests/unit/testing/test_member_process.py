@@ -60,6 +60,17 @@ async def test_a_killed_child_is_gone_at_once(module):
         assert await child.wait(5) == -signal.SIGKILL
 
 
+async def test_an_error_in_the_block_gets_the_output_of_a_child_that_has_ended(module):
+    async def miss_the_child():
+        async with await MemberProcess.start(module(CHILD)) as child:
+            child.kill()
+            await child.wait(5)
+            raise LookupError("no grain lives there")
+
+    with pytest.raises(LookupError, match=r"had ended with -9(?s:.*)starting"):
+        await miss_the_child()
+
+
 async def test_a_paused_child_stands_still_until_it_is_resumed(module):
     async with await MemberProcess.start(module(CHILD)) as child:
         process = psutil.Process(child.pid)
