@@ -738,8 +738,10 @@ class Topics:
             runtime.run(self._begin_topics(), "begin")
 
     def _begin_again(self, topic: str) -> None:
-        """The topics of a member that leaves are left to `_begin_lost` of another one."""
-        if self._ticker is not None and not self._ticker.done():
+        """Activate a topic that has ended with messages for its subscribers. If this member leaves, another one does
+        that in `_begin_lost`."""
+        is_running = self._ticker is not None and not self._ticker.done()
+        if is_running:
             self._attached().run(self._begin_topics(topic), "begin")
 
     async def _begin_topics(self, only: str | None = None) -> None:
