@@ -8,11 +8,29 @@ from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
+from datetime import timedelta
 from typing import Any
 
 import pytest
 
-from dbgrains import Cluster, Grain, GrainError, RequestError, StreamLostError, idempotent, oneway, readonly, reentrant
+from dbgrains import (
+    PID,
+    Cluster,
+    Context,
+    Grain,
+    GrainError,
+    Props,
+    RequestError,
+    StreamLostError,
+    Topics,
+    idempotent,
+    oneway,
+    readonly,
+    reentrant,
+)
+from dbgrains.actor.batching_mailbox import MessageBatch, batching
+from dbgrains.actor.mailbox import bounded
+from dbgrains.actor.router import RoundRobin, pool
 from dbgrains.testing.cluster_fixture import cluster_of
 from tests.waiting import until
 
@@ -44,7 +62,8 @@ class Book:
         """Calls that their callers have given up: each has run once or never."""
         self.published: list[int] = []
         self.refused: set[tuple[str, int]] = set()
-        self.heard: dict[str, list[int]] = {"subscriber 1": [], "subscriber 2": []}
+        self.heard: dict[str, list[int]] = {"subscriber 1": [], "subscriber 2": [], "batching actor": []}
+        self.clerks: list[PID] = []
 
 
 book = Book()
@@ -125,6 +144,23 @@ class Desk(Grain):
         return None
 
 
+def numbers_in(message: object) -> list[int]:
+    """Take the numbers out of a message or a batch."""
+    messages = message.messages if isinstance(message, MessageBatch) else [message]
+    return [one.numbers.pop() for one in messages if isinstance(one, News)]
+
+
+async def clerk(context: Context) -> str:
+    """A plain actor that notes what it gets."""
+    book.ran.update(numbers_in(context.message))
+    await asyncio.sleep(0)
+    return "noted"
+
+
+async def collector(context: Context) -> None:
+    book.heard["batching actor"] += numbers_in(context.message)
+
+
 # --- the callers ----------------------------------------------------------------------------------------------
 
 
@@ -185,6 +221,14 @@ async def _tell(member: Cluster, draw: random.Random, number: int) -> None:
         assert await desk.tell(number, f"{draw.randrange(GRAINS)}") == number
 
 
+async def _send_to_an_actor(member: Cluster, draw: random.Random, number: int) -> None:
+    root, news = member.system.root, News([number])
+    sending = draw.choice([root.send, root.send_wait, root.request_async])(draw.choice(book.clerks), news)
+    news.numbers.clear()
+    if sending is not None:
+        await sending
+
+
 async def _publish(member: Cluster, draw: random.Random, number: int) -> None:
     if draw.random() < 0.5:
         await _desk(member, draw).publish(number)
@@ -203,19 +247,27 @@ def _desk(member: Cluster, draw: random.Random) -> Desk:
 
 KINDS: list[Callable[[Cluster, random.Random, int], Awaitable[None]]] = [
     _call, _call, _call_twice_with_a_key, _send_what_changes, _request_with_a_message, _give_up, _fail,
-    _read_a_stream_in_steps, _tell, _publish, _publish,
+    _read_a_stream_in_steps, _tell, _send_to_an_actor, _publish, _publish,
 ]  # fmt: skip
 
 
+@pytest.mark.parametrize("is_kept", [False, True])
 async def test_a_mix_of_calls_and_messages_loses_doubles_and_changes_nothing_while_a_member_leaves(
-    seed: int, monkeypatch: pytest.MonkeyPatch
+    seed: int, monkeypatch: pytest.MonkeyPatch, *, is_kept: bool
 ):
     monkeypatch.setitem(globals(), "book", Book())
     draw = random.Random(seed)
-    async with cluster_of(3, kinds=[Desk], messages=[News], topics=True, seed=seed) as cluster:
+    keep = {"news": timedelta(hours=1)} if is_kept else {}
+    async with cluster_of(
+        3, kinds=[Desk], messages=[News], extensions=lambda: [Topics(keep=keep)], seed=seed
+    ) as cluster:
         first = cluster.members[0]
-        for name in book.heard:
-            await first.subscribe("news", first.grain(Desk, name), guarantee="at_least_once")
+        spawn, plain = first.system.root.spawn, Props.from_function(clerk)
+        roomy = plain.with_mailbox(bounded(CALLS, "wait"))
+        book.clerks = [spawn(plain), spawn(plain.with_mailbox(batching(5))), spawn(pool(roomy, 3, RoundRobin()))]
+        in_batches = spawn(Props.from_function(collector).with_mailbox(batching(5)))
+        for subscriber in (first.grain(Desk, "subscriber 1"), first.grain(Desk, "subscriber 2"), in_batches):
+            await first.subscribe("news", subscriber, guarantee="at_least_once")
         for begin in range(0, CALLS, AT_ONCE):
             numbers = range(begin, begin + AT_ONCE)
             calls = [draw.choice(KINDS)(draw.choice(cluster.members[:2]), draw, number) for number in numbers]
@@ -226,4 +278,4 @@ async def test_a_mix_of_calls_and_messages_loses_doubles_and_changes_nothing_whi
         await until(lambda: all(len(heard) >= len(book.published) for heard in book.heard.values()))
 
     assert set(book.ran.values()) == {1}
-    assert [sorted(heard) for heard in book.heard.values()] == [sorted(book.published)] * 2
+    assert [sorted(heard) for heard in book.heard.values()] == [sorted(book.published)] * 3
