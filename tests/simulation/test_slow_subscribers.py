@@ -1,13 +1,15 @@
-"""A producer with default settings, and a subscriber that is slower than it, in virtual time."""
+"""Subscribers that are slower than their publishers, in virtual time."""
 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable, Coroutine
+from datetime import timedelta
 from typing import Any
 
 import pytest
 
-from dbgrains import BatchingProducerConfig, ClusterConfig, PublishingErrorDecision, Topics, TopicsConfig
+from dbgrains import BatchingProducerConfig, ClusterConfig, Grain, PublishingErrorDecision, Topics, TopicsConfig
 from dbgrains.testing.simulation.simulation import Simulation, Stage
 
 SMALL = TopicsConfig(backlog_count_max=100, batch_count_max=100, subscriber_timeout_s=3600.0)
@@ -60,3 +62,40 @@ def test_a_close_ends_although_the_topic_stays_full_and_batches_are_retried_for_
     _, took_s = produced(seed, 1000.0, config)
 
     assert took_s < 320
+
+
+def play(seed: int, work: Callable[[Any], Coroutine[Any, Any, None]], *kinds: Any) -> None:
+    """Run `work` on one member with default settings, and give its subscribers ten minutes."""
+
+    async def story(simulation: Simulation) -> None:
+        await simulation.open_database()
+        member = await simulation.add_member("a")
+        await member.process.run(work(member.cluster))
+        await simulation.sleep(600)
+
+    keep = {"kept": timedelta(days=1)}
+    stage = Stage(kinds=lambda _: kinds, config=ClusterConfig(), extensions=lambda _: [Topics(keep=keep)])
+    Simulation(stage, seed=seed).run(story)
+
+
+@pytest.mark.parametrize("topic", ["news", "kept"])
+def test_a_grain_that_ends_while_it_is_behind_gets_the_rest_in_its_next_life(seed: int, topic: str):
+    got: list[int] = []
+
+    class User(Grain):
+        async def on_receive(self, number: int) -> None:
+            await asyncio.sleep(0.01)
+            got.append(number)
+            if number % 70 == 10:
+                self.context.deactivate()
+            if number == 50:
+                raise ValueError("no")
+
+    async def work(cluster: Any) -> None:
+        await cluster.subscribe(topic, cluster.grain(User, "ada"))
+        result = await cluster.publisher().publish_batch(topic, range(200), wait_for="delivered")
+        assert [(one.sequence, one.count, one.error_type) for one in result.failures] == [(51, 1, "ValueError")]
+
+    play(seed, work, User)
+
+    assert got == list(range(200))
