@@ -176,7 +176,7 @@ class Redelivery:
             for part in rest:
                 self._backlog.missed(subscriber, part)
             return
-        if partial.error_type == RequestTimeoutError.__name__:
+        if is_late := partial.error_type == RequestTimeoutError.__name__:
             subscriber.timeouts += 1
             self._failing.add(subscriber)
         if partial.failed:
@@ -196,7 +196,13 @@ class Redelivery:
             subscriber.place = None
         if subscriber.ordered and not partial.behind:
             self._try_again(
-                subscriber, rest[0], partial.error_type, partial.text, ran=partial.ran, is_lost=partial.gone
+                subscriber,
+                rest[0],
+                partial.error_type,
+                partial.text,
+                ran=partial.ran,
+                is_late=is_late,
+                is_lost=partial.gone,
             )
             self._hold_all(subscriber, rest[1:])
         else:
@@ -210,13 +216,15 @@ class Redelivery:
         text: str,
         *,
         ran: bool = False,
+        is_late: bool = False,
         is_lost: bool = False,
         is_unsent: bool = False,
     ) -> None:
         """Count a failure at the first message of `part`, for an at-least-once subscriber, and decide what follows.
 
-        `ran`: the subscriber itself failed on it. `is_lost`: the subscriber's process was lost, or its grain has moved,
-        which is no failure of the subscriber. `is_unsent`: it could not leave for a grain, and waits until it can.
+        `ran`: the subscriber itself failed on it. `is_late`: the subscriber is there, and did not finish it in time.
+        `is_lost`: the subscriber's process was lost, or its grain has moved, which is no failure of the subscriber.
+        `is_unsent`: it could not leave for a grain, and waits until it can.
         """
         config = self._config
         self._failing.add(subscriber)
@@ -237,7 +245,7 @@ class Redelivery:
         step = after_failure(
             count,
             part.left,
-            is_about_one=ran or is_lost or error_type in UNREADABLE,
+            is_about_one=ran or is_late or is_lost or error_type in UNREADABLE,
             attempts_max=count_max,
             retry_min_s=config.retry_min_s,
             retry_max_s=config.retry_max_s,

@@ -3,7 +3,7 @@
 After a delivery that an at-least-once subscriber has not handled:
 
     the subscriber failed or didn't answer, attempts left     Retry after a pause that doubles
-    the subscriber failed, no attempts left                   GiveUp on the one message on which it failed
+    the subscriber failed or didn't answer, no attempts left  GiveUp on the one message on which it failed
     its process can't decode a message, no attempts left      GiveUp on that message
     the subscriber can't be reached, no attempts left         GiveUp on the rest of the batch
     the message could not leave for a grain that was found    Retry, and nothing is counted

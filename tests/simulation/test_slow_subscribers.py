@@ -99,3 +99,27 @@ def test_a_grain_that_ends_while_it_is_behind_gets_the_rest_in_its_next_life(see
     play(seed, work, User)
 
     assert got == list(range(200))
+
+
+@pytest.mark.parametrize("topic", ["news", "kept"])
+def test_a_message_on_which_a_subscriber_fails_slowly_is_the_only_dead_letter(seed: int, topic: str):
+    got: list[int] = []
+    letters: list[int] = []
+
+    async def handler(context: Any) -> None:
+        if context.message == 3:
+            await asyncio.sleep(10)
+            raise TimeoutError("its own request took too long")
+        got.append(context.message)
+
+    async def collect(context: Any) -> None:
+        letters.append(context.message.message)
+
+    async def work(cluster: Any) -> None:
+        await cluster.subscribe("dead-letters", collect)
+        await cluster.subscribe(topic, handler, guarantee="at_least_once")
+        await cluster.publisher().publish_batch(topic, range(6))
+
+    play(seed, work)
+
+    assert (got, letters) == ([0, 1, 2, 4, 5], [3])

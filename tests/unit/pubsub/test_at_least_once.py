@@ -648,7 +648,7 @@ async def test_a_dead_letter_says_whether_the_message_may_have_been_handled_all_
         await until(lambda: letters.count == 4)
         assert {letter.message: letter.outcome for letter in letters.messages} == {
             "begun": Outcome.MAY_HAVE_RUN,
-            "behind it": Outcome.NOT_STARTED,
+            "behind it": Outcome.MAY_HAVE_RUN,  # it had attempts of its own, whose time was over
             "bad": Outcome.RAN,
             "not sent": Outcome.NOT_STARTED,
         }
