@@ -23,10 +23,12 @@ class TopicsConfig:
     backlog_count_max: int = 10_000
     """Messages that a topic has accepted and that not even its fastest subscriber has finished. Full: publishers wait
     in line, and get TopicOverloadedError when their time is over. Slower subscribers don't count, so they don't hold up
-    publishers."""
+    publishers. Keep `subscriber_queue_max` and `redelivery_count_max` at twice this: otherwise subscribers lose
+    messages before publishers wait."""
 
     backlog_bytes_max: int = 32 * 1024 * 1024
-    """Bytes that a topic has accepted and no subscriber has finished. Full: as with `backlog_count_max`."""
+    """Bytes that a topic has accepted and no subscriber has finished. Full: as with `backlog_count_max`. Keep
+    `subscriber_queue_bytes_max` and `redelivery_bytes_max` at twice this."""
 
     batch_count_max: int = 10_000
     """Messages in one publish."""
@@ -34,11 +36,11 @@ class TopicsConfig:
     subscribers_max: int = 100_000
     """Subscribers of one topic; more are refused with OverloadedError."""
 
-    subscriber_queue_max: int = 10_000
+    subscriber_queue_max: int = 20_000
     """Messages of one topic that wait for one subscriber in its process. Full: at-most-once subscribers lose what
     comes (a failure, and a gap), for at-least-once ones it waits in the topic."""
 
-    subscriber_queue_bytes_max: int = 32 * 1024 * 1024
+    subscriber_queue_bytes_max: int = 64 * 1024 * 1024
     """Bytes of one topic that wait for subscribers in one process. Full: as with `subscriber_queue_max`. What waits for
     several subscribers counts once."""
 
@@ -55,11 +57,11 @@ class TopicsConfig:
     retry_max_s: float = 5.0
     """Longest pause between attempts; the pauses double up to it. Eight attempts take some 11 s."""
 
-    redelivery_count_max: int = 10_000
+    redelivery_count_max: int = 20_000
     """Messages that a topic keeps for one subscriber that is behind. Full: at-most-once subscribers lose the oldest,
     those of at-least-once ones go to the dead-letter topic."""
 
-    redelivery_bytes_max: int = 32 * 1024 * 1024
+    redelivery_bytes_max: int = 64 * 1024 * 1024
     """Bytes that a topic keeps for one subscriber that is behind. Full: as with `redelivery_count_max`. What is kept
     for several subscribers counts once."""
 

@@ -229,7 +229,8 @@ class Backlog(FailureReports):
         return FullQueue(
             f"topic {self.topic!r}",
             f"{self._count} messages with {self._size_bytes} bytes that no subscriber has finished",
-            "Make its subscribers quicker, or raise TopicsConfig.backlog_count_max or backlog_bytes_max",
+            "Make its subscribers quicker, or raise TopicsConfig.backlog_count_max or backlog_bytes_max together with "
+            "the limits of subscribers",
         )
 
     def _refuse(self, held: HeldPublish, error: DbgrainsError) -> None:

@@ -27,7 +27,7 @@ ATTEMPTS_MAX: Final = 5
 PAUSE_S: Final = 0.2
 
 WAITING_COUNT_MAX: Final = 1_000_000
-"""Dead letters that wait in one process: as many as a hundred subscribers can be behind."""
+"""Dead letters that wait in one process: as many as fifty subscribers can be behind."""
 
 WAITING_BYTES_MAX: Final = 256 * 1024 * 1024
 

@@ -123,3 +123,29 @@ def test_a_message_on_which_a_subscriber_fails_slowly_is_the_only_dead_letter(se
     play(seed, work)
 
     assert (got, letters) == ([0, 1, 2, 4, 5], [3])
+
+
+@pytest.mark.parametrize("guarantee", ["at_most_once", "at_least_once"])
+@pytest.mark.parametrize(
+    ("batch", "count"), [([0] * 300, 50), ([bytes(100_000)], 400)], ids=["uneven batches", "large messages"]
+)
+def test_publishers_wait_before_subscribers_of_the_same_pace_lose_a_message(
+    seed: int, guarantee: str, batch: list[Any], count: int
+):
+    got = {"ada": 0, "eve": 0}
+
+    class User(Grain):
+        async def on_receive(self, message: Any) -> None:
+            got[self.context.identity] += 1
+            if got[self.context.identity] % 50 == 1:
+                await asyncio.sleep(0.5)
+
+    async def work(cluster: Any) -> None:
+        for name in got:
+            await cluster.subscribe("news", cluster.grain(User, name), guarantee=guarantee)
+        for _ in range(count):
+            await cluster.publisher().publish_batch("news", batch)
+
+    play(seed, work, User)
+
+    assert list(got.values()) == [len(batch) * count] * 2
