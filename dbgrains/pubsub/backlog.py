@@ -2,7 +2,8 @@
 
 Start reading at `Backlog.publish`. It numbers a batch and takes it; `fan_out` sends it. A subscriber is done with a
 batch when it has handled it (`settle`), or when it will never get the rest of it (`lost`). While the backlog is full,
-publishers wait in line for room.
+publishers wait in line for room. The fastest subscriber makes it. A batch that one subscriber has lost makes none: the
+others would be sent more than they can take, and lose messages as well.
 
 A publisher that waits until its messages are delivered is answered when all subscribers are done. A subscriber whose
 turn itself waits for the batch is left out (`note_cycle`): neither would go on otherwise.
@@ -10,7 +11,7 @@ turn itself waits for the batch is left out (`note_cycle`): neither would go on 
 
 from __future__ import annotations
 
-from collections import deque
+from collections import OrderedDict, deque
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
@@ -155,9 +156,9 @@ class Backlog(FailureReports):
         self.pending_count = 0
         """Accepted messages that some subscriber has not finished."""
         self.is_closed = False
-        self._count = 0
-        """Accepted messages that no subscriber has finished. These make the backlog full."""
-        self._size_bytes = 0
+        self._unfinished: OrderedDict[PublishedBatch, None] = OrderedDict()
+        """Batches that are still ahead of the fastest subscriber, oldest first. These make the backlog full."""
+        self._count = self._size_bytes = 0
         self._awaited: dict[PublishedBatch, None] = {}
         """Batches whose publisher waits until they are delivered."""
         self._subscribers = subscribers
@@ -192,6 +193,7 @@ class Backlog(FailureReports):
         batch = PublishedBatch(self.sequence + 1, content, len(self._subscribers), self._now())
         self.sequence += count
         self.pending_count += count
+        self._unfinished[batch] = None
         self._count += count
         self._size_bytes += content.size_bytes
         self._statistics.published += count
@@ -208,17 +210,26 @@ class Backlog(FailureReports):
     def _let_in(self) -> None:
         """Accept publishes that waited, as long as there is room."""
         self._lets_in = False
-        while not self.is_closed and not self._is_full and (held := self._publishers.next()) is not None:
-            if held.has_given_up():
-                continue
-            sender = held.sender
-            answer = self._accept(held.publish, sender, held.call_chain)
-            if answer is not None and sender is not None:
-                sender.reply(answer)
+        while not self._is_full and self.accept_next():
             if self._slices.is_over:
                 self._lets_in = True
                 self._slices.add(self._let_in)
                 return
+
+    def accept_next(self) -> bool:
+        """Accept the publish that has waited longest, with room or without. False if none waits."""
+        while not self.is_closed and (held := self._publishers.next()) is not None:
+            if not held.has_given_up():
+                answer = self._accept(held.publish, held.sender, held.call_chain)
+                if answer is not None and held.sender is not None:
+                    held.sender.reply(answer)
+                return True
+        return False
+
+    @property
+    def holds_publishers(self) -> bool:
+        """True if publishers wait for room, although all accepted batches were sent."""
+        return bool(self._publishers) and self._is_full and not self.accepted
 
     @property
     def _is_full(self) -> bool:
@@ -255,22 +266,27 @@ class Backlog(FailureReports):
 
     # --- the end of a batch for a subscriber --------------------------------------------------------------
 
-    def settle(self, batch: PublishedBatch, subscribers: Sequence[Subscriber]) -> None:
-        """Count more subscribers as done with the batch."""
-        if batch.is_counted:
-            batch.is_counted = False
-            self._count -= len(batch.content)
-            self._size_bytes -= batch.content.size_bytes
-            if self._publishers and not self._lets_in:
-                self._lets_in = True
-                self._slices.add(self._let_in)
+    def settle(self, batch: PublishedBatch, subscribers: Sequence[Subscriber], *, ran: bool = False) -> None:
+        """Count more subscribers as done with the batch. `ran`: they got it, and so are past all earlier ones, too."""
         batch.left -= len(subscribers)
+        while ran and batch in self._unfinished:
+            self._make_room(next(iter(self._unfinished)))
         if batch.cycles:
             batch.cycles.difference_update(subscribers)
         if batch.left <= 0:
             self.pending_count -= len(batch.content)
+            if batch in self._unfinished:
+                self._make_room(batch)
         if batch.waiting is not None:
             self._answer_publisher(batch)
+
+    def _make_room(self, batch: PublishedBatch) -> None:
+        del self._unfinished[batch]
+        self._count -= len(batch.content)
+        self._size_bytes -= batch.content.size_bytes
+        if self._publishers and not self._lets_in:
+            self._lets_in = True
+            self._slices.add(self._let_in)
 
     def _answer_publisher(self, batch: PublishedBatch) -> None:
         """Answer a publisher that waits for deliveries, if all subscribers are done that it can wait for."""
@@ -322,8 +338,8 @@ class PublishedBatch:
     """An accepted publish, until all subscribers are done with it."""
 
     __slots__ = (
-        "accepted_at", "call_chain", "content", "cycles", "epoch", "failed", "failures", "is_counted", "left",
-        "sequence", "subscribers", "waiting",
+        "accepted_at", "call_chain", "content", "cycles", "epoch", "failed", "failures", "left", "sequence",
+        "subscribers", "waiting",
     )  # fmt: skip
 
     def __init__(self, sequence: int, content: Content, subscribers: int, accepted_at: float) -> None:
@@ -334,8 +350,6 @@ class PublishedBatch:
         self.subscribers = subscribers
         self.left = subscribers
         self.accepted_at = accepted_at
-        self.is_counted = True
-        """The batch counts for the topic's backlog: no subscriber has finished it."""
         self.waiting: ReplyTo | None = None
         self.call_chain: str | None = None
         self.cycles: set[Subscriber] = set()

@@ -281,7 +281,7 @@ class FanOut:
             self._runtime.statistics.delivered_to_clients += count * len(subscribers)
         if subscribers:  # a batch that no subscriber has handled stays in the backlog
             for part in delivery.parts:
-                self.backlog.settle(part.batch, subscribers)
+                self.backlog.settle(part.batch, subscribers, ran=True)
 
     def delivery_failed(self, number: int, error: DbgrainsError) -> None:
         """End a delivery that did not arrive, or about which no report came."""
@@ -359,6 +359,13 @@ class FanOut:
                 yield
         yield from self._end_lost()
         yield from self.liveness.remove_gone()
+        if self.backlog.holds_publishers and self._outgoing is None and any(map(self._is_free, self.by_key.values())):
+            self.backlog.accept_next()
+
+    def _is_free(self, subscriber: Subscriber) -> bool:
+        """True if a subscriber has nothing to do, because it is new or has lost what fills the backlog. It may be the
+        fastest one, which only another batch can show."""
+        return not (subscriber.in_flight or subscriber.held or subscriber in self.subscribers.in_doubt)
 
     def members_changed(self, left: frozenset[str], present: frozenset[str]) -> Iterator[None]:
         """Take note of members that have left or joined. Yields now and then."""

@@ -167,7 +167,7 @@ class Redelivery:
         if subscriber.is_client:
             self._statistics.delivered_to_clients += partial.position
         for part in handled:
-            self._backlog.settle(part.batch, (subscriber,))
+            self._backlog.settle(part.batch, (subscriber,), ran=True)
         if partial.position or not partial.again:
             subscriber.reached_at = max(subscriber.reached_at, delivery.parts[0].sequence)
         if not partial.behind and not partial.gone and (partial.ran or partial.error_type not in NOT_BEGUN):
@@ -183,7 +183,7 @@ class Redelivery:
             failed = delivery.cut(partial.first_failed)[1] if partial.again else rest
             self._backlog.report_failure(subscriber, failed[0], partial.failed, partial.error_type, partial.text)
         if not partial.again:
-            self._backlog.settle(rest[0].batch, (subscriber,))
+            self._backlog.settle(rest[0].batch, (subscriber,), ran=partial.ran)
             return
         self._subscribers.hold_back(subscriber)
         if partial.position:
@@ -266,7 +266,7 @@ class Redelivery:
         if step.count < part.left:
             self._hold(subscriber, BatchSlice.of(part.batch, part.offset + step.count))
         else:
-            self._backlog.settle(part.batch, (subscriber,))
+            self._backlog.settle(part.batch, (subscriber,), ran=ran)
 
     def handled(self, subscribers: Sequence[Subscriber]) -> None:
         """Forget the failures of subscribers that have handled a delivery, and send them what is held for them."""

@@ -64,8 +64,8 @@ def test_a_close_ends_although_the_topic_stays_full_and_batches_are_retried_for_
     assert took_s < 320
 
 
-def play(seed: int, work: Callable[[Any], Coroutine[Any, Any, None]], *kinds: Any) -> None:
-    """Run `work` on one member with default settings, and give its subscribers ten minutes."""
+def play(seed: int, work: Callable[[Any], Coroutine[Any, Any, None]], *kinds: Any, config: Any = None) -> None:
+    """Run `work` on one member, and give its subscribers ten minutes."""
 
     async def story(simulation: Simulation) -> None:
         await simulation.open_database()
@@ -74,7 +74,9 @@ def play(seed: int, work: Callable[[Any], Coroutine[Any, Any, None]], *kinds: An
         await simulation.sleep(600)
 
     keep = {"kept": timedelta(days=1)}
-    stage = Stage(kinds=lambda _: kinds, config=ClusterConfig(), extensions=lambda _: [Topics(keep=keep)])
+    stage = Stage(
+        kinds=lambda _: kinds, config=ClusterConfig(), extensions=lambda _: [Topics(config=config, keep=keep)]
+    )
     Simulation(stage, seed=seed).run(story)
 
 
@@ -149,3 +151,51 @@ def test_publishers_wait_before_subscribers_of_the_same_pace_lose_a_message(
     play(seed, work, User)
 
     assert list(got.values()) == [len(batch) * count] * 2
+
+
+TINY = TopicsConfig(backlog_count_max=20, batch_count_max=10, subscriber_queue_max=40, redelivery_count_max=40)
+
+
+@pytest.mark.parametrize("guarantee", ["at_most_once", "at_least_once"])
+@pytest.mark.parametrize("other_s", [1.0, 3600.0], ids=["slow", "hanging"])
+def test_the_fastest_subscriber_loses_nothing_because_another_one_does(seed: int, guarantee: str, other_s: float):
+    got: list[int] = []
+
+    async def fastest(context: Any) -> None:
+        await asyncio.sleep(0.1)
+        got.append(context.message)
+
+    async def other(_: Any) -> None:
+        await asyncio.sleep(other_s)
+
+    async def work(cluster: Any) -> None:
+        await cluster.subscribe("news", fastest, guarantee=guarantee)
+        await cluster.subscribe("news", other)
+        for first in range(0, 300, 10):
+            await cluster.publisher().publish_batch("news", range(first, first + 10))
+
+    play(seed, work, config=TINY)
+
+    assert got == list(range(300))
+
+
+def test_publishers_go_on_when_a_subscriber_is_back_that_has_lost_what_fills_the_backlog(seed: int):
+    got: list[int] = []
+
+    async def hanging(_: Any) -> None:
+        await asyncio.sleep(3600)
+
+    async def away_at_first(context: Any) -> None:
+        if context.message == 0:
+            await asyncio.sleep(12)
+        got.append(context.message)
+
+    async def work(cluster: Any) -> None:
+        await cluster.subscribe("news", hanging, guarantee="at_least_once")
+        await cluster.subscribe("news", away_at_first)
+        for first in range(0, 300, 10):
+            await cluster.publisher().publish_batch("news", range(first, first + 10), timeout=30)
+
+    play(seed, work, config=TINY)
+
+    assert got == [0, *range(20, 300)]
