@@ -89,6 +89,10 @@ class BatchReply(ReplyTo):
     def abandoned(self) -> bool:
         return not self._askers and all(sender.abandoned for sender in self._waiting)
 
+    @property
+    def is_answered(self) -> bool:
+        return self._is_answered
+
 
 class BatchingMailbox(MailboxWrapper):
     """Mailbox whose `pop` returns up to `batch_max` messages as one MessageBatch.

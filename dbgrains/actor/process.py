@@ -70,6 +70,11 @@ class ReplyTo:
         """True if the caller has given up: a turn for it need not start."""
         return False
 
+    @property
+    def is_answered(self) -> bool:
+        """True if the caller has its answer, and no error. Other actors that got the same request still run it."""
+        return False
+
     def refuse_cycle(self, error: Callable[[], DbgrainsError]) -> bool:
         """Called when the receiver is in a turn that waits for this request. Returns whether the request is refused.
 
@@ -93,7 +98,11 @@ Sender: TypeAlias = PID | ReplyTo | None
 def has_given_up(sender: Sender, deadline: float | None, now: float) -> bool:
     """True if a request need not begin: its caller doesn't wait any more. A plain message has no caller that could give
     up; its deadline was for the wait for room."""
-    return isinstance(sender, ReplyTo) and (sender.abandoned or (deadline is not None and deadline <= now))
+    return (
+        isinstance(sender, ReplyTo)
+        and (sender.abandoned or (deadline is not None and deadline <= now))
+        and not sender.is_answered
+    )
 
 
 def turn_not_reached(request: str, receiver: str) -> RequestTimeoutError:

@@ -385,3 +385,26 @@ async def test_no_send_wait_overtakes_one_that_has_waited_behind_a_message_for_t
 
     await system.root.poison_and_wait(router)
     assert [message for _, message in log if isinstance(message, int)] == [0, 1, 2, 3]
+
+
+async def test_a_busy_routee_gets_an_answered_broadcast_also_after_its_deadline(
+    system: ActorSystem, log: list[tuple[str, object]]
+) -> None:
+    got: list[object] = []
+    go_on = asyncio.Event()
+
+    async def busy(context: Context) -> None:
+        await go_on.wait()
+        got.append(context.message)
+
+    quick = system.root.spawn(Props.from_producer(lambda context: Worker(context, log)))
+    router = system.root.spawn(group([quick, system.root.spawn(Props.from_function(busy))], Broadcast()))
+    await routees_of(system, router)
+    await until(lambda: system.registry.resolve(router).is_idle)
+
+    answer = system.root.request_future(router, "news", 0.01)
+    assert await answer == quick.id
+    await until(lambda: system.now() > answer.deadline)
+    go_on.set()
+
+    await until(lambda: "news" in got)

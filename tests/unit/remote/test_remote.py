@@ -374,6 +374,21 @@ async def test_a_request_forwarded_to_a_third_process_is_answered(peers: Peers):
     assert await a.ask(b.spawn("forward", forward), "far").answer() == "far"
 
 
+async def test_a_request_of_another_process_that_is_forwarded_and_then_answered_reaches_its_receiver(peers: Peers):
+    a, b = await peers.start("a"), await peers.start("b")
+    got: list[object] = []
+    noting = b.spawn("notes", lambda context: got.append(context.message))
+
+    def forward(context: ActorCell) -> str:
+        if isinstance(context.message, str):
+            context.forward(noting)
+        return "taken"
+
+    assert await a.ask(b.spawn("forward", forward), "order").answer() == "taken"
+
+    await until(lambda: "order" in got)
+
+
 async def test_a_request_ends_at_its_deadline_and_may_have_run(peers: Peers):
     a, b = await peers.start("a"), await peers.start("b")
     held = Held()
