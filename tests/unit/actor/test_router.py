@@ -408,3 +408,18 @@ async def test_a_busy_routee_gets_an_answered_broadcast_also_after_its_deadline(
     go_on.set()
 
     await until(lambda: "news" in got)
+
+
+async def test_a_pool_that_stops_makes_dead_letters_only_of_what_users_have_sent(
+    system: ActorSystem, props: Props
+) -> None:
+    dead: list[DeadLetter] = []
+    system.event_stream.subscribe(DeadLetter, dead.append)
+    router = system.root.spawn(pool(props, 1, RoundRobin()))
+    await routees_of(system, router)
+
+    system.root.stop(router)
+    system.root.poison(router)
+    await system.root.send_wait(router, "late")
+
+    assert [letter.message for letter in dead] == ["late"]
