@@ -245,6 +245,17 @@ def test_a_forked_process_is_told_what_helps_when_the_parent_uses_its_extensions
         assert "fork before its first call" in forked(lambda: refusal_of(cluster.start))
 
 
+def test_a_publisher_that_was_kept_across_a_close_says_that_its_cluster_has_stopped(cluster: SyncCluster):
+    cluster.start()
+    publisher = cluster.cluster.publisher()
+    cluster.close()
+
+    with pytest.raises(ClusterNotRunningError, match="is stopped") as raised:
+        cluster.run(publisher.publish("news", "open"))
+
+    assert raised.value.outcome is Outcome.NOT_STARTED
+
+
 def test_reminders_of_the_program_serve_the_cluster_that_follows_a_close():
     alarms = threading.Semaphore(0)
 
