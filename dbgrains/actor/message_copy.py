@@ -14,7 +14,6 @@ import uuid
 from array import array
 from collections import ChainMap, OrderedDict, UserDict, UserList, deque
 from collections.abc import Callable, Iterable
-from contextlib import suppress
 from copy import copy, deepcopy
 from dataclasses import fields
 from functools import lru_cache, partial
@@ -132,8 +131,9 @@ class _Copier:
         elif _has_fields(cls):
             if _is_hashed_by_identity(cls) and is_fixed(value):
                 return value  # a copy of such a constant would not be equal to it
-            new = _copy_of_error(value) if isinstance(value, BaseException) else copy(value)
-            self._shallow.append((self._replace_fields, new))
+            new = _copy_of_error(value) if isinstance(value, BaseException) else _copy_with_fields(value)
+            if new is not value:  # its `__copy__` may say that there is only one
+                self._shallow.append((self._replace_fields, new))
         elif hasattr(cls, "__pydantic_private__"):  # pydantic's own deep copy would also copy events and connections
             new = copy(value)
             for name in ("__dict__", "__pydantic_extra__", "__pydantic_private__"):
@@ -180,9 +180,17 @@ class _Copier:
             own.update({name: self._copy(item) for name, item in old.items() if own.get(name, item) is item})
 
     def _replace_fields(self, new: Any) -> None:
-        for name in {*_fields(new.__class__), *getattr(new, "__dict__", ())}:  # `__post_init__` may set more
-            if (item := getattr(new, name, None)).__class__ not in FIXED:
-                _set(new, name, self._copy(item))
+        """Replace all that the object keeps, where it keeps it: a property may refuse a value, or change it."""
+        attributes = _attributes(new)
+        for name, item in attributes.items():
+            if item.__class__ not in FIXED:
+                attributes[name] = self._copy(item)
+        for slot in _slots(type(new)):
+            try:
+                if (item := slot.__get__(new)).__class__ not in FIXED:
+                    slot.__set__(new, self._copy(item))
+            except AttributeError:  # it is not set, or `__new__` has set it for good
+                continue
 
 
 @lru_cache(maxsize=4096)
@@ -228,25 +236,51 @@ def _frozen_fields(cls: Any) -> tuple[str, ...] | None:
     return (*_fields(cls), "__dict__") if has_more else _fields(cls)
 
 
-def _copy_of_error(error: Any) -> Any:
-    """A shallow copy of an exception with fields. `copy` would call its class again, with `args` for the fields."""
-    new = error.__class__.__new__(error.__class__, *error.args)
-    vars(new).update(vars(error))
-    for cls in error.__class__.__mro__[:-1]:  # slots, and what built-in classes keep, such as `errno`
-        for name, place in vars(cls).items():
-            if isinstance(place, MemberDescriptorType) and getattr(error, name, None) is not getattr(new, name, ...):
-                with suppress(AttributeError):  # it is not set, or `__new__` has set it for good
-                    place.__set__(new, place.__get__(error))
-    for name in ("args", "__traceback__", "__context__", "__cause__", "__suppress_context__"):
-        _set(new, name, getattr(error, name))
+@lru_cache(maxsize=4096)
+def _slots(cls: Any) -> tuple[Any, ...]:
+    """The slots of a class and its bases, and what built-in classes keep, such as `errno`."""
+    return tuple(one for base in cls.__mro__ for one in vars(base).values() if isinstance(one, MemberDescriptorType))
+
+
+def _attributes(value: Any) -> dict[str, Any]:
+    """The `__dict__` of `value`; an empty one if it has only slots."""
+    return vars(value) if type(value).__dictoffset__ else {}
+
+
+@lru_cache(maxsize=4096)
+def _copies_itself(cls: Any) -> bool:
+    """True if the author of a class has said how it is copied."""
+    own = [base for base in cls.__mro__ if base.__module__ not in ("builtins", "collections")]
+    return any(name in vars(base) for base in own for name in ("__copy__", "__reduce__", "__reduce_ex__"))
+
+
+def _copy_with_fields(value: Any) -> Any:
+    """A shallow copy. `copy` would ask `__getstate__` and `__getattr__`, which may fail, or leave something out."""
+    cls: Any = type(value)
+    if cls.__new__ is object.__new__ and not _copies_itself(cls):
+        return _with_parts_of(value, object.__new__(cls))
+    new = copy(value)
+    if hasattr(cls, "__struct_fields__"):
+        _attributes(new).update(_attributes(value))  # msgspec copies only the fields
     return new
 
 
-def _set(new: Any, name: str, value: object) -> None:
-    """Set a field, also of a frozen object."""
-    if hasattr(new, "__struct_fields__"):
-        from msgspec.structs import force_setattr
+def _copy_of_error(error: Any) -> Any:
+    """A shallow copy of an exception with fields. `copy` would call its class again, with `args` for the fields."""
+    new = _with_parts_of(error, error.__class__.__new__(error.__class__, *error.args))
+    for name in ("args", "__traceback__", "__context__", "__cause__", "__suppress_context__"):
+        object.__setattr__(new, name, getattr(error, name))
+    return new
 
-        force_setattr(new, name, value)
-    else:
-        object.__setattr__(new, name, value)
+
+def _with_parts_of(value: Any, new: Any) -> Any:
+    """Give `new` the attributes and slots of `value`."""
+    _attributes(new).update(_attributes(value))
+    for slot in _slots(type(value)):
+        try:
+            # An empty slot of a built-in class reads as None, but an `OSError` would show a None that was set.
+            if (item := slot.__get__(value)) is not None or slot.__objclass__.__module__ != "builtins":
+                slot.__set__(new, item)
+        except AttributeError:  # it is not set, or `__new__` has set it for good
+            continue
+    return new

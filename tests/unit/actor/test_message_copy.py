@@ -676,3 +676,71 @@ def test_a_constant_without_equality_is_still_found_in_a_copy():
     admin = Role("admin")
 
     assert copied([admin, {admin: 1}]) == [admin, {admin: 1}]
+
+
+@dataclass
+class Wrapper:
+    body: Any
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.body, name)
+
+
+@attrs.define
+class Unfinished:
+    body: list[int]
+    result: int = attrs.field(init=False)
+
+
+@dataclass
+class Pickled:
+    body: list[int]
+
+    def __getstate__(self) -> dict[str, Any]:
+        return {"body": None}
+
+
+class Noted(Basket):
+    def __init__(self, body: list[int]) -> None:
+        super().__init__([])
+        self.body = body
+
+
+class Loose(msgspec.Struct, dict=True):
+    lines: list[int]
+
+    def __post_init__(self) -> None:
+        self.body = self.lines
+
+
+@dataclass
+class Appending:
+    body: list[int]
+
+
+Appending.body = property(lambda self: self.kept, lambda self, body: setattr(self, "kept", [*body, 0]))
+
+
+@pytest.mark.parametrize("cls", [Wrapper, Unfinished, Pickled, Noted, Loose, Appending])
+def test_an_object_with_fields_is_copied_as_it_is_whatever_its_methods_do(cls: Any):
+    message = cls([1])
+    before = list(message.body)
+
+    got = copied(message)
+    message.body.append(2)
+
+    assert got.body == before
+
+
+def test_an_object_that_is_its_own_copy_is_left_alone():
+    @dataclass
+    class Service:
+        rows: list[int]
+
+        def __copy__(self) -> Service:
+            return self
+
+    service = Service(rows := [1])
+
+    assert copied(service) is service
+    assert service.rows is rows
