@@ -238,8 +238,9 @@ def _frozen_fields(cls: Any) -> tuple[str, ...] | None:
 
 @lru_cache(maxsize=4096)
 def _slots(cls: Any) -> tuple[Any, ...]:
-    """The slots of a class and its bases, and what built-in classes keep, such as `errno`."""
-    return tuple(one for base in cls.__mro__ for one in vars(base).values() if isinstance(one, MemberDescriptorType))
+    """The slots of a class and its bases, and what built-in classes keep, such as `errno` and `args`."""
+    slots = [one for base in cls.__mro__ for one in vars(base).values() if isinstance(one, MemberDescriptorType)]
+    return (*slots, vars(BaseException)["args"]) if issubclass(cls, BaseException) else tuple(slots)
 
 
 def _attributes(value: Any) -> dict[str, Any]:
@@ -268,7 +269,7 @@ def _copy_with_fields(value: Any) -> Any:
 def _copy_of_error(error: Any) -> Any:
     """A shallow copy of an exception with fields. `copy` would call its class again, with `args` for the fields."""
     new = _with_parts_of(error, error.__class__.__new__(error.__class__, *error.args))
-    for name in ("args", "__traceback__", "__context__", "__cause__", "__suppress_context__"):
+    for name in ("__traceback__", "__context__", "__cause__", "__suppress_context__"):
         object.__setattr__(new, name, getattr(error, name))
     return new
 

@@ -744,3 +744,17 @@ def test_an_object_that_is_its_own_copy_is_left_alone():
 
     assert copied(service) is service
     assert service.rows is rows
+
+
+def test_the_args_of_an_exception_with_fields_are_copied():
+    @dataclass
+    class MissingError(Exception):
+        articles: list[str]
+
+    error = MissingError(["tea"])
+
+    got = copied(error)
+    error.articles.append("milk")
+
+    assert str(got) == "['tea']"
+    assert got.args[0] is got.articles
