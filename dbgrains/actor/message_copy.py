@@ -12,7 +12,7 @@ import decimal
 import enum
 import uuid
 from array import array
-from collections import ChainMap, OrderedDict, UserDict, UserList, deque
+from collections import ChainMap, Counter, OrderedDict, UserDict, UserList, defaultdict, deque
 from collections.abc import Callable, Iterable
 from copy import copy, deepcopy
 from dataclasses import fields
@@ -30,6 +30,9 @@ FIXED: Final = frozenset({
 
 _CONTAINERS: Final = (list, dict, set, deque, UserList, UserDict)
 """Classes whose subclasses may have attributes beside their items."""
+
+_CONSTRUCTED: Final = (set, deque, OrderedDict, defaultdict, Counter)
+"""Containers that `copy` makes by a call of their class."""
 
 _VIEWS: Final[dict[type, str]] = {
     type(getattr(cls(), name)()): name for cls in (dict, OrderedDict) for name in ("keys", "values", "items")
@@ -111,15 +114,15 @@ class _Copier:
         cls: Any = value.__class__
         new: Any = value
         if isinstance(value, list | deque):
-            self._shallow.append((self._replace_items, new := copy(value)))
+            self._shallow.append((self._replace_items, new := _copy_of_container(value)))
         elif isinstance(value, dict):
-            self._shallow.append((self._replace_values, new := copy(value)))
+            self._shallow.append((self._replace_values, new := _copy_of_container(value)))
             if cls is not dict and getattr(value, "__dict__", None) is value:  # its keys are its attributes
                 new.__dict__ = new
         elif type(value) in (set, frozenset) and _has_identities(value):
             new = cls(map(self._copy_key, value))
         elif isinstance(value, set | bytearray | array):
-            new = copy(value)  # what is in a set can't change, or must not
+            new = _copy_of_container(value)  # what is in a set can't change, or must not
         elif isinstance(value, memoryview) and (value.format, value.ndim) == ("B", 1):
             new = memoryview(bytes(value) if value.readonly else bytearray(value))
         elif isinstance(value, tuple):
@@ -263,6 +266,23 @@ def _copy_with_fields(value: Any) -> Any:
     new = copy(value)
     if hasattr(cls, "__struct_fields__"):
         _attributes(new).update(_attributes(value))  # msgspec copies only the fields
+    return new
+
+
+def _copy_of_container(value: Any) -> Any:
+    """A shallow copy. The constructor of a subclass is not called: it may take other arguments than its base."""
+    cls: Any = type(value)
+    if cls in _CONSTRUCTED or not issubclass(cls, _CONSTRUCTED) or _copies_itself(cls):
+        return copy(value)
+    base: Any = next(one for one in (set, deque, OrderedDict, dict) if issubclass(cls, one))
+    new = _with_parts_of(value, base.__new__(cls))
+    if base is set:
+        base.update(new, value)
+    elif base is deque:
+        base.__init__(new, base.__iter__(value), value.maxlen)
+    else:
+        for key, item in base.items(value):
+            base.__setitem__(new, key, item)
     return new
 
 

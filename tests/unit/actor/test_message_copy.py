@@ -758,3 +758,28 @@ def test_the_args_of_an_exception_with_fields_are_copied():
 
     assert str(got) == "['tea']"
     assert got.args[0] is got.articles
+
+
+@pytest.mark.parametrize(
+    ("base", "arguments"),
+    [
+        (set, [{1}]),
+        (deque, [[[1]], 3]),
+        (OrderedDict, [{"b": [1], "a": [2]}]),
+        (defaultdict, [list, {"a": [1]}]),
+        (Counter, ["aab"]),
+    ],
+)
+def test_a_subclass_of_a_container_is_copied_whatever_its_constructor_takes(base: Any, arguments: list[Any]):
+    class Named(base):
+        def __init__(self, name: str) -> None:
+            super().__init__(*arguments)
+            self.name = name
+
+    message = Named("first")
+    before = repr(message)
+
+    got = copied(message)
+    message.clear()
+
+    assert (repr(got), got.name) == (before, "first")
