@@ -71,16 +71,23 @@ def copied(message: T) -> T:
     """The message for one receiver: a copy, unless it can't change."""
     if message.__class__ in FIXED or is_fixed(message):
         return message
-    copy_: T = _Copier().copy_all(message)
+    copier = _Copier(copies_all_keys=True)
+    copy_: T = copier.copy_all(message)
+    if copier.keyed and not all(key in one for one in copier.keyed for key in one):
+        # The hash of a key has changed when its parts were replaced, as that of a pair of objects with `eq=False`.
+        copy_ = _Copier(copies_all_keys=False).copy_all(message)
     return copy_
 
 
 class _Copier:
     """Copies one message, level by level: its data may be nested more deeply than Python lets functions be."""
 
-    __slots__ = ("_copies", "_shallow")
+    __slots__ = ("_copies", "_copies_all_keys", "_shallow", "keyed")
 
-    def __init__(self) -> None:
+    def __init__(self, *, copies_all_keys: bool) -> None:
+        self._copies_all_keys = copies_all_keys
+        self.keyed: list[Any] = []
+        """The sets and dicts whose keys were copied."""
         self._copies: dict[int, tuple[Any, Any]] = {}
         """Original and copy, by the id of the original: a part may stand in several places, or contain itself."""
         self._shallow: list[tuple[Callable[[Any], None], Any]] = []
@@ -119,10 +126,10 @@ class _Copier:
             self._shallow.append((self._replace_values, new := _copy_of_container(value)))
             if cls is not dict and getattr(value, "__dict__", None) is value:  # its keys are its attributes
                 new.__dict__ = new
-        elif type(value) in (set, frozenset) and _has_identities(value):
-            new = cls(map(self._copy_key, value))
+        elif type(value) in (set, frozenset) and _may_change(value):
+            self.keyed.append(new := cls(map(self._copy_key, value)))
         elif isinstance(value, set | bytearray | array):
-            new = _copy_of_container(value)  # what is in a set can't change, or must not
+            new = _copy_of_container(value)
         elif isinstance(value, memoryview) and (value.format, value.ndim) == ("B", 1):
             new = memoryview(bytes(value) if value.readonly else bytearray(value))
         elif isinstance(value, tuple):
@@ -162,13 +169,14 @@ class _Copier:
 
     def _copy_key(self, key: Any) -> Any:
         """A key that is found by its identity must be the same copy as in the rest of the message."""
-        return self._copy(key) if _is_hashed_by_identity(key.__class__) else key
+        return self._copy(key) if self._copies_all_keys or _is_hashed_by_identity(key.__class__) else key
 
     def _replace_values(self, new: dict[Any, Any]) -> None:
-        if _has_identities(new):
-            items = [(self._copy_key(key), item) for key, item in new.items()]
+        if _may_change(new) and any(self._copy_key(key) is not key for key in new):
+            items = {self._copy_key(key): item for key, item in new.items()}
             new.clear()
-            new.update(dict(items))
+            new.update(items)
+            self.keyed.append(new)
         for key, item in new.items():
             if item.__class__ not in FIXED:
                 if isinstance(new, OrderedDict):  # a subclass may move a key that is set
@@ -207,8 +215,8 @@ def _is_hashed_by_identity(cls: Any) -> bool:
     return _has_fields(cls) and cls.__hash__ is object.__hash__ and not issubclass(cls, enum.Enum)
 
 
-def _has_identities(keys: Iterable[Any]) -> bool:
-    return any(map(_is_hashed_by_identity, set(map(type, keys))))
+def _may_change(keys: Iterable[Any]) -> bool:
+    return not FIXED.issuperset(map(type, keys)) and not all(map(is_fixed, keys))
 
 
 @lru_cache(maxsize=4096)

@@ -783,3 +783,39 @@ def test_a_subclass_of_a_container_is_copied_whatever_its_constructor_takes(base
     message.clear()
 
     assert (repr(got), got.name) == (before, "first")
+
+
+@pytest.mark.parametrize("make", [set, frozenset, dict.fromkeys, Counter])
+def test_members_of_sets_and_keys_of_dicts_are_copied(make: Any):
+    @dataclass
+    class User:
+        id: int
+        roles: list[str]
+
+        def __hash__(self) -> int:
+            return hash(self.id)
+
+    ann = User(1, ["guest"])
+
+    got = copied(make([ann]))
+    ann.roles.append("admin")
+
+    assert User(1, ["guest"]) in got
+
+
+def test_a_key_whose_hash_needs_objects_without_equality_is_still_found():
+    @dataclass(eq=False)
+    class Town:
+        name: str
+
+    @dataclass(frozen=True)
+    class Road:
+        to: Town
+
+    bonn = Town("Bonn")
+
+    town, by_pair = copied([bonn, {(bonn, 1): 5}])
+    by_road = copied({Road(bonn): 5})
+
+    assert by_pair[town, 1] == 5
+    assert [by_road[road] for road in by_road] == [5]
