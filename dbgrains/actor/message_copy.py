@@ -20,6 +20,10 @@ from functools import lru_cache, partial
 from types import MappingProxyType, MemberDescriptorType
 from typing import Any, Final, TypeVar, cast
 
+from dbgrains.logger import get_logger
+
+_log = get_logger(__name__)
+
 T = TypeVar("T")
 
 FIXED: Final = frozenset({
@@ -113,6 +117,7 @@ class _Copier:
             if isinstance(value, _CONTAINERS) and value.__class__ not in _CONTAINERS and new is not value:
                 self._shallow.append((partial(self._replace_attributes, value), new))
         except Exception:  # noqa: BLE001  what refuses to be copied is no data
+            _tell_shared(type(value))
             new = value
         self._copies[id(value)] = value, new
         return new
@@ -202,6 +207,14 @@ class _Copier:
                     slot.__set__(new, self._copy(item))
             except AttributeError:  # it is not set, or `__new__` has set it for good
                 continue
+
+
+@lru_cache(maxsize=4096)  # once
+def _tell_shared(cls: Any) -> None:
+    _log.warning(
+        "a part of a message cannot be copied, so its sender and its receivers share it",
+        type=f"{cls.__module__}.{cls.__qualname__}",
+    )
 
 
 @lru_cache(maxsize=4096)

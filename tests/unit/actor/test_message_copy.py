@@ -236,7 +236,7 @@ class TestCopied:
         assert copy is not root
         assert copy.children[0].parent is copy
 
-    def test_data_that_refuses_to_be_copied_is_passed_as_it_is(self):
+    def test_data_that_refuses_to_be_copied_is_passed_as_it_is_with_one_warning(self, caplog: pytest.LogCaptureFixture):
         @dataclass
         class Unique:
             lines: list[int]
@@ -246,7 +246,8 @@ class TestCopied:
 
         unique = Unique([1])
 
-        assert copied(unique) is unique
+        assert copied(unique) is copied(unique) is unique
+        assert caplog.text.count("cannot be copied") == 1
 
     def test_a_part_that_refuses_to_be_copied_leaves_the_other_parts_copies(self):
         class ReadOnly(dict):
