@@ -2,13 +2,12 @@
 
 Handlers are called in the step of the publisher, in the order of subscription. An exception of a handler is logged, and
 does not reach the publisher. An async handler gets its events one by one from its own bounded queue: see `callback`.
-An async handler or an actor may see an event later, so each gets a copy.
+Each handler and actor gets a copy: also a plain function may keep an event, or return a coroutine that sees it later.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from inspect import iscoroutinefunction
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
 from dbgrains.actor.callback import QUEUE_MAX, Callback
@@ -35,7 +34,7 @@ CLOSE_GRACE_S: Final = 0.5
 class Subscription(Generic[E]):
     """Subscription of one handler. `unsubscribe` ends it."""
 
-    __slots__ = ("_callback", "_events", "_handler", "_is_async", "_stream", "_where")
+    __slots__ = ("_callback", "_events", "_handler", "_stream", "_where")
 
     def __init__(
         self,
@@ -48,7 +47,6 @@ class Subscription(Generic[E]):
         self._stream = stream
         self._events = events
         self._handler = handler
-        self._is_async = iscoroutinefunction(handler)
         self._where = where
         self._callback = None if isinstance(handler, PID) else Callback(handler, stream.tasks, queue_max)
 
@@ -78,7 +76,7 @@ class Subscription(Generic[E]):
             _log.warning("event handler failed", handler=repr_of(self._handler), **failure_fields(error))
         else:
             if self._callback is not None:
-                self._callback(copied(event) if self._is_async else event)
+                self._callback(copied(event))
 
     def _post(self, subscriber: PID, event: E) -> None:
         process = self._stream._system.registry.resolve(subscriber)

@@ -820,3 +820,19 @@ def test_a_key_whose_hash_needs_objects_without_equality_is_still_found():
 
     assert by_pair[town, 1] == 5
     assert [by_road[road] for road in by_road] == [5]
+
+
+async def test_a_handler_that_returns_a_coroutine_gets_events_as_they_were_published(system: ActorSystem):
+    got: list[list[int]] = []
+
+    async def note(where: list[list[int]], event: Changing) -> None:
+        where.append(event.lines)
+
+    system.event_stream.subscribe(Changing, lambda event: note(got, event))
+    event = Changing([0])
+    for number in range(3):
+        event.lines[:] = [number]
+        system.event_stream.publish(event)
+
+    await until(lambda: len(got) == 3)
+    assert got == [[0], [1], [2]]
