@@ -46,7 +46,7 @@ _VIEWS: Final[dict[type, str]] = {
 
 def is_fixed(value: Any) -> bool:
     """True if neither `value` nor anything in it can change."""
-    if value.__class__ in FIXED or _frozen_fields(value.__class__) == ():
+    if value.__class__ in FIXED or _frozen_attributes(value.__class__) == ():
         return True
     rest = [value]
     known: dict[int, Any] = {}  # by id: a part may stand in several places, or contain itself
@@ -59,7 +59,7 @@ def is_fixed(value: Any) -> bool:
         if cls is tuple or cls is frozenset:
             rest += [item for item in one if item.__class__ not in FIXED]
             continue
-        names = _frozen_fields(cls)
+        names = _frozen_attributes(cls)
         if names is None:
             return False
         for name in names:
@@ -243,10 +243,10 @@ def _fields(cls: Any) -> tuple[str, ...]:
 
 
 @lru_cache(maxsize=4096)
-def _frozen_fields(cls: Any) -> tuple[str, ...] | None:
-    """Names of the fields if the class can't change but through them; None if it can.
+def _frozen_attributes(cls: Any) -> tuple[str, ...] | None:
+    """Names of the attributes that hold all parts of a frozen class; None for other classes.
 
-    `__dict__` is among them if the `__post_init__` of a dataclass may set more than the fields.
+    These are its fields, and `__dict__` if the `__post_init__` of a dataclass may set more.
     """
     if issubclass(cls, enum.Enum) or hasattr(cls, "__dbgrains_fixed__"):
         return ()
