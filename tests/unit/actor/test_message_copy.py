@@ -836,3 +836,18 @@ async def test_a_handler_that_returns_a_coroutine_gets_events_as_they_were_publi
 
     await until(lambda: len(got) == 3)
     assert got == [[0], [1], [2]]
+
+
+async def test_an_answer_to_the_pid_of_a_request_that_went_to_all_routees_is_a_copy(system: ActorSystem):
+    items = [1]
+
+    def answer(context: Context) -> None:
+        if context.message == "items":
+            context.send(context.sender.pid(), items)
+
+    routees = [system.root.spawn(Props.from_function(answer)) for _ in range(2)]
+
+    answered = await system.root.request_async(system.root.spawn(group(routees, Broadcast())), "items")
+    items.append(2)
+
+    assert answered == [1]
