@@ -117,7 +117,8 @@ class _Copier:
             if isinstance(value, _CONTAINERS) and value.__class__ not in _CONTAINERS and new is not value:
                 self._shallow.append((partial(self._replace_attributes, value), new))
         except Exception:  # noqa: BLE001  what refuses to be copied is no data
-            _tell_shared(type(value))
+            cls: Any = type(value)
+            _tell_shared(cls)
             new = value
         self._copies[id(value)] = value, new
         return new
@@ -125,6 +126,8 @@ class _Copier:
     def _shallow_copy(self, value: Any) -> Any:
         cls: Any = value.__class__
         new: Any = value
+        if isinstance(value, enum.Enum):  # also one that is a container, or has fields
+            return value
         if isinstance(value, list | deque):
             self._shallow.append((self._replace_items, new := _copy_of_container(value)))
         elif isinstance(value, dict):
@@ -141,7 +144,7 @@ class _Copier:
             items = [self._copy(item) for item in value]
             if cls is tuple:
                 new = cls(items)
-            elif hasattr(cls, "_make") and not isinstance(value, enum.Enum):
+            elif hasattr(cls, "_make"):
                 new = cls._make(items)
         elif _has_fields(cls):
             if _is_hashed_by_identity(cls) and is_fixed(value):
@@ -201,7 +204,8 @@ class _Copier:
         for name, item in attributes.items():
             if item.__class__ not in FIXED:
                 attributes[name] = self._copy(item)
-        for slot in _slots(type(new)):
+        cls: Any = type(new)
+        for slot in _slots(cls):
             try:
                 if (item := slot.__get__(new)).__class__ not in FIXED:
                     slot.__set__(new, self._copy(item))
@@ -229,7 +233,7 @@ def _is_hashed_by_identity(cls: Any) -> bool:
 
 
 def _may_change(keys: Iterable[Any]) -> bool:
-    return not FIXED.issuperset(map(type, keys)) and not all(map(is_fixed, keys))
+    return not FIXED.issuperset(map(type, keys)) and not is_fixed(tuple(keys))
 
 
 @lru_cache(maxsize=4096)
@@ -318,7 +322,8 @@ def _copy_of_error(error: Any) -> Any:
 def _with_parts_of(value: Any, new: Any) -> Any:
     """Give `new` the attributes and slots of `value`."""
     _attributes(new).update(_attributes(value))
-    for slot in _slots(type(value)):
+    cls: Any = type(value)
+    for slot in _slots(cls):
         try:
             # An empty slot of a built-in class reads as None, but an `OSError` would show a None that was set.
             if (item := slot.__get__(value)) is not None or slot.__objclass__.__module__ != "builtins":
