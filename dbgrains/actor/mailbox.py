@@ -57,8 +57,8 @@ class Overflow(Enum):
     WAIT = "wait"
     """Let requests, and `send_wait`, wait for room in order until their deadlines (see `waiting_line`).
 
-    A plain send becomes a dead letter. `send_wait` also waits through sender middleware, and through a router that
-    chooses one actor of this process.
+    A plain send becomes a dead letter, unless the actor sends it to itself. `send_wait` also waits through sender
+    middleware, and through a router that chooses one actor of this process.
     """
 
 

@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Final, Protocol
 
+from dbgrains.actor.mailbox import Mailbox, Overflow
 from dbgrains.actor.message_copy import copied
 from dbgrains.actor.pid import PID
 from dbgrains.config import check_positive
@@ -102,6 +103,8 @@ class Timer:
             missed = max(0, (loop.time() - self._due_at) // self._interval_s)
             self._due_at += (1 + missed) * self._interval_s
             self._handle = loop.call_at(self._due_at, self._fire)
+            if self._would_wait_for_room():
+                return
         try:
             if self._requests:
                 self._owner.request(self._target, self._message, headers=self._headers)
@@ -111,6 +114,14 @@ class Timer:
             if self._interval_s is None:
                 self._handle = self._owner.system.loop.call_later(FENCED_RETRY_S, self._fire)
                 self._active.add(self)
+
+    def _would_wait_for_room(self) -> bool:
+        """True if the message would stand in line before its owner's mailbox, where beats must not pile up."""
+        box: Mailbox | None = getattr(self._owner, "box", None)
+        if box is None or not box.is_full or box.overflow is not Overflow.WAIT:
+            return False
+        receiver: object = self._owner.system.registry.resolve(self._target)
+        return receiver is self._owner
 
     def __repr__(self) -> str:
         return f"Timer({'active' if self.is_active else 'done'}, target={self._target})"

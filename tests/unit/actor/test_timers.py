@@ -9,6 +9,7 @@ import pytest
 
 from dbgrains.actor.context import Context
 from dbgrains.actor.gate import Gate
+from dbgrains.actor.mailbox import bounded
 from dbgrains.actor.messages import Lifecycle, NotInfluenceReceiveTimeout, ReceiveTimeout
 from dbgrains.actor.pid import PID
 from dbgrains.actor.props import Props
@@ -276,3 +277,23 @@ async def test_a_receive_timeout_that_is_no_time_is_refused(system: ActorSystem,
 
     with pytest.raises(ActorFailedError, match="receive timeout"):
         await system.root.request_async(system.root.spawn(Props.from_function(receive)), "go")
+
+
+async def test_a_full_mailbox_loses_no_message_of_an_actor_to_itself_and_gathers_no_beats(system: ActorSystem) -> None:
+    seen: list[object] = []
+
+    async def busy(context: Context) -> None:
+        if context.message == "begin":
+            for number in range(5):
+                context.send(context.self, number)
+            beat = context.timers.send_repeatedly(0.001, context.self, "beat")
+            last = context.timers.send_once(0.01, context.self, "once")
+            await until(lambda: not last.is_active)
+            beat.cancel()
+        elif not isinstance(context.message, Lifecycle):
+            seen.append(context.message)
+
+    system.root.send(system.root.spawn(Props.from_function(busy).with_mailbox(bounded(2, "wait"))), "begin")
+
+    await until(lambda: "once" in seen)
+    assert seen == [0, 1, 2, 3, 4, "once"]
