@@ -411,7 +411,8 @@ class KeptTopic:
         self._find_cycles(taken[0].call_chain)
         self._remember(batch)
         written, self._written = self._written, self._runtime.system.loop.create_future()
-        written.set_result(None)
+        if not written.done():  # the topic may have been closed during the write
+            written.set_result(None)
         self._runtime.slices.spread(self._wake_all())
         self._let_in()
 
