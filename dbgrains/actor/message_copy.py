@@ -126,7 +126,7 @@ class _Copier:
     def _shallow_copy(self, value: Any) -> Any:
         cls: Any = value.__class__
         new: Any = value
-        if isinstance(value, enum.Enum):  # also one that is a container, or has fields
+        if _is_only_one(cls):
             return value
         if isinstance(value, list | deque):
             self._shallow.append((self._replace_items, new := _copy_of_container(value)))
@@ -219,6 +219,13 @@ def _tell_shared(cls: Any) -> None:
         "a part of a message cannot be copied, so its sender and its receivers share it",
         type=f"{cls.__module__}.{cls.__qualname__}",
     )
+
+
+@lru_cache(maxsize=4096)
+def _is_only_one(cls: Any) -> bool:
+    """True for enums and for what must be closed, also if it has items or fields: anyio's streams are dataclasses."""
+    is_closed = any(hasattr(cls, name) for name in ("__enter__", "__aenter__", "__del__"))
+    return issubclass(cls, enum.Enum) or (is_closed and cls is not memoryview)
 
 
 @lru_cache(maxsize=4096)

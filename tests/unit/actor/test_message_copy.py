@@ -851,3 +851,11 @@ async def test_an_answer_to_the_pid_of_a_request_that_went_to_all_routees_is_a_c
     items.append(2)
 
     assert answered == [1]
+
+
+@pytest.mark.parametrize("base", [Changing, Model, Basket, UserDict, dict])
+@pytest.mark.parametrize("method", ["__enter__", "__aenter__", "__del__"])
+def test_an_object_that_must_be_closed_is_no_data_although_it_has_fields_or_items(base: Any, method: str):
+    stream = type(base)("Stream", (base,), {method: lambda self: None, "__module__": __name__})(lines=[])
+
+    assert copied([stream])[0] is stream
