@@ -104,7 +104,8 @@ class _Copier:
             try:
                 replace_parts(shallow)
             except Exception:  # noqa: BLE001  a container that refuses changes keeps its parts
-                continue
+                cls: Any = type(shallow)
+                _tell_shared(cls)
         return new
 
     def _copy(self, value: Any) -> Any:
@@ -128,11 +129,10 @@ class _Copier:
         new: Any = value
         if _is_only_one(cls):
             return value
-        if isinstance(value, list | deque):
-            self._shallow.append((self._replace_items, new := _copy_of_container(value)))
-        elif isinstance(value, dict):
-            self._shallow.append((self._replace_values, new := _copy_of_container(value)))
-            if cls is not dict and getattr(value, "__dict__", None) is value:  # its keys are its attributes
+        if isinstance(value, list | deque | dict):
+            if (new := _copy_of_container(value)) is not value:
+                self._shallow.append((self._replace_values if isinstance(new, dict) else self._replace_items, new))
+            if cls not in _CONTAINERS and getattr(value, "__dict__", None) is value:  # its keys are its attributes
                 new.__dict__ = new
         elif type(value) in (set, frozenset) and _may_change(value):
             self.keyed.append(new := cls(map(self._copy_key, value)))
@@ -185,12 +185,9 @@ class _Copier:
             new.clear()
             new.update(items)
             self.keyed.append(new)
-        for key, item in new.items():
+        for key, item in dict.items(new):  # the methods of a subclass may hide a value, refuse it, or move its key
             if item.__class__ not in FIXED:
-                if isinstance(new, OrderedDict):  # a subclass may move a key that is set
-                    OrderedDict.__setitem__(new, key, self._copy(item))
-                else:
-                    new[key] = self._copy(item)
+                dict.__setitem__(new, key, self._copy(item))
 
     def _replace_attributes(self, original: Any, new: Any) -> None:
         old, own = getattr(original, "__dict__", {}), getattr(new, "__dict__", {})

@@ -859,3 +859,50 @@ def test_an_object_that_must_be_closed_is_no_data_although_it_has_fields_or_item
     stream = type(base)("Stream", (base,), {method: lambda self: None, "__module__": __name__})(lines=[])
 
     assert copied([stream])[0] is stream
+
+
+def test_a_dict_with_several_values_for_a_key_keeps_them_all():
+    class Form(dict):
+        def __setitem__(self, key, value):
+            super().__setitem__(key, [value])
+
+        def items(self):
+            return [(key, values[0]) for key, values in super().items()]
+
+        def __copy__(self):
+            return Form({key: list(values) for key, values in super().items()})
+
+    files = [Connection(), Connection()]
+
+    assert copied(Form(files=files))["files"] == files
+
+
+def test_the_values_of_a_dict_that_refuses_changes_are_copied():
+    class ReadOnly(dict):
+        def __setitem__(self, key, value):
+            raise TypeError("it can't change")
+
+        def __reduce__(self):
+            return ReadOnly, (dict(self),)
+
+    got = copied(ReadOnly(sizes=(sizes := [1])))
+    sizes.append(2)
+
+    assert got == {"sizes": [1]}
+
+
+def test_a_list_that_refuses_changes_keeps_its_items_with_a_warning(caplog: pytest.LogCaptureFixture):
+    class ReadOnly(list):
+        def __setitem__(self, place, item):
+            raise TypeError("it can't change")
+
+    assert copied(ReadOnly([[1]])) == [[1]]
+    assert "cannot be copied" in caplog.text
+
+
+@pytest.mark.parametrize("items", [[[1]], {0: [1]}], ids=["list", "dict"])
+def test_a_container_that_is_its_own_copy_is_left_alone(items: Any):
+    shared = type("Shared", (type(items),), {"__copy__": lambda self: self})(items)
+
+    assert copied(shared) is shared
+    assert shared[0] is items[0]
