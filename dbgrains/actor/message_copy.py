@@ -17,6 +17,7 @@ from collections.abc import Callable, Iterable
 from copy import copy, deepcopy
 from dataclasses import fields
 from functools import lru_cache, partial
+from operator import is_not
 from types import MappingProxyType, MemberDescriptorType
 from typing import Any, Final, TypeVar, cast
 
@@ -32,7 +33,7 @@ FIXED: Final = frozenset({
 })  # fmt: skip
 """Classes of single values that can't change."""
 
-_CONTAINERS: Final = (list, dict, set, deque, UserList, UserDict)
+_CONTAINERS: Final = (list, dict, tuple, set, deque, UserList, UserDict)
 """Classes whose subclasses may have attributes beside their items."""
 
 _CONSTRUCTED: Final = (set, deque, OrderedDict, defaultdict, Counter)
@@ -141,11 +142,9 @@ class _Copier:
         elif isinstance(value, memoryview) and (value.format, value.ndim) == ("B", 1):
             new = memoryview(bytes(value) if value.readonly else bytearray(value))
         elif isinstance(value, tuple):
-            items = [self._copy(item) for item in value]
-            if cls is tuple:
-                new = cls(items)
-            elif hasattr(cls, "_make"):
-                new = cls._make(items)
+            items = [self._copy(item) for item in tuple.__iter__(value)]
+            if cls is tuple or _attributes(value) or any(map(is_not, items, tuple.__iter__(value))):
+                new = tuple.__new__(cls, items)
         elif _has_fields(cls):
             if _is_hashed_by_identity(cls) and is_fixed(value):
                 return value  # a copy of such a constant would not be equal to it

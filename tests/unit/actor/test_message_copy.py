@@ -906,3 +906,33 @@ def test_a_container_that_is_its_own_copy_is_left_alone(items: Any):
 
     assert copied(shared) is shared
     assert shared[0] is items[0]
+
+
+@pytest.mark.parametrize("make", [lambda lines: type("Row", (tuple,), {})(["a", lines]), lambda x: Pair("a", x)])
+def test_a_subclass_of_tuple_is_copied_with_its_items(make: Any):
+    row = make([1])
+
+    got = copied(row)
+    row[1].append(2)
+
+    assert (type(got), got) == (type(row), ("a", [1]))
+
+
+def test_a_subclass_of_a_named_tuple_keeps_its_attributes():
+    class NotedPair(Pair):
+        pass
+
+    pair = NotedPair("a", ())
+    pair.notes = ["first"]
+
+    got = copied(pair)
+    pair.notes.append("second")
+
+    assert got.notes == ["first"]
+
+
+def test_a_tuple_of_the_standard_library_is_shared_without_a_warning(caplog: pytest.LogCaptureFixture):
+    moment = datetime.date(2026, 1, 1).timetuple()
+
+    assert copied(moment) is moment
+    assert not caplog.text
