@@ -151,10 +151,6 @@ class _Copier:
             new = _copy_of_error(value) if isinstance(value, BaseException) else _copy_with_fields(value)
             if new is not value:  # its `__copy__` may say that there is only one
                 self._shallow.append((self._replace_fields, new))
-        elif hasattr(cls, "__pydantic_private__"):  # pydantic's own deep copy would also copy events and connections
-            new = copy(value)
-            for name in ("__dict__", "__pydantic_extra__", "__pydantic_private__"):
-                self._shallow.append((self._replace_values, getattr(new, name) or {}))
         elif hasattr(cls, "SerializeToString"):
             new = deepcopy(value)
         elif isinstance(value, UserList | UserDict):
@@ -226,7 +222,9 @@ def _is_only_one(cls: Any) -> bool:
 
 @lru_cache(maxsize=4096)
 def _has_fields(cls: type) -> bool:
-    return any(hasattr(cls, mark) for mark in ("__dataclass_fields__", "__struct_fields__", "__attrs_attrs__"))
+    """True for dataclasses, Structs, attrs classes and the models of pydantic 1 and 2."""
+    marks = ("__dataclass_fields__", "__struct_fields__", "__attrs_attrs__", "__private_attributes__")
+    return any(hasattr(cls, mark) for mark in marks)
 
 
 @lru_cache(maxsize=4096)

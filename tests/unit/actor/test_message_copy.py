@@ -936,3 +936,24 @@ def test_a_tuple_of_the_standard_library_is_shared_without_a_warning(caplog: pyt
 
     assert copied(moment) is moment
     assert not caplog.text
+
+
+@pytest.mark.filterwarnings("ignore:Core Pydantic V1")
+@pytest.mark.parametrize("module", ["pydantic", "pydantic.v1"])
+def test_a_model_is_copied_with_its_private_attributes_and_knows_which_fields_were_set(module: str):
+    models = pytest.importorskip(module)
+
+    class Cart(models.BaseModel):
+        lines: list
+        note: str = ""
+        _seen: list = models.PrivateAttr(default_factory=list)
+
+    cart = Cart(lines=[1])
+
+    got = copied(cart)
+    cart.lines.append(2)
+    cart._seen.append(2)
+    cart.note = "later"
+
+    assert (got.lines, got._seen, got.note) == ([1], [], "")
+    assert (got.model_fields_set if module == "pydantic" else got.__fields_set__) == {"lines"}
