@@ -143,7 +143,7 @@ class _Copier:
             new = memoryview(bytes(value) if value.readonly else bytearray(value))
         elif isinstance(value, tuple):
             items = [self._copy(item) for item in tuple.__iter__(value)]
-            if cls is tuple or _attributes(value) or any(map(is_not, items, tuple.__iter__(value))):
+            if _attributes(value) or any(map(is_not, items, tuple.__iter__(value))):
                 new = tuple.__new__(cls, items)
         elif _has_fields(cls):
             if _is_hashed_by_identity(cls) and is_fixed(value):
@@ -167,8 +167,8 @@ class _Copier:
 
     def _replace_items(self, new: list[Any] | deque[Any]) -> None:
         for place, item in enumerate(list(new)):
-            if item.__class__ not in FIXED:
-                new[place] = self._copy(item)
+            if item.__class__ not in FIXED and (new_item := self._copy(item)) is not item:
+                new[place] = new_item
 
     def _copy_key(self, key: Any) -> Any:
         """A key that is found by its identity must be the same copy as in the rest of the message."""

@@ -896,6 +896,8 @@ def test_a_list_that_refuses_changes_keeps_its_items_with_a_warning(caplog: pyte
         def __setitem__(self, place, item):
             raise TypeError("it can't change")
 
+    assert copied(ReadOnly([("a", 1)])) == [("a", 1)]
+    assert not caplog.text
     assert copied(ReadOnly([[1]])) == [[1]]
     assert "cannot be copied" in caplog.text
 
