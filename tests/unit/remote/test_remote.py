@@ -471,6 +471,23 @@ async def test_an_actor_whose_member_cannot_be_reached_is_not_taken_for_stopped(
     assert caught.value.outcome is Outcome.MAY_HAVE_RUN
 
 
+async def test_a_new_stream_does_not_overtake_what_has_arrived_on_the_broken_one(peers: Peers):
+    a, b = await peers.start("a"), await peers.start("b")
+    assert peers.network is not None
+    recorder, messages = b.recorder()
+    await a.ask(b.echo(), "warm").answer()
+    for number in range(12):
+        a.system.root.send(recorder, bytes([number]) * 300_000)  # each takes several rounds of the event loop
+    while not messages:
+        await asyncio.sleep(0)
+
+    peers.network.break_streams("a")
+    a.system.root.send(recorder, bytes([12]))
+
+    await until(lambda: len(messages) == 13)
+    assert [message[0] for message in messages] == list(range(13))
+
+
 async def test_messages_wait_in_order_for_a_peer_that_comes_later(peers: Peers):
     a = await peers.start("a", reconnect_min_s=0.01, reconnect_max_s=0.02)
     for number in range(100):
