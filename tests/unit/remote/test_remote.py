@@ -793,10 +793,12 @@ async def test_a_stopping_peer_answers_what_it_has_on_one_lane_although_the_othe
     await stopping
 
 
-async def test_stopping_lets_what_is_queued_leave(peers: Peers):
+@pytest.mark.parametrize("is_connected", [True, False])
+async def test_stopping_lets_what_is_queued_leave(peers: Peers, is_connected: bool):
     a, b = await peers.start("a"), await peers.start("b")
     recorder, messages = b.recorder()
-    await a.ask(b.echo(), "warm").answer()
+    if is_connected:
+        await a.ask(b.echo(), "warm").answer()
 
     for number in range(3_000):
         a.system.root.send(recorder, number)
