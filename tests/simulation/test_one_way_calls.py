@@ -1,12 +1,14 @@
 """One-way calls that take long, on members that leave."""
 
 import asyncio
+from contextlib import suppress
 
 import pytest
 from structlog.testing import capture_logs
 
 from dbgrains import Grain, oneway
 from dbgrains.config import ClusterConfig
+from dbgrains.errors import QueueTimeoutError
 from dbgrains.testing.simulation.simulation import Simulation, Stage
 
 
@@ -54,3 +56,35 @@ def test_a_call_that_takes_longer_than_its_member_has_is_named_in_the_log(seed):
 
     cancelled = [(line["kind"], line["method"]) for line in logs if line["event"].startswith("one-way call cancelled")]
     assert (sent, cancelled) == ([1], [("mailer", "send")])
+
+
+def test_calls_that_a_leaving_member_has_accepted_run_although_other_callers_fill_the_next_mailbox(seed):
+    accepted, sent = [], []
+
+    class Mailer(Grain):
+        @oneway
+        async def send(self, number: int) -> None:
+            await asyncio.sleep(1)
+            sent.append(number)
+
+    async def story(simulation):
+        await simulation.open_database()
+        for name in "ab":
+            await simulation.add_member(name)
+        client = await simulation.add_client("c")
+        await simulation.sleep(2)
+
+        async def tell(number):
+            with suppress(QueueTimeoutError):
+                await client.cluster.grain(Mailer, "m").send(number)
+                accepted.append(number)
+
+        callers = [client.spawn(tell(number)) for number in range(100)]
+        await simulation.until(lambda: len(accepted) >= 50)
+        await simulation.owner("m", "mailer").leave()
+        await simulation.sleep(120)
+        assert all(caller.done() for caller in callers)
+
+    Simulation(Stage(kinds=lambda _: [Mailer], config=ClusterConfig(mailbox_count_max=50)), seed=seed).run(story)
+
+    assert sorted(sent) == sorted(accepted)
