@@ -18,6 +18,7 @@ import asyncio
 import errno
 import os
 import socket
+import sys
 import threading
 import time
 from collections.abc import Callable
@@ -154,13 +155,33 @@ async def _connected(family: socket.AddressFamily, address: Any, timeout_s: floa
         connection.setblocking(False)
         send_at_once(connection)
         async with asyncio.timeout(timeout_s):
-            await asyncio.get_running_loop().sock_connect(connection, address)
+            await _connect(connection, address)
     except BaseException as error:
         connection.close()
         if isinstance(error, OSError) and error.errno is not None:  # asyncio's own text leaves out the reason
             raise OSError(error.errno, os.strerror(error.errno)) from None
         raise
     return connection
+
+
+async def _connect(connection: socket.socket, address: Any) -> None:
+    """Do what `sock_connect` does. That of uvloop starts threads even for an address that is a number, and a process
+    that is forked after that crashes at its end, when it waits for them.
+    """
+    loop = asyncio.get_running_loop()
+    if sys.platform == "win32":  # its event loop has no `add_writer`
+        await loop.sock_connect(connection, address)
+        return
+    with suppress(BlockingIOError, InterruptedError):  # it goes on
+        connection.connect(address)
+    has_ended = asyncio.Event()
+    loop.add_writer(connection.fileno(), has_ended.set)
+    try:
+        await has_ended.wait()
+    finally:
+        loop.remove_writer(connection.fileno())
+    if number := connection.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
+        raise OSError(number, os.strerror(number))
 
 
 def send_at_once(connection: socket.socket) -> None:

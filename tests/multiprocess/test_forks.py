@@ -166,3 +166,24 @@ def test_a_forked_process_serves_grpc_unless_its_parent_did_so_at_that_moment():
     done = subprocess.run([sys.executable, "-c", GRPC_FORKS], capture_output=True, text=True, timeout=60, check=False)
 
     assert done.returncode == 0, done.stderr
+
+
+ENDS_AFTER_FORK = """
+import os, socket, sys
+from dbgrains import SyncCluster
+from dbgrains.remote.dialing import open_socket
+
+with socket.create_server(("127.0.0.1", 0)) as server, SyncCluster("shop") as cluster:
+    cluster.run(open_socket(*server.getsockname(), timeout_s=5.0)).close()
+if not os.fork():
+    sys.exit(0)
+sys.exit(os.waitstatus_to_exitcode(os.wait()[1]))
+"""
+
+
+def test_a_forked_process_that_makes_no_call_ends_well_after_its_parent_has_opened_a_connection():
+    done = subprocess.run(
+        [sys.executable, "-c", ENDS_AFTER_FORK], capture_output=True, text=True, timeout=60, check=False
+    )
+
+    assert done.returncode == 0, done.stderr
