@@ -470,10 +470,10 @@ class Redelivery:
             if subscriber.removed or subscriber.group is not None:
                 continue
             subscriber.is_failed = False
+            subscriber.sought_since = None
+            subscriber.refusal = ""
             runs = self._release_runs(subscriber)
             if not subscriber.held:
-                subscriber.sought_since = None
-                subscriber.refusal = ""
                 self._subscribers.make_live(subscriber, place)
             if runs:
                 key = tuple(tuple(part.sequence for part in run) for run in runs)

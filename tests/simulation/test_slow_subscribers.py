@@ -199,3 +199,24 @@ def test_publishers_go_on_when_a_subscriber_is_back_that_has_lost_what_fills_the
     play(seed, work, config=TINY)
 
     assert got == [0, *range(20, 300)]
+
+
+def test_a_grain_that_was_found_has_all_the_time_for_what_came_while_it_started(seed: int):
+    got: list[int] = []
+
+    class User(Grain):
+        async def on_started(self) -> None:
+            await asyncio.sleep(0.05)
+
+        async def on_receive(self, number: int) -> None:
+            await asyncio.sleep(0.2)
+            got.append(number)
+
+    async def work(cluster: Any) -> None:
+        await cluster.subscribe("news", cluster.grain(User, "ada"))
+        for number in range(100):
+            await cluster.publisher().publish("news", number)
+
+    play(seed, work, User)
+
+    assert got == list(range(100))
