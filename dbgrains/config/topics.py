@@ -46,7 +46,8 @@ class TopicsConfig:
 
     subscriber_timeout_s: float = 5.0
     """A subscriber that has messages and finishes none of them for this long counts as stuck: what it has not finished
-    has failed. One that is slow and goes on has all the time that it needs."""
+    has failed. One that is slow and goes on has all the time that it needs, also for the calls and other messages that
+    are before them in its mailbox."""
 
     deliveries_max: int = 8
     """Attempts to deliver a message to an at-least-once subscriber before it goes to the dead-letter topic."""

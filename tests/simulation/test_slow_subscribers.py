@@ -220,3 +220,38 @@ def test_a_grain_that_was_found_has_all_the_time_for_what_came_while_it_started(
     play(seed, work, User)
 
     assert got == list(range(100))
+
+
+@pytest.mark.parametrize("topic", ["news", "kept"])
+def test_a_subscriber_that_goes_on_with_another_topic_is_not_stuck(seed: int, topic: str):
+    got: list[int] = []
+
+    class User(Grain):
+        async def on_receive(self, number: int) -> None:
+            await asyncio.sleep(0.2)
+            got.append(number)
+
+    async def work(cluster: Any) -> None:
+        for name, numbers in (("other", range(100)), (topic, range(100, 200))):
+            await cluster.subscribe(name, cluster.grain(User, "ada"))
+            await cluster.publisher().publish_batch(name, numbers)
+
+    play(seed, work, User)
+
+    assert sorted(got) == list(range(200))
+
+
+def test_other_messages_give_a_subscriber_no_more_time_for_an_answer(seed: int):
+    senders: list[Any] = []
+
+    async def handler(context: Any) -> None:
+        if context.message == "news":
+            senders.append(context.sender)
+            context.timers.send_repeatedly(1.0, context.self, "tick")
+
+    async def work(cluster: Any) -> None:
+        await cluster.subscribe("news", handler)
+        result = await cluster.publisher().publish("news", "news", wait_for="delivered")
+        assert [one.error_type for one in result.failures] == ["RequestTimeoutError"]
+
+    play(seed, work)
