@@ -111,6 +111,7 @@ class Redelivery:
         self, delivery: InFlightDelivery, subscriber: Subscriber, cause: PartialDelivery | DbgrainsError
     ) -> None:
         """Take a subscriber that has not handled a delivery. `handle_failures` must follow."""
+        subscriber.gets_rest = False
         self.failures.append((delivery, subscriber, cause))
 
     def handle_failures(self) -> None:
@@ -358,7 +359,7 @@ class Redelivery:
         """Let the subscriber be sent what is held for it, or search its grain, if nothing else is under way to it."""
         if subscriber.removed or subscriber.timer is not None or subscriber.is_searching:
             return
-        if subscriber.group is not None or subscriber.in_flight:
+        if subscriber.group is not None or subscriber.waits_for_reports:
             return
         self._drop_old(subscriber)
         if not subscriber.held and subscriber.place is None:
@@ -462,9 +463,9 @@ class Redelivery:
 
     def _send_held(self, subscribers: Iterable[Subscriber], place: tuple[str, str]) -> None:
         """Send what is held for subscribers of one process: in one delivery to all that wait for the same."""
-        alike: dict[tuple[tuple[int, ...], ...], tuple[list[Sequence[BatchSlice]], list[Subscriber]]] = {}
+        alike: dict[tuple[bool, object], tuple[list[Sequence[BatchSlice]], list[Subscriber]]] = {}
         for subscriber in subscribers:
-            if subscriber.place != place or subscriber.in_flight or subscriber.timer is not None:
+            if subscriber.place != place or subscriber.waits_for_reports or subscriber.timer is not None:
                 self.advance_soon(subscriber)  # something has happened to it while it waited for others
                 continue
             if subscriber.removed or subscriber.group is not None:
@@ -473,15 +474,18 @@ class Redelivery:
             subscriber.sought_since = None
             subscriber.refusal = ""
             runs = self._release_runs(subscriber)
-            if not subscriber.held:
+            subscriber.gets_rest = bool(subscriber.held) and not subscriber.ordered
+            if subscriber.gets_rest:  # its process keeps it when the topic ends
+                self.advance_soon(subscriber)
+            elif not subscriber.held:
                 self._subscribers.make_live(subscriber, place)
             if runs:
-                key = tuple(tuple(part.sequence for part in run) for run in runs)
+                key = not subscriber.in_flight, tuple(tuple(part.sequence for part in run) for run in runs)
                 alike.setdefault(key, (runs, []))[1].append(subscriber)
-        for runs, some in alike.values():
+        for (restarts, _), (runs, some) in alike.items():
             for recipients in Recipients.groups(some, self._subscribers.names_bytes_max):
                 for number, run in enumerate(runs):
-                    self._fan_out.send(run, recipients, place, restart=number == 0)
+                    self._fan_out.send(run, recipients, place, restart=restarts and number == 0)
 
     def _release_runs(self, subscriber: Subscriber) -> list[Sequence[BatchSlice]]:
         """Take what the subscriber is sent next; each run is one delivery."""

@@ -41,6 +41,7 @@ NAME_OVERHEAD_BYTES: Final = 4
 class Subscriber:
     __slots__ = (
         "attempts",
+        "gets_rest",
         "gone_since",
         "group",
         "held",
@@ -85,6 +86,8 @@ class Subscriber:
         self.held_count = self.held_bytes = 0
         self.in_flight = 0
         """Deliveries to it that were not reported."""
+        self.gets_rest = False
+        """It was sent a piece of what is held, and nothing has failed since: the rest follows without waiting."""
         self.is_due = False
         """The subscriber waits to be sent what is held for it."""
         self.is_searching = False
@@ -121,6 +124,11 @@ class Subscriber:
     def destination(self) -> Destination | None:
         """The process in which the subscriber is live; None while it is catching up."""
         return None if self.group is None else self.group.destination
+
+    @property
+    def waits_for_reports(self) -> bool:
+        """True if what is held can't be sent yet, because it could overtake what must be sent again."""
+        return self.in_flight > 0 and (not self.gets_rest or self.place is None)
 
     @property
     def is_client(self) -> bool:

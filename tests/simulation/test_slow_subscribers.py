@@ -255,3 +255,34 @@ def test_other_messages_give_a_subscriber_no_more_time_for_an_answer(seed: int):
         assert [one.error_type for one in result.failures] == ["RequestTimeoutError"]
 
     play(seed, work)
+
+
+def test_a_grain_that_has_slept_keeps_what_was_accepted_when_the_member_of_the_topic_leaves(seed: int):
+    got: dict[str, list[int]] = {str(number): [] for number in range(12)}
+
+    class User(Grain):
+        async def on_started(self) -> None:
+            await asyncio.sleep(0.5)
+
+        async def on_receive(self, number: int) -> None:
+            await asyncio.sleep(0.1)
+            got[self.context.identity].append(number)
+
+    async def work(cluster: Any) -> None:
+        for name in got:
+            await cluster.subscribe("news", cluster.grain(User, name))
+        await asyncio.gather(*(cluster.publisher().publish("news", number) for number in range(150)))
+
+    async def story(simulation: Simulation) -> None:
+        await simulation.open_database()
+        members = [await simulation.add_member(name) for name in "abc"]
+        await members[0].process.run(work(members[0].cluster))
+        await simulation.sleep(1)
+        leaving = simulation.owner("news", "dbgrains.topic")
+        staying = [name for name in got if simulation.owner(name, "user") is not leaving]
+        await leaving.leave()
+        await simulation.sleep(15)
+        assert {len(got[name]) for name in staying} == {150}
+
+    stage = Stage(kinds=lambda _: [User], config=ClusterConfig(), extensions=lambda _: [Topics()])
+    Simulation(stage, seed=seed).run(story)
