@@ -232,6 +232,14 @@ class Backlog(FailureReports):
         return bool(self._publishers) and self._is_full and not self.accepted
 
     @property
+    def next_fits(self) -> bool:
+        """True if the fastest subscriber has room for the backlog and the publish that has waited longest."""
+        config, content = self._config, next(iter(self._publishers)).publish.content
+        count_max = min(config.subscriber_queue_max, config.redelivery_count_max)
+        bytes_max = min(config.subscriber_queue_bytes_max, config.redelivery_bytes_max)
+        return self._count + len(content) <= count_max and self._size_bytes + content.size_bytes <= bytes_max
+
+    @property
     def _is_full(self) -> bool:
         config = self._config
         return self._count >= config.backlog_count_max or self._size_bytes >= config.backlog_bytes_max

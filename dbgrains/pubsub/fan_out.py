@@ -359,8 +359,15 @@ class FanOut:
                 yield
         yield from self._end_lost()
         yield from self.liveness.remove_gone()
-        if self.backlog.holds_publishers and self._outgoing is None and any(map(self._is_free, self.by_key.values())):
-            self.backlog.accept_next()
+        backlog, subscribers = self.backlog, self.by_key.values()
+        is_wanted = backlog.holds_publishers and self._outgoing is None and any(map(self._is_free, subscribers))
+        if is_wanted and (backlog.next_fits or not any(map(self._is_working, subscribers))):
+            backlog.accept_next()
+
+    def _is_working(self, subscriber: Subscriber) -> bool:
+        """True if a subscriber has messages, and is not known to be stuck. It must lose none for a free one."""
+        is_stuck = subscriber.timeouts or subscriber in self.subscribers.in_doubt
+        return bool(subscriber.in_flight or subscriber.held) and not is_stuck
 
     def _is_free(self, subscriber: Subscriber) -> bool:
         """True if a subscriber has nothing to do, because it is new or has lost what fills the backlog. It may be the

@@ -286,3 +286,24 @@ def test_a_grain_that_has_slept_keeps_what_was_accepted_when_the_member_of_the_t
 
     stage = Stage(kinds=lambda _: [User], config=ClusterConfig(), extensions=lambda _: [Topics()])
     Simulation(stage, seed=seed).run(story)
+
+
+def test_a_subscriber_that_hangs_lets_in_no_more_than_a_very_slow_one_has_room_for(seed: int):
+    got: list[int] = []
+
+    async def slow(context: Any) -> None:
+        await asyncio.sleep(3)
+        got.append(context.message)
+
+    async def hanging(_: Any) -> None:
+        await asyncio.sleep(3600)
+
+    async def work(cluster: Any) -> None:
+        await cluster.subscribe("news", slow)
+        await cluster.subscribe("news", hanging)
+        for first in range(0, 100, 10):
+            await cluster.publisher().publish_batch("news", range(first, first + 10), timeout=300)
+
+    play(seed, work, config=TINY)
+
+    assert got == list(range(100))
