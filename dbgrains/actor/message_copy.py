@@ -215,9 +215,9 @@ def _tell_shared(cls: Any) -> None:
 
 @lru_cache(maxsize=4096)
 def _is_only_one(cls: Any) -> bool:
-    """True for enums and for what must be closed, also if it has items or fields: anyio's streams are dataclasses."""
+    """True for enums, classes and what must be closed, even with items or fields: anyio's streams are dataclasses."""
     is_closed = any(hasattr(cls, name) for name in ("__enter__", "__aenter__", "__del__"))
-    return issubclass(cls, enum.Enum) or (is_closed and cls is not memoryview)
+    return issubclass(cls, enum.Enum | type) or (is_closed and cls is not memoryview)
 
 
 @lru_cache(maxsize=4096)
@@ -253,7 +253,7 @@ def _frozen_attributes(cls: Any) -> tuple[str, ...] | None:
 
     These are its fields, and `__dict__` if the `__post_init__` of a dataclass may set more.
     """
-    if issubclass(cls, enum.Enum) or hasattr(cls, "__dbgrains_fixed__"):
+    if issubclass(cls, enum.Enum | type) or hasattr(cls, "__dbgrains_fixed__"):
         return ()
     if hasattr(cls, "__struct_config__"):
         is_frozen = cls.__struct_config__.frozen

@@ -959,3 +959,13 @@ def test_a_model_is_copied_with_its_private_attributes_and_knows_which_fields_we
 
     assert (got.lines, got._seen, got.note) == ([1], [], "")
     assert (got.model_fields_set if module == "pydantic" else got.__fields_set__) == {"lines"}
+
+
+def test_the_class_of_a_struct_is_passed_as_it_is(caplog: pytest.LogCaptureFixture):
+    class Row(msgspec.Struct):
+        name: str
+
+    assert copied(Row) is Row
+    assert copied(("load", Row)) == ("load", Row)
+    assert copied({Row: [Row]}) == {Row: [Row]}
+    assert not caplog.text
