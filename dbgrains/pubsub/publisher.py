@@ -170,8 +170,8 @@ class Publisher:
     async def turn(self) -> None:
         """Wait until the process has time for another publish. `asyncio.gather` begins thousands in one iteration of
         the event loop, so this comes before all work for a publish."""
-        if self._slices is not None and not self._slices.has_room():
-            await self._slices.room()
+        if self._slices is not None:
+            await self._slices.room_in_order()
 
     def taken(self, message: object) -> object:
         """A message as it is now, for `encoded` and `object_of` at a later time."""

@@ -419,8 +419,7 @@ class Topics:
         runtime = self._attached()
         timeout_s = self._timeout_s(timeout)
         self._end_repetition(self._name_of(topic, subscriber))
-        if not runtime.slices.has_room():
-            await runtime.slices.room()
+        await runtime.slices.room_in_order()
         if is_handler(subscriber):
             loop = asyncio.get_running_loop()
             began = loop.time()
@@ -536,8 +535,7 @@ class Topics:
     async def _unsubscribe(
         self, runtime: TopicRuntime, requests: Any, topic: str, subscriber: Any, timeout_s: float
     ) -> bool:
-        if not runtime.slices.has_room():
-            await runtime.slices.room()
+        await runtime.slices.room_in_order()
         if is_handler(subscriber):
             subscriber = runtime.handlers.find(topic, subscriber)
             if subscriber is None:

@@ -1,0 +1,28 @@
+"""Publishes in bursts, and readers of quiet topics, in virtual time."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+from tests.simulation.test_slow_subscribers import play
+
+
+def test_publishes_that_begin_just_after_a_burst_do_not_overtake_it(seed: int):
+    got: list[int] = []
+
+    async def handler(context: Any) -> None:
+        got.append(context.message)
+
+    async def work(cluster: Any) -> None:
+        await cluster.subscribe("news", handler)
+        publisher = cluster.publisher()
+        async with asyncio.TaskGroup() as group:
+            for number in range(170):
+                group.create_task(publisher.publish("news", number))
+                if number >= 150:
+                    await asyncio.sleep(0)
+
+    play(seed, work)
+
+    assert got == list(range(170))
