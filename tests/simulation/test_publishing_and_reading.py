@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
+from dbgrains import TopicsConfig
 from tests.simulation.test_slow_subscribers import play
 
 
@@ -26,3 +27,13 @@ def test_publishes_that_begin_just_after_a_burst_do_not_overtake_it(seed: int):
     play(seed, work)
 
     assert got == list(range(170))
+
+
+def test_a_reader_goes_on_although_its_quiet_topic_ends_during_each_wait(seed: int):
+    async def work(cluster: Any) -> None:
+        first = asyncio.ensure_future(anext(cluster.messages("kept", start="first")))
+        await asyncio.sleep(200)
+        await cluster.publisher().publish("kept", "late")
+        assert (await first).value == "late"
+
+    play(seed, work, config=TopicsConfig(idle_timeout_s=10.0))
