@@ -215,9 +215,12 @@ def _tell_shared(cls: Any) -> None:
 
 @lru_cache(maxsize=4096)
 def _is_only_one(cls: Any) -> bool:
-    """True for enums, classes and what must be closed, even with items or fields: anyio's streams are dataclasses."""
-    is_closed = any(hasattr(cls, name) for name in ("__enter__", "__aenter__", "__del__"))
-    return issubclass(cls, enum.Enum | type) or (is_closed and cls is not memoryview)
+    """True for enums, classes, what must be closed, and rows of SQLAlchemy, whose session knows only the original.
+
+    These may have items or fields all the same: anyio's streams are dataclasses, and SQLModel's rows are models.
+    """
+    is_handle = any(hasattr(cls, name) for name in ("__enter__", "__aenter__", "__del__", "_sa_class_manager"))
+    return issubclass(cls, enum.Enum | type) or (is_handle and cls is not memoryview)
 
 
 @lru_cache(maxsize=4096)

@@ -969,3 +969,14 @@ def test_the_class_of_a_struct_is_passed_as_it_is(caplog: pytest.LogCaptureFixtu
     assert copied(("load", Row)) == ("load", Row)
     assert copied({Row: [Row]}) == {Row: [Row]}
     assert not caplog.text
+
+
+def test_a_row_with_the_mark_of_sqlalchemy_is_no_data_although_it_has_fields():
+    @dataclass
+    class Row:
+        _sa_class_manager = object()
+        lines: list[int]
+
+    row = Row([])
+
+    assert copied([row])[0] is row
