@@ -210,7 +210,8 @@ class GrainRequests(Requests, TopicRequests, GrainCalls):
 
         None: the receiver is away, for example because its member was lost. The request goes on by itself.
         """
-        call = self.request_apart(identity, kind, message, timeout, headers)
+        own = self._headers_apart(headers)
+        call = self._cluster.send_request(identity, kind, message, timeout, own)
         activator = self._activator
         if activator.find(kind, identity) is not None:
             return await call
@@ -220,16 +221,19 @@ class GrainRequests(Requests, TopicRequests, GrainCalls):
             box = self._cell.box
             return box is None or not box.is_full or not isinstance(message, CallMessage)
 
-        return await activator.one_way_calls.send(kind, identity, message, call, may_wait)
+        return await activator.one_way_calls.send(kind, identity, message, call, own, may_wait)
 
     def request_apart(
         self, identity: str, kind: str, message: object, timeout: float | None = None, headers: Headers | None = None
     ) -> Coroutine[Any, Any, Any]:
         """Send a request that belongs to no turn: it has its own time, also when the caller of a turn has given up."""
+        return self._cluster.send_request(identity, kind, message, timeout, self._headers_apart(headers))
+
+    def _headers_apart(self, headers: Headers | None) -> GatedHeaders:
         cell = self._cell
         if cell.gate is not None:
             cell.check_gate()
-        return self._cluster.send_request(identity, kind, message, timeout, GatedHeaders.of(cell, headers))
+        return GatedHeaders.of(cell, headers)
 
     async def get(
         self, identity: str, kind: str, timeout: float | None = None, *, headers: Headers | None = None

@@ -12,8 +12,9 @@ makes them only while their receiver is there:
 
 A receiver shows life when its member says that it is active; that answer doesn't pass through the mailbox.
 
-A stored call that can't be delivered within its own time is a dead letter, and a warning. A member that leaves waits
-for what is stored, as long as it may take to leave.
+A stored call that can't be delivered within its own time is a dead letter, and a warning. A receiver that is back
+accepts the stored calls at once, also with a full mailbox: their callers could not be held back. A member that leaves
+waits for what is stored, as long as it may take to leave.
 """
 
 from __future__ import annotations
@@ -29,6 +30,8 @@ from dbgrains.actor.failure_text import summary_of
 from dbgrains.actor.task_set import TaskSet
 from dbgrains.cluster.pid_cache import place_name
 from dbgrains.errors import DbgrainsError, RequestCancelledError, RequestError
+from dbgrains.grains.method import CallMessage
+from dbgrains.grains.turns import SENT_ON_HEADER
 from dbgrains.logger import get_logger
 
 if TYPE_CHECKING:
@@ -78,21 +81,31 @@ class StoreAndForward:
         self._looks = False
 
     async def send(
-        self, kind: str, identity: str, message: object, call: Coroutine[Any, Any, Any], may_wait: Callable[[], bool]
+        self,
+        kind: str,
+        identity: str,
+        message: object,
+        call: Coroutine[Any, Any, Any],
+        headers: dict[str, str],
+        may_wait: Callable[[], bool],
     ) -> Any | None:
-        """Run `call`, which sends `message`, and return its answer. None: it is stored, and goes on by itself.
+        """Run `call`, which sends `message` with `headers`, and return its answer. None: it goes on by itself.
 
         `may_wait` tells whether the caller may wait for a receiver that shows life.
         """
         receiver = kind, identity
+        follows_others = receiver in self._counts and not (self._shows_life(receiver) and may_wait())
+        if follows_others:
+            self._mark(receiver, message, headers)
         task = self._begin(kind, call)
         try:
-            if receiver in self._counts and not (self._shows_life(receiver) and may_wait()):
+            if follows_others:
                 self._watch(receiver)
                 await asyncio.sleep(0)  # a turn that makes thousands of calls lets others go on
             else:
                 await self._accepted(task, receiver, may_wait)
             if not task.done() and self._counts.get(receiver, 0) < self._count_max:
+                self._mark(receiver, message, headers)  # for the next attempt, if this one doesn't find the receiver
                 self._store(receiver, message, task)
                 return None
             await asyncio.wait((task,))
@@ -107,6 +120,12 @@ class StoreAndForward:
     def store(self, kind: str, identity: str, message: object, call: Coroutine[Any, Any, Any]) -> None:
         """Run `call` without a caller: the message was accepted before, and its receiver has ended since."""
         self._store((kind, identity), message, self._begin(kind, call))
+
+    def _mark(self, receiver: tuple[str, str], message: object, headers: dict[str, str]) -> None:
+        """Let a call that is stored for an absent receiver wait for room there as long as it takes."""
+        is_stored = self._counts.get(receiver, 0) < self._count_max
+        if is_stored and isinstance(message, CallMessage) and not self._shows_life(receiver):
+            headers[SENT_ON_HEADER] = "1"
 
     def _begin(self, kind: str, call: Coroutine[Any, Any, Any]) -> asyncio.Task[_Outcome]:
         return self._tasks.begin(_outcome_of(call), f"dbgrains one-way call to {kind}")

@@ -88,3 +88,48 @@ def test_calls_that_a_leaving_member_has_accepted_run_although_other_callers_fil
     Simulation(Stage(kinds=lambda _: [Mailer], config=ClusterConfig(mailbox_count_max=50)), seed=seed).run(story)
 
     assert sorted(sent) == sorted(accepted)
+
+
+@pytest.mark.parametrize("absence", ["it starts slowly", "its member leaves"])
+def test_calls_that_stayed_behind_for_an_absent_grain_run_although_its_mailbox_is_full_for_long(seed, absence):
+    told, sent = [], []
+
+    class Mailer(Grain):
+        async def on_started(self) -> None:
+            await asyncio.sleep(0.5)
+
+        @oneway
+        async def send(self, number: int) -> None:
+            await asyncio.sleep(0.5)
+            sent.append(number)
+
+    class Shop(Grain):
+        async def sell(self, first: int) -> None:
+            for number in range(first, first + 80):
+                with suppress(QueueTimeoutError):
+                    await self.context.grain(Mailer, "m").send(number)
+                    told.append(number)
+
+    async def story(simulation):
+        await simulation.open_database()
+        members = [await simulation.add_member(name) for name in "abc"]
+        client = await simulation.add_client("client")
+        await simulation.sleep(2)
+        for number in range(30):
+            await client.process.run(client.cluster.get(str(number), "shop"))
+        home = None
+        if absence == "its member leaves":
+            await client.process.run(client.cluster.get("m", "mailer"))
+            home = simulation.owner("m", "mailer")
+        shops = [next(iter(member.active("shop"))) for member in members if member is not home][:2]
+        selling = [client.spawn(client.cluster.grain(Shop, shop, timeout=900).sell(100 * int(shop))) for shop in shops]
+        if home is not None:
+            await simulation.until(lambda: len(told) >= 50)
+            await home.leave()
+        await simulation.until(lambda: all(shop.done() for shop in selling), 200)
+        await simulation.sleep(60)
+
+    Simulation(Stage(kinds=lambda _: [Mailer, Shop], config=ClusterConfig(mailbox_count_max=50)), seed=seed).run(story)
+
+    assert len(told) >= 100
+    assert sorted(sent) == sorted(told)

@@ -42,7 +42,7 @@ class Calls:
         return "accepted"
 
     def tell(self, identity: str, number: int = 0) -> Any:
-        return self.stored.send("user", identity, number, self._call(identity, number), lambda: True)
+        return self.stored.send("user", identity, number, self._call(identity, number), {}, lambda: True)
 
 
 @pytest.fixture
