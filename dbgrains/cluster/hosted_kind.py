@@ -63,7 +63,7 @@ START_WITHOUT_TURN_S: Final = 1.0
 """An activation that lived longer than this is no reason for a pause."""
 
 LEAST_USED_MAX: Final = 16
-"""Activations among which one that owes no answer is looked for when there are too many."""
+"""Activations among which one that owes no answer and is idle is looked for when there are too many."""
 
 log = get_logger(__name__)
 
@@ -101,11 +101,11 @@ class HostedKind:
 
     def least_used(self, newest: GrainCell) -> GrainCell | None:
         """Return the activation to end when there are too many; None if only `newest` and those that always run are
-        left. If possible it is one that owes no answer."""
+        left. If possible it is one that owes no answer, and has nothing to do."""
         always = self.kind.always
         others = (one for identity, one in self.active.items() if one is not newest and identity not in always)
         first = list(islice(others, LEAST_USED_MAX))
-        return next((one for one in first if not one.is_awaited), first[0] if first else None)
+        return min(first, key=lambda one: (one.is_awaited, not one.is_idle), default=None)
 
     def failed(self, identity: str, error: DbgrainsError, now: float) -> None:
         """Remember a failed activation, so that the next attempt comes after a pause."""

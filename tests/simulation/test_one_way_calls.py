@@ -6,7 +6,7 @@ from contextlib import suppress
 import pytest
 from structlog.testing import capture_logs
 
-from dbgrains import Grain, oneway
+from dbgrains import Grain, oneway, reentrant
 from dbgrains.config import ClusterConfig
 from dbgrains.errors import QueueTimeoutError
 from dbgrains.testing.simulation.simulation import Simulation, Stage
@@ -133,3 +133,26 @@ def test_calls_that_stayed_behind_for_an_absent_grain_run_although_its_mailbox_i
 
     assert len(told) >= 100
     assert sorted(sent) == sorted(told)
+
+
+def test_a_kind_with_too_many_grains_ends_an_idle_one_and_not_one_that_is_at_work(seed):
+    sent = []
+
+    class Mailer(Grain):
+        @oneway
+        @reentrant
+        async def send(self, seconds: float) -> None:
+            await asyncio.sleep(seconds)
+            sent.append(self.context.identity)
+
+    async def story(simulation):
+        await simulation.open_database()
+        member = await simulation.add_member("a")
+        for identity, seconds in {"slow": 20, "a": 0, "b": 0}.items():
+            await member.process.run(member.cluster.grain(Mailer, identity).send(seconds))
+            await simulation.sleep(1)
+        await simulation.sleep(20)
+
+    Simulation(Stage(kinds=lambda _: [Mailer.kind(max_active=2)], config=ClusterConfig()), seed=seed).run(story)
+
+    assert sent == ["a", "b", "slow"]
