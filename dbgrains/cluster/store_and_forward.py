@@ -75,6 +75,8 @@ class StoreAndForward:
         """Receivers for which a caller had waited `PROBE_INTERVAL_S` at the last look."""
         self._counts: dict[tuple[str, str], int] = {}
         self._tasks = TaskSet(log)
+        self.told: dict[asyncio.Task[_Outcome], str] = {}
+        """Stored calls that grains of this member have made, with the kinds of their receivers."""
         self._callers: dict[asyncio.Future[None], tuple[float, tuple[str, str], Callable[[], bool]]] = {}
         """Callers that wait for their receivers, with the time since which they do, oldest first. One timer looks after
         all of them, because a timer for each call would take as long as the call."""
@@ -107,6 +109,7 @@ class StoreAndForward:
             if not task.done() and self._counts.get(receiver, 0) < self._count_max:
                 self._mark(receiver, message, headers)  # for the next attempt, if this one doesn't find the receiver
                 self._store(receiver, message, task)
+                self.told[task] = kind
                 return None
             await asyncio.wait((task,))
         except asyncio.CancelledError:
@@ -183,6 +186,7 @@ class StoreAndForward:
             del self._answered_at[receiver]
 
     def _ended(self, receiver: tuple[str, str], message: object, task: asyncio.Task[_Outcome]) -> None:
+        self.told.pop(task, None)
         self._counts[receiver] -= 1
         if not self._counts[receiver]:
             del self._counts[receiver]

@@ -156,3 +156,34 @@ def test_a_kind_with_too_many_grains_ends_an_idle_one_and_not_one_that_is_at_wor
     Simulation(Stage(kinds=lambda _: [Mailer.kind(max_active=2)], config=ClusterConfig()), seed=seed).run(story)
 
     assert sent == ["a", "b", "slow"]
+
+
+def test_what_grains_tell_when_they_end_arrives_although_all_members_leave_together(seed):
+    noted = []
+
+    class Journal(Grain):
+        async def on_stopping(self) -> None:
+            await asyncio.sleep(0.5)
+
+        @oneway
+        async def note(self, session: str) -> None:
+            noted.append(session)
+
+    class Session(Grain):
+        async def on_stopping(self) -> None:
+            await asyncio.sleep(0.1)
+            await self.context.grain(Journal, "j").note(self.context.identity)
+
+    sessions = list("abcdefghijkl")
+
+    async def story(simulation):
+        await simulation.open_database()
+        members = [await simulation.add_member(name) for name in "ab"]
+        await simulation.sleep(2)
+        for identity, kind in [("j", "journal"), *((session, "session") for session in sessions)]:
+            await members[0].process.run(members[0].cluster.get(identity, kind))
+        await asyncio.gather(*(member.leave() for member in members))
+
+    Simulation(Stage(kinds=lambda _: [Journal, Session], config=ClusterConfig()), seed=seed).run(story)
+
+    assert sorted(noted) == sessions
