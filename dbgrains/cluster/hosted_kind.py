@@ -24,7 +24,7 @@ from dbgrains.actor.future import Future
 from dbgrains.actor.mailbox import Overflow, bounded
 from dbgrains.actor.process import CHAIN_HEADER, GIVEN_UP, ReplyTo, has_given_up, turn_not_reached
 from dbgrains.actor.task_set import TaskSet
-from dbgrains.cluster.call import Activate
+from dbgrains.cluster.call import CALLS_NOBODY_HEADER, Activate
 from dbgrains.cluster.idempotency import DIGEST_HEADER, IdempotencyCache
 from dbgrains.cluster.parked_requests import ParkedRequests
 from dbgrains.errors import DbgrainsError, StorageUnavailableError
@@ -88,6 +88,8 @@ class HostedKind:
         self.idempotency_caches: dict[str, IdempotencyCache] = {}
         """Answers to requests with an idempotency key, by identity."""
         self.parked = ParkedRequests(system, config, f"for activations of kind {kind.name!r}")
+        self.calls_grains = False
+        """True since one of its grains has taken the cluster, to call or to publish."""
         self.started_count = 0
         self.failed_count = 0
         self.ended = {"released": 0, "handed over": 0, "member left": 0, "lease lost": 0}
@@ -373,7 +375,7 @@ def deliver(item: Queued, cell: GrainCell, config: ClusterConfig) -> None:
     message, sender, headers, deadline = item
     if type(message) is Activate:
         if isinstance(sender, ReplyTo):
-            sender.reply(cell.self)
+            sender.reply(cell.self, None if cell.hosted.calls_grains else {CALLS_NOBODY_HEADER: "1"})
         return
     if headers is not None and isinstance(sender, ReplyTo) and (key := headers.get(IDEMPOTENCY_HEADER)):
         caches = cell.hosted.idempotency_caches

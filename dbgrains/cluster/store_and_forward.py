@@ -60,10 +60,10 @@ class StoreAndForward:
         system: ActorSystem,
         count_max: int,
         is_away: Callable[[str, str], bool],
-        reach: Callable[[str, str], Awaitable[object]],
+        reach: Callable[[str, str], Awaitable[bool]],
     ) -> None:
         """`count_max` bounds the calls for one receiver. `is_away` tells whether a grain has no place now, and `reach`
-        returns when its member has said that it is active."""
+        returns when its member has said that it is active: True if it calls no grains."""
         self._system = system
         self._count_max = count_max
         self._is_away = is_away
@@ -71,6 +71,8 @@ class StoreAndForward:
         self._probes = TaskSet(log)
         self._answered_at: dict[tuple[str, str], float] = {}
         """Receivers that are being asked for signs of life, with the time of the last one."""
+        self._sinks: set[tuple[str, str]] = set()
+        """Those of them that call no grains. They can't wait for their callers, so each caller may wait for them."""
         self._late: set[tuple[str, str]] = set()
         """Receivers for which a caller had waited `PROBE_INTERVAL_S` at the last look."""
         self._counts: dict[tuple[str, str], int] = {}
@@ -93,10 +95,10 @@ class StoreAndForward:
     ) -> Any | None:
         """Run `call`, which sends `message` with `headers`, and return its answer. None: it goes on by itself.
 
-        `may_wait` tells whether the caller may wait for a receiver that shows life.
+        `may_wait` tells whether the caller may wait for a receiver that shows life, and that calls grains itself.
         """
         receiver = kind, identity
-        follows_others = receiver in self._counts and not (self._shows_life(receiver) and may_wait())
+        follows_others = receiver in self._counts and not self._holds(receiver, may_wait)
         if follows_others:
             self._mark(receiver, message, headers)
         task = self._begin(kind, call)
@@ -156,7 +158,7 @@ class StoreAndForward:
         now = self._system.loop.time()
         self._late.clear()
         for caller, (since, receiver, may_wait) in list(self._callers.items()):
-            is_over = now >= since + PATIENCE_S and not (self._shows_life(receiver) and may_wait())
+            is_over = now >= since + PATIENCE_S and not self._holds(receiver, may_wait)
             if is_over or self._is_away(*receiver):
                 _release(caller)
             elif now >= since + PROBE_INTERVAL_S:
@@ -165,6 +167,10 @@ class StoreAndForward:
         self._looks = bool(self._callers)
         if self._looks:
             self._system.loop.call_later(LOOK_INTERVAL_S, self._look)
+
+    def _holds(self, receiver: tuple[str, str], may_wait: Callable[[], bool]) -> bool:
+        """True if a caller waits until the receiver has room."""
+        return self._shows_life(receiver) and (receiver in self._sinks or may_wait())
 
     def _shows_life(self, receiver: tuple[str, str]) -> bool:
         return self._system.loop.time() < self._answered_at.get(receiver, -inf) + PATIENCE_S
@@ -179,11 +185,15 @@ class StoreAndForward:
         try:
             while receiver in self._late or receiver in self._counts:
                 with suppress(DbgrainsError):
-                    await self._reach(*receiver)
+                    if await self._reach(*receiver):
+                        self._sinks.add(receiver)
+                    else:
+                        self._sinks.discard(receiver)
                     self._answered_at[receiver] = self._system.loop.time()
                 await asyncio.sleep(PROBE_INTERVAL_S)
         finally:
             del self._answered_at[receiver]
+            self._sinks.discard(receiver)
 
     def _ended(self, receiver: tuple[str, str], message: object, task: asyncio.Task[_Outcome]) -> None:
         self.told.pop(task, None)

@@ -87,7 +87,7 @@ class Subscriber:
         self.in_flight = 0
         """Deliveries to it that were not reported."""
         self.gets_rest = False
-        """It was sent a piece of what is held, and nothing has failed since: the rest follows without waiting."""
+        """True if a piece of what is held was sent, and nothing has failed since: the rest follows without waiting."""
         self.is_due = False
         """The subscriber waits to be sent what is held for it."""
         self.is_searching = False

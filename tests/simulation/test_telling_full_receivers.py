@@ -34,6 +34,10 @@ class Clerk(Grain):
         await asyncio.sleep(0.1)
         await self.context.grain(Clerk, other).note(number, 0.0)
 
+    @oneway
+    async def have_printed(self, number: int) -> None:
+        await self.context.grain(Printer, "news").print(number)
+
     async def tell(self, other: str, number: int, takes_s: float) -> str:
         try:
             await self.context.grain(Clerk, other).note(number, takes_s)
@@ -43,6 +47,21 @@ class Clerk(Grain):
 
     async def publish(self, number: int) -> int:
         return (await self.context.cluster.publisher().publish("news", number)).accepted
+
+
+class Printer(Grain):
+    """A slow grain that calls nobody."""
+
+    async def on_started(self) -> None:
+        self.printed: list[int] = []
+
+    async def pages(self) -> list[int]:
+        return self.printed
+
+    @oneway
+    async def print(self, number: int) -> None:
+        await asyncio.sleep(3)
+        self.printed.append(number)
 
 
 def play(seed: int, kind: str, story: Callable[[Simulation, Any, str], Awaitable[None]]) -> None:
@@ -61,7 +80,7 @@ def play(seed: int, kind: str, story: Callable[[Simulation, Any, str], Awaitable
         raise AssertionError("all clerks are on one member")
 
     stage = Stage(
-        kinds=lambda _: [Clerk],
+        kinds=lambda _: [Clerk, Printer],
         config=ClusterConfig(mailbox_count_max=ROOM),
         extensions=lambda sim: [Topics(sim.topics, TopicsConfig(backlog_count_max=ROOM))],
     )
@@ -128,3 +147,15 @@ def test_two_full_grains_that_tell_each_other_go_on(seed: int):
         assert [await client.process.run(clerk.noted()) for clerk in (one, other)] == [list(range(ROOM + 3))] * 2
 
     play(seed, "clerk", story)
+
+
+def test_a_full_grain_waits_for_room_at_a_receiver_that_calls_nobody(seed: int):
+    async def story(sim: Simulation, client: Any, name: str) -> None:
+        for number in range(30):
+            await client.process.run(client.cluster.grain(Clerk, name).have_printed(number))
+
+        await sim.sleep(60)
+
+        assert await client.process.run(client.cluster.grain(Printer, "news").pages()) == list(range(30))
+
+    play(seed, "printer", story)
