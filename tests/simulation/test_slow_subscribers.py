@@ -10,6 +10,8 @@ from typing import Any
 import pytest
 
 from dbgrains import BatchingProducerConfig, ClusterConfig, Grain, PublishingErrorDecision, Topics, TopicsConfig
+from dbgrains.actor.props import Props
+from dbgrains.actor.router import ConsistentHash, pool
 from dbgrains.testing.simulation.simulation import Simulation, Stage
 
 SMALL = TopicsConfig(backlog_count_max=100, batch_count_max=100, subscriber_timeout_s=3600.0)
@@ -307,3 +309,41 @@ def test_a_subscriber_that_hangs_lets_in_no_more_than_a_very_slow_one_has_room_f
     play(seed, work, config=TINY)
 
     assert got == list(range(100))
+
+
+@pytest.mark.parametrize("topic", ["news", "kept"])
+def test_a_router_whose_routees_go_on_with_another_topic_is_not_stuck(seed: int, topic: str):
+    got: list[int] = []
+
+    async def routee(context: Any) -> None:
+        if isinstance(context.message, int):
+            await asyncio.sleep(0.2)
+            got.append(context.message)
+
+    async def work(cluster: Any) -> None:
+        router = cluster.system.root.spawn(pool(Props.from_function(routee), 2, ConsistentHash(key=lambda _: "same")))
+        for name, numbers in (("other", range(100)), (topic, range(100, 200))):
+            await cluster.subscribe(name, router)
+            await cluster.publisher().publish_batch(name, numbers)
+
+    play(seed, work)
+
+    assert sorted(got) == list(range(200))
+
+
+def test_a_router_is_stuck_if_one_routee_hangs_while_the_others_go_on(seed: int):
+    async def routee(context: Any) -> None:
+        if isinstance(context.message, str):
+            await asyncio.sleep(3600 if context.message == "news" else 1)
+
+    async def work(cluster: Any) -> None:
+        router = cluster.system.root.spawn(pool(Props.from_function(routee), 4, ConsistentHash(key=str)))
+        await cluster.subscribe("news", router)
+        await cluster.publisher().publish("news", "news")
+        await asyncio.sleep(0.1)
+        for number in range(300):
+            cluster.system.root.send(router, str(number))
+        await asyncio.sleep(10)
+        assert cluster.pubsub.statistics().failed == 1
+
+    play(seed, work)
