@@ -347,3 +347,30 @@ def test_a_router_is_stuck_if_one_routee_hangs_while_the_others_go_on(seed: int)
         assert cluster.pubsub.statistics().failed == 1
 
     play(seed, work)
+
+
+@pytest.mark.parametrize("guarantee", ["at_most_once", "at_least_once"])
+@pytest.mark.parametrize("topic", ["news", "kept"])
+def test_a_grain_is_not_stuck_while_its_next_activation_works_on_what_came_before(
+    seed: int, topic: str, guarantee: str
+):
+    got: list[int] = []
+
+    class User(Grain):
+        async def on_receive(self, number: int) -> None:
+            await asyncio.sleep(0.2)
+            got.append(number)
+            if number == 5:
+                self.context.deactivate()
+
+    async def work(cluster: Any) -> None:
+        await cluster.subscribe("other", cluster.grain(User, "ada"))
+        await cluster.subscribe(topic, cluster.grain(User, "ada"), guarantee=guarantee)
+        await cluster.publisher().publish_batch("other", range(60))
+        await asyncio.sleep(0.1)
+        result = await cluster.publisher().publish_batch(topic, range(60, 100), wait_for="delivered", timeout=60)
+        assert (result.failures, cluster.pubsub.statistics().failed) == ((), 0)
+
+    play(seed, work, User)
+
+    assert sorted(got) == list(range(100))
