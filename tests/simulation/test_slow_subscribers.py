@@ -9,7 +9,15 @@ from typing import Any
 
 import pytest
 
-from dbgrains import BatchingProducerConfig, ClusterConfig, Grain, PublishingErrorDecision, Topics, TopicsConfig
+from dbgrains import (
+    BatchingProducerConfig,
+    ClusterConfig,
+    Grain,
+    PublishingErrorDecision,
+    RemoteConfig,
+    Topics,
+    TopicsConfig,
+)
 from dbgrains.actor.props import Props
 from dbgrains.actor.router import ConsistentHash, pool
 from dbgrains.testing.simulation.simulation import Simulation, Stage
@@ -374,3 +382,24 @@ def test_a_grain_is_not_stuck_while_its_next_activation_works_on_what_came_befor
     play(seed, work, User)
 
     assert sorted(got) == list(range(100))
+
+
+@pytest.mark.parametrize("topic", ["news", "kept"])
+def test_a_short_standstill_of_its_process_is_no_failure_of_a_slow_subscriber(seed: int, topic: str):
+    async def handler(_: Any) -> None:
+        await asyncio.sleep(0.1)
+
+    async def story(simulation: Simulation) -> None:
+        await simulation.open_database()
+        member, client = await simulation.add_member("a"), await simulation.add_client("c")
+        await client.process.run(client.cluster.subscribe(topic, handler))
+        publisher = member.cluster.publisher()
+        publishing = member.spawn(publisher.publish_batch(topic, range(150), wait_for="delivered", timeout=60))
+        await simulation.sleep(4.9)
+        client.process.pause(0.8)
+        await simulation.sleep(15)
+        assert publishing.result().failures == ()
+
+    keep = {"kept": timedelta(days=1)}
+    stage = Stage(config=ClusterConfig(), links=RemoteConfig(), extensions=lambda _: [Topics(keep=keep)])
+    Simulation(stage, seed=seed).run(story)
