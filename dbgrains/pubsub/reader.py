@@ -35,7 +35,7 @@ from dbgrains.errors import (
 )
 from dbgrains.pubsub.backlog import TOPIC_ENDED, BatchSlice, FailureReports, PublishedBatch
 from dbgrains.pubsub.messages import Content, KeptBatch, PartialDelivery, describe
-from dbgrains.pubsub.redelivery import NOT_BEGUN
+from dbgrains.pubsub.redelivery import NOT_BEGUN, came_too_late
 from dbgrains.pubsub.rules import LOSSES_MAX, Position, Retry, after_failure
 from dbgrains.pubsub.searches import LONG_S
 from dbgrains.pubsub.subscribers import CLIENT_PREFIX, LOCAL
@@ -407,7 +407,7 @@ class Reader:
                 return 0.0
         elif partial.ran or partial.error_type not in NOT_BEGUN:
             self.unsure_until = max(self.unsure_until, rest)
-        if not self.ordered:
+        if not self.ordered or came_too_late(partial):
             self._take_back()
             return self._config.retry_min_s
         return await self._failed(

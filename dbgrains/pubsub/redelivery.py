@@ -24,6 +24,7 @@ from dbgrains.errors import (
     CallCycleError,
     DbgrainsError,
     MessageError,
+    NotHereError,
     Outcome,
     OverloadedError,
     QueueTimeoutError,
@@ -63,6 +64,11 @@ UNREADABLE: Final = (UnknownMessageTypeError.__name__, SerializationError.__name
 
 NOT_BEGUN: Final = (OverloadedError.__name__, QueueTimeoutError.__name__, *UNREADABLE)
 """Errors of messages that never came to the subscriber, unless it has raised them itself."""
+
+
+def came_too_late(partial: PartialDelivery) -> bool:
+    """True if the subscriber had ended before it was given the message, which so can't be what has ended it."""
+    return partial.gone and partial.error_type == NotHereError.__name__
 
 
 class Redelivery:
@@ -204,6 +210,7 @@ class Redelivery:
                 ran=partial.ran,
                 is_late=is_late,
                 is_lost=partial.gone,
+                is_unsent=came_too_late(partial),
             )
             self._hold_all(subscriber, rest[1:])
         else:
@@ -225,7 +232,7 @@ class Redelivery:
 
         `ran`: the subscriber itself failed on it. `is_late`: the subscriber is there, and did not finish it in time.
         `is_lost`: the subscriber's process was lost, or its grain has moved, which is no failure of the subscriber.
-        `is_unsent`: it could not leave for a grain, and waits until it can.
+        `is_unsent`: it could not leave for a grain, or did not meet it, and waits until it does.
         """
         config = self._config
         self._failing.add(subscriber)

@@ -17,6 +17,7 @@ from dbgrains import (
     RemoteConfig,
     Topics,
     TopicsConfig,
+    oneway,
 )
 from dbgrains.actor.props import Props
 from dbgrains.actor.router import ConsistentHash, pool
@@ -402,4 +403,38 @@ def test_a_short_standstill_of_its_process_is_no_failure_of_a_slow_subscriber(se
 
     keep = {"kept": timedelta(days=1)}
     stage = Stage(config=ClusterConfig(), links=RemoteConfig(), extensions=lambda _: [Topics(keep=keep)])
+    Simulation(stage, seed=seed).run(story)
+
+
+@pytest.mark.parametrize("topic", ["news", "kept"])
+def test_a_message_is_no_dead_letter_because_its_grain_has_often_ended_before_it_came(seed: int, topic: str):
+    got: dict[str, list[str]] = {str(number): [] for number in range(6)}
+
+    class User(Grain):
+        async def on_started(self) -> None:
+            await asyncio.sleep(3)
+
+        async def on_receive(self, message: str) -> None:
+            got[self.context.identity].append(message)
+
+        @oneway
+        async def work(self) -> None:
+            self.context.deactivate()
+
+    async def work(cluster: Any) -> None:
+        for name in got:
+            await cluster.subscribe(topic, cluster.grain(User, name), guarantee="at_least_once")
+        await cluster.publisher().publish(topic, "first", wait_for="delivered")
+        await asyncio.gather(*(cluster.grain(User, name).work() for name in got for _ in range(15)))
+        await cluster.publisher().publish(topic, "news")
+
+    async def story(simulation: Simulation) -> None:
+        await simulation.open_database()
+        members = [await simulation.add_member(name) for name in "ab"]
+        await members[0].process.run(work(members[0].cluster))
+        await simulation.sleep(60)
+        assert list(got.values()) == [["first", "news"]] * 6
+
+    keep = {"kept": timedelta(days=1)}
+    stage = Stage(kinds=lambda _: [User], config=ClusterConfig(), extensions=lambda _: [Topics(keep=keep)])
     Simulation(stage, seed=seed).run(story)
