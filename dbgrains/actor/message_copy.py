@@ -215,11 +215,13 @@ def _tell_shared(cls: Any) -> None:
 
 @lru_cache(maxsize=4096)
 def _is_only_one(cls: Any) -> bool:
-    """True for enums, classes, what must be closed, and rows of SQLAlchemy, whose session knows only the original.
+    """True for enums, classes, what must be closed, and rows of SQLAlchemy and the collections of their relationships.
 
     These may have items or fields all the same: anyio's streams are dataclasses, and SQLModel's rows are models.
+    A session knows only the original row, and stores each item that is put into the copy of a collection once more.
     """
-    is_handle = any(hasattr(cls, name) for name in ("__enter__", "__aenter__", "__del__", "_sa_class_manager"))
+    marks = ("__enter__", "__aenter__", "__del__", "_sa_class_manager", "_sa_adapter")
+    is_handle = any(hasattr(cls, name) for name in marks)
     return issubclass(cls, enum.Enum | type) or (is_handle and cls is not memoryview)
 
 

@@ -980,3 +980,19 @@ def test_a_row_with_the_mark_of_sqlalchemy_is_no_data_although_it_has_fields():
     row = Row([])
 
     assert copied([row])[0] is row
+
+
+def test_the_list_of_a_relationship_of_sqlalchemy_is_not_filled_again():
+    stored = []
+
+    class Tags(list):
+        _sa_adapter = None
+
+        def append(self, item):
+            stored.append(item)
+            super().append(item)
+
+    tags = Tags(["new"])
+
+    assert copied([tags])[0] is tags
+    assert not stored
