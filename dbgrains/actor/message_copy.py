@@ -166,9 +166,10 @@ class _Copier:
         return new
 
     def _replace_items(self, new: list[Any] | deque[Any]) -> None:
-        for place, item in enumerate(list(new)):
-            if item.__class__ not in FIXED and (new_item := self._copy(item)) is not item:
-                new[place] = new_item
+        base: Any = list if isinstance(new, list) else deque  # a subclass may refuse a change, or report it
+        for place, item in enumerate(list(base.__iter__(new))):
+            if item.__class__ not in FIXED:
+                base.__setitem__(new, place, self._copy(item))
 
     def _copy_key(self, key: Any) -> Any:
         """A key that is found by its identity must be the same copy as in the rest of the message."""

@@ -891,14 +891,33 @@ def test_the_values_of_a_dict_that_refuses_changes_are_copied():
     assert got == {"sizes": [1]}
 
 
-def test_a_list_that_refuses_changes_keeps_its_items_with_a_warning(caplog: pytest.LogCaptureFixture):
-    class ReadOnly(list):
+@pytest.mark.parametrize("base", [list, deque])
+def test_the_items_of_a_list_are_copied_without_a_change_that_its_class_could_report(base: Any):
+    changes = []
+
+    class Watched(base):
         def __setitem__(self, place, item):
+            changes.append(place)
+            super().__setitem__(place, item)
+
+    got = copied(Watched([sizes := [1]]))
+    sizes.append(2)
+
+    assert (list(got), changes) == ([[1]], [])
+
+
+def test_a_dict_that_refuses_new_keys_keeps_its_parts_with_a_warning(caplog: pytest.LogCaptureFixture):
+    @dataclass(eq=False)
+    class Key:
+        sizes: list[int]
+
+    class ReadOnly(dict):
+        def clear(self):
             raise TypeError("it can't change")
 
-    assert copied(ReadOnly([("a", 1)])) == [("a", 1)]
-    assert not caplog.text
-    assert copied(ReadOnly([[1]])) == [[1]]
+    message = ReadOnly({Key([1]): 1})
+
+    assert copied(message) == message
     assert "cannot be copied" in caplog.text
 
 
