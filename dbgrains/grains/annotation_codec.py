@@ -571,7 +571,8 @@ def _plain_time(value: Any) -> Any:
         return datetime.date(value.year, value.month, value.day)
     if isinstance(value, datetime.time):
         return datetime.time(value.hour, value.minute, value.second, value.microsecond, value.tzinfo, fold=value.fold)
-    return datetime.timedelta(value.days, value.seconds, value.microseconds)
+    plain, seconds = datetime.timedelta(value.days, value.seconds, value.microseconds), value.total_seconds()
+    return plain if plain.total_seconds() == seconds else datetime.timedelta(seconds=seconds)  # pendulum's parts differ
 
 
 def reference_in_model(cls: Any) -> Any:

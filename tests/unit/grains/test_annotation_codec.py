@@ -600,3 +600,14 @@ def test_defaults_of_the_sender_count():
         assert came.currency == sent.currency
         assert (came.price, came.tags) == (sent.price, sent.tags)
         assert came.model_fields_set == {"amount"}
+
+
+def test_a_duration_keeps_its_length_whatever_its_class_calls_seconds():
+    class Duration(datetime.timedelta):
+        @property
+        def seconds(self):  # with a sign, as in pendulum
+            return int(self.total_seconds())
+
+    codec = AnnotationCodec(datetime.timedelta)
+
+    assert codec.decode(codec.encode(Duration(hours=-1))) == datetime.timedelta(hours=-1)
