@@ -5,6 +5,7 @@ Start with `unsupported`, which says why an annotation is refused.
 
 from __future__ import annotations
 
+import datetime
 import typing
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Iterator
@@ -140,10 +141,14 @@ def refers_to_grains(annotation: Any, within: tuple[Any, ...] = ()) -> bool:
 
 def holds_moments(annotation: Any) -> bool:
     try:
-        return any(isinstance(part, _MOMENTS) for part in parts_of(annotation))
+        return any(map(_is_moment, parts_of(annotation)))
     except (TypeError, NameError, RecursionError):  # a type that only pydantic knows
         arguments = typing.get_args(annotation)
         return str not in arguments and any(map(holds_moments, arguments))  # beside `str` it would arrive as text
+
+
+def _is_moment(part: Any) -> bool:
+    return isinstance(part, _MOMENTS) or datetime.datetime in getattr(getattr(part, "cls", None), "__mro__", ())
 
 
 def has_open_places(annotation: Any) -> bool:

@@ -33,6 +33,7 @@ import msgspec
 import pydantic
 import pytest
 from pydantic.alias_generators import to_camel
+from pydantic_core import core_schema
 
 from dbgrains.grains.annotation_codec import AnnotationCodec
 
@@ -611,3 +612,31 @@ def test_a_duration_keeps_its_length_whatever_its_class_calls_seconds():
     codec = AnnotationCodec(datetime.timedelta)
 
     assert codec.decode(codec.encode(Duration(hours=-1))) == datetime.timedelta(hours=-1)
+
+
+def test_a_time_of_a_class_that_pydantic_reads_arrives_with_all_that_the_class_writes():
+    class Months(datetime.timedelta):
+        @classmethod
+        def __get_pydantic_core_schema__(cls, *_):
+            write = core_schema.plain_serializer_function_ser_schema(lambda value: f"P{value.days // 30}M")
+            return core_schema.no_info_plain_validator_function(
+                lambda text: cls(30 * int(text[1:-1])), serialization=write
+            )
+
+    codec = AnnotationCodec(Months)
+
+    assert msgspec.msgpack.decode(codec.pack(Months(60))) == "P2M"
+
+
+def test_a_moment_keeps_its_offset_under_a_subclass_of_datetime():
+    class Moment(datetime.datetime):
+        @classmethod
+        def __get_pydantic_core_schema__(cls, *_):
+            return core_schema.no_info_after_validator_function(
+                lambda value: cls.fromisoformat(value.isoformat()), core_schema.datetime_schema()
+            )
+
+    codec = AnnotationCodec(Moment)
+
+    for cls in (Moment, datetime.datetime):
+        assert codec.decode(codec.encode(cls.fromisoformat("2026-02-01T00:00+01:00"))).day == 1
