@@ -631,7 +631,7 @@ def _parts_of(value: Any) -> Iterator[tuple[str, Any]]:
     elif isinstance(value, list | tuple | set | frozenset | deque):
         yield from ((f"[{number}]", item) for number, item in enumerate(value))
     elif is_model(type(value)):
-        yield from ((f".{name}", item) for name, item in vars(value).items())
+        yield from ((f".{name}", item) for name, item in vars(value).items() if name in type(value).model_fields)
     elif dataclasses.is_dataclass(value) or isinstance(value, msgspec.Struct):
         names = getattr(value, "__struct_fields__", None) or getattr(value, "__dataclass_fields__", ())
         yield from ((f".{name}", getattr(value, name, None)) for name in names)

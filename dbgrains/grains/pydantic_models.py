@@ -96,6 +96,7 @@ def plain_model(
     `with_defaults`: write fields that were not set as well, because the class may have other defaults when it is read.
     `plainly`: those of the `doubtful_fields` that pydantic shall not write.
     """
+    _load_row(model)
     form = _form_of(model.__class__) if base is None else _form_of(model.__class__, base)
     if form.writes_itself and WHOLE not in plainly:
         own = _written_by_itself(model)
@@ -141,6 +142,13 @@ def plain_model(
     if defaults:
         plain[DEFAULTS] = defaults
     return plain
+
+
+def _load_row(model: Any) -> None:
+    """A row of SQLModel forgets its values at a commit. It loads them when they are read, or raises."""
+    if "_sa_instance_state" in model.__dict__:
+        for name in type(model).model_fields.keys() - model.__dict__.keys():
+            getattr(model, name)
 
 
 def doubtful_fields(cls: Any) -> frozenset[str]:
@@ -248,6 +256,7 @@ def shows_alike(cls: Any, base: Any) -> bool:
 
 def open_model(model: Any) -> Any:
     """All fields of `model`, for a receiver that doesn't know its class."""
+    _load_row(model)
     form = _form_of(model.__class__)
     if form.writes_itself:
         return _written_by_itself(model)

@@ -640,3 +640,20 @@ def test_a_moment_keeps_its_offset_under_a_subclass_of_datetime():
 
     for cls in (Moment, datetime.datetime):
         assert codec.decode(codec.encode(cls.fromisoformat("2026-02-01T00:00+01:00"))).day == 1
+
+
+def test_a_row_that_has_forgotten_its_values_is_loaded_before_it_is_sent():
+    class Row(pydantic.BaseModel):
+        credit: int = 0
+
+        def __getattr__(self, name):
+            return self.__dict__.setdefault(name, 50) if name == "credit" else super().__getattr__(name)
+
+    def arrival(annotation):
+        row, codec = Row(), AnnotationCodec(annotation)
+        row.__dict__.clear()
+        row.__dict__["_sa_instance_state"] = object()
+        return codec.decode(codec.pack_exactly(row))
+
+    assert arrival(Row).credit == 50
+    assert arrival(Any) == {"credit": 50}
