@@ -201,7 +201,7 @@ class FanOut:
         self._last_delivery_id = number = self._last_delivery_id + 1
         timeout_s = self._config.subscriber_timeout_s
         deadline = self._now() + timeout_s + REPORT_GRACE_S
-        self._in_flight[number] = InFlightDelivery(parts, recipients, place, deadline)
+        delivery = self._in_flight[number] = InFlightDelivery(parts, recipients, place, deadline)
         for subscriber in recipients.subscribers:
             subscriber.in_flight += 1
         deliver = Deliver(
@@ -218,7 +218,8 @@ class FanOut:
         if place == LOCAL:
             self._runtime.delivery.take(deliver, self.reported, parts[0].batch.awaited_by)
         else:
-            self._runtime.post(place, deliver, DeliveryReply(self, number), parts[0].batch.awaited_by)
+            answer = DeliveryReply(self, number)
+            delivery.deadline += self._runtime.post(place, deliver, answer, parts[0].batch.awaited_by)
 
     def _wait_for_lease(self) -> None:
         """Continue when the activation may act again.
@@ -533,18 +534,27 @@ class InFlightDelivery:
 class DeliveryReply(ReplyTo):
     """Gets the answer of another process to a delivery."""
 
-    __slots__ = ("_fan_out", "_number")
+    __slots__ = ("_fan_out", "_number", "on_end")
 
     def __init__(self, fan_out: FanOut | KeptTopic, number: int) -> None:
         self._fan_out = fan_out
         self._number = number
+        self.on_end: Callable[[], None] | None = None
+        """Called once, when the answer or an error has come."""
+
+    def _end(self) -> None:
+        on_end, self.on_end = self.on_end, None
+        if on_end is not None:
+            on_end()
 
     def reply(self, message: object, headers: Headers | None = None) -> None:
+        self._end()
         if isinstance(message, Report):
             for news in message.deliveries:
                 self._fan_out.reported(news)
 
     def fail(self, error: DbgrainsError) -> None:
+        self._end()
         if not self._fan_out.is_closed:
             self._fan_out.delivery_failed(self._number, error)
 

@@ -703,7 +703,7 @@ class KeptTopic:
             if place == LOCAL:  # turns of subscribers must not be nested in this task
                 self._runtime.slices.add(partial(self._runtime.delivery.take, deliver, self.reported, call_chain))
             else:
-                self._runtime.post(place, deliver, DeliveryReply(self, number), call_chain)
+                under_way.deadline += self._runtime.post(place, deliver, DeliveryReply(self, number), call_chain)
             return await under_way.ended
         finally:
             del self._under_way[number]

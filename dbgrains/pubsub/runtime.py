@@ -6,11 +6,12 @@ import asyncio
 import sys
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, TypeVar
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from dbgrains.actor.log_summary import LogSummary
 from dbgrains.actor.pid import PID
-from dbgrains.actor.process import CHAIN_HEADER, ReplyTo
+from dbgrains.actor.process import CHAIN_HEADER
 from dbgrains.actor.slices import Slices
 from dbgrains.actor.task_set import TaskSet
 from dbgrains.errors import DbgrainsError, FencedError, OverloadedError
@@ -26,7 +27,7 @@ if TYPE_CHECKING:
     from dbgrains.cluster.cluster import Cluster
     from dbgrains.config import TopicsConfig
     from dbgrains.pubsub.dead_letters import DeadLetterPublisher
-    from dbgrains.pubsub.fan_out import FanOut
+    from dbgrains.pubsub.fan_out import DeliveryReply, FanOut
     from dbgrains.pubsub.kept_topic import KeptTopic
     from dbgrains.pubsub.subscription import TopicSubscription
     from dbgrains.pubsub.topic import TopicActor
@@ -35,6 +36,12 @@ if TYPE_CHECKING:
 log = get_logger(__name__)
 
 T = TypeVar("T")
+
+SLOWEST_BYTES_PER_S: Final = 100_000
+"""Speed of the slowest connection on which deliveries are in time."""
+
+DELIVERY_BYTES: Final = 200
+"""Size of a delivery without its messages, about."""
 
 
 class TopicRuntime:
@@ -71,6 +78,8 @@ class TopicRuntime:
         """The deliveries of the topics that are active in this process."""
         self.topics: dict[str, TopicActor] = {}
         self.dead_letters: DeadLetterPublisher | None = None
+        self._bytes_on_the_way: dict[tuple[str, str], int] = {}
+        """Size of the deliveries to each process that it has not answered."""
         self._tasks = TaskSet(log.bind(cluster=cluster.name), "topic step failed")
         self.searches = Searches(self.system, self.slices, self._tasks)
 
@@ -95,15 +104,27 @@ class TopicRuntime:
     def member_ids(self) -> frozenset[str]:
         return frozenset(member.id for member in self.cluster.member_list.members)
 
-    def post(self, place: tuple[str, str], deliver: Deliver, answer: ReplyTo, call_chain: str | None) -> None:
+    def post(self, place: tuple[str, str], deliver: Deliver, answer: DeliveryReply, call_chain: str | None) -> float:
         """Send a delivery to another process; `answer` gets a Report, or an error.
 
-        `call_chain` names the calls that wait for the delivery. Members that don't know this header leave it out.
+        Returns the time that it has for its way, behind the others to that process. It has none if too much is on the
+        way: then the connection can't keep up. `call_chain` names the calls that wait for the delivery. Members that
+        don't know this header leave it out.
         """
+        size = deliver.content.size_bytes + DELIVERY_BYTES
+        self._bytes_on_the_way[place] = total = self._bytes_on_the_way.get(place, 0) + size
+        answer.on_end = partial(self._way_ended, place, size)
+        way_s = total / SLOWEST_BYTES_PER_S if total <= self.config.redelivery_bytes_max else 0.0
         address, member_id = place
         target = self.system.registry.resolve(PID(address, DELIVERY_ID, member_id))
         headers = None if call_chain is None else {CHAIN_HEADER: call_chain}
-        target.post_user(deliver, answer, headers, self.system.now() + deliver.timeout_s)
+        target.post_user(deliver, answer, headers, self.system.now() + way_s + deliver.timeout_s)
+        return way_s
+
+    def _way_ended(self, place: tuple[str, str], size: int) -> None:
+        self._bytes_on_the_way[place] -= size
+        if not self._bytes_on_the_way[place]:
+            del self._bytes_on_the_way[place]
 
     def tell_unsubscribed(self, topic: str, subscription: TopicSubscription, place: tuple[str, str] | None) -> None:
         """Tell a subscriber's process, if that is known, that it is not subscribed any more."""

@@ -130,7 +130,7 @@ async def test_a_message_that_could_not_be_sent_until_a_later_one_had_come_is_re
         await publish("news", Number(0), wait_for="delivered")
         unsent: list[ReplyTo] = []
         with monkeypatch.context() as patch:
-            patch.setattr(runtime, "post", lambda place, deliver, answer, call_chain: unsent.append(answer))
+            patch.setattr(runtime, "post", lambda place, deliver, answer, call_chain: unsent.append(answer) or 0.0)
             overtaken = asyncio.create_task(publish("news", Number(1), wait_for="delivered"))
             await until(lambda: bool(unsent))
         await publish("news", Number(2), wait_for="delivered")

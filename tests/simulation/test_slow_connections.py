@@ -1,0 +1,64 @@
+"""Healthy subscribers in a client whose connection is slow."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+from typing import Any
+
+import pytest
+
+from dbgrains import ClusterConfig, RemoteConfig, Topics, TopicsConfig
+from dbgrains.testing.simulation import network
+from dbgrains.testing.simulation.simulation import Simulation, Stage
+
+BYTES_PER_S = 125_000
+
+
+@pytest.fixture(autouse=True)
+def slow_client(monkeypatch: pytest.MonkeyPatch) -> None:
+    deliver = network._End.deliver
+
+    def deliver_slowly(end: Any, frame: bytes | None) -> None:
+        if end.process.name == "client" and frame:
+            end._last_arrival = max(end._last_arrival, end._link.network.timeline.now) + len(frame) / BYTES_PER_S
+        deliver(end, frame)
+
+    monkeypatch.setattr(network._End, "deliver", deliver_slowly)
+
+
+def play(topic: str, guarantee: str, sizes: list[int], config: TopicsConfig) -> tuple[list[int], int]:
+    """The numbers of the messages that came, and the count of those that were reported as failed."""
+    got: list[int] = []
+
+    async def handler(context: Any) -> None:
+        got.append(int(context.message))
+
+    async def story(simulation: Simulation) -> int:
+        await simulation.open_database()
+        member, client = await simulation.add_member("a"), await simulation.add_client("client")
+        await client.process.run(client.cluster.subscribe(topic, handler, guarantee=guarantee))
+        for number, size in enumerate(sizes):
+            await member.process.run(member.cluster.publisher().publish(topic, str(number).ljust(size)))
+        await simulation.sleep(sum(sizes) / BYTES_PER_S + 5)
+        assert not member.cluster.pubsub._runtime._bytes_on_the_way
+        return member.cluster.pubsub.statistics().failed
+
+    stage = Stage(
+        config=ClusterConfig(),
+        links=RemoteConfig(),
+        extensions=lambda _: [Topics(config=config, keep={"kept": timedelta(days=1)})],
+    )
+    return got, Simulation(stage).run(story)
+
+
+@pytest.mark.parametrize("topic", ["news", "kept"])
+@pytest.mark.parametrize("guarantee", ["at_most_once", "at_least_once"])
+@pytest.mark.parametrize("sizes", [[50_000] * 100, [1_000_000] * 3], ids=["many", "large"])
+def test_a_slow_connection_loses_no_message(topic: str, guarantee: str, sizes: list[int]):
+    assert play(topic, guarantee, sizes, TopicsConfig()) == (list(range(len(sizes))), 0)
+
+
+def test_no_more_waits_for_a_slow_connection_than_for_a_subscriber_that_is_behind():
+    got, failed = play("news", "at_most_once", [100_000] * 100, TopicsConfig(redelivery_bytes_max=6_050_000))
+
+    assert (got, failed) == (list(range(60)), 40)
