@@ -19,6 +19,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from itertools import product
 from typing import TYPE_CHECKING, Final
 
 from dbgrains.actor.pid import PID
@@ -27,7 +28,7 @@ from dbgrains.errors import ConnectionLostError, DbgrainsError, RequestTimeoutEr
 from dbgrains.pubsub.backlog import Backlog, BatchSlice, PublishedBatch
 from dbgrains.pubsub.liveness import SubscriberLiveness
 from dbgrains.pubsub.losses import EndNotices
-from dbgrains.pubsub.messages import Content, Deliver, DeliveryReport, Publish, Published, Report
+from dbgrains.pubsub.messages import Content, Deliver, DeliveryReport, Publish, Published, Report, describe
 from dbgrains.pubsub.redelivery import Redelivery
 from dbgrains.pubsub.subscribers import CLIENT_PREFIX, LOCAL, PIECE, Recipients, Subscriber, Subscribers
 from dbgrains.pubsub.subscription import AT_LEAST_ONCE, TopicSubscription
@@ -77,6 +78,8 @@ class FanOut:
         self._outgoing: OutgoingBatch | None = None
         """The batch that is being sent, if that takes more than one piece."""
         self._in_flight: dict[int, InFlightDelivery] = {}
+        self._left_open: dict[int, tuple[InFlightDelivery, Sequence[int]]] = {}
+        """Deliveries that were under way when the topic ended, with the subscribers that keep them if they arrive."""
         self._last_delivery_id = 0
         self._lease_timer: asyncio.TimerHandle | None = None
 
@@ -286,6 +289,10 @@ class FanOut:
 
     def delivery_failed(self, number: int, error: DbgrainsError) -> None:
         """End a delivery that did not arrive, or about which no report came."""
+        if number in self._left_open:  # the process of its subscribers can't count what it has not got
+            left_open, indexes = self._left_open.pop(number)
+            for index, part in product(indexes, left_open.parts):
+                self.backlog.report_failure(left_open.recipients.subscribers[index], part, part.left, *describe(error))
         delivery = None if self.is_closed else self._in_flight.pop(number, None)
         if delivery is None:
             return
@@ -436,6 +443,7 @@ class FanOut:
                         self.backlog.lost(subscriber, part, "RequestCancelledError", reason)
                 yield
             notices.add(delivery.place, number, left_open)
+            self._left_open[number] = delivery, left_open
         notices.send()
         while (outgoing := self._next_outgoing()) is not None:
             for subscriber in outgoing.drain():
@@ -555,8 +563,7 @@ class DeliveryReply(ReplyTo):
 
     def fail(self, error: DbgrainsError) -> None:
         self._end()
-        if not self._fan_out.is_closed:
-            self._fan_out.delivery_failed(self._number, error)
+        self._fan_out.delivery_failed(self._number, error)
 
     def pid(self) -> PID:
         raise AssertionError("a delivery is answered by the process it went to")

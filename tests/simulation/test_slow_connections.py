@@ -26,7 +26,9 @@ def slow_client(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(network._End, "deliver", deliver_slowly)
 
 
-def play(topic: str, guarantee: str, sizes: list[int], config: TopicsConfig) -> tuple[list[int], int]:
+def play(
+    topic: str, guarantee: str, sizes: list[int], config: TopicsConfig, *, leaves: bool = False
+) -> tuple[list[int], int]:
     """The numbers of the messages that came, and the count of those that were reported as failed."""
     got: list[int] = []
 
@@ -39,9 +41,12 @@ def play(topic: str, guarantee: str, sizes: list[int], config: TopicsConfig) -> 
         await client.process.run(client.cluster.subscribe(topic, handler, guarantee=guarantee))
         for number, size in enumerate(sizes):
             await member.process.run(member.cluster.publisher().publish(topic, str(number).ljust(size)))
+        runtime = member.cluster.pubsub._runtime
+        if leaves:
+            await member.leave()
         await simulation.sleep(sum(sizes) / BYTES_PER_S + 5)
-        assert not member.cluster.pubsub._runtime._bytes_on_the_way
-        return member.cluster.pubsub.statistics().failed
+        assert not runtime._bytes_on_the_way
+        return runtime.statistics.failed
 
     stage = Stage(
         config=ClusterConfig(),
@@ -62,3 +67,10 @@ def test_no_more_waits_for_a_slow_connection_than_for_a_subscriber_that_is_behin
     got, failed = play("news", "at_most_once", [100_000] * 100, TopicsConfig(redelivery_bytes_max=6_050_000))
 
     assert (got, failed) == (list(range(60)), 40)
+
+
+def test_what_has_not_arrived_when_the_member_of_its_topic_has_left_is_reported(caplog: pytest.LogCaptureFixture):
+    got, failed = play("news", "at_most_once", [50_000] * 100, TopicsConfig(), leaves=True)
+
+    assert failed >= 100 - len(got) > 0
+    assert "topic messages not delivered" in caplog.text
