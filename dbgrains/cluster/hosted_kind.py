@@ -176,6 +176,13 @@ class HostedKind:
             cell = pending.cell
         return cell
 
+    def starts_for_requests(self, cell: GrainCell) -> bool:
+        """True if `cell` runs its Started turn, and requests wait for the end of it."""
+        pending = self.pending.get(cell.identity)
+        if pending is None or pending.cell is not cell:
+            return False
+        return pending.phase is PendingPhase.STARTING and bool(pending.parked)
+
     def is_activating(self, identity: str) -> bool:
         """True if the identity waits for its grant or runs its Started turn."""
         pending = self.pending.get(identity)

@@ -1,0 +1,50 @@
+"""A subscribed grain that starts slowly, and ends after each message."""
+
+from __future__ import annotations
+
+import asyncio
+
+from dbgrains import ClusterConfig, Grain, Topics
+from dbgrains.testing.simulation.simulation import Simulation, Stage
+
+COUNT = 40
+
+
+def test_messages_of_a_topic_do_not_overtake_a_call_that_waits_for_the_start():
+    got: list[int] = []
+
+    class User(Grain):
+        async def on_started(self) -> None:
+            await asyncio.sleep(0.5)
+
+        async def count(self) -> int:
+            return len(got)
+
+        async def on_receive(self, message: int) -> None:
+            await asyncio.sleep(0.1)
+            got.append(message)
+            self.context.deactivate()
+
+    async def story(simulation: Simulation) -> None:
+        await simulation.open_database()
+        member = await simulation.add_member("a")
+        cluster, run = member.cluster, member.process.run
+        ada = cluster.grain(User, "ada")
+
+        async def count() -> int:
+            return await ada.count()
+
+        async def publish() -> None:
+            await cluster.subscribe("news", ada, guarantee="at_least_once")
+            for number in range(COUNT):
+                await cluster.publisher().publish("news", number)
+
+        call = member.spawn(count())
+        await run(publish())
+        await simulation.until(lambda: len(got) == COUNT, 120)
+        assert call.result() == 0
+
+    stage = Stage(kinds=lambda _: [User], config=ClusterConfig(), extensions=lambda _: [Topics()])
+    Simulation(stage).run(story)
+
+    assert got == list(range(COUNT))
