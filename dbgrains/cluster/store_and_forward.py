@@ -72,7 +72,7 @@ class StoreAndForward:
         self._answered_at: dict[tuple[str, str], float] = {}
         """Receivers that are being asked for signs of life, with the time of the last one."""
         self._sinks: set[tuple[str, str]] = set()
-        """Those of them that call no grains. They can't wait for their callers, so each caller may wait for them."""
+        """Receivers among these that call no grains. They can't wait for their callers, so those may wait for them."""
         self._late: set[tuple[str, str]] = set()
         """Receivers for which a caller had waited `PROBE_INTERVAL_S` at the last look."""
         self._counts: dict[tuple[str, str], int] = {}
