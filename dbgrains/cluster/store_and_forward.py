@@ -35,6 +35,7 @@ from dbgrains.grains.turns import SENT_ON_HEADER
 from dbgrains.logger import get_logger
 
 if TYPE_CHECKING:
+    from dbgrains.actor.gate import GatedHeaders
     from dbgrains.actor.system import ActorSystem
 
 LOOK_INTERVAL_S: Final = 0.01
@@ -90,7 +91,7 @@ class StoreAndForward:
         identity: str,
         message: object,
         call: Coroutine[Any, Any, Any],
-        headers: dict[str, str],
+        headers: GatedHeaders,
         may_wait: Callable[[], bool],
     ) -> Any | None:
         """Run `call`, which sends `message` with `headers`, and return its answer. None: it goes on by itself.
@@ -126,11 +127,11 @@ class StoreAndForward:
         """Run `call` without a caller: the message was accepted before, and its receiver has ended since."""
         self._store((kind, identity), message, self._begin(kind, call))
 
-    def _mark(self, receiver: tuple[str, str], message: object, headers: dict[str, str]) -> None:
+    def _mark(self, receiver: tuple[str, str], message: object, headers: GatedHeaders) -> None:
         """Let a call that is stored for an absent receiver wait for room there as long as it takes."""
         is_stored = self._counts.get(receiver, 0) < self._count_max
         if is_stored and isinstance(message, CallMessage) and not self._shows_life(receiver):
-            headers[SENT_ON_HEADER] = "1"
+            headers.add_late(SENT_ON_HEADER, "1")
 
     def _begin(self, kind: str, call: Coroutine[Any, Any, Any]) -> asyncio.Task[_Outcome]:
         return self._tasks.begin(_outcome_of(call), f"dbgrains one-way call to {kind}")

@@ -4,11 +4,14 @@ import asyncio
 from contextlib import suppress
 
 import pytest
+from opentelemetry.sdk.trace import TracerProvider
 from structlog.testing import capture_logs
 
 from dbgrains import Grain, oneway, reentrant
 from dbgrains.config import ClusterConfig
 from dbgrains.errors import QueueTimeoutError
+from dbgrains.telemetry.request_context import RequestContext, request_values
+from dbgrains.telemetry.tracing import Tracing
 from dbgrains.testing.simulation.simulation import Simulation, Stage
 
 
@@ -133,6 +136,38 @@ def test_calls_that_stayed_behind_for_an_absent_grain_run_although_its_mailbox_i
 
     assert len(told) >= 100
     assert sorted(sent) == sorted(told)
+
+
+@pytest.mark.parametrize("extension", [RequestContext, lambda: Tracing(TracerProvider())], ids=["values", "traces"])
+def test_calls_that_stayed_behind_wait_for_room_although_an_extension_has_added_headers(seed, extension):
+    shops, sent = list("abcdefghij"), []
+
+    class Mailer(Grain):
+        async def on_started(self) -> None:
+            await asyncio.sleep(0.5)
+
+        @oneway
+        async def send(self, shop: str) -> None:
+            await asyncio.sleep(3)
+            sent.append(shop)
+
+    class Shop(Grain):
+        async def sell(self) -> None:
+            with request_values(tenant="acme"):
+                await self.context.grain(Mailer, "m").send(self.context.identity)
+
+    async def story(simulation):
+        await simulation.open_database()
+        member = await simulation.add_member("a")
+        for shop in shops:
+            member.spawn(member.cluster.grain(Shop, shop).sell())
+        await simulation.sleep(35)
+
+    kinds = [Mailer.kind(mailbox_count_max=2), Shop]
+    stage = Stage(kinds=lambda _: kinds, config=ClusterConfig(), extensions=lambda _: [extension()])
+    Simulation(stage, seed=seed).run(story)
+
+    assert sorted(sent) == shops
 
 
 def test_a_kind_with_too_many_grains_ends_an_idle_one_and_not_one_that_is_at_work(seed):
