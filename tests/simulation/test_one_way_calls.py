@@ -222,3 +222,26 @@ def test_what_grains_tell_when_they_end_arrives_although_all_members_leave_toget
     Simulation(Stage(kinds=lambda _: [Journal, Session], config=ClusterConfig()), seed=seed).run(story)
 
     assert sorted(noted) == sessions
+
+
+def test_a_last_member_does_not_stay_for_calls_whose_grains_it_starts_no_more(seed):
+    class Player(Grain):
+        async def on_stopping(self) -> None:
+            name = self.context.identity
+            await asyncio.sleep(0.3 if name == "ada" else 0.1)
+            await self.context.grain(Player, "eve" if name == "ada" else "ada").say_goodbye()
+
+        @oneway
+        async def say_goodbye(self) -> None:
+            pass
+
+    async def story(simulation):
+        await simulation.open_database()
+        member = await simulation.add_member("a")
+        for name in ("ada", "eve"):
+            await member.process.run(member.cluster.get(name, "player"))
+        began = simulation.now
+        await member.leave()
+        return simulation.now - began
+
+    assert Simulation(Stage(kinds=lambda _: [Player], config=ClusterConfig()), seed=seed).run(story) < 3
