@@ -20,14 +20,16 @@ waits for what is stored, as long as it may take to leave.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import suppress
 from functools import partial
 from math import inf
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 from dbgrains.actor.failure_text import summary_of
+from dbgrains.actor.gate import GatedHeaders, with_header
 from dbgrains.actor.task_set import TaskSet
+from dbgrains.cluster.call import Activate
 from dbgrains.cluster.pid_cache import place_name
 from dbgrains.errors import DbgrainsError, RequestCancelledError, RequestError
 from dbgrains.grains.method import CallMessage
@@ -35,7 +37,7 @@ from dbgrains.grains.turns import SENT_ON_HEADER
 from dbgrains.logger import get_logger
 
 if TYPE_CHECKING:
-    from dbgrains.actor.gate import GatedHeaders
+    from dbgrains.actor.mailbox import Queued
     from dbgrains.actor.system import ActorSystem
 
 LOOK_INTERVAL_S: Final = 0.01
@@ -219,6 +221,24 @@ class StoreAndForward:
 
     def __repr__(self) -> str:
         return f"StoreAndForward({sum(self._counts.values())} calls to {len(self._counts)} grains)"
+
+
+def with_left_behind_marked(parked: Sequence[Queued]) -> Sequence[Queued]:
+    """Mark the one-way calls among the requests that have waited for a start, if their callers may have gone on.
+
+    A caller can't mark a call that has left already. But it asks for a sign of life before it goes on, and that
+    question waits here as well.
+    """
+    if not any(type(item[0]) is Activate for item in parked):
+        return parked
+    return [
+        (message, sender, with_header(headers, SENT_ON_HEADER, "1") if _is_one_way(message) else headers, deadline)
+        for message, sender, headers, deadline in parked
+    ]
+
+
+def _is_one_way(message: object) -> bool:
+    return isinstance(message, CallMessage) and message.method.oneway
 
 
 def _release(caller: asyncio.Future[None], _: object = None) -> None:

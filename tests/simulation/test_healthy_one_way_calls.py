@@ -7,8 +7,8 @@ Clients tell them, and they tell each other, while members join and leave in goo
     any other call                              runs once at most
     calls of one sender from one process        run in their order, unless their receiver moves in between
 
-One limit: a call that a starting or ending receiver has got before its caller went on waits for room no longer than
-its `timeout`. Such calls to a slow receiver count as "any other".
+One limit: a call that waited for room already when its receiver began to end or to move waits no longer than its
+`timeout`, although its caller goes on. Such calls to a slow receiver count as "any other".
 """
 
 from __future__ import annotations
@@ -128,8 +128,8 @@ def play(seed: int) -> Record:
         try:
             with request_values(sender=sender):
                 await grain.take(len(record.calls) - 1, hops)
-            is_early = call.made_at < simulation.now < record.receivers[receiver].known_at
-            call.end = "unknown" if is_early and sender in RELAYS and receiver in SINKS else "accepted"
+            was_held = call.made_at + 0.3 < simulation.now < record.receivers[receiver].known_at
+            call.end = "unknown" if was_held and sender in RELAYS and receiver in SINKS else "accepted"
         except DbgrainsError as error:
             call.end = "not started" if error.outcome is Outcome.NOT_STARTED else "unknown"
 

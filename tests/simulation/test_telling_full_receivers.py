@@ -159,3 +159,33 @@ def test_a_full_grain_waits_for_room_at_a_receiver_that_calls_nobody(seed: int):
         assert await client.process.run(client.cluster.grain(Printer, "news").pages()) == list(range(30))
 
     play(seed, "printer", story)
+
+
+def test_the_calls_of_many_grains_for_a_receiver_that_starts_slowly_all_run(seed: int):
+    got: list[str] = []
+
+    class Archive(Grain):
+        async def on_started(self) -> None:
+            await asyncio.sleep(0.5)
+
+        @oneway
+        async def keep(self, name: str) -> None:
+            await asyncio.sleep(2)
+            got.append(name)
+
+    class Sensor(Grain):
+        async def report(self) -> None:
+            await self.context.grain(Archive, "all").keep(self.context.identity)
+
+    names = list("abcdefghijklmnopqrst")
+
+    async def story(sim: Simulation) -> None:
+        await sim.open_database()
+        members = [await sim.add_member(name) for name in "abc"]
+        await asyncio.gather(*(members[0].process.run(members[0].cluster.grain(Sensor, n).report()) for n in names))
+        await sim.sleep(60)
+
+    config = ClusterConfig(mailbox_count_max=ROOM)
+    Simulation(Stage(kinds=lambda _: [Archive, Sensor], config=config), seed=seed).run(story)
+
+    assert sorted(got) == names
