@@ -52,7 +52,7 @@ from dbgrains.grains.pydantic_models import (
     fields_read_here,
     has_keys_of,
     has_reading_code,
-    has_reset_fields,
+    has_unread_fields,
     hidden_extras,
     is_other_form,
     is_written_alike,
@@ -311,8 +311,8 @@ def model_from_json(cls: Any, payload: bytes) -> Any:
         model = cls.model_validate_json(payload)
     except ValueError as error:
         raise ValueError(text_of_invalid(error)) from None
-    if NOT_SET.encode() in payload or DEFAULTS.encode() in payload or has_reset_fields(cls):
-        restore_not_set(model, json.loads(payload), has_reset_fields(cls))
+    if NOT_SET.encode() in payload or DEFAULTS.encode() in payload or has_unread_fields(cls):
+        restore_not_set(model, json.loads(payload), has_unread_fields(cls))
     return model
 
 

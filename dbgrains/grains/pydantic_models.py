@@ -336,15 +336,17 @@ def model_of(cls: Any, plain: Any, load: Callable[[Any, Any], Any]) -> Any:
         model = cls.model_validate(plain, strict=False)
     except ValueError as error:
         raise ValueError(text_of_invalid(error)) from None
-    restore_not_set(model, plain, has_reset_fields(cls))
+    restore_not_set(model, plain, has_unread_fields(cls))
     return model
 
 
 @lru_cache(maxsize=1024)
-def has_reset_fields(cls: Any) -> bool:
-    """True if the model has dataclasses with `init=False` fields, which pydantic doesn't read."""
-    schemas = schemas_in(cls.__pydantic_core_schema__)
-    return any(_reset_fields(one["cls"]) for one in schemas if one["type"] == "dataclass")
+def has_unread_fields(cls: Any) -> bool:
+    """True if the model has what pydantic doesn't read: rows of SQLModel, or dataclasses with `init=False` fields."""
+    return any(
+        _reset_fields(one["cls"]) if one["type"] == "dataclass" else hasattr(one.get("cls"), "_sa_class_manager")
+        for one in schemas_in(cls.__pydantic_core_schema__)
+    )
 
 
 @lru_cache(maxsize=1024)
@@ -414,6 +416,8 @@ def restore_not_set(value: Any, plain: Any, in_dataclasses: bool) -> None:
             if "root" in was_set and value.__pydantic_root_model__:
                 restore_not_set(value.root, plain, in_dataclasses)
                 return
+            if "_sa_instance_state" in value.__dict__:
+                _restore_row(value, plain)
             if NOT_SET in plain:
                 was_set.difference_update(plain[NOT_SET])
             if DEFAULTS in plain:
@@ -430,6 +434,14 @@ def restore_not_set(value: Any, plain: Any, in_dataclasses: bool) -> None:
                 restore_not_set(inner, plain_inner, in_dataclasses)
         elif getattr(value, "__pydantic_root_model__", False):
             restore_not_set(value.root, plain, in_dataclasses)
+
+
+def _restore_row(row: Any, plain: Mapping[Any, Any]) -> None:
+    """Pydantic makes a row of SQLModel by its constructor, which validates nothing: a date would stay a text."""
+    for name, keys in _keys_of(row.__class__):
+        with suppress(Exception):  # the sender's row was not validated either, and may not fit its annotations
+            if row.__dict__[name] == plain[keys[0]]:
+                setattr(row, name, _reader_of(row.__class__, name).validate_python(plain[keys[0]], strict=False))
 
 
 def _restore_dataclass(value: Any, plain: Mapping[str, Any]) -> None:

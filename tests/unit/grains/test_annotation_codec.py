@@ -35,7 +35,7 @@ import pytest
 from pydantic.alias_generators import to_camel
 from pydantic_core import core_schema
 
-from dbgrains.grains.annotation_codec import AnnotationCodec
+from dbgrains.grains.annotation_codec import AnnotationCodec, model_as_json, model_from_json
 
 TOKYO = zoneinfo.ZoneInfo("Asia/Tokyo")
 MORNING = datetime.datetime(2026, 7, 2, 8, tzinfo=TOKYO)
@@ -657,3 +657,24 @@ def test_a_row_that_has_forgotten_its_values_is_loaded_before_it_is_sent():
 
     assert arrival(Row).credit == 50
     assert arrival(Any) == {"credit": 50}
+
+
+def test_a_row_whose_constructor_validates_nothing_arrives_with_the_types_of_its_fields():
+    class Row(pydantic.BaseModel):
+        id: int
+        total: Decimal
+
+        def __init__(self, **values):  # as in SQLModel
+            self.__setstate__(self.model_construct(**values).__getstate__())
+            self.__dict__["_sa_instance_state"] = None
+
+    class Page(pydantic.BaseModel):
+        rows: list[Row]
+
+    Row._sa_class_manager = None
+    row, codec = Row(id=None, total=Decimal("1.50")), AnnotationCodec(Page)
+    page = Page(rows=[row])
+
+    assert codec.decode(codec.encode(page)) == page
+    assert model_from_json(Page, model_as_json(page)) == page
+    assert model_from_json(Row, model_as_json(row)) == row
