@@ -189,7 +189,9 @@ class _Copier:
         old, own = getattr(original, "__dict__", {}), getattr(new, "__dict__", {})
         if own is not old and own is not new:
             # What the class has made anew for its copy stays: it may be an index of the items.
-            own.update({name: self._copy(item) for name, item in old.items() if own.get(name, item) is item})
+            # Nor does it get a cached property that the class has left out: SQLAlchemy keeps the row of a list there.
+            names = [name for name in old if name in own or not hasattr(getattr(type(new), name, None), "__get__")]
+            own.update({name: self._copy(old[name]) for name in names if own.get(name, old[name]) is old[name]})
 
     def _replace_fields(self, new: Any) -> None:
         """Replace all that the object keeps, where it keeps it: a property may refuse a value, or change it."""

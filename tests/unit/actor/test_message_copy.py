@@ -10,6 +10,7 @@ import threading
 from collections import ChainMap, Counter, OrderedDict, UserDict, UserList, defaultdict, deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from functools import cached_property
 from types import MappingProxyType
 from typing import Any, ClassVar, NamedTuple
 
@@ -1015,3 +1016,18 @@ def test_the_list_of_a_relationship_of_sqlalchemy_is_not_filled_again():
 
     assert copied([tags])[0] is tags
     assert not stored
+
+
+def test_the_copy_of_a_list_does_not_get_a_cached_property_that_its_class_leaves_out():
+    class Watched(list):  # as a `MutableList` of SQLAlchemy
+        @cached_property
+        def owners(self):
+            return []
+
+        def __reduce_ex__(self, protocol):
+            return Watched, (list(self),)
+
+    message = Watched([1])
+    message.owners.append("row")
+
+    assert copied(message).owners == []
