@@ -96,8 +96,9 @@ class IdempotencyCache:
             else:
                 run.join(sender, deadline)
             return None
-        if len(self) >= self._count_max and not self._set_overdue_aside() and not self._make_room():
-            sender.fail(OverloadedError(f"{len(self)} requests with an idempotency key are running here already"))
+        running_count = len(self._running)
+        if running_count >= self._count_max and not self._set_overdue_aside():
+            sender.fail(OverloadedError(f"{running_count} requests with an idempotency key are running here already"))
             return None
         run = self._running[key] = _Run(self, key, sender, deadline, digest)
         return run
@@ -158,13 +159,10 @@ class IdempotencyCache:
             self._overdue[key] = self._running.pop(key)
         return bool(keys)
 
-    def _make_room(self) -> bool:
-        """Forget the run that has ended first. False if all are still going on."""
-        if not self._ended:
-            return False
+    def _make_room(self) -> None:
+        """Forget the run that has ended first."""
         run = self._ended.pop(next(iter(self._ended)))
         self._bytes -= run.size
-        return True
 
 
 class _Run(ReplyTo):

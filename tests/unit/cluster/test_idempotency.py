@@ -169,7 +169,24 @@ def test_of_too_many_large_answers_the_oldest_are_only_known_to_have_run(book, m
     assert second.got == b"123456"
 
 
+def test_calls_that_have_not_ended_take_no_room_from_remembered_answers(book):
+    for key in ("oldest", "older", "newest"):
+        book.enter(key, Caller()).reply(key)
+    book.enter("running", Caller())
+    book.enter("running too", Caller())
+
+    assert book.enter("older", again := Caller()) is None
+    assert again.got == "older"
+
+
 def test_the_oldest_ended_run_makes_room(book):
+    for key in ("oldest", "older", "newest"):
+        book.enter(key, Caller()).reply(key)
+
+    assert book.enter("oldest", Caller()) is not None
+
+
+def test_only_so_many_calls_run_at_once(book):
     book.enter("running", Caller())
     book.enter("ended", Caller()).reply("done")
 
