@@ -23,7 +23,7 @@ from collections import OrderedDict, deque
 from collections.abc import Callable, MutableMapping, Sequence
 from enum import Enum
 from hashlib import sha256
-from typing import Any, Final
+from typing import Any, Final, cast
 from weakref import WeakValueDictionary
 
 import msgspec
@@ -52,7 +52,7 @@ class IdempotencyCache:
 
     __slots__ = (
         "_bytes", "_call_later", "_count_max", "_ended", "_now", "_overdue", "_running", "_timer", "copy",
-        "new_future", "ttl_s",
+        "is_closed", "new_future", "ttl_s",
     )  # fmt: skip
 
     def __init__(
@@ -78,6 +78,7 @@ class IdempotencyCache:
         self._ended: dict[str, _Run] = {}
         """Requests that were answered, in the order in which they have ended."""
         self._bytes = 0
+        self.is_closed = False
 
     def enter(
         self, key: str, sender: ReplyTo, deadline: float | None = None, digest: bytes | str | None = None
@@ -100,7 +101,9 @@ class IdempotencyCache:
         if running_count >= self._count_max and not self._set_overdue_aside():
             sender.fail(OverloadedError(f"{running_count} requests with an idempotency key are running here already"))
             return None
-        run = self._running[key] = _Run(self, key, sender, deadline, digest)
+        # One run around the other would make each look at the callers longer, with each activation.
+        is_taken_over = type(sender) is _Run and sender.move_to(self, key)
+        run = self._running[key] = cast("_Run", sender) if is_taken_over else _Run(self, key, sender, deadline, digest)
         return run
 
     def ended(self, run: _Run, *, is_remembered: bool) -> None:
@@ -128,6 +131,7 @@ class IdempotencyCache:
 
     def close(self) -> None:
         """Forget everything, because the activation has ended."""
+        self.is_closed = True
         if self._timer is not None:
             self._timer.cancel()
 
@@ -195,6 +199,13 @@ class _Run(ReplyTo):
         self._error: DbgrainsError | None = None
         self._by_pid: Future | None = None
         """Takes an answer that is sent to `pid()`."""
+
+    def move_to(self, book: IdempotencyCache, key: str) -> bool:
+        """Become a run of the next activation, if this is the run of `key` that an ended one has left waiting."""
+        if self.key != key or self.ended_at or not self._book.is_closed:
+            return False
+        self._book = book
+        return True
 
     def join(self, sender: ReplyTo, deadline: float | None) -> None:
         if not self.ended_at:

@@ -210,6 +210,20 @@ def test_runs_that_are_never_answered_make_room_when_their_callers_have_been_gon
     assert joined.got is None
 
 
+def test_a_call_may_wait_while_thousands_of_activations_end(book):
+    run = book.enter("k", caller := Caller())
+    for _ in range(2_000):
+        book.close()
+        book = Book()
+        run = book.enter("k", run)
+
+    assert not run.abandoned
+    run.reply("done")
+
+    assert book.enter("k", again := Caller()) is None
+    assert (caller.got, again.got) == ("done", "done")
+
+
 def test_a_long_run_is_not_forgotten_to_make_room_for_many_short_ones():
     book = Book(count_max=4)
     run = book.enter("long", Caller(), 5.0)
