@@ -397,7 +397,9 @@ def deliver(item: Queued, cell: GrainCell, config: ClusterConfig) -> None:
                 cell.system.copy_to_travel,
             )
         digest = message.digest() if isinstance(message, CallMessage) else headers.get(DIGEST_HEADER)
-        sender = cache.enter(key, sender, deadline, digest)
+        box = cell.box
+        queued_count = 0 if box is None else len(box) + len(box.line or ())
+        sender = cache.enter(key, sender, deadline, digest, queued_count)
         if sender is None:
             return
         deadline = None  # a later request with this key may wait longer

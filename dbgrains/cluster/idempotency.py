@@ -81,13 +81,21 @@ class IdempotencyCache:
         self.is_closed = False
 
     def enter(
-        self, key: str, sender: ReplyTo, deadline: float | None = None, digest: bytes | str | None = None
+        self,
+        key: str,
+        sender: ReplyTo,
+        deadline: float | None = None,
+        digest: bytes | str | None = None,
+        queued_count: int = 0,
     ) -> ReplyTo | None:
         """Return the receiver for the answer of a new run; None if no run is needed.
 
         None: `sender` was answered, or waits for a run that is going on. The caller posts a new run without a deadline,
         because later requests with the same key may wait longer. The run is `abandoned` when the deadlines of all its
         callers have passed, and then need not start. `digest` is that of the call with its arguments.
+
+        `queued_count` messages wait for the activation. They don't count as running: the mailbox and its line bound
+        them, and keep their order.
         """
         self._forget_old()
         run = self._running.get(key) or self._ended.get(key) or self._overdue.get(key)
@@ -97,7 +105,7 @@ class IdempotencyCache:
             else:
                 run.join(sender, deadline)
             return None
-        running_count = len(self._running)
+        running_count = len(self._running) - queued_count
         if running_count >= self._count_max and not self._set_overdue_aside():
             sender.fail(OverloadedError(f"{running_count} requests with an idempotency key are running here already"))
             return None
