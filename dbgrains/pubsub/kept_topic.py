@@ -183,6 +183,8 @@ class KeptTopic:
         self._saver: asyncio.Task[None] | None = None
         self._hurries = asyncio.Event()
         self._under_way: dict[int, UnderWay] = {}
+        self._left_open: dict[int, UnderWay] = {}
+        """Deliveries to at-most-once subscribers that were under way when the topic ended. None is repeated."""
         self._last_delivery_id = 0
         self._trims_at = 0.0
         self._trimmer: asyncio.Task[None] | None = None
@@ -740,6 +742,8 @@ class KeptTopic:
 
     def delivery_failed(self, number: int, error: DbgrainsError) -> None:
         """End a delivery that did not arrive, or about which no report came."""
+        if (left_open := self._left_open.pop(number, None)) is not None:  # its process can't count what it has not got
+            left_open.reader.report_lost(left_open.first, left_open.count)
         under_way = self._under_way.get(number)
         if under_way is not None and not under_way.ended.done():
             under_way.ended.set_exception(error)
@@ -871,6 +875,7 @@ class KeptTopic:
             if under_way.ended.cancel() and under_way.count and not reader.ordered:
                 if place == LOCAL or self._runtime.is_connected(place):
                     notices.add(place, number, (0,))
+                    self._left_open[number] = under_way
                 else:
                     reader.report_lost(under_way.first, under_way.count)
         notices.send()

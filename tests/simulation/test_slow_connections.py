@@ -43,6 +43,7 @@ def play(
             await member.process.run(member.cluster.publisher().publish(topic, str(number).ljust(size)))
         runtime = member.cluster.pubsub._runtime
         if leaves:
+            await simulation.until(lambda: sum(runtime._bytes_on_the_way.values()) > sizes[0])
             await member.leave()
         await simulation.sleep(sum(sizes) / BYTES_PER_S + 5)
         assert not runtime._bytes_on_the_way
@@ -74,3 +75,7 @@ def test_what_has_not_arrived_when_the_member_of_its_topic_has_left_is_reported(
 
     assert failed >= 100 - len(got) > 0
     assert "topic messages not delivered" in caplog.text
+
+
+def test_a_kept_message_that_has_not_arrived_when_the_member_of_its_topic_has_left_is_reported():
+    assert play("kept", "at_most_once", [1_500_000], TopicsConfig(), leaves=True) == ([], 1)
