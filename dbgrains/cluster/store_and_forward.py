@@ -103,7 +103,7 @@ class StoreAndForward:
         receiver = kind, identity
         follows_others = receiver in self._counts and not self._holds(receiver, may_wait)
         if follows_others:
-            self._mark(receiver, message, headers)
+            self._mark(receiver, headers)
         task = self._begin(kind, call)
         try:
             if follows_others:
@@ -112,7 +112,7 @@ class StoreAndForward:
             else:
                 await self._accepted(task, receiver, may_wait)
             if not task.done() and self._counts.get(receiver, 0) < self._count_max:
-                self._mark(receiver, message, headers)  # for the next attempt, if this one doesn't find the receiver
+                self._mark(receiver, headers)  # for the next attempt, if this one doesn't find the receiver
                 self._store(receiver, message, task)
                 self.told[task] = kind
                 return None
@@ -129,17 +129,17 @@ class StoreAndForward:
         """Run `call` without a caller: the message was accepted before, and its receiver has ended since."""
         self._store((kind, identity), message, self._begin(kind, call))
 
-    def _mark(self, receiver: tuple[str, str], message: object, headers: GatedHeaders) -> None:
-        """Let a call that is stored for an absent receiver wait for room there as long as it takes."""
+    def _mark(self, receiver: tuple[str, str], headers: GatedHeaders) -> None:
+        """Let a call that is stored for an absent receiver be accepted there, also without room."""
         is_stored = self._counts.get(receiver, 0) < self._count_max
-        if is_stored and isinstance(message, CallMessage) and not self._shows_life(receiver):
+        if is_stored and not self._shows_life(receiver):
             headers.add_late(SENT_ON_HEADER, "1")
 
     def _begin(self, kind: str, call: Coroutine[Any, Any, Any]) -> asyncio.Task[_Outcome]:
         return self._tasks.begin(_outcome_of(call), f"dbgrains one-way call to {kind}")
 
     def _store(self, receiver: tuple[str, str], message: object, task: asyncio.Task[_Outcome]) -> None:
-        self._counts[receiver] = self._counts.get(receiver, 0) + 1
+        self._counts[receiver] = self._counts.get(receiver, 0) + _count_of(message)
         task.add_done_callback(partial(self._ended, receiver, message))
 
     def _accepted(
@@ -200,7 +200,7 @@ class StoreAndForward:
 
     def _ended(self, receiver: tuple[str, str], message: object, task: asyncio.Task[_Outcome]) -> None:
         self.told.pop(task, None)
-        self._counts[receiver] -= 1
+        self._counts[receiver] -= _count_of(message)
         if not self._counts[receiver]:
             del self._counts[receiver]
         error = RequestCancelledError("its member has left") if task.cancelled() else task.result()[1]
@@ -235,6 +235,11 @@ def with_left_behind_marked(parked: Sequence[Queued]) -> Sequence[Queued]:
         (message, sender, with_header(headers, SENT_ON_HEADER, "1") if _is_one_way(message) else headers, deadline)
         for message, sender, headers, deadline in parked
     ]
+
+
+def _count_of(message: object) -> int:
+    """The room that a stored call takes at its receiver: a publish may have many messages."""
+    return getattr(message, "__dbgrains_count__", 1)
 
 
 def _is_one_way(message: object) -> bool:

@@ -233,7 +233,10 @@ class Backlog(FailureReports):
 
     @property
     def next_fits(self) -> bool:
-        """True if the fastest subscriber has room for the backlog and the publish that has waited longest."""
+        """True if the fastest subscriber has room for the backlog and the publish that has waited longest.
+        False if none waits."""
+        if not self._publishers:
+            return False
         config, content = self._config, next(iter(self._publishers)).publish.content
         count_max = min(config.subscriber_queue_max, config.redelivery_count_max)
         bytes_max = min(config.subscriber_queue_bytes_max, config.redelivery_bytes_max)

@@ -25,6 +25,7 @@ from typing import TYPE_CHECKING, Final
 from dbgrains.actor.pid import PID
 from dbgrains.actor.process import CHAIN_HEADER, Headers, ReplyTo
 from dbgrains.errors import ConnectionLostError, DbgrainsError, RequestTimeoutError
+from dbgrains.grains.turns import SENT_ON_HEADER
 from dbgrains.pubsub.backlog import Backlog, BatchSlice, PublishedBatch
 from dbgrains.pubsub.liveness import SubscriberLiveness
 from dbgrains.pubsub.losses import EndNotices
@@ -86,8 +87,17 @@ class FanOut:
     def publish(
         self, publish: Publish, sender: ReplyTo | None, headers: Headers, until: float | None
     ) -> Published | None:
-        """Take a publish in the topic's turn, and return its answer. None: `sender` gets the answer later."""
-        return self.backlog.publish(publish, sender, headers.get(CHAIN_HEADER), until)
+        """Take a publish in the topic's turn, and return its answer. None: `sender` gets the answer later.
+
+        One that has stayed behind its grain moves the line on, also without room: that grain could not be held back.
+        """
+        backlog = self.backlog
+        answer = backlog.publish(publish, sender, headers.get(CHAIN_HEADER), until)
+        if SENT_ON_HEADER in headers:
+            for _ in range(2):  # one more, for those that were sent before their grains went on
+                if backlog.next_fits:
+                    backlog.accept_next()
+        return answer
 
     @property
     def by_key(self) -> Mapping[str, Subscriber]:

@@ -257,6 +257,10 @@ class Publish:
     content: Content
     wait_delivered: bool = False
 
+    @property
+    def __dbgrains_count__(self) -> int:
+        return len(self.content)
+
 
 @dataclass(frozen=True, slots=True)
 class Published:

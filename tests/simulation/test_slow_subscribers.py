@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine
+from contextlib import suppress
 from datetime import timedelta
 from typing import Any
 
@@ -15,6 +16,7 @@ from dbgrains import (
     Grain,
     PublishingErrorDecision,
     RemoteConfig,
+    RequestError,
     Topics,
     TopicsConfig,
     oneway,
@@ -438,3 +440,51 @@ def test_a_message_is_no_dead_letter_because_its_grain_has_often_ended_before_it
     keep = {"kept": timedelta(days=1)}
     stage = Stage(kinds=lambda _: [User], config=ClusterConfig(), extensions=lambda _: [Topics(keep=keep)])
     Simulation(stage, seed=seed).run(story)
+
+
+@pytest.mark.parametrize("batch", [1, 10])
+def test_a_grain_loses_no_publish_because_the_member_of_a_full_topic_stands_still_for_a_moment(seed: int, batch: int):
+    got: list[int] = []
+    published: list[int] = []
+
+    async def handler(context: Any) -> None:
+        await asyncio.sleep(0.2)
+        got.append(context.message)
+
+    class Source(Grain):
+        async def start(self) -> None:
+            pass
+
+        @oneway
+        async def work(self) -> None:
+            for first in range(0, 300, batch):
+                with suppress(RequestError):
+                    await self.context.cluster.publisher().publish_batch("news", range(first, first + batch))
+                    published.extend(range(first, first + batch))
+
+    async def story(simulation: Simulation) -> None:
+        await simulation.open_database()
+        members = [await simulation.add_member(name) for name in "ab"]
+        await members[0].process.run(members[0].cluster.subscribe("news", handler))
+        owner = simulation.owner("news", "dbgrains.topic")
+        for name in map(str, range(100)):
+            source = owner.cluster.grain(Source, name)
+            await owner.process.run(source.start())
+            if simulation.owner(name, "source") is not owner:
+                break
+        await owner.process.run(source.work())
+        await simulation.sleep(1)
+        owner.pause(0.7)
+        await simulation.sleep(65)
+
+    topics = TopicsConfig(backlog_count_max=20, batch_count_max=10, subscriber_queue_max=150, redelivery_count_max=150)
+    stage = Stage(
+        kinds=lambda _: [Source],
+        config=ClusterConfig(mailbox_count_max=100),
+        links=RemoteConfig(),
+        extensions=lambda _: [Topics(config=topics)],
+    )
+    Simulation(stage, seed=seed).run(story)
+
+    assert len(published) > 200
+    assert [number for number in got if number in published] == published

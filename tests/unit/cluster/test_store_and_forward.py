@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from dbgrains.actor.dead_letter import DeadLetter
+from dbgrains.actor.gate import GatedHeaders
 from dbgrains.actor.system import ActorSystem
 from dbgrains.cluster.store_and_forward import StoreAndForward
 from dbgrains.errors import GrainError, NoMemberForKindError
@@ -42,7 +43,7 @@ class Calls:
         return "accepted"
 
     def tell(self, identity: str, number: int = 0) -> Any:
-        return self.stored.send("user", identity, number, self._call(identity, number), {}, lambda: True)
+        return self.stored.send("user", identity, number, self._call(identity, number), GatedHeaders(), lambda: True)
 
 
 @pytest.fixture
