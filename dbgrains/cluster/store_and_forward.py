@@ -8,7 +8,7 @@ makes them only while their receiver is there:
     it has no room, and shows life            the caller waits, as for a receiver on its own member
     it has no place, or says nothing          the call stays here, and the caller goes on
     others are stored for such a receiver     the call waits behind them, and the caller goes on at once
-    `mailbox_count_max` of them wait          the caller waits for its own call, until the deadline of that
+    too many of them wait, or too large ones  the caller waits for its own call, until the deadline of that
 
 A receiver shows life when its member says that it is active; that answer doesn't pass through the mailbox.
 
@@ -26,13 +26,16 @@ from functools import partial
 from math import inf
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
+from msgspec.structs import astuple
+
 from dbgrains.actor.failure_text import summary_of
 from dbgrains.actor.gate import GatedHeaders, with_header
 from dbgrains.actor.task_set import TaskSet
+from dbgrains.actor.waiting_line import held_bytes
 from dbgrains.cluster.call import Activate
 from dbgrains.cluster.pid_cache import place_name
 from dbgrains.errors import DbgrainsError, RequestCancelledError, RequestError
-from dbgrains.grains.method import CallMessage
+from dbgrains.grains.method import CallMessage, SharedCall
 from dbgrains.grains.turns import SENT_ON_HEADER
 from dbgrains.logger import get_logger
 
@@ -49,6 +52,10 @@ than a member needs to be replaced."""
 
 PROBE_INTERVAL_S: Final = 0.1
 """Time after which a receiver that has not accepted a call is asked for a sign of life, and asked again."""
+
+SILENT_BYTES_MAX: Final = 512 * 1024
+"""Size of the calls that are stored for a receiver that only says nothing. Its sign of life may wait behind them on a
+slow connection, and more would not arrive in their time."""
 
 _Outcome: TypeAlias = tuple[Any, Exception | None]
 
@@ -79,6 +86,7 @@ class StoreAndForward:
         self._late: set[tuple[str, str]] = set()
         """Receivers for which a caller had waited `PROBE_INTERVAL_S` at the last look."""
         self._counts: dict[tuple[str, str], int] = {}
+        self._sizes: dict[tuple[str, str], int] = {}
         self._tasks = TaskSet(log)
         self.told: dict[asyncio.Task[_Outcome], str] = {}
         """Stored calls that grains of this member have made, with the kinds of their receivers."""
@@ -111,7 +119,7 @@ class StoreAndForward:
                 await asyncio.sleep(0)  # a turn that makes thousands of calls lets others go on
             else:
                 await self._accepted(task, receiver, may_wait)
-            if not task.done() and self._counts.get(receiver, 0) < self._count_max:
+            if not task.done() and self._has_room(receiver):
                 self._mark(receiver, headers)  # for the next attempt, if this one doesn't find the receiver
                 self._store(receiver, message, task)
                 self.told[task] = kind
@@ -129,17 +137,23 @@ class StoreAndForward:
         """Run `call` without a caller: the message was accepted before, and its receiver has ended since."""
         self._store((kind, identity), message, self._begin(kind, call))
 
+    def _has_room(self, receiver: tuple[str, str]) -> bool:
+        is_small = self._sizes.get(receiver, 0) < SILENT_BYTES_MAX
+        fits = is_small or self._shows_life(receiver) or self._is_away(*receiver)
+        return fits and self._counts.get(receiver, 0) < self._count_max
+
     def _mark(self, receiver: tuple[str, str], headers: GatedHeaders) -> None:
         """Let a call that is stored for an absent receiver be accepted there, also without room."""
-        is_stored = self._counts.get(receiver, 0) < self._count_max
-        if is_stored and not self._shows_life(receiver):
+        if self._has_room(receiver) and not self._shows_life(receiver):
             headers.add_late(SENT_ON_HEADER, "1")
 
     def _begin(self, kind: str, call: Coroutine[Any, Any, Any]) -> asyncio.Task[_Outcome]:
         return self._tasks.begin(_outcome_of(call), f"dbgrains one-way call to {kind}")
 
     def _store(self, receiver: tuple[str, str], message: object, task: asyncio.Task[_Outcome]) -> None:
-        self._counts[receiver] = self._counts.get(receiver, 0) + _count_of(message)
+        count, size = _room_of(message)
+        self._counts[receiver] = self._counts.get(receiver, 0) + count
+        self._sizes[receiver] = self._sizes.get(receiver, 0) + size
         task.add_done_callback(partial(self._ended, receiver, message))
 
     def _accepted(
@@ -200,9 +214,11 @@ class StoreAndForward:
 
     def _ended(self, receiver: tuple[str, str], message: object, task: asyncio.Task[_Outcome]) -> None:
         self.told.pop(task, None)
-        self._counts[receiver] -= _count_of(message)
+        count, size = _room_of(message)
+        self._counts[receiver] -= count
+        self._sizes[receiver] -= size
         if not self._counts[receiver]:
-            del self._counts[receiver]
+            del self._counts[receiver], self._sizes[receiver]
         error = RequestCancelledError("its member has left") if task.cancelled() else task.result()[1]
         if error is not None:
             if not isinstance(error, DbgrainsError):
@@ -237,9 +253,12 @@ def with_left_behind_marked(parked: Sequence[Queued]) -> Sequence[Queued]:
     ]
 
 
-def _count_of(message: object) -> int:
-    """The room that a stored call takes at its receiver: a publish may have many messages."""
-    return getattr(message, "__dbgrains_count__", 1)
+def _room_of(message: object) -> tuple[int, int]:
+    """The messages in a stored call, of which a publish may have many, and about their bytes."""
+    if isinstance(message, SharedCall):
+        return 1, sum(len(argument) for argument in astuple(message) if isinstance(argument, str | bytes))
+    room: tuple[int, int] = getattr(message, "__dbgrains_room__", (1, held_bytes(message)))
+    return room
 
 
 def _is_one_way(message: object) -> bool:

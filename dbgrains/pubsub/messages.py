@@ -258,8 +258,9 @@ class Publish:
     wait_delivered: bool = False
 
     @property
-    def __dbgrains_count__(self) -> int:
-        return len(self.content)
+    def __dbgrains_room__(self) -> tuple[int, int]:
+        """Messages and bytes, for the bounds of calls that stay behind their grains."""
+        return len(self.content), self.content.size_bytes
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,4 +1,4 @@
-"""Healthy subscribers in a client whose connection is slow."""
+"""Healthy subscribers and grains in a process whose connection is slow."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from dbgrains import ClusterConfig, RemoteConfig, Topics, TopicsConfig
+from dbgrains import ClusterConfig, Grain, RemoteConfig, Topics, TopicsConfig, oneway
 from dbgrains.testing.simulation import network
 from dbgrains.testing.simulation.simulation import Simulation, Stage
 
@@ -15,11 +15,11 @@ BYTES_PER_S = 125_000
 
 
 @pytest.fixture(autouse=True)
-def slow_client(monkeypatch: pytest.MonkeyPatch) -> None:
+def slow_connections(monkeypatch: pytest.MonkeyPatch) -> None:
     deliver = network._End.deliver
 
     def deliver_slowly(end: Any, frame: bytes | None) -> None:
-        if end.process.name == "client" and frame:
+        if end.process.name in ("client", "far") and frame:
             end._last_arrival = max(end._last_arrival, end._link.network.timeline.now) + len(frame) / BYTES_PER_S
         deliver(end, frame)
 
@@ -79,3 +79,29 @@ def test_what_has_not_arrived_when_the_member_of_its_topic_has_left_is_reported(
 
 def test_a_kept_message_that_has_not_arrived_when_the_member_of_its_topic_has_left_is_reported():
     assert play("kept", "at_most_once", [1_500_000], TopicsConfig(), leaves=True) == ([], 1)
+
+
+def test_a_grain_loses_no_large_one_way_call_on_a_slow_connection():
+    got: list[int] = []
+
+    class Archive(Grain):
+        @oneway
+        async def keep(self, text: str) -> None:
+            got.append(int(text))
+
+    class Scanner(Grain):
+        async def scan(self) -> None:
+            for number in range(100):
+                await self.context.grain(Archive, "all").keep(str(number).ljust(50_000))
+
+    async def story(simulation: Simulation) -> None:
+        await simulation.open_database()
+        await simulation.add_member("far")
+        near = await simulation.add_member("near")
+        await near.process.run(near.cluster.grain(Scanner, "s", timeout=100).scan())
+        await simulation.sleep(60)
+
+    kinds = [[Archive], [Scanner]]  # of one member after the other
+    Simulation(Stage(kinds=lambda _: kinds.pop(0), config=ClusterConfig(), links=RemoteConfig())).run(story)
+
+    assert got == list(range(100))
