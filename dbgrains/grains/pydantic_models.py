@@ -441,7 +441,18 @@ def _restore_row(row: Any, plain: Mapping[Any, Any]) -> None:
     for name, keys in _keys_of(row.__class__):
         with suppress(Exception):  # the sender's row was not validated either, and may not fit its annotations
             if row.__dict__[name] == plain[keys[0]]:
-                setattr(row, name, _reader_of(row.__class__, name).validate_python(plain[keys[0]], strict=False))
+                [value] = _row_reader_of(row.__class__, name).validate_python([plain[keys[0]]], strict=False)
+                setattr(row, name, value)
+
+
+@lru_cache(maxsize=4096)
+def _row_reader_of(cls: Any, name: str) -> Any:
+    """Reads a list of values of the field, because pydantic takes no settings for a type that is a model."""
+    from pydantic import TypeAdapter
+
+    config: Any = {key: one for key, one in cls.model_config.items() if key in ("use_enum_values", "val_json_bytes")}
+    kind: Any = list
+    return TypeAdapter(kind[cls.model_fields[name].annotation], config=config)
 
 
 def _restore_dataclass(value: Any, plain: Mapping[str, Any]) -> None:

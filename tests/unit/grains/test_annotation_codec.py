@@ -678,3 +678,26 @@ def test_a_row_whose_constructor_validates_nothing_arrives_with_the_types_of_its
     assert codec.decode(codec.encode(page)) == page
     assert model_from_json(Page, model_as_json(page)) == page
     assert model_from_json(Row, model_as_json(row)) == row
+
+
+def test_a_row_arrives_with_its_enums_and_bytes_as_the_settings_of_its_class_say():
+    class Status(enum.Enum):
+        PAID = "paid"
+
+    class Line(pydantic.BaseModel):
+        price: Decimal
+
+    class Row(pydantic.BaseModel, use_enum_values=True, val_json_bytes="base64"):
+        status: Status
+        digest: bytes
+        line: Line
+
+        def __init__(self, **values):  # as in SQLModel
+            self.__setstate__(self.model_construct(**values).__getstate__())
+            self.__dict__["_sa_instance_state"] = None
+
+    Row._sa_class_manager = None
+    row, codec = Row(status="paid", digest=b"\xff", line=Line(price=1)), AnnotationCodec(Row)
+
+    assert codec.decode(codec.encode(row)) == row
+    assert model_from_json(Row, model_as_json(row)) == row
