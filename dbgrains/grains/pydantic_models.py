@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import dataclasses
 import typing
+from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import lru_cache
@@ -429,7 +430,7 @@ def restore_not_set(value: Any, plain: Any, in_dataclasses: bool) -> None:
         elif in_dataclasses and dataclasses.is_dataclass(value):
             _restore_dataclass(value, plain)
     elif isinstance(plain, list):
-        if isinstance(value, list | tuple):
+        if isinstance(value, list | tuple | deque):
             for inner, plain_inner in zip(value, plain, strict=False):
                 restore_not_set(inner, plain_inner, in_dataclasses)
         elif getattr(value, "__pydantic_root_model__", False):

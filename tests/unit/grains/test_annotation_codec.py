@@ -701,3 +701,15 @@ def test_a_row_arrives_with_its_enums_and_bytes_as_the_settings_of_its_class_say
 
     assert codec.decode(codec.encode(row)) == row
     assert model_from_json(Row, model_as_json(row)) == row
+
+
+def test_models_in_a_deque_of_a_model_arrive_with_their_fields_not_set():
+    class Line(pydantic.BaseModel):
+        id: uuid.UUID = pydantic.Field(default_factory=uuid.uuid4)
+
+    class Queue(pydantic.BaseModel):
+        lines: deque[Line]
+
+    arrived = model_from_json(Queue, model_as_json(Queue(lines=[Line()])))
+
+    assert arrived.lines[0].model_fields_set == set()
