@@ -119,6 +119,10 @@ class StoreAndForward:
                 await asyncio.sleep(0)  # a turn that makes thousands of calls lets others go on
             else:
                 await self._accepted(task, receiver, may_wait)
+            if self._is_too_large(receiver):
+                # A lost receiver is known to be away only between two attempts to reach it.
+                while not (task.done() or self._is_away(kind, identity)):
+                    await self._accepted(task, receiver, may_wait)
             if not task.done() and self._has_room(receiver):
                 self._mark(receiver, headers)  # for the next attempt, if this one doesn't find the receiver
                 self._store(receiver, message, task)
@@ -138,9 +142,12 @@ class StoreAndForward:
         self._store((kind, identity), message, self._begin(kind, call))
 
     def _has_room(self, receiver: tuple[str, str]) -> bool:
+        return not self._is_too_large(receiver) and self._counts.get(receiver, 0) < self._count_max
+
+    def _is_too_large(self, receiver: tuple[str, str]) -> bool:
+        """True if the receiver only says nothing, and `SILENT_BYTES_MAX` are stored for it."""
         is_small = self._sizes.get(receiver, 0) < SILENT_BYTES_MAX
-        fits = is_small or self._shows_life(receiver) or self._is_away(*receiver)
-        return fits and self._counts.get(receiver, 0) < self._count_max
+        return not (is_small or self._shows_life(receiver) or self._is_away(*receiver))
 
     def _mark(self, receiver: tuple[str, str], headers: GatedHeaders) -> None:
         """Let a call that is stored for an absent receiver be accepted there, also without room."""

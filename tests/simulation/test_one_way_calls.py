@@ -245,3 +245,39 @@ def test_a_last_member_does_not_stay_for_calls_whose_grains_it_starts_no_more(se
         return simulation.now - began
 
     assert Simulation(Stage(kinds=lambda _: [Player], config=ClusterConfig()), seed=seed).run(story) < 3
+
+
+def test_large_calls_to_a_killed_member_hold_no_turn(seed):
+    kept = []
+
+    class Archive(Grain):
+        @oneway
+        async def keep(self, number: int, page: bytes) -> None:
+            kept.append(number)
+
+    class Scanner(Grain):
+        async def scan(self, numbers: list[int]) -> float:
+            longest_s, loop = 0.0, asyncio.get_running_loop()
+            for number in numbers:
+                began = loop.time()
+                await self.context.grain(Archive, "all").keep(number, bytes(200_000))
+                longest_s = max(longest_s, loop.time() - began)
+                await asyncio.sleep(0.002)
+            return longest_s
+
+    async def story(simulation):
+        await simulation.open_database()
+        members = [await simulation.add_member(name) for name in "abc"]
+        await simulation.sleep(2)
+        scanner = members[2].cluster.grain(Scanner, "s", timeout=60)
+        await members[2].process.run(scanner.scan([0]))
+        simulation.owner("all", "archive").crash()
+        await simulation.sleep(0.1)
+
+        assert await members[2].process.run(scanner.scan(list(range(1, 200)))) < 0.3
+        await simulation.until(lambda: len(kept) == 200)
+
+    kinds = [[Archive], [Archive], [Scanner]]  # of one member after the other
+    Simulation(Stage(kinds=lambda _: kinds.pop(0), config=ClusterConfig()), seed=seed).run(story)
+
+    assert kept == list(range(200))
