@@ -26,8 +26,6 @@ from functools import partial
 from math import inf
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
-from msgspec.structs import astuple
-
 from dbgrains.actor.failure_text import summary_of
 from dbgrains.actor.gate import GatedHeaders, with_header
 from dbgrains.actor.task_set import TaskSet
@@ -161,7 +159,7 @@ class StoreAndForward:
         count, size = _room_of(message)
         self._counts[receiver] = self._counts.get(receiver, 0) + count
         self._sizes[receiver] = self._sizes.get(receiver, 0) + size
-        task.add_done_callback(partial(self._ended, receiver, message))
+        task.add_done_callback(partial(self._ended, receiver, message, count, size))
 
     def _accepted(
         self, task: asyncio.Task[_Outcome], receiver: tuple[str, str], may_wait: Callable[[], bool]
@@ -219,9 +217,10 @@ class StoreAndForward:
             del self._answered_at[receiver]
             self._sinks.discard(receiver)
 
-    def _ended(self, receiver: tuple[str, str], message: object, task: asyncio.Task[_Outcome]) -> None:
+    def _ended(
+        self, receiver: tuple[str, str], message: object, count: int, size: int, task: asyncio.Task[_Outcome]
+    ) -> None:
         self.told.pop(task, None)
-        count, size = _room_of(message)
         self._counts[receiver] -= count
         self._sizes[receiver] -= size
         if not self._counts[receiver]:
@@ -263,7 +262,8 @@ def with_left_behind_marked(parked: Sequence[Queued]) -> Sequence[Queued]:
 def _room_of(message: object) -> tuple[int, int]:
     """The messages in a stored call, of which a publish may have many, and about their bytes."""
     if isinstance(message, SharedCall):
-        return 1, sum(len(argument) for argument in astuple(message) if isinstance(argument, str | bytes))
+        with suppress(DbgrainsError):  # the call itself fails, if it has to travel
+            return 1, len(message.method.payload_of(message))
     room: tuple[int, int] = getattr(message, "__dbgrains_room__", (1, held_bytes(message)))
     return room
 

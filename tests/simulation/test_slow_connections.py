@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any
 
@@ -81,18 +82,23 @@ def test_a_kept_message_that_has_not_arrived_when_the_member_of_its_topic_has_le
     assert play("kept", "at_most_once", [1_500_000], TopicsConfig(), leaves=True) == ([], 1)
 
 
+@dataclass(frozen=True)
+class Page:
+    text: str
+
+
 def test_a_grain_loses_no_large_one_way_call_on_a_slow_connection():
     got: list[int] = []
 
     class Archive(Grain):
         @oneway
-        async def keep(self, text: str) -> None:
-            got.append(int(text))
+        async def keep(self, page: Page) -> None:
+            got.append(int(page.text))
 
     class Scanner(Grain):
         async def scan(self) -> None:
             for number in range(100):
-                await self.context.grain(Archive, "all").keep(str(number).ljust(50_000))
+                await self.context.grain(Archive, "all").keep(Page(str(number).ljust(50_000)))
 
     async def story(simulation: Simulation) -> None:
         await simulation.open_database()
