@@ -269,7 +269,9 @@ def _room_of(message: object) -> tuple[int, int]:
 
 
 def _is_one_way(message: object) -> bool:
-    return isinstance(message, CallMessage) and message.method.oneway
+    if isinstance(message, CallMessage):
+        return message.method.oneway
+    return getattr(message, "__dbgrains_oneway__", False)
 
 
 def _release(caller: asyncio.Future[None], _: object = None) -> None:

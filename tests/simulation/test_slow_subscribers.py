@@ -23,6 +23,7 @@ from dbgrains import (
 )
 from dbgrains.actor.props import Props
 from dbgrains.actor.router import ConsistentHash, pool
+from dbgrains.pubsub.topic import TopicActor
 from dbgrains.testing.simulation.simulation import Simulation, Stage
 
 SMALL = TopicsConfig(backlog_count_max=100, batch_count_max=100, subscriber_timeout_s=3600.0)
@@ -488,3 +489,39 @@ def test_a_grain_loses_no_publish_because_the_member_of_a_full_topic_stands_stil
 
     assert len(published) > 200
     assert [number for number in got if number in published] == published
+
+
+def test_grains_lose_no_publish_because_their_topic_starts_slowly_and_is_full_then(
+    seed: int, monkeypatch: pytest.MonkeyPatch
+):
+    got: list[int] = []
+    start = TopicActor._start
+
+    async def start_slowly(topic: TopicActor, context: Any) -> None:
+        await asyncio.sleep(2)
+        await start(topic, context)
+
+    class User(Grain):
+        async def on_receive(self, number: int) -> None:
+            await asyncio.sleep(1)
+            got.append(number)
+
+    class Source(Grain):
+        async def work(self, number: int) -> None:
+            await self.context.cluster.publisher().publish("news", number)
+
+    async def story(simulation: Simulation) -> None:
+        await simulation.open_database()
+        first = await simulation.add_member("a")
+        await first.process.run(first.cluster.subscribe("news", first.cluster.grain(User, "ada")))
+        await first.leave()
+        monkeypatch.setattr(TopicActor, "_start", start_slowly)
+        member, *_ = [await simulation.add_member(name) for name in "bcd"]
+        await asyncio.gather(*(member.process.run(member.cluster.grain(Source, str(n)).work(n)) for n in range(40)))
+        await simulation.sleep(60)
+
+    topics = TopicsConfig(backlog_count_max=10, batch_count_max=10)
+    stage = Stage(kinds=lambda _: [User, Source], config=ClusterConfig(), extensions=lambda _: [Topics(config=topics)])
+    Simulation(stage, seed=seed).run(story)
+
+    assert sorted(got) == list(range(40))
