@@ -367,7 +367,8 @@ class PublishedBatch:
         """Subscribers that are not done, and were in a turn that waits for this batch; the publisher does not wait for
         them."""
         self.failures: list[DeliveryFailure] = []
-        self.failed = 0
+        self.failed: set[str] = set()
+        """Keys of the subscribers that did not handle everything. One may have several failures."""
 
     @property
     def awaited_by(self) -> str | None:
@@ -375,12 +376,13 @@ class PublishedBatch:
 
     def failed_for(self, failure: DeliveryFailure) -> None:
         """Note what one subscriber did not handle."""
-        self.failed += 1
+        self.failed.add(failure.subscriber)
         if len(self.failures) < FAILURES_MAX:
             self.failures.append(failure)
 
     def published(self, epoch: int) -> Published:
-        return Published(epoch, self.sequence, len(self.content), self.subscribers, tuple(self.failures), self.failed)
+        failures, failed = tuple(self.failures), len(self.failed)
+        return Published(epoch, self.sequence, len(self.content), self.subscribers, failures, failed)
 
     def __repr__(self) -> str:
         return f"PublishedBatch(#{self.sequence}, {len(self.content)} messages, left={self.left})"

@@ -525,3 +525,19 @@ def test_grains_lose_no_publish_because_their_topic_starts_slowly_and_is_full_th
     Simulation(stage, seed=seed).run(story)
 
     assert sorted(got) == list(range(40))
+
+
+@pytest.mark.parametrize("topic", ["news", "kept"])
+def test_a_subscriber_that_fails_on_several_messages_of_a_batch_counts_once(seed: int, topic: str):
+    results: list[Any] = []
+
+    async def handler(context: Any) -> None:
+        raise ValueError("no")
+
+    async def work(cluster: Any) -> None:
+        await cluster.subscribe(topic, handler, guarantee="at_least_once")
+        results.append(await cluster.publisher().publish_batch(topic, range(3), wait_for="delivered"))
+
+    play(seed, work, config=TopicsConfig(deliveries_max=1))
+
+    assert [(one.subscribers, one.failed, len(one.failures)) for one in results] == [(1, 1, 3)]
