@@ -156,6 +156,8 @@ class Backlog(FailureReports):
         self.pending_count = 0
         """Accepted messages that some subscriber has not finished."""
         self.is_closed = False
+        self.accepted_at = 0.0
+        """Time at which the last batch was accepted."""
         self._unfinished: OrderedDict[PublishedBatch, None] = OrderedDict()
         """Batches that are still ahead of the fastest subscriber, oldest first. These make the backlog full."""
         self._count = self._size_bytes = 0
@@ -191,6 +193,7 @@ class Backlog(FailureReports):
         content = publish.content
         count = len(content)
         batch = PublishedBatch(self.sequence + 1, content, len(self._subscribers), self._now())
+        self.accepted_at = batch.accepted_at
         self.sequence += count
         self.pending_count += count
         self._unfinished[batch] = None

@@ -43,6 +43,9 @@ if TYPE_CHECKING:
 REPORT_GRACE_S: Final = 2.0
 """Time after `subscriber_timeout_s` in which a report may still come. After that the delivery has failed."""
 
+HELD_MAX_S: Final = 60.0
+"""Time for which slow subscribers may hold all publishers while another subscriber has nothing to do."""
+
 DRAIN_POLL_S: Final = 0.01
 
 LEASE_POLL_S: Final = 0.5
@@ -379,7 +382,8 @@ class FanOut:
         yield from self.liveness.remove_gone()
         backlog, subscribers = self.backlog, self.by_key.values()
         is_wanted = backlog.holds_publishers and self._outgoing is None and any(map(self._is_free, subscribers))
-        if is_wanted and (backlog.next_fits or not any(map(self._is_working, subscribers))):
+        is_overdue = self._now() > backlog.accepted_at + HELD_MAX_S
+        if is_wanted and (is_overdue or backlog.next_fits or not any(map(self._is_working, subscribers))):
             backlog.accept_next()
 
     def _is_working(self, subscriber: Subscriber) -> bool:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
+from dataclasses import replace
 from datetime import timedelta
 from typing import Any
 
@@ -541,3 +542,25 @@ def test_a_subscriber_that_fails_on_several_messages_of_a_batch_counts_once(seed
     play(seed, work, config=TopicsConfig(deliveries_max=1))
 
     assert [(one.subscribers, one.failed, len(one.failures)) for one in results] == [(1, 1, 3)]
+
+
+def test_a_slow_subscriber_holds_publishers_for_a_minute_at_most_when_a_fast_one_is_back(seed: int):
+    got: list[int] = []
+
+    async def failing(_: Any) -> None:
+        raise ValueError("each message takes all its attempts")
+
+    async def away_at_first(context: Any) -> None:
+        if context.message == 0:
+            await asyncio.sleep(40)
+        got.append(context.message)
+
+    async def work(cluster: Any) -> None:
+        await cluster.subscribe("news", failing, guarantee="at_least_once")
+        await cluster.subscribe("news", away_at_first)
+        for first in range(0, 200, 20):
+            await cluster.publisher().publish_batch("news", range(first, first + 20), timeout=70)
+
+    play(seed, work, config=replace(TINY, batch_count_max=20))
+
+    assert got[-100:] == list(range(100, 200))
