@@ -117,10 +117,9 @@ class StoreAndForward:
                 await asyncio.sleep(0)  # a turn that makes thousands of calls lets others go on
             else:
                 await self._accepted(task, receiver, may_wait)
-            if self._is_too_large(receiver):
-                # A lost receiver is known to be away only between two attempts to reach it.
-                while not (task.done() or self._is_away(kind, identity)):
-                    await self._accepted(task, receiver, may_wait)
+            # The receiver may show life again. If it is lost, that is known only between two attempts to reach it.
+            while not task.done() and self._is_too_large(receiver):
+                await self._accepted(task, receiver, may_wait)
             if not task.done() and self._has_room(receiver):
                 self._mark(receiver, headers)  # for the next attempt, if this one doesn't find the receiver
                 self._store(receiver, message, task)

@@ -189,3 +189,37 @@ def test_the_calls_of_many_grains_for_a_receiver_that_starts_slowly_all_run(seed
     Simulation(Stage(kinds=lambda _: [Archive, Sensor], config=config), seed=seed).run(story)
 
     assert sorted(got) == names
+
+
+def test_two_full_grains_that_tell_each_other_much_go_on_after_a_short_silence(seed: int):
+    got: dict[str, list[int]] = {"east": [], "west": []}
+
+    class East(Grain):
+        @oneway
+        async def work(self, number: int) -> None:
+            await asyncio.sleep(0.02)
+            await self.context.grain(West if type(self) is East else East, "depot").note(number, bytes(100_000))
+
+        @oneway
+        async def note(self, number: int, page: bytes) -> None:
+            got["east" if type(self) is East else "west"].append(number)
+
+    class West(East):
+        pass
+
+    async def story(sim: Simulation) -> None:
+        await sim.open_database()
+        members = [await sim.add_member(name) for name in "ab"]
+        await sim.sleep(2)
+        for number in range(80):
+            for member, kind in zip(members, (East, West), strict=True):
+                member.spawn(member.cluster.grain(kind, "depot", timeout=60).work(number))
+        await sim.sleep(0.6)
+
+        members[0].pause(0.3)
+        await sim.sleep(20)
+
+    kinds = [[East], [West]]  # of one member after the other
+    Simulation(Stage(kinds=lambda _: kinds.pop(0), config=ClusterConfig(mailbox_count_max=50)), seed=seed).run(story)
+
+    assert got == {"east": list(range(80)), "west": list(range(80))}
