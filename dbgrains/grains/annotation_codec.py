@@ -498,7 +498,7 @@ def _plain(value: Any) -> Any:
         return str(value)
     if isinstance(value, SCALARS):
         return _plain_scalar(value)
-    if isinstance(value, _TIMES) and not knows_pydantic(cls):  # its own form may hold more, such as months
+    if issubclass(cls, _TIMES) and not knows_pydantic(cls):  # its own form may hold more, such as months
         return _plain_time(value)
     if isinstance(value, deque):
         if value.maxlen is not None:
