@@ -238,7 +238,7 @@ def _has_fields(cls: type) -> bool:
 @lru_cache(maxsize=4096)
 def _is_hashed_by_identity(cls: Any) -> bool:
     """True for classes with fields and `eq=False`."""
-    return _has_fields(cls) and cls.__hash__ is object.__hash__ and not issubclass(cls, enum.Enum)
+    return _has_fields(cls) and cls.__hash__ is object.__hash__
 
 
 def _may_change(keys: Iterable[Any]) -> bool:
