@@ -128,7 +128,7 @@ class _Copier:
     def _shallow_copy(self, value: Any) -> Any:
         cls: Any = value.__class__
         new: Any = value
-        if _is_only_one(cls):
+        if _is_never_copied(cls):
             return value
         if isinstance(value, list | deque | dict):
             if (new := _copy_of_container(value)) is not value:
@@ -217,7 +217,7 @@ def _tell_shared(cls: Any) -> None:
 
 
 @lru_cache(maxsize=4096)
-def _is_only_one(cls: Any) -> bool:
+def _is_never_copied(cls: Any) -> bool:
     """True for enums, classes, what must be closed, and rows of SQLAlchemy and the collections of their relationships.
 
     These may have items or fields all the same: anyio's streams are dataclasses, and SQLModel's rows are models.

@@ -89,7 +89,7 @@ class HostedKind:
         """Answers to requests with an idempotency key, by identity."""
         self.parked = ParkedRequests(system, config, f"for activations of kind {kind.name!r}")
         self.calls_grains = False
-        """True since one of its grains has taken the cluster, to call or to publish."""
+        """True once one of its grains has used `context.cluster` or `context.grain`."""
         self.started_count = 0
         self.failed_count = 0
         self.ended = {"released": 0, "handed over": 0, "member left": 0, "lease lost": 0}

@@ -109,7 +109,7 @@ class IdempotencyCache:
         if running_count >= self._count_max and not self._set_overdue_aside():
             sender.fail(OverloadedError(f"{running_count} requests with an idempotency key are running here already"))
             return None
-        # One run around the other would make each look at the callers longer, with each activation.
+        # Take over a run that an ended activation has left. To wrap it would add a layer with each activation.
         is_taken_over = type(sender) is _Run and sender.move_to(self, key)
         run = self._running[key] = cast("_Run", sender) if is_taken_over else _Run(self, key, sender, deadline, digest)
         return run

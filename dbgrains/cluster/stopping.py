@@ -397,7 +397,7 @@ async def drain(
     running: deque[GrainCell] = deque()
     rounds = 0
     cancelled = False
-    while (not activator.is_quiet or activator.is_needed) and (left_s := until - now()) > 0:
+    while (not activator.is_quiet or activator.has_calls_left) and (left_s := until - now()) > 0:
         if now() >= cancel_at and not cancelled:
             cancelled = True
             _cancel_turns(activator, reason)
@@ -415,7 +415,7 @@ async def drain(
             await asyncio.sleep(0)
         elif not activator.is_quiet:
             await activator.progress(left_s if cancelled else min(left_s, max(0.0, cancel_at - now())))
-        elif activator.is_needed:
+        elif activator.has_calls_left:
             await asyncio.sleep(min(left_s, ANSWERS_POLL_MIN_S))
     stuck = await _cut_off_all(activator, reason, cut_off_until)
     await activator.give_up()

@@ -2,8 +2,8 @@
 
 Start reading at `Backlog.publish`. It numbers a batch and takes it; `fan_out` sends it. A subscriber is done with a
 batch when it has handled it (`settle`), or when it will never get the rest of it (`lost`). While the backlog is full,
-publishers wait in line for room. The fastest subscriber makes it. A batch that one subscriber has lost makes none: the
-others would be sent more than they can take, and lose messages as well.
+publishers wait in line for room. There is room again when the fastest subscriber has handled a batch, but not when one
+subscriber has lost it: the others would be sent more than they can take, and lose messages as well.
 
 A publisher that waits until its messages are delivered is answered when all subscribers are done. A subscriber whose
 turn itself waits for the batch is left out (`note_cycle`): neither would go on otherwise.

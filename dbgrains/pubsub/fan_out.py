@@ -92,12 +92,12 @@ class FanOut:
     ) -> Published | None:
         """Take a publish in the topic's turn, and return its answer. None: `sender` gets the answer later.
 
-        One that has stayed behind its grain moves the line on, also without room: that grain could not be held back.
+        If the publishing grain waits no more, publishes in line are accepted although the backlog is full.
         """
         backlog = self.backlog
         answer = backlog.publish(publish, sender, headers.get(CHAIN_HEADER), until)
         if SENT_ON_HEADER in headers:
-            for _ in range(2):  # one more, for those that were sent before their grains went on
+            for _ in range(2):  # one for this publish, and one for an earlier one that left without the header
                 if backlog.next_fits:
                     backlog.accept_next()
         return answer
@@ -380,6 +380,11 @@ class FanOut:
                 yield
         yield from self._end_lost()
         yield from self.liveness.remove_gone()
+        self._accept_one_for_free_subscribers()
+
+    def _accept_one_for_free_subscribers(self) -> None:
+        """Accept one publish beyond a full backlog if a subscriber has nothing to do. If the working subscribers have
+        no room for it, do so only once in `HELD_MAX_S`."""
         backlog, subscribers = self.backlog, self.by_key.values()
         is_wanted = backlog.holds_publishers and self._outgoing is None and any(map(self._is_free, subscribers))
         is_overdue = self._now() > backlog.accepted_at + HELD_MAX_S
@@ -387,7 +392,7 @@ class FanOut:
             backlog.accept_next()
 
     def _is_working(self, subscriber: Subscriber) -> bool:
-        """True if a subscriber has messages, and is not known to be stuck. It must lose none for a free one."""
+        """True if a subscriber has messages, and is not known to be stuck."""
         is_stuck = subscriber.timeouts or subscriber in self.subscribers.in_doubt
         return bool(subscriber.in_flight or subscriber.held) and not is_stuck
 

@@ -67,7 +67,7 @@ NOT_BEGUN: Final = (OverloadedError.__name__, QueueTimeoutError.__name__, *UNREA
 
 
 def came_too_late(partial: PartialDelivery) -> bool:
-    """True if the subscriber had ended before it was given the message, which so can't be what has ended it."""
+    """True if the subscriber had ended before the message came. Then the message was not the cause."""
     return partial.gone and partial.error_type == NotHereError.__name__
 
 

@@ -107,7 +107,7 @@ class TopicRuntime:
     def post(self, place: tuple[str, str], deliver: Deliver, answer: DeliveryReply, call_chain: str | None) -> float:
         """Send a delivery to another process; `answer` gets a Report, or an error.
 
-        Returns the time that it has for its way, behind the others to that process. It has none if too much is on the
+        Returns the extra time that it gets to travel, behind earlier deliveries. That is 0 if too much is on the
         way: then the connection can't keep up. `call_chain` names the calls that wait for the delivery. Members that
         don't know this header leave it out.
         """
