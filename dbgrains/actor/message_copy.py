@@ -246,16 +246,6 @@ def _may_change(keys: Iterable[Any]) -> bool:
 
 
 @lru_cache(maxsize=4096)
-def _fields(cls: Any) -> tuple[str, ...]:
-    """Names of the fields of a dataclass, a Struct or an attrs class."""
-    if hasattr(cls, "__struct_fields__"):
-        return tuple(cls.__struct_fields__)
-    if hasattr(cls, "__attrs_attrs__"):
-        return tuple(field.name for field in cls.__attrs_attrs__)
-    return tuple(field.name for field in fields(cls))
-
-
-@lru_cache(maxsize=4096)
 def _frozen_attributes(cls: Any) -> tuple[str, ...] | None:
     """Names of the attributes that hold all parts of a frozen class; None for other classes.
 
@@ -264,13 +254,11 @@ def _frozen_attributes(cls: Any) -> tuple[str, ...] | None:
     if issubclass(cls, enum.Enum | type) or hasattr(cls, "__dbgrains_fixed__"):
         return ()
     if hasattr(cls, "__struct_config__"):
-        is_frozen = cls.__struct_config__.frozen
-    else:
-        is_frozen = "__dataclass_params__" in cls.__dict__ and cls.__dataclass_params__.frozen
-    if not is_frozen:
+        return tuple(cls.__struct_fields__) if cls.__struct_config__.frozen else None
+    if "__dataclass_params__" not in cls.__dict__ or not cls.__dataclass_params__.frozen:
         return None
-    has_more = hasattr(cls, "__post_init__") and not hasattr(cls, "__struct_config__")
-    return (*_fields(cls), "__dict__") if has_more else _fields(cls)
+    names = tuple(field.name for field in fields(cls))
+    return (*names, "__dict__") if hasattr(cls, "__post_init__") else names
 
 
 @lru_cache(maxsize=4096)
