@@ -10,6 +10,7 @@ from __future__ import annotations
 import datetime
 import decimal
 import enum
+import sys
 import uuid
 from array import array
 from collections import ChainMap, Counter, OrderedDict, UserDict, UserList, defaultdict, deque
@@ -217,14 +218,21 @@ def _tell_shared(cls: Any) -> None:
 
 
 @lru_cache(maxsize=4096)
+def is_row(cls: Any) -> bool:
+    """True if SQLAlchemy maps the class to a table, as it does with the rows of SQLModel."""
+    inspect = getattr(sys.modules.get("sqlalchemy"), "inspect", None)
+    return inspect is not None and inspect(cls, raiseerr=False) is not None
+
+
+@lru_cache(maxsize=4096)
 def _is_never_copied(cls: Any) -> bool:
     """True for enums, classes, what must be closed, and rows of SQLAlchemy and the collections of their relationships.
 
     These may have items or fields all the same: anyio's streams are dataclasses, and SQLModel's rows are models.
     A session knows only the original row, and stores each item that is put into the copy of a collection once more.
     """
-    marks = ("__enter__", "__aenter__", "__del__", "_sa_class_manager", "_sa_adapter")
-    is_handle = any(hasattr(cls, name) for name in marks)
+    marks = ("__enter__", "__aenter__", "__del__", "_sa_adapter")  # no public name tells a class of such collections
+    is_handle = any(hasattr(cls, name) for name in marks) or is_row(cls)
     return issubclass(cls, enum.Enum | type) or (is_handle and cls is not memoryview)
 
 

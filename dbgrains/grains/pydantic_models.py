@@ -26,7 +26,7 @@ from typing import Any, Final, NamedTuple, Protocol
 
 import msgspec
 
-from dbgrains.actor.message_copy import FIXED
+from dbgrains.actor.message_copy import FIXED, is_row
 from dbgrains.grains.annotations import (
     StandIn,
     arguments_of,
@@ -97,8 +97,9 @@ def plain_model(
     `with_defaults`: write fields that were not set as well, because the class may have other defaults when it is read.
     `plainly`: those of the `doubtful_fields` that pydantic shall not write.
     """
-    _load_row(model)
     form = _form_of(model.__class__) if base is None else _form_of(model.__class__, base)
+    if form.is_row:
+        _load_row(model)
     if form.writes_itself and WHOLE not in plainly:
         own = _written_by_itself(model)
         if not plainly:
@@ -147,9 +148,8 @@ def plain_model(
 
 def _load_row(model: Any) -> None:
     """A row of SQLModel forgets its values at a commit. It loads them when they are read, or raises."""
-    if "_sa_instance_state" in model.__dict__:
-        for name in type(model).model_fields.keys() - model.__dict__.keys():
-            getattr(model, name)
+    for name in type(model).model_fields.keys() - model.__dict__.keys():
+        getattr(model, name)
 
 
 def doubtful_fields(cls: Any) -> frozenset[str]:
@@ -257,8 +257,9 @@ def shows_alike(cls: Any, base: Any) -> bool:
 
 def open_model(model: Any) -> Any:
     """All fields of `model`, for a receiver that doesn't know its class."""
-    _load_row(model)
     form = _form_of(model.__class__)
+    if form.is_row:
+        _load_row(model)
     if form.writes_itself:
         return _written_by_itself(model)
     values = model.__dict__ | _written_fields(model, form, form.serialized_within)
@@ -345,7 +346,7 @@ def model_of(cls: Any, plain: Any, load: Callable[[Any, Any], Any]) -> Any:
 def has_unread_fields(cls: Any) -> bool:
     """True if the model has what pydantic doesn't read: rows of SQLModel, or dataclasses with `init=False` fields."""
     return any(
-        _reset_fields(one["cls"]) if one["type"] == "dataclass" else hasattr(one.get("cls"), "_sa_class_manager")
+        _reset_fields(one["cls"]) if one["type"] == "dataclass" else one["type"] == "model" and is_row(one["cls"])
         for one in schemas_in(cls.__pydantic_core_schema__)
     )
 
@@ -417,7 +418,7 @@ def restore_not_set(value: Any, plain: Any, in_dataclasses: bool) -> None:
             if "root" in was_set and value.__pydantic_root_model__:
                 restore_not_set(value.root, plain, in_dataclasses)
                 return
-            if "_sa_instance_state" in value.__dict__:
+            if is_row(value.__class__):
                 _restore_row(value, plain)
             if NOT_SET in plain:
                 was_set.difference_update(plain[NOT_SET])
@@ -442,25 +443,14 @@ def _restore_row(row: Any, plain: Mapping[Any, Any]) -> None:
     for name, keys in _keys_of(row.__class__):
         with suppress(Exception):  # the sender's row was not validated either, and may not fit its annotations
             if row.__dict__[name] == plain[keys[0]]:
-                [value] = _row_reader_of(row.__class__, name).validate_python([plain[keys[0]]], strict=False)
-                setattr(row, name, value)
-
-
-@lru_cache(maxsize=4096)
-def _row_reader_of(cls: Any, name: str) -> Any:
-    """Reads a list of values of the field, because pydantic takes no settings for a type that is a model."""
-    from pydantic import TypeAdapter
-
-    config: Any = {key: one for key, one in cls.model_config.items() if key in ("use_enum_values", "val_json_bytes")}
-    kind: Any = list
-    return TypeAdapter(kind[cls.model_fields[name].annotation], config=config)
+                setattr(row, name, _reader_of(row.__class__, name, "use_enum_values", "val_json_bytes")(plain[keys[0]]))
 
 
 def _restore_dataclass(value: Any, plain: Mapping[str, Any]) -> None:
     cls = value.__class__
     for name in plain.keys() & _reset_fields(cls):
         with suppress(Exception):  # a type that pydantic can't read; `read_back` warns of it
-            object.__setattr__(value, name, _reader_of(cls, name).validate_python(plain[name], strict=False))
+            object.__setattr__(value, name, _reader_of(cls, name)(plain[name]))
     for name in plain.keys() & cls.__dataclass_fields__.keys():
         restore_not_set(getattr(value, name, None), plain[name], in_dataclasses=True)
 
@@ -471,7 +461,7 @@ def _restore_defaults(model: Any, defaults: Mapping[str, Any]) -> None:
         if name not in values or name in model.__pydantic_fields_set__ or _is_alike(plain, values[name]):
             continue
         try:
-            default = _reader_of(model.__class__, name).validate_python(plain, strict=False)
+            default = _reader_of(model.__class__, name)(plain)
         except ValueError:  # defaults need not fit their annotation, and then the receiver's own counts
             continue
         if not _is_alike(default, values[name]):
@@ -479,12 +469,15 @@ def _restore_defaults(model: Any, defaults: Mapping[str, Any]) -> None:
 
 
 @lru_cache(maxsize=4096)
-def _reader_of(cls: Any, name: str) -> Any:
+def _reader_of(cls: Any, name: str, *settings: str) -> Callable[[Any], Any]:
+    """Reads a field with these `settings` of its model. Without constraints: defaults and rows need not keep them."""
     from pydantic import TypeAdapter
 
-    if not is_model(cls):
-        return TypeAdapter(fields_of(cls)[name])
-    return TypeAdapter(cls.model_fields[name].annotation)  # without constraints: defaults need not keep them
+    annotation = cls.model_fields[name].annotation if is_model(cls) else fields_of(cls)[name]
+    config: Any = {key: cls.model_config[key] for key in settings if key in cls.model_config}
+    kind: Any = list  # pydantic takes no settings for a type that is a model
+    adapter = TypeAdapter(kind[annotation], config=config)
+    return lambda plain: adapter.validate_python([plain], strict=False)[0]
 
 
 class _Form:
@@ -493,6 +486,7 @@ class _Form:
     def __init__(self, cls: Any, base: Base | None) -> None:
         decorators = cls.__pydantic_decorators__
         self.is_root = bool(getattr(cls, "__pydantic_root_model__", False))
+        self.is_row = is_row(cls)
         self.writes_itself = bool(decorators.model_serializers) and any(
             one.info.mode != "after" for one in decorators.model_validators.values()
         )

@@ -37,6 +37,9 @@ TEST_PACKAGES = [
     "pytest-xdist>=3.6",
     "trustme>=1.1",
     "pydantic>=2.5",
+    "sqlalchemy>=2.0.14",
+    "sqlmodel>=0.0.22",
+    "pendulum>=3.0",
     "psutil>=5.9",
     "httpx>=0.27",
 ]

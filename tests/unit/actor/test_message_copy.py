@@ -10,7 +10,6 @@ import threading
 from collections import ChainMap, Counter, OrderedDict, UserDict, UserList, defaultdict, deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from functools import cached_property
 from types import MappingProxyType
 from typing import Any, ClassVar, NamedTuple
 
@@ -989,45 +988,3 @@ def test_the_class_of_a_struct_is_passed_as_it_is(caplog: pytest.LogCaptureFixtu
     assert copied(("load", Row)) == ("load", Row)
     assert copied({Row: [Row]}) == {Row: [Row]}
     assert not caplog.text
-
-
-def test_a_row_with_the_mark_of_sqlalchemy_is_no_data_although_it_has_fields():
-    @dataclass
-    class Row:
-        _sa_class_manager = object()
-        lines: list[int]
-
-    row = Row([])
-
-    assert copied([row])[0] is row
-
-
-def test_the_list_of_a_relationship_of_sqlalchemy_is_not_filled_again():
-    stored = []
-
-    class Tags(list):
-        _sa_adapter = None
-
-        def append(self, item):
-            stored.append(item)
-            super().append(item)
-
-    tags = Tags(["new"])
-
-    assert copied([tags])[0] is tags
-    assert not stored
-
-
-def test_the_copy_of_a_list_does_not_get_a_cached_property_that_its_class_leaves_out():
-    class Watched(list):  # as a `MutableList` of SQLAlchemy
-        @cached_property
-        def owners(self):
-            return []
-
-        def __reduce_ex__(self, protocol):
-            return Watched, (list(self),)
-
-    message = Watched([1])
-    message.owners.append("row")
-
-    assert copied(message).owners == []

@@ -30,6 +30,7 @@ from typing import (
 
 import attrs
 import msgspec
+import pendulum
 import pydantic
 import pytest
 from pydantic.alias_generators import to_camel
@@ -604,14 +605,9 @@ def test_defaults_of_the_sender_count():
 
 
 def test_a_duration_keeps_its_length_whatever_its_class_calls_seconds():
-    class Duration(datetime.timedelta):
-        @property
-        def seconds(self):  # with a sign, as in pendulum
-            return int(self.total_seconds())
-
     codec = AnnotationCodec(datetime.timedelta)
 
-    assert codec.decode(codec.encode(Duration(hours=-1))) == datetime.timedelta(hours=-1)
+    assert codec.decode(codec.encode(pendulum.duration(hours=-1))) == datetime.timedelta(hours=-1)
 
 
 def test_a_time_of_a_class_that_pydantic_reads_arrives_with_all_that_the_class_writes():
@@ -640,67 +636,6 @@ def test_a_moment_keeps_its_offset_under_a_subclass_of_datetime():
 
     for cls in (Moment, datetime.datetime):
         assert codec.decode(codec.encode(cls.fromisoformat("2026-02-01T00:00+01:00"))).day == 1
-
-
-def test_a_row_that_has_forgotten_its_values_is_loaded_before_it_is_sent():
-    class Row(pydantic.BaseModel):
-        credit: int = 0
-
-        def __getattr__(self, name):
-            return self.__dict__.setdefault(name, 50) if name == "credit" else super().__getattr__(name)
-
-    def arrival(annotation):
-        row, codec = Row(), AnnotationCodec(annotation)
-        row.__dict__.clear()
-        row.__dict__["_sa_instance_state"] = object()
-        return codec.decode(codec.pack_exactly(row))
-
-    assert arrival(Row).credit == 50
-    assert arrival(Any) == {"credit": 50}
-
-
-def test_a_row_whose_constructor_validates_nothing_arrives_with_the_types_of_its_fields():
-    class Row(pydantic.BaseModel):
-        id: int
-        total: Decimal
-
-        def __init__(self, **values):  # as in SQLModel
-            self.__setstate__(self.model_construct(**values).__getstate__())
-            self.__dict__["_sa_instance_state"] = None
-
-    class Page(pydantic.BaseModel):
-        rows: list[Row]
-
-    Row._sa_class_manager = None
-    row, codec = Row(id=None, total=Decimal("1.50")), AnnotationCodec(Page)
-    page = Page(rows=[row])
-
-    assert codec.decode(codec.encode(page)) == page
-    assert model_from_json(Page, model_as_json(page)) == page
-    assert model_from_json(Row, model_as_json(row)) == row
-
-
-def test_a_row_arrives_with_its_enums_and_bytes_as_the_settings_of_its_class_say():
-    class Status(enum.Enum):
-        PAID = "paid"
-
-    class Line(pydantic.BaseModel):
-        price: Decimal
-
-    class Row(pydantic.BaseModel, use_enum_values=True, val_json_bytes="base64"):
-        status: Status
-        digest: bytes
-        line: Line
-
-        def __init__(self, **values):  # as in SQLModel
-            self.__setstate__(self.model_construct(**values).__getstate__())
-            self.__dict__["_sa_instance_state"] = None
-
-    Row._sa_class_manager = None
-    row, codec = Row(status="paid", digest=b"\xff", line=Line(price=1)), AnnotationCodec(Row)
-
-    assert codec.decode(codec.encode(row)) == row
-    assert model_from_json(Row, model_as_json(row)) == row
 
 
 def test_models_in_a_deque_of_a_model_arrive_with_their_fields_not_set():

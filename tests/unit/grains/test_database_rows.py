@@ -1,0 +1,139 @@
+"""Rows of SQLAlchemy and SQLModel in arguments and messages."""
+
+import enum
+from decimal import Decimal
+from typing import Any
+
+import pydantic
+import pytest
+import sqlalchemy
+from sqlalchemy import JSON, Column, ForeignKey, Table, orm
+from sqlalchemy.ext.mutable import MutableList
+from sqlmodel import Field, SQLModel
+
+from dbgrains.actor.message_copy import copied
+from dbgrains.grains.annotation_codec import AnnotationCodec, model_as_json, model_from_json
+
+
+class Base(orm.MappedAsDataclass, orm.DeclarativeBase):
+    pass
+
+
+LINKS = Table("links", Base.metadata, Column("post", ForeignKey("posts.id")), Column("tag", ForeignKey("tags.id")))
+
+
+class Tag(Base):
+    __tablename__ = "tags"
+    id: orm.Mapped[int] = orm.mapped_column(primary_key=True)
+
+
+class Post(Base):
+    __tablename__ = "posts"
+    id: orm.Mapped[int] = orm.mapped_column(primary_key=True)
+    scores: orm.Mapped[list[int]] = orm.mapped_column(MutableList.as_mutable(JSON))
+    tags: orm.Mapped[list[Tag]] = orm.relationship(secondary=LINKS)
+
+
+class Status(enum.Enum):
+    PAID = "paid"
+
+
+class Line(pydantic.BaseModel):
+    price: Decimal
+
+
+class Account(SQLModel, table=True):
+    id: int = Field(primary_key=True)
+    credit: int = 0
+
+
+class Invoice(SQLModel, table=True):
+    model_config = pydantic.ConfigDict(use_enum_values=True, val_json_bytes="base64")
+
+    id: int = Field(primary_key=True)
+    total: Decimal | None = Field(None, decimal_places=2)
+    status: Status | None = None
+    digest: bytes = b"none"
+    line: Line = Field(Line(price=0), sa_type=JSON)
+
+
+class Folder(pydantic.BaseModel):
+    invoices: list[Invoice]
+
+
+@pytest.fixture
+def session():
+    engine = sqlalchemy.create_engine("sqlite://")
+    Base.metadata.create_all(engine)
+    Account.__table__.create(engine)
+    with orm.Session(engine) as session:
+        yield session
+    engine.dispose()
+
+
+def stored(session, row):
+    session.add(row)
+    session.commit()
+    return row
+
+
+def arrivals(invoice):
+    """The row as an argument and as a message, each within another model, and as a message of its own."""
+    folder, codec = Folder(invoices=[invoice]), AnnotationCodec(Folder)
+    return [
+        *codec.decode(codec.encode(folder)).invoices,
+        *model_from_json(Folder, model_as_json(folder)).invoices,
+        model_from_json(Invoice, model_as_json(invoice)),
+    ]
+
+
+def test_a_row_is_not_copied_although_it_has_fields():
+    for row in (Tag(1), Account(id=1)):
+        assert copied([row])[0] is row
+
+
+def test_the_links_of_a_relationship_that_was_sent_are_not_stored_again(session):
+    post = stored(session, Post(1, [], [Tag(1)]))
+
+    assert copied([post.tags])[0] is post.tags
+
+    session.commit()
+    assert session.execute(LINKS.select()).all() == [(1, 1)]
+
+
+def test_a_change_to_the_copy_of_a_mutable_list_does_not_reach_its_row(session):
+    post = stored(session, Post(1, [5], []))
+
+    copied(post.scores).append(6)
+
+    assert post.scores == [5]
+    assert not session.dirty
+
+
+def test_a_row_that_has_forgotten_its_values_at_a_commit_is_loaded_before_it_is_sent(session):
+    as_row, as_any = AnnotationCodec(Account), AnnotationCodec(Any)
+
+    assert as_row.decode(as_row.pack(stored(session, Account(id=1, credit=50)))).credit == 50
+    assert as_any.decode(as_any.pack(stored(session, Account(id=2, credit=50)))) == {"id": 2, "credit": 50}
+
+
+def test_a_row_that_cannot_load_its_values_is_refused(session):
+    account = stored(session, Account(id=1, credit=50))
+    session.close()
+
+    with pytest.raises(ValueError, match="not bound to a Session"):
+        AnnotationCodec(Account).pack(account)
+
+
+def test_a_row_arrives_with_the_types_of_its_fields_although_it_does_not_fit_its_annotations():
+    for row in arrivals(Invoice(id=None, total=Decimal("1.505"))):
+        assert (row.id, row.total) == (None, Decimal("1.505"))
+
+
+def test_a_row_arrives_with_its_enums_and_bytes_as_the_settings_of_its_class_say():
+    for row in arrivals(Invoice(id=1, status="paid", digest=b"\xff", line=Line(price=1))):
+        assert (row.status, row.digest, row.line) == ("paid", b"\xff", Line(price=1))
+
+
+def test_the_defaults_of_a_row_are_read_without_the_settings_of_its_class():
+    assert [row.digest for row in arrivals(Invoice(id=1))] == [b"none"] * 3
