@@ -298,7 +298,7 @@ def _written_fields(model: Any, form: _Form, plainly: Collection[str] = ()) -> d
 
 def _written_alone(cls: Any, name: str, value: Any) -> Any:
     """A field without its model, as pydantic writes its type. `_NO_FORM` if that would not be read as it."""
-    if (adapter := _writer_of(cls, name)) is not None:
+    if (adapter := _adapter_of(cls, name)) is not None:
         with suppress(Exception):  # whatever the code of a user's class raises
             plain = adapter.dump_python(value, mode="json", round_trip=True, warnings=False)
             if _is_alike(adapter.validate_python(plain, strict=False), value):
@@ -307,7 +307,8 @@ def _written_alone(cls: Any, name: str, value: Any) -> Any:
 
 
 @lru_cache(maxsize=4096)
-def _writer_of(cls: Any, name: str) -> Any:
+def _adapter_of(cls: Any, name: str) -> Any:
+    """Writes and reads a field with all that its annotation says; None if that needs its model."""
     from pydantic import TypeAdapter
 
     field = cls.model_fields[name]
@@ -440,10 +441,15 @@ def restore_not_set(value: Any, plain: Any, in_dataclasses: bool) -> None:
 
 def _restore_row(row: Any, plain: Mapping[Any, Any]) -> None:
     """Pydantic makes a row of SQLModel by its constructor, which validates nothing: a date would stay a text."""
-    for name, keys in _keys_of(row.__class__):
-        with suppress(Exception):  # the sender's row was not validated either, and may not fit its annotations
+    cls = row.__class__
+    for name, keys in _keys_of(cls):
+        # The sender's row was not validated either, and may not fit its annotations.
+        with suppress(Exception):
+            if name in _form_of(cls).written and row.__dict__[name] == plain[keys[0]]:  # as the text of a `Json[dict]`
+                setattr(row, name, _adapter_of(cls, name).validate_python(plain[keys[0]], strict=False))
+        with suppress(Exception):
             if row.__dict__[name] == plain[keys[0]]:
-                setattr(row, name, _reader_of(row.__class__, name, "use_enum_values", "val_json_bytes")(plain[keys[0]]))
+                setattr(row, name, _reader_of(cls, name, "use_enum_values", "val_json_bytes")(plain[keys[0]]))
 
 
 def _restore_dataclass(value: Any, plain: Mapping[str, Any]) -> None:

@@ -1,8 +1,9 @@
 """Rows of SQLAlchemy and SQLModel in arguments and messages."""
 
 import enum
+import uuid
 from decimal import Decimal
-from typing import Any
+from typing import Annotated, Any
 
 import pydantic
 import pytest
@@ -34,6 +35,13 @@ class Post(Base):
     tags: orm.Mapped[list[Tag]] = orm.relationship(secondary=LINKS)
 
 
+Labels = Annotated[
+    list[str],
+    pydantic.BeforeValidator(lambda value: value.split(",") if isinstance(value, str) else value),
+    pydantic.PlainSerializer(",".join),
+]
+
+
 class Status(enum.Enum):
     PAID = "paid"
 
@@ -55,6 +63,9 @@ class Invoice(SQLModel, table=True):
     status: Status | None = None
     digest: bytes = b"none"
     line: Line = Field(Line(price=0), sa_type=JSON)
+    notes: pydantic.Json[dict] = Field(default_factory=dict, sa_type=JSON)
+    labels: Labels = Field([], sa_type=JSON)
+    key: pydantic.UUID4 = Field(default_factory=uuid.uuid4)
 
 
 class Folder(pydantic.BaseModel):
@@ -126,8 +137,8 @@ def test_a_row_that_cannot_load_its_values_is_refused(session):
 
 
 def test_a_row_arrives_with_the_types_of_its_fields_although_it_does_not_fit_its_annotations():
-    for row in arrivals(Invoice(id=None, total=Decimal("1.505"))):
-        assert (row.id, row.total) == (None, Decimal("1.505"))
+    for row in arrivals(Invoice(id=None, total=Decimal("1.505"), key=uuid.NAMESPACE_DNS)):
+        assert (row.id, row.total, row.key) == (None, Decimal("1.505"), uuid.NAMESPACE_DNS)
 
 
 def test_a_row_arrives_with_its_enums_and_bytes_as_the_settings_of_its_class_say():
@@ -137,3 +148,8 @@ def test_a_row_arrives_with_its_enums_and_bytes_as_the_settings_of_its_class_say
 
 def test_the_defaults_of_a_row_are_read_without_the_settings_of_its_class():
     assert [row.digest for row in arrivals(Invoice(id=1))] == [b"none"] * 3
+
+
+def test_the_fields_of_a_row_that_travel_as_text_arrive_as_what_they_were():
+    for row in arrivals(Invoice(id=1, notes={"paid": True}, labels=["a", "b"])):
+        assert (row.notes, row.labels) == ({"paid": True}, ["a", "b"])
