@@ -425,3 +425,24 @@ async def test_children_of_a_suspended_parent_go_on(system: ActorSystem) -> None
 
     assert await system.root.request_async(kid, "hello") == "alive"
     assert not cell_of(system, pid).is_idle
+
+
+async def test_a_child_that_fails_during_the_stopping_turn_of_its_parent_goes_on(system: ActorSystem) -> None:
+    written: list[int] = []
+
+    def write(context: Context) -> None:
+        if isinstance(context.message, int):
+            written.append(6 // context.message)
+
+    class Buffer:
+        async def receive(self, context: Context) -> None:
+            if name_of(context.message) == "Started":
+                self.writer = context.spawn(Props.from_function(write))
+            elif name_of(context.message) == "Stopping":
+                for number in (1, 0, 2, 3):
+                    context.send(self.writer, number)
+                await context.poison_and_wait(self.writer, timeout=2.0)
+
+    await system.root.poison_and_wait(system.root.spawn(Props.from_producer(Buffer)))
+
+    assert written == [6, 3, 2]
