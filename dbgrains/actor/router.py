@@ -181,6 +181,7 @@ class PoolActor(GroupActor):
         self._retiring = True
         self.cell.routees = Routees()
         for child in context.children:
+            context.watch(child)  # also one that was removed, and has not ended yet
             context.poison(child)
         self._stop_when_alone(context)
 

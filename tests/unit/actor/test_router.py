@@ -261,6 +261,26 @@ async def test_removing_a_pools_own_routee_stops_it_after_what_it_was_given(
     assert sorted(m for id, m in log if isinstance(m, int)) == list(range(10))
 
 
+async def test_a_poisoned_pool_stops_when_a_removed_routee_is_the_last_to_end(system: ActorSystem) -> None:
+    may_end = asyncio.Event()
+
+    async def work(context: Context) -> None:
+        if context.message == "wait":
+            await may_end.wait()
+
+    router = system.root.spawn(pool(Props.from_function(work), 2, RoundRobin()))
+    first, second = await routees_of(system, router)
+    system.root.send(first, "wait")
+    await ask(system, router, RemoveRoutee(first))
+    system.root.poison(router)
+    await until(lambda: system.registry.get(second.id) is None)
+    await routees_of(system, router)
+
+    may_end.set()
+
+    await until(lambda: system.registry.get(router.id) is None)
+
+
 async def test_a_failing_routee_is_supervised_by_its_pool_and_stays(system: ActorSystem, props: Props) -> None:
     router = system.root.spawn(pool(props, 2, RoundRobin()))
 
