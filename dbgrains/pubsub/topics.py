@@ -16,7 +16,7 @@ from contextlib import suppress
 from dataclasses import replace
 from datetime import datetime, timedelta
 from heapq import nlargest
-from itertools import islice
+from itertools import count, islice
 from typing import TYPE_CHECKING, Any, Final
 from weakref import WeakSet
 
@@ -191,10 +191,11 @@ TOPICS_AT_ONCE: Final = 100
 BEGUN_AT_ONCE: Final = 50
 """Lost topics that begin again at the same time."""
 
-BEGIN_ATTEMPTS: Final = 10
-
 BEGIN_TIMEOUT_S: Final = 60.0
 """Time for that: the lease of the lost member must end first."""
+
+BEGIN_PAUSE_S: Final = 10.0
+"""Longest pause before the next attempt."""
 
 UNSUBSCRIBE_TIMEOUT_S: Final = 1.0
 """Time that a process that leaves may take to unsubscribe its actors; topics find out by themselves otherwise."""
@@ -743,23 +744,29 @@ class Topics:
             self._attached().run(self._begin_topics(topic), "begin")
 
     async def _begin_topics(self, only: str | None = None) -> None:
-        kept = log_of(self._store)
-        for attempt in range(BEGIN_ATTEMPTS):
+        """Activate a topic, or all that were active, however long their store is away: nothing else may do it."""
+        runtime = self._attached()
+        left: dict[str, None] | None = None
+        for attempt in count():
             try:
-                active, known = await kept.active() if only is None else [only], self._attached().fan_outs
-                topics = [one for one in active if one not in known and self._keep_s(one) is not None]
-                waiting = iter(topics)
-                await asyncio.gather(*(self._begin_some(waiting) for _ in topics[:BEGUN_AT_ONCE]))
+                if left is None:
+                    active = await log_of(self._store).active() if only is None else [only]
+                    left = {one: None for one in active if one not in runtime.fan_outs and self._keep_s(one)}
+                waiting = iter(list(left))
+                await asyncio.gather(*(self._begin_some(waiting, left) for _ in range(min(len(left), BEGUN_AT_ONCE))))
             except DbgrainsError as error:
                 about = {"text": str(error), "attempt": attempt + 1}
-                self._attached().summary.warning("topics not begun again", about, member=self._member_id)
-                await asyncio.sleep(TICK_S)
+                runtime.summary.warning("topics not begun again", about, member=self._member_id)
+                random = runtime.system.random.random()
+                await asyncio.sleep(backoff_s(attempt, first_s=TICK_S, max_s=BEGIN_PAUSE_S, jitter=0.5, random=random))
             else:
                 return
 
-    async def _begin_some(self, topics: Iterator[str]) -> None:
+    async def _begin_some(self, topics: Iterator[str], left: dict[str, None]) -> None:
+        """Activate one topic after the other, and take it out of `left`."""
         for topic in topics:
             await self._attached().cluster.request(topic, TOPIC_KIND, ReadKept("", 0.0), BEGIN_TIMEOUT_S)
+            left.pop(topic, None)
 
     # --- common -------------------------------------------------------------------------------------------
 

@@ -1,9 +1,10 @@
-"""Topics while the database stands still: their member is itself again as soon as its lease is."""
+"""Topics while the database stands still or is away: they go on as soon as it is back."""
 
 from __future__ import annotations
 
 import asyncio
 from contextlib import suppress
+from datetime import timedelta
 from typing import Any
 
 import pytest
@@ -12,12 +13,15 @@ from dbgrains import (
     ClusterIdentity,
     ClusterKind,
     DbgrainsError,
+    Grain,
     GrainCell,
     MemorySubscriberStore,
     Props,
+    StorageUnavailableError,
     Topics,
     TopicsConfig,
 )
+from dbgrains.pubsub.messages import TOPIC_KIND
 from dbgrains.testing.simulation.simulation import Simulation, Stage
 from dbgrains.testing.simulation.storm import quiet
 from tests.daily import daily
@@ -106,3 +110,43 @@ def test_a_member_with_busy_topics_answers_again_soon_after_any_pause_of_the_dat
 
     assert accepted >= 2 * TOPICS
     assert took_s < BACK_S
+
+
+class AwayStore(MemorySubscriberStore):
+    """A store in which no topic can begin while it `is_away`. The database of the leases goes on."""
+
+    is_away = False
+
+    async def open(self, topic: str) -> Any:
+        if self.is_away:
+            raise StorageUnavailableError("the database is away")
+        return await super().open(topic)
+
+
+def test_a_kept_topic_whose_member_is_lost_goes_on_without_a_publish_however_long_its_store_was_away():
+    store, got = AwayStore(), set[int]()
+
+    class Slow(Grain):
+        async def on_receive(self, number: int) -> None:
+            await asyncio.sleep(0.001)
+            got.add(number)
+
+    async def story(sim: Simulation) -> None:
+        await sim.open_database()
+        for name in "ab":
+            await sim.add_member(name)
+        client = await sim.add_client("client")
+        run, cluster = client.process.run, client.cluster
+        await run(cluster.subscribe("kept", cluster.grain(Slow, "ada"), guarantee="at_least_once"))
+        await run(cluster.publisher().publish_batch("kept", range(1500)))
+        store.is_away = True
+        owner = sim.owner("kept", TOPIC_KIND)
+        assert owner is not None
+        owner.crash()
+        await sim.sleep(90)
+        store.is_away = False
+        await sim.until(lambda: len(got) == 1500, 30)
+
+    keep = {"kept": timedelta(days=1)}
+    with quiet():
+        Simulation(Stage(kinds=lambda _: [Slow], extensions=lambda _: [Topics(store, keep=keep)])).run(story)
