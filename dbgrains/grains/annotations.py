@@ -6,9 +6,11 @@ Start with `unsupported`, which says why an annotation is refused.
 from __future__ import annotations
 
 import datetime
+import types
 import typing
 from collections import Counter, OrderedDict, defaultdict, deque
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from decimal import Decimal
 from fractions import Fraction
 from functools import lru_cache
@@ -19,7 +21,7 @@ from typing import Any, Final
 import msgspec
 
 from dbgrains.grains.context import GrainBase
-from dbgrains.remote.type_parts import is_open, parts_of
+from dbgrains.remote.type_parts import is_open, parts_of, parts_within
 
 TEXTS: Final = (
     PurePath, Fraction, IPv4Address, IPv6Address, IPv4Network, IPv6Network, IPv4Interface, IPv6Interface,
@@ -153,10 +155,58 @@ def _is_moment(part: Any) -> bool:
 
 def has_open_places(annotation: Any) -> bool:
     """True if `annotation` says of some values not what they are, as `Any` and a plain `dict` do."""
-    try:
-        return any(map(is_open, parts_of(annotation)))
-    except (TypeError, NameError, RecursionError):  # a type that only pydantic knows
-        return False
+    return any(map(is_open, places_within(described(annotation))))
+
+
+def described(annotation: Any) -> msgspec.inspect.Type:
+    """msgspec's description of `annotation`; or ours, if it refuses a union or forgets what a collection holds."""
+    info: msgspec.inspect.Type = msgspec.inspect.CustomType(annotation)
+    with suppress(TypeError, NameError, RecursionError):
+        info = msgspec.inspect.type_info(annotation)
+        if not any(getattr(part, "cls", None) in (deque, OrderedDict) for part in parts_within(info)):
+            return info
+    return (content_of(annotation) if typing.get_args(annotation) else None) or info
+
+
+def content_of(annotation: Any) -> msgspec.inspect.Type | None:
+    """Our description of a union, a collection or a stand-in; None for other types."""
+    origin, arguments = typing.get_origin(annotation) or annotation, arguments_of(annotation)
+    if isinstance(annotation, StandIn):
+        return _content_of_stand_in(annotation)
+    if origin is typing.Annotated:
+        return described(arguments[0])
+    if origin in (typing.Union, types.UnionType):
+        return msgspec.inspect.UnionType(tuple(map(described, arguments)))
+    if not arguments or not isinstance(origin, type) or knows_pydantic(origin) or typing.is_typeddict(origin):
+        return None
+    if issubclass(origin, Mapping):
+        return msgspec.inspect.DictType(*map(described, arguments)) if len(arguments) == 2 else None
+    if issubclass(origin, tuple) and ... not in arguments:
+        return msgspec.inspect.TupleType(tuple(map(described, arguments))) if origin is tuple else None
+    is_list = issubclass(origin, (tuple, *COLLECTIONS)) or origin is Sequence
+    return msgspec.inspect.ListType(described(arguments[0])) if is_list else None
+
+
+def _content_of_stand_in(stand_in: Any) -> msgspec.inspect.Type | None:
+    if (cls := stand_in.stands_for) is None:
+        return described(stand_in.of)
+    fields = getattr(described(getattr(stand_in.reader, "twin", None)), "fields", ())  # an enum has none
+    if typing.is_typeddict(cls):
+        return msgspec.inspect.TypedDictType(cls, fields)
+    return (msgspec.inspect.NamedTupleType if issubclass(cls, tuple) else msgspec.inspect.DataclassType)(cls, fields)
+
+
+def places_within(info: msgspec.inspect.Type) -> Iterator[Any]:
+    """The parts of a described type, with those in the `content_of` its unknown classes."""
+    todo, seen = [info], []
+    while todo:
+        with suppress(TypeError, NameError, RecursionError):  # a stand-in with a type that only pydantic knows
+            for part in parts_within(todo.pop()):
+                yield part
+                if isinstance(part, msgspec.inspect.CustomType) and part.cls not in seen:
+                    seen.append(part.cls)
+                    if (content := content_of(part.cls)) is not None:
+                        todo.append(content)
 
 
 def custom_classes(annotation: Any) -> Iterator[Any]:

@@ -8,16 +8,17 @@ clients, as an extension of type `HIDDEN`. The code that decodes it says which o
 from __future__ import annotations
 
 import copy
+from collections import deque
 from collections.abc import Callable, Collection, Iterable
 from typing import Any, Final
 
 from msgspec import inspect
 
-from dbgrains.grains.annotations import is_model, knows_pydantic
+from dbgrains.grains.annotations import content_of, described, is_model, knows_pydantic, places_within
 from dbgrains.grains.exact_values import exact, hidden
 from dbgrains.grains.pydantic_models import open_model, shown_model
 from dbgrains.remote.private_fields import set_field
-from dbgrains.remote.type_parts import is_open, parts_within
+from dbgrains.remote.type_parts import is_open
 
 
 class OpenPlaces:
@@ -28,11 +29,12 @@ class OpenPlaces:
     """
 
     def __init__(self, annotation: Any, dump: Callable[[Any], Any], *, hides: bool) -> None:
-        self._info = inspect.type_info(annotation)
+        self._info = described(annotation)
         self._dump = dump
         self._hides = hides
         self._within: dict[int, bool] = {}
-        parts = list(parts_within(self._info))
+        self._contents: dict[int, inspect.Type | None] = {}
+        parts = list(places_within(self._info))
         self.is_any: Final = any(map(is_open, parts))
         """True if there is an open place."""
         self.is_all: Final = self.is_any and not any(map(_is_of_pydantic, parts))
@@ -57,12 +59,19 @@ class OpenPlaces:
         if not self._has_open_place(info):
             return value
         match info:
+            case inspect.CollectionType() if isinstance(value, deque) and value.maxlen is not None:
+                pass  # it is refused later
+            case inspect.CustomType():
+                if id(info.cls) not in self._contents:
+                    self._contents[id(info.cls)] = content_of(info.cls)
+                content = self._contents[id(info.cls)]
+                return value if content is None else self._filled(content, value)
             case inspect.DictType() if isinstance(value, dict):
                 key_type, item_type = info.key_type, info.value_type
                 return {self._filled(key_type, key): self._filled(item_type, item) for key, item in value.items()}
             case inspect.TupleType() if isinstance(value, tuple) and len(value) <= len(info.item_types):
                 return tuple(map(self._filled, info.item_types, value))
-            case inspect.CollectionType() if isinstance(value, list | tuple | set | frozenset):
+            case inspect.CollectionType() if isinstance(value, list | tuple | set | frozenset | deque):
                 return [self._filled(info.item_type, item) for item in value]
             case inspect.TypedDictType() if isinstance(value, dict):
                 return value | self._filled_fields(info.fields, value.__getitem__, value)
@@ -75,7 +84,8 @@ class OpenPlaces:
                     set_field(made, name, item)
                 return made
             case inspect.UnionType():
-                found = (self._filled(member, value) for member in info.types)
+                own = [one for cls in type(value).__mro__ for one in info.types if getattr(one, "cls", None) is cls]
+                found = (self._filled(member, value) for member in own[:1] or info.types)
                 return next((new for new in found if new is not value), value)
         return value
 
@@ -92,7 +102,7 @@ class OpenPlaces:
     def _has_open_place(self, info: inspect.Type) -> bool:
         found = self._within.get(id(info))
         if found is None:
-            found = self._within[id(info)] = any(map(is_open, parts_within(info)))
+            found = self._within[id(info)] = any(map(is_open, places_within(info)))
         return found
 
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import enum
+from collections import OrderedDict, deque
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple, TypedDict
 
@@ -52,6 +54,21 @@ class Line(msgspec.Struct, frozen=True):
     others: list[list]
 
 
+class Mixed(pydantic.BaseModel):
+    either: Order | dict[str, Any]
+
+
+class Rate(enum.Enum):
+    LOW = 0.07
+
+
+@dataclass
+class Taxed:
+    rate: Rate  # msgspec takes no enum of floats, and so not this class
+    order: Order
+    about: Any
+
+
 TEA = Order(sku="tea")
 PLAIN = {"sku": "tea", "count": 1}
 
@@ -70,6 +87,9 @@ PLAIN = {"sku": "tea", "count": 1}
         (Line, Line(TEA, [[TEA]]), Line(TEA, [[PLAIN]])),
         (tuple[Order, dict], (TEA, {"a": TEA}), (TEA, {"a": PLAIN})),
         (dict[str, list[Entry]], {"a": [Entry(TEA, {"b": TEA})]}, {"a": [Entry(TEA, {"b": PLAIN})]}),
+        (deque[Any], deque([TEA]), deque([PLAIN])),
+        (tuple[Order, OrderedDict[str, Any]], (TEA, OrderedDict(a=TEA)), (TEA, OrderedDict(a=PLAIN))),
+        (Taxed, Taxed(Rate.LOW, TEA, TEA), Taxed(Rate.LOW, TEA, PLAIN)),
     ],
     ids=str,
 )
@@ -94,6 +114,9 @@ def test_secrets_arrive_at_grains_and_not_at_web_clients():
         (dict, {"key": key}, {"key": "hunter2"}, {"key": "**********"}),
         (tuple[Order, Any], (TEA, ada), (TEA, open_), (TEA, hidden)),
         (Event, Event(order=TEA, payload=ada), Event(order=TEA, payload=open_), Event(order=TEA, payload=hidden)),
+        (Mixed, Mixed(either={"a": ada}), Mixed(either={"a": open_}), Mixed(either={"a": hidden})),
+        (deque[Any], deque([ada]), deque([open_]), deque([hidden])),
+        (Taxed, Taxed(Rate.LOW, TEA, ada), Taxed(Rate.LOW, TEA, open_), Taxed(Rate.LOW, TEA, hidden)),
         (User, ada, ada, ada),  # its own class hides them
     ]:
         codec = AnnotationCodec(annotation, hides=True)
