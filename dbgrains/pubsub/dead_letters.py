@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final
 from dbgrains.actor.failure_text import text_of
 from dbgrains.config import BatchingProducerConfig
 from dbgrains.config.topics import PublishingErrorDecision, PubSubBatch
-from dbgrains.errors import ProducerStoppedError
+from dbgrains.errors import DbgrainsError, ProducerStoppedError, TopicOverloadedError
 from dbgrains.pubsub.messages import TopicDeadLetter
 from dbgrains.pubsub.producer import BatchingProducer
 
@@ -24,6 +24,9 @@ if TYPE_CHECKING:
     from dbgrains.pubsub.runtime import TopicRuntime
 
 ATTEMPTS_MAX: Final = 5
+"""Attempts for a topic that is full or broken. One that is away is waited for: its database may be the reason why
+subscribers fail."""
+
 PAUSE_S: Final = 0.2
 
 WAITING_COUNT_MAX: Final = 1_000_000
@@ -97,8 +100,9 @@ class DeadLetterPublisher:
             self._last.add_done_callback(lambda _: ended.set_result(None))
 
     def _decide(self, retries: int, error: Exception, batch: PubSubBatch) -> PublishingErrorDecision:
-        if retries + 1 < ATTEMPTS_MAX:
-            return PublishingErrorDecision.retry_batch_after(PAUSE_S * 2**retries)
+        is_away = isinstance(error, DbgrainsError) and error.retryable and not isinstance(error, TopicOverloadedError)
+        if is_away or retries + 1 < ATTEMPTS_MAX:
+            return PublishingErrorDecision.retry_batch_after(PAUSE_S * 2 ** min(retries, ATTEMPTS_MAX))
         self._log_loss(self._topic, len(batch.messages), text_of(error))
         return PublishingErrorDecision.FAIL_BATCH_AND_CONTINUE
 

@@ -150,3 +150,33 @@ def test_a_kept_topic_whose_member_is_lost_goes_on_without_a_publish_however_lon
     keep = {"kept": timedelta(days=1)}
     with quiet():
         Simulation(Stage(kinds=lambda _: [Slow], extensions=lambda _: [Topics(store, keep=keep)])).run(story)
+
+
+@pytest.mark.parametrize("topic", ["news", "kept"])
+def test_a_dead_letter_waits_for_the_database_whose_outage_has_made_its_subscriber_fail(topic: str):
+    store, letters = AwayStore(), list[str]()
+
+    async def save(context: Any) -> None:
+        raise ConnectionError("the database is away")
+
+    async def collect(context: Any) -> None:
+        letters.append(context.message.message)
+
+    async def story(sim: Simulation) -> None:
+        await sim.open_database()
+        member = await sim.add_member("a")
+        run, cluster = member.process.run, member.cluster
+        await run(cluster.subscribe("dead-letters", collect))
+        await sim.until(lambda: not member.active(TOPIC_KIND), 30)
+        await run(cluster.subscribe(topic, save, guarantee="at_least_once"))
+        store.is_away = True
+        await run(cluster.publisher().publish(topic, "order"))
+        await sim.sleep(60)
+        store.is_away = False
+        await sim.until(lambda: letters, 30)
+
+    config, keep = TopicsConfig(idle_timeout_s=5.0), {"kept": timedelta(days=1)}
+    with quiet():
+        Simulation(Stage(extensions=lambda _: [Topics(store, config, keep=keep)])).run(story)
+
+    assert letters == ["order"]

@@ -1045,7 +1045,7 @@ def test_a_subscriber_goes_on_when_its_dead_letter_cannot_be_published():
     class Store(MemorySubscriberStore):
         async def open(self, topic: str) -> Any:
             if topic == "dead-letters":
-                raise StorageUnavailableError("the database is away")
+                raise StorageCorruptError("its list is damaged")
             return await super().open(topic)
 
     thrower = ThrowingCollector(lambda message: message == 0)
