@@ -22,7 +22,7 @@ from collections import Counter, deque
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextvars import ContextVar
 from decimal import Decimal
-from functools import lru_cache, partial
+from functools import cached_property, lru_cache, partial
 from typing import Any, Final, NamedTuple
 
 import msgspec
@@ -44,7 +44,7 @@ from dbgrains.grains.annotations import (
 from dbgrains.grains.checked_models import Write, best_way, checked_plain, is_checked
 from dbgrains.grains.constraints import UncheckedConstraintError, constraint_check
 from dbgrains.grains.exact_values import exact, has_extensions, read_extension, read_small_extension
-from dbgrains.grains.open_places import OpenPlaces
+from dbgrains.grains.open_places import OpenPlaces, Writers
 from dbgrains.grains.pydantic_models import (
     DEFAULTS,
     NOT_SET,
@@ -63,6 +63,7 @@ from dbgrains.grains.pydantic_models import (
     serialized_fields,
     shows_alike,
     text_of_invalid,
+    wide_models,
     with_parameters,
 )
 from dbgrains.grains.stand_ins import for_msgspec
@@ -130,13 +131,13 @@ class Packing:
 
     __slots__ = ("_dump", "_encode", "_is_ordered", "_moments", "_open_places", "_private_fields", "pack")
 
-    def __init__(self, dump: Callable[[Any], Any], annotation: Any, *, hides: bool = False) -> None:
-        """`hides`: the values may go to web clients, which must not see all of them."""
+    def __init__(self, dump: Callable[[Any], Any], annotation: Any, wide: Writers, *, hides: bool = False) -> None:
+        """`wide`: see `Dump.writers`. `hides`: the values may go to web clients, which must not see all of them."""
         self._moments = holds_moments(annotation)
         """The values may hold moments, whose offsets are kept."""
         self._private_fields = has_private_fields(annotation)
         self._is_ordered = holds_ordered_dicts(annotation)
-        places = OpenPlaces(annotation, dump, hides=hides)
+        places = OpenPlaces(annotation, dump, wide, hides=hides)
         self._open_places = places if places.is_any and not places.is_all else None
         """The places that are filled before the rest is encoded; None when that needs no difference."""
         self._dump = places.dump if places.is_all else dump
@@ -194,7 +195,8 @@ class AnnotationCodec:
             raise TypeError(f"{refused} cannot be encoded. {advice}")
         self.refers: Final = refers_to_grains(annotation)
         """True if values may hold references to grains: then decode them within `in_name_of`."""
-        self._packing = Packing(Dump(annotation, is_stored=is_stored, hides=hides), annotation, hides=hides)
+        own = Dump(annotation, is_stored=is_stored, hides=hides)
+        self._packing = Packing(own, annotation, own.writers(wide_models(annotation)), hides=hides)
         self.pack_quickly: Final = self._packing.pack
         """May fail for values that `pack` encodes."""
         self.pack_exactly: Final = self._packing.pack_exactly
@@ -402,7 +404,21 @@ class Dump:
         self._annotation = annotation
         self._is_stored = is_stored
         self._hides = hides
-        self._plans: dict[type, _Plan] = {}
+        self._plans: dict[Any, _Plan] = {}
+        """By the class of a model; in the place of a wide class, by both."""
+
+    @cached_property
+    def wide(self) -> frozenset[Any]:
+        """The `wide_models` of the annotation. Found at the first value, when all its classes are defined."""
+        return wide_models(self._annotation)
+
+    def writers(self, wide: Collection[Any]) -> Writers:
+        """For each of the `wide` classes, the writer of models in its place."""
+        return {place: partial(self._in_place_of, place) for place in wide}
+
+    def _in_place_of(self, place: Any, model: Any) -> Any:
+        plan = self._plans.get((type(model), place)) or self._plan(type(model), place)
+        return self._written(model, best_way(model, plan.ways, self._arrival) if plan.ways else plan)
 
     def __call__(self, value: Any) -> Any:
         if (plan := self._plans.get(cls := type(value))) is None:
@@ -417,7 +433,7 @@ class Dump:
         return (best_way(model, plan.ways, self._arrival) if plan.ways else plan).base
 
     def _written(self, model: Any, plan: _Plan) -> Any:
-        write, base, left_out, written_as, _, _ = plan
+        write, base, left_out, written_as, reader, _ = plan
         if written_as is not None:
             twin = copy.copy(model)
             object.__setattr__(twin, "__class__", written_as)
@@ -426,14 +442,14 @@ class Dump:
         if write is None:
             plain = plain_model(model, self, with_defaults=self._is_stored, base=base)
         else:
-            plain = checked_plain(model, write, self._read, is_stored=self._is_stored)
+            plain = checked_plain(model, write, self._read, reader=reader, is_stored=self._is_stored)
         return {key: item for key, item in plain.items() if key not in left_out} if left_out else plain
 
     def _arrival(self, model: Any, way: _Plan) -> Any:
         return self._read(way.reader, self._written(model, way))
 
-    def _plan(self, cls: Any) -> _Plan:
-        named = models_in(self._annotation)
+    def _plan(self, cls: Any, place: Any = None) -> _Plan:
+        named = models_in(self._annotation) if place is None else {place}
         bases = [one for one in cls.__mro__[1:] if is_model(one) and one.__base__ is not object]
         readers = [one for one in bases if one in named]
         if not readers and cls not in named:
@@ -457,7 +473,7 @@ class Dump:
             elif has_reading_code(reader):
                 plan = own._replace(ways=(plan, own))
         if len(self._plans) < _PLANS_MAX:
-            self._plans[cls] = plan
+            self._plans[cls if place is None else (cls, place)] = plan
         return plan
 
     def _write(self, base: Base | None, model: Any, plainly: Collection[str]) -> Any:
@@ -487,8 +503,9 @@ def dump_shown(value: Any) -> Any:
 
 
 @lru_cache(maxsize=4096)
-def _places_of(cls: Any, name: str, dump: Callable[[Any], Any], hides: bool) -> OpenPlaces:
-    return OpenPlaces(getattr(cls.model_fields.get(name), "annotation", Any), dump, hides=hides)
+def _places_of(cls: Any, name: str, dump: Dump, hides: bool) -> OpenPlaces:
+    annotation = getattr(cls.model_fields.get(name), "annotation", Any)
+    return OpenPlaces(annotation, dump, dump.writers(dump.wide), hides=hides)
 
 
 def _plain(value: Any) -> Any:

@@ -9,7 +9,7 @@ import datetime
 import types
 import typing
 from collections import Counter, OrderedDict, defaultdict, deque
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from decimal import Decimal
 from fractions import Fraction
@@ -153,9 +153,19 @@ def _is_moment(part: Any) -> bool:
     return isinstance(part, _MOMENTS) or datetime.datetime in getattr(getattr(part, "cls", None), "__mro__", ())
 
 
-def has_open_places(annotation: Any) -> bool:
-    """True if `annotation` says of some values not what they are, as `Any` and a plain `dict` do."""
-    return any(map(is_open, places_within(described(annotation))))
+def has_open_places(annotation: Any, wide: Collection[Any] = ()) -> bool:
+    """True if `annotation` says of some values not what they are, as `Any`, a plain `dict` and `wide` models do."""
+    return has_open_part(described(annotation), wide)
+
+
+def has_open_part(info: msgspec.inspect.Type, wide: Collection[Any]) -> bool:
+    """`has_open_places` for a described type."""
+    return any(is_open(part) or is_wide(part, wide) for part in places_within(info))
+
+
+def is_wide(part: Any, wide: Collection[Any]) -> bool:
+    """True if a described type is one of the `wide` classes of models: see `pydantic_models.wide_models`."""
+    return isinstance(cls := getattr(part, "cls", None), type) and cls in wide
 
 
 def described(annotation: Any) -> msgspec.inspect.Type:
@@ -180,7 +190,7 @@ def content_of(annotation: Any) -> msgspec.inspect.Type | None:
     if not arguments or not isinstance(origin, type) or knows_pydantic(origin) or typing.is_typeddict(origin):
         return None
     if issubclass(origin, Mapping):
-        return msgspec.inspect.DictType(*map(described, arguments)) if len(arguments) == 2 else None
+        return msgspec.inspect.DictType(described(arguments[0]), described(arguments[1])) if len(arguments) == 2 else None
     if issubclass(origin, tuple) and ... not in arguments:
         return msgspec.inspect.TupleType(tuple(map(described, arguments))) if origin is tuple else None
     is_list = issubclass(origin, (tuple, *COLLECTIONS)) or origin is Sequence

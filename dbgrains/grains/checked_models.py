@@ -87,11 +87,14 @@ def is_checked(cls: Any) -> bool:
     return bool(doubtful_fields(cls)) or _classes_at_risk(cls) is not None
 
 
-def checked_plain(model: Any, write: Write, read: Read, *, is_stored: bool = False) -> Any:
-    """The plain form of `model` that arrives best. TypeError if a part of it would be read as another class."""
+def checked_plain(model: Any, write: Write, read: Read, *, reader: Any = None, is_stored: bool = False) -> Any:
+    """The plain form of `model` that arrives best. TypeError if a part of it would be read as another class.
+
+    `reader` is the class for which `write` writes, if not the model's own.
+    """
     cls = model.__class__
     if (chosen := _CHOSEN.get()) is not None:  # the model around it is compared as a whole
-        key = cls, id(model.__dict__)
+        key = cls, reader, id(model.__dict__)
         if key not in chosen:
             chosen[key] = model, _BEGUN
             try:
@@ -123,8 +126,9 @@ def checked_plain(model: Any, write: Write, read: Read, *, is_stored: bool = Fal
 
 
 def best_way(model: Any, ways: Sequence[W], arrival: Callable[[Any, W], Any]) -> W:
-    """The first of the `ways` to write `model` by which it arrives best. TypeError if it would lose a field.
+    """The one of the `ways` to write `model` by which it arrives best. TypeError if it would lose a field.
 
+    Of equal ways it is the last if the model keeps its class, and otherwise the first.
     `arrival` returns the model that a receiver gets.
     """
     if (chosen := _WAYS.get()) is None:
@@ -139,6 +143,8 @@ def best_way(model: Any, ways: Sequence[W], arrival: Callable[[Any, W], Any]) ->
         tried = [(faults, way) for way in ways if (faults := _faults_of(model, way, arrival)) is not None]
         # If no way can be read, the writer or the reader reports why.
         faults, way = min(tried, key=lambda one: one[0], default=(_Faults(), ways[0]))
+        if tried and not faults.is_other_class:
+            way = [one for its_faults, one in tried if its_faults == faults][-1]
         if faults.lost:
             raise TypeError(
                 f"this {type(model).__name__} would lose its {', '.join(faults.lost)}, because the class that reads it "

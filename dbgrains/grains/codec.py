@@ -40,6 +40,7 @@ from dbgrains.grains.annotation_codec import NO_CALLER, AnnotationCodec, Dump, P
 from dbgrains.grains.annotations import SCALARS, is_model, name_of
 from dbgrains.grains.constraints import BrokenConstraintError
 from dbgrains.grains.method import BytesCall, InvalidValue
+from dbgrains.grains.pydantic_models import wide_models
 from dbgrains.grains.stand_ins import for_msgspec
 from dbgrains.sansio.grain_contract import Shape
 
@@ -80,8 +81,9 @@ class TypedArguments:
         self._names = tuple(parameter.name for parameter in parameters)
         annotations = [for_msgspec(parameter.annotation) for parameter in parameters]
         together: Any = tuple[tuple(annotations)]  # type: ignore[misc]
-        self._packing = Packing(partial(_dump_with, Dump(together)), together)
-        self._packings = tuple(Packing(_dump, annotation) for annotation in annotations)
+        own = Dump(together)
+        self._packing = Packing(partial(_dump_with, own), together, own.writers(wide_models(together)))
+        self._packings = tuple(Packing(_dump, annotation, {}) for annotation in annotations)
         self._codecs = tuple(AnnotationCodec(parameter.annotation) for parameter in parameters)
         self.refers: Final = any(codec.refers for codec in self._codecs)
         """True if an argument may hold references to grains."""

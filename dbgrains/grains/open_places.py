@@ -9,33 +9,44 @@ from __future__ import annotations
 
 import copy
 from collections import deque
-from collections.abc import Callable, Collection, Iterable
-from typing import Any, Final
+from collections.abc import Callable, Collection, Iterable, Mapping
+from typing import Any, Final, TypeAlias
 
 from msgspec import inspect
 
-from dbgrains.grains.annotations import content_of, described, is_model, knows_pydantic, places_within
+from dbgrains.grains.annotations import (
+    content_of,
+    described,
+    has_open_part,
+    is_model,
+    is_wide,
+    knows_pydantic,
+    places_within,
+)
 from dbgrains.grains.exact_values import exact, hidden
-from dbgrains.grains.pydantic_models import open_model, shown_model
+from dbgrains.grains.pydantic_models import is_other_form, open_model, shown_model
 from dbgrains.remote.private_fields import set_field
 from dbgrains.remote.type_parts import is_open
+
+Writers: TypeAlias = Mapping[Any, Callable[[Any], Any]]
 
 
 class OpenPlaces:
     """The open places of one annotation, and the plain form of the values in them.
 
     `dump` gives the plain form of objects that msgspec doesn't know, apart from models. `hides`: the values may go to
-    web clients.
+    web clients. `wide` are classes of models that count as open places, each with the writer for its places.
     """
 
-    def __init__(self, annotation: Any, dump: Callable[[Any], Any], *, hides: bool) -> None:
+    def __init__(self, annotation: Any, dump: Callable[[Any], Any], wide: Writers, *, hides: bool) -> None:
         self._info = described(annotation)
         self._dump = dump
+        self._wide = wide
         self._hides = hides
         self._within: dict[int, bool] = {}
         self._contents: dict[int, inspect.Type | None] = {}
         parts = list(places_within(self._info))
-        self.is_any: Final = any(map(is_open, parts))
+        self.is_any: Final = has_open_part(self._info, wide)
         """True if there is an open place."""
         self.is_all: Final = self.is_any and not any(map(_is_of_pydantic, parts))
         """True if models and secrets can be in open places only. Then `dump` is right for all of them."""
@@ -61,6 +72,10 @@ class OpenPlaces:
         match info:
             case inspect.CollectionType() if isinstance(value, deque) and value.maxlen is not None:
                 pass  # it is refused later
+            case inspect.CustomType() if is_wide(info, self._wide):
+                cls = type(value)
+                if cls is not info.cls and (issubclass(cls, info.cls) or is_other_form(info.cls, cls)):
+                    return self._wide[info.cls](value)
             case inspect.CustomType():
                 if id(info.cls) not in self._contents:
                     self._contents[id(info.cls)] = content_of(info.cls)
@@ -102,7 +117,7 @@ class OpenPlaces:
     def _has_open_place(self, info: inspect.Type) -> bool:
         found = self._within.get(id(info))
         if found is None:
-            found = self._within[id(info)] = any(map(is_open, places_within(info)))
+            found = self._within[id(info)] = has_open_part(info, self._wide)
         return found
 
 

@@ -31,10 +31,12 @@ from dbgrains.grains.annotations import (
     StandIn,
     arguments_of,
     can_be_encoded,
+    described,
     has_open_places,
     holds_moments,
     is_model,
     knows_pydantic,
+    places_within,
 )
 from dbgrains.grains.constraints import fields_of
 from dbgrains.grains.exact_values import exact
@@ -69,6 +71,10 @@ _MADE_ALIKE: Final = (list, dict, set, frozenset, tuple, str, bytes, int, float,
 class ModelWriter(Protocol):
     """The code around `plain_model`, which knows all other types."""
 
+    @property
+    def wide(self) -> frozenset[Any]:
+        """The `wide_models` of the whole value."""
+
     def __call__(self, value: Any) -> Any:
         """The plain form of an object that msgspec doesn't know."""
 
@@ -97,7 +103,7 @@ def plain_model(
     `with_defaults`: write fields that were not set as well, because the class may have other defaults when it is read.
     `plainly`: those of the `doubtful_fields` that pydantic shall not write.
     """
-    form = _form_of(model.__class__) if base is None else _form_of(model.__class__, base)
+    form = _form_of(model.__class__, base, dump.wide) if base or dump.wide else _form_of(model.__class__)
     if form.is_row:
         _load_row(model)
     if form.writes_itself and WHOLE not in plainly:
@@ -186,6 +192,29 @@ def models_in(annotation: Any) -> set[Any]:
     return {one for one in seen.values() if isinstance(one, type) and is_model(one)}
 
 
+def wide_models(annotation: Any) -> frozenset[Any]:
+    """The classes of models in `annotation` that leave something open, and have a relative in it.
+
+    With `Page[Any]` beside `Page[Login]`, only its place tells which class will read a `Page[Login]`.
+    """
+    named = models_in(annotation)
+    if not named:  # perhaps a class is defined later: then any of them may be wide
+        classes = [getattr(part, "cls", None) for part in places_within(described(annotation))]
+        models: list[Any] = [cls for cls in classes if isinstance(cls, type) and is_model(cls)]
+        return frozenset(() if all(cls.__pydantic_complete__ for cls in models) else models)
+    return frozenset(
+        cls
+        for cls in named
+        if any(issubclass(one, cls) or issubclass(cls, one) or is_other_form(cls, one) for one in named - {cls})
+        and any(map(_leaves_open, models_in(cls)))
+    )
+
+
+def _leaves_open(cls: Any) -> bool:
+    is_open = any(has_open_places(field.annotation) for field in cls.model_fields.values())
+    return is_open or cls.model_config.get("extra") == "allow"
+
+
 def is_other_form(one: Any, cls: Any) -> bool:
     """True if `one` is the generic class of `cls`, or of one of its bases, with other parameters."""
     origin = one.__pydantic_generic_metadata__["origin"]
@@ -201,7 +230,7 @@ def with_parameters(cls: Any, named: Collection[Any]) -> list[Any]:
     if cls in named or any(has_open_places(arg) for one in forms for arg in one.__pydantic_generic_metadata__["args"]):
         return []
     is_clear = len(forms) == 1 or all(_form_of(one).written == _form_of(cls).written for one in forms)
-    return sorted(forms, key=repr) if is_clear else []
+    return sorted(forms, key=repr, reverse=True) if is_clear else []
 
 
 def is_written_alike(cls: Any, base: Any) -> bool:
@@ -489,7 +518,7 @@ def _reader_of(cls: Any, name: str, *settings: str) -> Callable[[Any], Any]:
 class _Form:
     """Plan by which the models of one class are turned into plain values."""
 
-    def __init__(self, cls: Any, base: Base | None) -> None:
+    def __init__(self, cls: Any, base: Base | None, wide: frozenset[Any]) -> None:
         decorators = cls.__pydantic_decorators__
         self.is_root = bool(getattr(cls, "__pydantic_root_model__", False))
         self.is_row = is_row(cls)
@@ -515,7 +544,7 @@ class _Form:
             name: one
             for one in (cls, reader)
             for name, field in one.model_fields.items()
-            if has_open_places(field.annotation)
+            if has_open_places(field.annotation, wide)
         }
         """Fields with open places, and the class that has these: the one that reads may leave more open."""
         self.ordered = {name for name, field in cls.model_fields.items() if holds_ordered_dicts(field.annotation)}
@@ -582,8 +611,8 @@ class _Form:
 
 
 @lru_cache(maxsize=1024)
-def _form_of(cls: Any, base: Base | None = None) -> _Form:
-    return _Form(cls, base)
+def _form_of(cls: Any, base: Base | None = None, wide: frozenset[Any] = frozenset()) -> _Form:
+    return _Form(cls, base, wide)
 
 
 def _aliased_fields(cls: Any) -> set[str]:

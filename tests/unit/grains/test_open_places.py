@@ -5,7 +5,7 @@ from __future__ import annotations
 import enum
 from collections import OrderedDict, deque
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple, TypedDict
+from typing import Annotated, Any, Generic, Literal, NamedTuple, TypedDict, TypeVar
 
 import msgspec
 import pydantic
@@ -13,6 +13,9 @@ import pytest
 
 from dbgrains.grains.annotation_codec import AnnotationCodec
 from dbgrains.grains.exact_values import as_shown
+from dbgrains.grains.json_method import to_json
+
+T = TypeVar("T")
 
 
 class Order(pydantic.BaseModel):
@@ -133,3 +136,87 @@ async def test_a_large_result_with_a_secret_is_decoded_by_the_one_who_shows_it()
 
     with pytest.raises(ValueError, match="will see this value"):
         await codec.decode_in_parts(payload)
+
+
+class Login(pydantic.BaseModel):
+    password: pydantic.SecretStr = pydantic.Field(min_length=11)  # longer than its stars
+    digest: str = pydantic.Field(exclude=True)
+
+
+class Page(pydantic.BaseModel, Generic[T]):
+    items: list[T]
+
+
+class Notice(pydantic.BaseModel):
+    about: Any
+
+
+class LoginNotice(Notice):
+    about: Login
+
+
+class Report(pydantic.BaseModel):
+    latest: Notice
+    logins: list[LoginNotice]
+
+
+LOGIN = Login(password="secret words", digest="secret digest")
+LOGINS = Page[Login](items=[LOGIN])
+NOTICE = LoginNotice(about=LOGIN)
+
+
+@pytest.mark.parametrize(
+    ("annotation", "value"),
+    [
+        (tuple[Page[Any], Page[Login]], (LOGINS, LOGINS)),
+        (tuple[Page, Page[Login]], (LOGINS, LOGINS)),
+        (tuple[Page[Any], Page[Order] | None], (LOGINS, None)),
+        (Page[Page[Any]], Page[Page[Login]](items=[LOGINS])),
+        (tuple[Notice, LoginNotice], (NOTICE, NOTICE)),
+        (Report, Report(latest=NOTICE, logins=[NOTICE])),
+    ],
+)
+def test_a_model_in_the_place_of_a_wider_class_shows_no_secret_whatever_else_the_result_names(annotation, value):
+    codec = AnnotationCodec(annotation, hides=True)
+
+    payload = codec.pack(value)
+
+    assert b"secret" not in to_json(as_shown(codec.decode, payload))
+    assert "{'password': 'secret words', 'digest': 'secret digest'}" in repr(codec.decode(payload))
+
+
+def test_one_model_arrives_in_each_place_as_the_class_of_that_place():
+    page, codec = Page[Order](items=[TEA]), AnnotationCodec(tuple[Page[Any], Page[Order]])
+
+    wide, narrow = codec.decode(codec.pack((page, page)))
+
+    assert wide.items == [PLAIN]
+    assert narrow.items[0].model_fields_set == {"sku"}
+
+
+def test_a_member_of_a_union_keeps_its_class_beside_its_wider_base():
+    class Told(Notice):
+        kind: Literal["told"] = "told"
+
+    class Entered(Told):
+        kind: Literal["entered"] = "entered"
+        about: Login
+
+    codec = AnnotationCodec(Annotated[Told | Entered, pydantic.Field(discriminator="kind")], hides=True)
+
+    assert as_shown(codec.decode, codec.pack(Entered(about=LOGIN))) == Entered(about=LOGIN)
+
+
+def test_a_subclass_that_its_base_lets_read_hides_its_secrets_itself():
+    class Chooser(Notice):
+        @pydantic.model_validator(mode="wrap")
+        @classmethod
+        def choose(cls, value, read):
+            return Chosen.model_validate(value) if cls is Chooser else read(value)
+
+    class Chosen(Chooser):
+        about: Login
+
+    codec, chosen = AnnotationCodec(tuple[Chooser, Chosen], hides=True), Chosen(about=LOGIN)
+
+    assert as_shown(codec.decode, codec.pack((chosen, chosen))) == (chosen, chosen)
