@@ -6,11 +6,9 @@ Start with `unsupported`, which says why an annotation is refused.
 from __future__ import annotations
 
 import datetime
-import types
 import typing
 from collections import Counter, OrderedDict, defaultdict, deque
-from collections.abc import Collection, Iterator, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Iterator
 from decimal import Decimal
 from fractions import Fraction
 from functools import lru_cache
@@ -21,7 +19,7 @@ from typing import Any, Final
 import msgspec
 
 from dbgrains.grains.context import GrainBase
-from dbgrains.remote.type_parts import is_open, parts_of, parts_within
+from dbgrains.remote.type_parts import parts_of
 
 TEXTS: Final = (
     PurePath, Fraction, IPv4Address, IPv6Address, IPv4Network, IPv6Network, IPv4Interface, IPv6Interface,
@@ -151,72 +149,6 @@ def holds_moments(annotation: Any) -> bool:
 
 def _is_moment(part: Any) -> bool:
     return isinstance(part, _MOMENTS) or datetime.datetime in getattr(getattr(part, "cls", None), "__mro__", ())
-
-
-def has_open_places(annotation: Any, wide: Collection[Any] = ()) -> bool:
-    """True if `annotation` says of some values not what they are, as `Any`, a plain `dict` and `wide` models do."""
-    return has_open_part(described(annotation), wide)
-
-
-def has_open_part(info: msgspec.inspect.Type, wide: Collection[Any]) -> bool:
-    """`has_open_places` for a described type."""
-    return any(is_open(part) or is_wide(part, wide) for part in places_within(info))
-
-
-def is_wide(part: Any, wide: Collection[Any]) -> bool:
-    """True if a described type is one of the `wide` classes of models: see `pydantic_models.wide_models`."""
-    return isinstance(cls := getattr(part, "cls", None), type) and cls in wide
-
-
-def described(annotation: Any) -> msgspec.inspect.Type:
-    """msgspec's description of `annotation`; or ours, if it refuses a union or forgets what a collection holds."""
-    info: msgspec.inspect.Type = msgspec.inspect.CustomType(annotation)
-    with suppress(TypeError, NameError, RecursionError):
-        info = msgspec.inspect.type_info(annotation)
-        if not any(getattr(part, "cls", None) in (deque, OrderedDict) for part in parts_within(info)):
-            return info
-    return (content_of(annotation) if typing.get_args(annotation) else None) or info
-
-
-def content_of(annotation: Any) -> msgspec.inspect.Type | None:
-    """Our description of a union, a collection or a stand-in; None for other types."""
-    origin, arguments = typing.get_origin(annotation) or annotation, arguments_of(annotation)
-    if isinstance(annotation, StandIn):
-        return _content_of_stand_in(annotation)
-    if origin is typing.Annotated:
-        return described(arguments[0])
-    if origin in (typing.Union, types.UnionType):
-        return msgspec.inspect.UnionType(tuple(map(described, arguments)))
-    if not arguments or not isinstance(origin, type) or knows_pydantic(origin) or typing.is_typeddict(origin):
-        return None
-    if issubclass(origin, Mapping):
-        return msgspec.inspect.DictType(described(arguments[0]), described(arguments[1])) if len(arguments) == 2 else None
-    if issubclass(origin, tuple) and ... not in arguments:
-        return msgspec.inspect.TupleType(tuple(map(described, arguments))) if origin is tuple else None
-    is_list = issubclass(origin, (tuple, *COLLECTIONS)) or origin is Sequence
-    return msgspec.inspect.ListType(described(arguments[0])) if is_list else None
-
-
-def _content_of_stand_in(stand_in: Any) -> msgspec.inspect.Type | None:
-    if (cls := stand_in.stands_for) is None:
-        return described(stand_in.of)
-    fields = getattr(described(getattr(stand_in.reader, "twin", None)), "fields", ())  # an enum has none
-    if typing.is_typeddict(cls):
-        return msgspec.inspect.TypedDictType(cls, fields)
-    return (msgspec.inspect.NamedTupleType if issubclass(cls, tuple) else msgspec.inspect.DataclassType)(cls, fields)
-
-
-def places_within(info: msgspec.inspect.Type) -> Iterator[Any]:
-    """The parts of a described type, with those in the `content_of` its unknown classes."""
-    todo, seen = [info], []
-    while todo:
-        with suppress(TypeError, NameError, RecursionError):  # a stand-in with a type that only pydantic knows
-            for part in parts_within(todo.pop()):
-                yield part
-                if isinstance(part, msgspec.inspect.CustomType) and part.cls not in seen:
-                    seen.append(part.cls)
-                    if (content := content_of(part.cls)) is not None:
-                        todo.append(content)
 
 
 def custom_classes(annotation: Any) -> Iterator[Any]:

@@ -14,18 +14,11 @@ from typing import Any, Final, TypeAlias
 
 from msgspec import inspect
 
-from dbgrains.grains.annotations import (
-    content_of,
-    described,
-    has_open_part,
-    is_model,
-    is_wide,
-    knows_pydantic,
-    places_within,
-)
+from dbgrains.grains.annotations import is_model, knows_pydantic
+from dbgrains.grains.described_types import content_of, described, has_open_part, is_wide, places_within
 from dbgrains.grains.exact_values import exact, hidden
 from dbgrains.grains.pydantic_models import is_other_form, open_model, shown_model
-from dbgrains.remote.private_fields import set_field
+from dbgrains.remote.private_fields import field_names, set_field
 from dbgrains.remote.type_parts import is_open
 
 Writers: TypeAlias = Mapping[Any, Callable[[Any], Any]]
@@ -94,8 +87,8 @@ class OpenPlaces:
                 made: Any = value
                 return made._replace(**self._filled_fields(info.fields, lambda name: getattr(made, name)))
             case inspect.StructType() | inspect.DataclassType() if isinstance(value, _class_of(info)):
-                made = copy.copy(value)
-                for name, item in self._filled_fields(info.fields, lambda name: getattr(value, name)).items():
+                made, names = copy.copy(value), [name for name in field_names(value) if hasattr(value, name)]
+                for name, item in self._filled_fields(info.fields, lambda name: getattr(value, name), names).items():
                     set_field(made, name, item)
                 return made
             case inspect.UnionType():

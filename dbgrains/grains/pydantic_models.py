@@ -31,14 +31,12 @@ from dbgrains.grains.annotations import (
     StandIn,
     arguments_of,
     can_be_encoded,
-    described,
-    has_open_places,
     holds_moments,
     is_model,
     knows_pydantic,
-    places_within,
 )
 from dbgrains.grains.constraints import fields_of
+from dbgrains.grains.described_types import described, has_open_places, places_within
 from dbgrains.grains.exact_values import exact
 from dbgrains.grains.stand_ins import for_msgspec, is_read_here
 from dbgrains.remote.private_fields import with_dicts_in_order
@@ -205,7 +203,7 @@ def wide_models(annotation: Any) -> frozenset[Any]:
     return frozenset(
         cls
         for cls in named
-        if any(issubclass(one, cls) or issubclass(cls, one) or is_other_form(cls, one) for one in named - {cls})
+        if any(cls in one.__mro__ or one in cls.__mro__ or is_other_form(cls, one) for one in named - {cls})
         and any(map(_leaves_open, models_in(cls)))
     )
 

@@ -72,6 +72,16 @@ class Taxed:
     about: Any
 
 
+@dataclass
+class Recent:
+    orders: deque[Order]
+    others: deque
+
+
+class Bill(pydantic.BaseModel):
+    taxed: Taxed
+
+
 TEA = Order(sku="tea")
 PLAIN = {"sku": "tea", "count": 1}
 
@@ -93,6 +103,8 @@ PLAIN = {"sku": "tea", "count": 1}
         (deque[Any], deque([TEA]), deque([PLAIN])),
         (tuple[Order, OrderedDict[str, Any]], (TEA, OrderedDict(a=TEA)), (TEA, OrderedDict(a=PLAIN))),
         (Taxed, Taxed(Rate.LOW, TEA, TEA), Taxed(Rate.LOW, TEA, PLAIN)),
+        (Bill, Bill(taxed=Taxed(Rate.LOW, TEA, TEA)), Bill(taxed=Taxed(Rate.LOW, TEA, PLAIN))),
+        (Recent, Recent(deque([TEA]), deque([TEA])), Recent(deque([TEA]), deque([PLAIN]))),
     ],
     ids=str,
 )

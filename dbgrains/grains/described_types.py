@@ -1,0 +1,96 @@
+"""Descriptions of annotations, in which to find their open places. Start with `has_open_places`.
+
+They are those of `msgspec.inspect`. But msgspec refuses unions with models, and forgets what a deque holds: such types
+are described here, in the same form.
+"""
+
+from __future__ import annotations
+
+import types
+import typing
+from collections import OrderedDict, deque
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import suppress
+from typing import Any, Final
+
+from msgspec import inspect
+
+from dbgrains.grains.annotations import COLLECTIONS, StandIn, arguments_of, is_json_value, knows_pydantic, meaning
+from dbgrains.grains.constraints import fields_of
+from dbgrains.grains.stand_ins import with_self
+from dbgrains.remote.type_parts import is_open, parts_within
+
+_FORGOTTEN: Final = (deque, OrderedDict)
+"""Classes that msgspec describes without their arguments."""
+
+
+def has_open_places(annotation: Any, wide: Collection[Any] = ()) -> bool:
+    """True if `annotation` says of some values not what they are, as `Any`, a plain `dict` and `wide` models do."""
+    return has_open_part(described(annotation), wide)
+
+
+def has_open_part(info: inspect.Type, wide: Collection[Any]) -> bool:
+    """`has_open_places` for a described type."""
+    return any(is_open(part) or is_wide(part, wide) for part in places_within(info))
+
+
+def is_wide(part: Any, wide: Collection[Any]) -> bool:
+    """True if a described type is one of the `wide` classes of models: see `pydantic_models.wide_models`."""
+    return isinstance(cls := getattr(part, "cls", None), type) and cls in wide
+
+
+def places_within(info: inspect.Type) -> Iterator[Any]:
+    """The parts of a described type, with those in the `content_of` its unknown classes."""
+    todo, seen = [info], []
+    while todo:
+        with suppress(TypeError, NameError, RecursionError):  # a stand-in with a type that only pydantic knows
+            for part in parts_within(todo.pop()):
+                yield part
+                if isinstance(part, inspect.CustomType) and part.cls not in seen:
+                    seen.append(part.cls)
+                    if (content := content_of(part.cls)) is not None:
+                        todo.append(content)
+
+
+def described(annotation: Any) -> inspect.Type:
+    """The description of `annotation`. A class that msgspec can't describe is unknown there: it may contain itself."""
+    if annotation in _FORGOTTEN:
+        return described(list if annotation is deque else dict)
+    info: inspect.Type = inspect.CustomType(annotation)
+    with suppress(TypeError, NameError, RecursionError):
+        info = inspect.type_info(annotation)
+        if not any(getattr(part, "cls", None) in _FORGOTTEN for part in parts_within(info)):
+            return info
+    return (content_of(annotation) or info) if typing.get_args(annotation) else inspect.CustomType(annotation)
+
+
+def content_of(annotation: Any) -> inspect.Type | None:
+    """Our description of a union, a collection, a class with fields, or a name for one; None for other types."""
+    origin, arguments = typing.get_origin(annotation) or annotation, arguments_of(annotation)
+    if isinstance(annotation, StandIn):
+        return described(annotation.stands_for or getattr(annotation, "of", None))
+    if origin is typing.Annotated:
+        return described(arguments[0])
+    if origin in (typing.Union, types.UnionType):
+        return inspect.UnionType(tuple(map(described, arguments)))
+    if not isinstance(origin, type):
+        is_name = not arguments and not is_json_value(annotation) and meaning(annotation) is not annotation
+        return described(meaning(annotation)) if is_name else None
+    if fields_of(origin):
+        return _with_fields(origin) if origin is annotation else None
+    if knows_pydantic(origin):
+        return None
+    if issubclass(origin, Mapping):
+        return inspect.DictType(described(arguments[0]), described(arguments[1])) if len(arguments) == 2 else None
+    if origin is tuple and ... not in arguments:
+        return inspect.TupleType(tuple(map(described, arguments)))
+    is_list = origin in (tuple, Sequence) or issubclass(origin, COLLECTIONS)
+    return inspect.ListType(described(arguments[0])) if is_list and arguments else None
+
+
+def _with_fields(cls: Any) -> inspect.Type:
+    hints = {name: with_self(hint, cls) for name, hint in fields_of(cls).items()}
+    fields = tuple(inspect.Field(name, name, described(meaning(hint))) for name, hint in hints.items())
+    if typing.is_typeddict(cls):
+        return inspect.TypedDictType(cls, fields)
+    return (inspect.NamedTupleType if issubclass(cls, tuple) else inspect.DataclassType)(cls, fields)
