@@ -418,12 +418,11 @@ class FanOut:
 
     # --- the end of the activation ------------------------------------------------------------------------
 
-    async def finish(self, timeout_s: float) -> bool:
-        """Wait until all subscribers are done; False if they need more time than this."""
+    async def finish(self, timeout_s: float) -> None:
+        """Wait until all subscribers are done, for this time at most."""
         until = self._runtime.system.loop.time() + timeout_s
         while not self.is_quiet and self._runtime.system.loop.time() < until:
             await asyncio.sleep(DRAIN_POLL_S)
-        return self.is_quiet
 
     def give_up(self, reason: str) -> Iterator[None]:
         """End the topic: what was not sent counts as failed, and what at-least-once subscribers have not handled

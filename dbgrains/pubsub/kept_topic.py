@@ -819,9 +819,9 @@ class KeptTopic:
             self.is_ending = True
         self._on_replaced(changed)
 
-    async def finish(self, timeout_s: float) -> bool:
-        """Serve the publishers that wait, for a while. Then begin nothing more, and store how far the subscribers are.
-        True: the next activation may go on here."""
+    async def finish(self, timeout_s: float) -> None:
+        """Serve the publishers that wait, for a while. Then begin nothing more, and store how far the subscribers
+        are."""
         until = self._now() + AWAITED_SHARE * timeout_s
         try:
             async with asyncio.timeout(timeout_s):
@@ -837,7 +837,6 @@ class KeptTopic:
                     await self._log.note_active(self.topic, False)
         except (TimeoutError, DbgrainsError):
             pass  # others begin the topic again, and it finds nothing to do
-        return True
 
     @property
     def _is_awaited(self) -> bool:

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from dataclasses import replace
 from datetime import timedelta
 from typing import Any
 
 import pytest
 
-from dbgrains import BatchingProducerConfig, ClusterIdentity, Grain, Topics
+from dbgrains import BatchingProducerConfig, ClusterConfig, ClusterIdentity, Grain, TopicMessage, Topics
 from dbgrains.errors import DeliveryFailedError
 from dbgrains.pubsub.messages import TOPIC_KIND
 from dbgrains.pubsub.subscription import Guarantee
@@ -36,7 +37,7 @@ class Scene:
                 scene.got.append(number)
 
         keep = {"news": timedelta(days=1)} if is_kept else {}
-        self._stage = Stage(kinds=lambda _: [User], extensions=lambda _: [Topics(keep=keep)])
+        self.stage = Stage(kinds=lambda _: [User], extensions=lambda _: [Topics(keep=keep)])
 
     def run(self, seed: int, story: Callable[[Simulation], Awaitable[Any]], *, is_together: bool = False) -> Any:
         async def whole(sim: Simulation) -> Any:
@@ -58,7 +59,7 @@ class Scene:
             self.failed = sum(member.cluster.pubsub.statistics().failed for member in members)
             return result
 
-        return Simulation(self._stage, seed=seed).run(whole)
+        return Simulation(self.stage, seed=seed).run(whole)
 
     async def end_topic(self, sim: Simulation, how: str) -> None:
         if how == "leaves":
@@ -207,3 +208,18 @@ def test_a_loss_whose_report_crosses_the_end_of_its_topic_is_counted_once(seed: 
     scene.run(seed, story)
 
     assert scene.failed == 1
+
+
+def test_numbers_go_on_without_a_gap_when_the_topic_of_a_subscriber_that_is_behind_moves(seed: int):
+    scene, numbers = Scene(is_kept=False), list[int]()
+    scene.stage = replace(scene.stage, config=ClusterConfig())  # a topic that ends has its time
+    scene.after_work = lambda context, _: numbers.append(TopicMessage.of(context).sequence)
+
+    async def story(sim: Simulation) -> None:
+        await scene.fall_behind(sim)
+        await scene.client.process.run(scene.publisher.publish("news", COUNT))
+
+    scene.run(seed, story)
+
+    assert numbers == list(range(1, COUNT + 2))
+    assert scene.user_home.cluster.pubsub.statistics().gaps == 0
