@@ -103,10 +103,8 @@ class GatedHeaders(dict[str, str]):
     or for a connection. So the gate is checked again when the message leaves, with `refusal`.
     """
 
-    __slots__ = ("cell", "successor")
+    __slots__ = ("cell",)
     cell: Cell
-    successor: GatedHeaders
-    """The copy that travels in place of these headers. Only there after `with_headers` has made one."""
 
     @classmethod
     def of(cls, cell: Cell, headers: Headers | None) -> GatedHeaders:
@@ -114,12 +112,6 @@ class GatedHeaders(dict[str, str]):
         made = cls(headers) if headers else cls()
         made.cell = cell
         return made
-
-    def add_late(self, name: str, value: str) -> None:
-        """Add a header to a message that waits to leave, also if an extension has added others to it."""
-        self[name] = value
-        if hasattr(self, "successor"):
-            self.successor.add_late(name, value)
 
 
 def with_header(headers: Headers | None, name: str, value: str) -> Headers:
@@ -129,10 +121,7 @@ def with_header(headers: Headers | None, name: str, value: str) -> Headers:
 def with_headers(headers: Headers | None, added: Headers) -> Headers:
     """Return `headers` with more of them. The result has the gate that `headers` has, even when they are empty."""
     more = {**(headers or {}), **added}
-    if type(headers) is not GatedHeaders:
-        return more
-    headers.successor = GatedHeaders.of(headers.cell, more)
-    return headers.successor
+    return GatedHeaders.of(headers.cell, more) if type(headers) is GatedHeaders else more
 
 
 def refusal(headers: Headers | None) -> FencedError | None:

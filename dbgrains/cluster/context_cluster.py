@@ -17,8 +17,10 @@ from dbgrains.actor.pid import PID
 from dbgrains.actor.process import Headers
 from dbgrains.cluster.interfaces import PubSub
 from dbgrains.cluster.request import Requests
+from dbgrains.cluster.store_and_forward import OnewayCall, mark_of
 from dbgrains.grains.client import GrainCalls
 from dbgrains.grains.method import CallMessage
+from dbgrains.grains.one_way import TOLD_BY_HEADER
 from dbgrains.grains.streams import StreamOpened
 from dbgrains.grains.turns import begin_call
 from dbgrains.sansio.identity import ClusterIdentity
@@ -211,17 +213,14 @@ class GrainRequests(Requests, TopicRequests, GrainCalls):
         None: the receiver is away, for example because its member was lost. The request goes on by itself.
         """
         own = self._headers_apart(headers)
+        here = self._activator.find(kind, identity)
+        if here is not None and not here.is_full:
+            return await self._cluster.send_request(identity, kind, message, timeout, own)
+        own[TOLD_BY_HEADER] = mark_of(self._cell)
+        timeout_s = self._activator.config.request_timeout_s if timeout is None else timeout
+        told = OnewayCall(self._cell, (kind, identity), message, self.system.loop.time(), timeout_s)
         call = self._cluster.send_request(identity, kind, message, timeout, own)
-        activator = self._activator
-        if activator.find(kind, identity) is not None:
-            return await call
-
-        def may_wait() -> bool:
-            """Two full grains that tell each other would each wait for room at the other."""
-            box = self._cell.box
-            return box is None or not box.is_full or not isinstance(message, CallMessage)
-
-        return await activator.one_way_calls.send(kind, identity, message, call, own, may_wait)
+        return await self._activator.one_way_calls.send(told, call)
 
     def request_apart(
         self, identity: str, kind: str, message: object, timeout: float | None = None, headers: Headers | None = None

@@ -24,7 +24,7 @@ from dbgrains.actor.future import Future
 from dbgrains.actor.mailbox import Overflow, bounded
 from dbgrains.actor.process import CHAIN_HEADER, GIVEN_UP, ReplyTo, has_given_up, turn_not_reached
 from dbgrains.actor.task_set import TaskSet
-from dbgrains.cluster.call import CALLS_NOBODY_HEADER, Activate
+from dbgrains.cluster.call import GONE_ON_HEADER, IN_LINE_HEADER, Activate
 from dbgrains.cluster.idempotency import DIGEST_HEADER, IdempotencyCache
 from dbgrains.cluster.parked_requests import ParkedRequests
 from dbgrains.errors import DbgrainsError, StorageUnavailableError
@@ -88,8 +88,6 @@ class HostedKind:
         self.idempotency_caches: dict[str, IdempotencyCache] = {}
         """Answers to requests with an idempotency key, by identity."""
         self.parked = ParkedRequests(system, config, f"for activations of kind {kind.name!r}")
-        self.calls_grains = False
-        """True once one of its grains has used `context.cluster` or `context.grain`."""
         self.started_count = 0
         self.failed_count = 0
         self.ended = {"released": 0, "handed over": 0, "member left": 0, "lease lost": 0}
@@ -381,8 +379,11 @@ def deliver(item: Queued, cell: GrainCell, config: ClusterConfig) -> None:
     """
     message, sender, headers, deadline = item
     if type(message) is Activate:
+        marks = None if headers is None else headers.get(GONE_ON_HEADER)
+        if marks:
+            cell.accept_left_behind(frozenset(marks.split()))
         if isinstance(sender, ReplyTo):
-            sender.reply(cell.self, None if cell.hosted.calls_grains else {CALLS_NOBODY_HEADER: "1"})
+            sender.reply(cell.self, None if marks is None else {IN_LINE_HEADER: str(cell.in_line)})
         return
     if headers is not None and isinstance(sender, ReplyTo) and (key := headers.get(IDEMPOTENCY_HEADER)):
         caches = cell.hosted.idempotency_caches
@@ -397,8 +398,7 @@ def deliver(item: Queued, cell: GrainCell, config: ClusterConfig) -> None:
                 cell.system.copy_to_travel,
             )
         digest = message.digest() if isinstance(message, CallMessage) else headers.get(DIGEST_HEADER)
-        box = cell.box
-        queued_count = 0 if box is None else len(box) + len(box.line or ())
+        queued_count = len(cell.box or ()) + cell.in_line
         sender = cache.enter(key, sender, deadline, digest, queued_count)
         if sender is None:
             return

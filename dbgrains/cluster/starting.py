@@ -32,7 +32,6 @@ from dbgrains.actor.process import ReplyTo, has_given_up
 from dbgrains.actor.turn import step_to_end
 from dbgrains.cluster.hosted_kind import PendingPhase, deliver, refuse
 from dbgrains.cluster.interfaces import BulkLookup, Elsewhere, Granted, Later
-from dbgrains.cluster.store_and_forward import with_left_behind_marked
 from dbgrains.cluster.unread_calls import refused_by
 from dbgrains.errors import (
     ActivationFailedError,
@@ -238,8 +237,7 @@ class ActivationStarter:
     def _deliver_parked(self, pending: PendingActivation, cell: GrainCell) -> None:
         hosted = pending.hosted
         if pending.parked:
-            wanted = pending.take_wanted(self.now())  # a caller that has given up was told that nothing ran
-            for item in with_left_behind_marked(wanted):
+            for item in pending.take_wanted(self.now()):  # a caller that has given up was told that nothing ran
                 deliver(item, cell, self._activator.config)
         if hosted.has_max_active:
             limit = hosted.kind.max_active

@@ -12,11 +12,13 @@ turn itself waits for the batch is left out (`note_cycle`): neither would go on 
 from __future__ import annotations
 
 from collections import OrderedDict, deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
+from dbgrains.actor.process import CHAIN_HEADER
 from dbgrains.actor.waiting_line import FullQueue, WaitingLine
 from dbgrains.errors import DbgrainsError, FencedError, NotHereError, Outcome, RequestCancelledError
+from dbgrains.grains.one_way import TOLD_BY_HEADER
 from dbgrains.logger import get_logger
 from dbgrains.pubsub.messages import (
     FAILURES_MAX,
@@ -28,7 +30,7 @@ from dbgrains.pubsub.messages import (
 )
 
 if TYPE_CHECKING:
-    from dbgrains.actor.process import ReplyTo
+    from dbgrains.actor.process import Headers, ReplyTo
     from dbgrains.pubsub.messages import Content, Publish
     from dbgrains.pubsub.runtime import TopicRuntime
     from dbgrains.pubsub.subscriber_store import OpenedTopic
@@ -49,6 +51,9 @@ class HeldPublish(NamedTuple):
 
     key: bytes = b""
     """Stands for its idempotency key and its messages, if a topic is to keep that with them."""
+
+    told_by: str | None = None
+    """The mark of the publishing grain, if that may go on before the publish is accepted."""
 
     def has_given_up(self) -> bool:
         """True if its publisher waits no more, so that it need not be accepted.
@@ -178,15 +183,17 @@ class Backlog(FailureReports):
     # --- publishes ----------------------------------------------------------------------------------------
 
     def publish(
-        self, publish: Publish, sender: ReplyTo | None, call_chain: str | None, until: float | None
+        self, publish: Publish, sender: ReplyTo | None, headers: Headers, until: float | None
     ) -> Published | None:
         """Accept a batch, and return the answer to its publisher. None: `sender` gets the answer later.
 
         While the backlog is full, publishers wait in line, until their deadline `until`.
         """
+        call_chain = headers.get(CHAIN_HEADER)
         if not self._publishers and not self._is_full:
             return self._accept(publish, sender, call_chain)
-        self._publishers.add(HeldPublish(publish, sender, call_chain), until=until, size=publish.content.size_bytes)
+        held = HeldPublish(publish, sender, call_chain, told_by=headers.get(TOLD_BY_HEADER))
+        self._publishers.add(held, until=until, size=publish.content.size_bytes)
         return None
 
     def _accept(self, publish: Publish, sender: ReplyTo | None, call_chain: str | None) -> Published | None:
@@ -228,6 +235,13 @@ class Backlog(FailureReports):
                     held.sender.reply(answer)
                 return True
         return False
+
+    def accept_left_behind(self, marks: Collection[str]) -> None:
+        """Accept the publishes of grains that wait no more, and those before them, while `next_fits`."""
+        places = (place for place, held in enumerate(self._publishers, 1) if held.told_by in marks)
+        for _ in range(max(places, default=0)):
+            if not self.next_fits or not self.accept_next():
+                return
 
     @property
     def holds_publishers(self) -> bool:

@@ -23,9 +23,8 @@ from itertools import product
 from typing import TYPE_CHECKING, Final
 
 from dbgrains.actor.pid import PID
-from dbgrains.actor.process import CHAIN_HEADER, Headers, ReplyTo
+from dbgrains.actor.process import Headers, ReplyTo
 from dbgrains.errors import ConnectionLostError, DbgrainsError, RequestTimeoutError
-from dbgrains.grains.turns import SENT_ON_HEADER
 from dbgrains.pubsub.backlog import Backlog, BatchSlice, PublishedBatch
 from dbgrains.pubsub.liveness import SubscriberLiveness
 from dbgrains.pubsub.losses import EndNotices
@@ -90,17 +89,8 @@ class FanOut:
     def publish(
         self, publish: Publish, sender: ReplyTo | None, headers: Headers, until: float | None
     ) -> Published | None:
-        """Take a publish in the topic's turn, and return its answer. None: `sender` gets the answer later.
-
-        If the publishing grain waits no more, publishes in line are accepted although the backlog is full.
-        """
-        backlog = self.backlog
-        answer = backlog.publish(publish, sender, headers.get(CHAIN_HEADER), until)
-        if SENT_ON_HEADER in headers:
-            for _ in range(2):  # one for this publish, and one for an earlier one that left without the header
-                if backlog.next_fits:
-                    backlog.accept_next()
-        return answer
+        """Take a publish in the topic's turn, and return its answer. None: `sender` gets the answer later."""
+        return self.backlog.publish(publish, sender, headers, until)
 
     @property
     def by_key(self) -> Mapping[str, Subscriber]:

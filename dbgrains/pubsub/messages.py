@@ -262,11 +262,6 @@ class Publish:
         """Messages and bytes, for the bounds of calls that stay behind their grains."""
         return len(self.content), self.content.size_bytes
 
-    @property
-    def __dbgrains_oneway__(self) -> bool:
-        """True if it may stay behind its grain, as a one-way call does."""
-        return not self.wait_delivered
-
 
 @dataclass(frozen=True, slots=True)
 class Published:

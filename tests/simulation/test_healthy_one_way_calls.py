@@ -6,9 +6,6 @@ Clients tell them, and they tell each other, while members join and leave in goo
     one whose sender heard "not started"        never runs
     any other call                              runs once at most
     calls of one sender from one process        run in their order, unless their receiver moves in between
-
-One limit: a call that waited for room already when its receiver began to end or to move waits no longer than its
-`timeout`, although its caller goes on. Such calls to a slow receiver count as "any other".
 """
 
 from __future__ import annotations
@@ -16,7 +13,6 @@ from __future__ import annotations
 import asyncio
 from collections import defaultdict
 from dataclasses import dataclass, field
-from math import inf
 from random import Random
 from typing import Any
 
@@ -31,12 +27,9 @@ RELAYS = ("relay0", "relay1", "relay2", "relay3")
 """Grains that tell another one for each call that they get."""
 
 SINKS = ("sink0", "sink1")
-"""Grains of a kind that calls nobody."""
+"""Grains that call nobody."""
 
 HOPS_MAX = 3
-
-PATIENCE_S = 600.0
-"""The `timeout` of calls between relays. Those that stay behind keep it, so it is enough to run them all."""
 
 QUIET_S = 30.0
 """Time without a turn after which nothing more will come."""
@@ -52,8 +45,6 @@ class Receiver:
     tells: list[str]
     member: str = ""
     moves: int = 0
-    known_at: float = inf
-    """Time from which callers know that it is active; infinite while it starts, ends or moves."""
 
 
 @dataclass
@@ -61,7 +52,6 @@ class Call:
     sender: str
     process: str
     receiver: str
-    made_at: float
     moves: int
     """Those of its receiver, when the call was made."""
     end: str = "unknown"
@@ -82,15 +72,6 @@ class Record:
         if call.moves == self.receivers[call.receiver].moves:
             self.orders[call.sender, call.process, call.receiver, call.moves].append(number)
 
-    def may_stand_still(self, sender: str, receiver: str) -> bool:
-        """True if this call may close a circle of full grains that wait for each other until their time is over.
-
-        On one member no call stays behind, and between two members `ROOM` of them do.
-        """
-        waiting = sum(call.receiver == receiver and call.end != "not started" and not call.runs for call in self.calls)
-        is_near = self.receivers[sender].member == self.receivers[receiver].member
-        return receiver < sender and waiting >= (ROOM if is_near else 2 * ROOM)
-
     @property
     def wrong(self) -> list[object]:
         runs = {"accepted": (1,), "not started": (0,), "unknown": (0, 1)}
@@ -101,7 +82,7 @@ class Record:
 
 
 def draw_receivers(random: Random) -> dict[str, Receiver]:
-    names, has_circles = (*RELAYS, *SINKS), random.random() < 0.3
+    names, has_circles = (*RELAYS, *SINKS), random.random() < 0.5
     return {
         name: Receiver(
             turn_s=random.choice([0, 0.01, 0.1, 0.5] if name in RELAYS else [0.1, 1.0, 2.5]),
@@ -121,15 +102,13 @@ def play(seed: int) -> Record:
     record = Record(draw_receivers(random))
 
     async def tell(cluster: Any, sender: str, receiver: str, hops: int) -> None:
-        call = Call(sender, cluster.system.id, receiver, simulation.now, record.receivers[receiver].moves)
+        call = Call(sender, cluster.system.id, receiver, record.receivers[receiver].moves)
         record.calls.append(call)
-        timeout = PATIENCE_S if sender in RELAYS and receiver in RELAYS else None
-        grain = cluster.grain(Relay if receiver in RELAYS else Sink, receiver, timeout=timeout)
+        grain = cluster.grain(Relay if receiver in RELAYS else Sink, receiver)
         try:
             with request_values(sender=sender):
                 await grain.take(len(record.calls) - 1, hops)
-            was_held = call.made_at + 0.3 < simulation.now < record.receivers[receiver].known_at
-            call.end = "unknown" if was_held and sender in RELAYS and receiver in SINKS else "accepted"
+            call.end = "accepted"
         except DbgrainsError as error:
             call.end = "not started" if error.outcome is Outcome.NOT_STARTED else "unknown"
 
@@ -141,10 +120,8 @@ def play(seed: int) -> Record:
             me.moves += me.member not in ("", self.context.system.id)
             me.member = self.context.system.id
             await asyncio.sleep(me.start_s)
-            me.known_at = simulation.now + 0.1
 
         async def on_stopping(self) -> None:
-            self.me.known_at = inf
             await asyncio.sleep(self.me.stop_s)
 
         @oneway
@@ -153,11 +130,9 @@ def play(seed: int) -> Record:
             await asyncio.sleep(self.me.turn_s)
             if self.me.tells and hops < HOPS_MAX:
                 sender, receiver = self.context.identity, random.choice(self.me.tells)
-                if not record.may_stand_still(sender, receiver):
-                    await tell(self.context.cluster, sender, receiver, hops + 1)
+                await tell(self.context.cluster, sender, receiver, hops + 1)
             self.taken += 1
             if self.taken == self.me.life:
-                self.me.known_at = inf
                 self.context.deactivate()
 
     class Relay(Healthy):
@@ -187,9 +162,6 @@ def play(seed: int) -> Record:
             await simulation.sleep(random.uniform(0, 8))
             if len(members) > 1 and random.random() < 0.7:
                 leaving = members.pop(random.randrange(len(members)))
-                for receiver in record.receivers.values():
-                    if receiver.member == leaving.id:
-                        receiver.known_at = inf
                 await leaving.leave()
             else:
                 members.append(await simulation.add_member(f"newcomer{number}"))

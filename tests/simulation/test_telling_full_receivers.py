@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any
 
+import pytest
 from structlog.testing import capture_logs
 
 from dbgrains import Grain, Topics, oneway
@@ -149,12 +150,12 @@ def test_two_full_grains_that_tell_each_other_go_on(seed: int):
     play(seed, "clerk", story)
 
 
-def test_a_full_grain_waits_for_room_at_a_receiver_that_calls_nobody(seed: int):
+def test_a_full_grain_loses_no_call_to_a_slow_receiver(seed: int):
     async def story(sim: Simulation, client: Any, name: str) -> None:
         for number in range(30):
             await client.process.run(client.cluster.grain(Clerk, name).have_printed(number))
 
-        await sim.sleep(60)
+        await sim.sleep(90)
 
         assert await client.process.run(client.cluster.grain(Printer, "news").pages()) == list(range(30))
 
@@ -177,7 +178,7 @@ def test_the_calls_of_many_grains_for_a_receiver_that_starts_slowly_all_run(seed
         async def report(self) -> None:
             await self.context.grain(Archive, "all").keep(self.context.identity)
 
-    names = list("abcdefghijklmnopqrst")
+    names = list("abcdefghijkl")
 
     async def story(sim: Simulation) -> None:
         await sim.open_database()
@@ -185,8 +186,8 @@ def test_the_calls_of_many_grains_for_a_receiver_that_starts_slowly_all_run(seed
         await asyncio.gather(*(members[0].process.run(members[0].cluster.grain(Sensor, n).report()) for n in names))
         await sim.sleep(60)
 
-    config = ClusterConfig(mailbox_count_max=ROOM)
-    Simulation(Stage(kinds=lambda _: [Archive, Sensor], config=config), seed=seed).run(story)
+    kinds = [Archive.kind(mailbox_count_max=2), Sensor]
+    Simulation(Stage(kinds=lambda _: kinds, config=ClusterConfig()), seed=seed).run(story)
 
     assert sorted(got) == names
 
@@ -223,3 +224,84 @@ def test_two_full_grains_that_tell_each_other_much_go_on_after_a_short_silence(s
     Simulation(Stage(kinds=lambda _: kinds.pop(0), config=ClusterConfig(mailbox_count_max=50)), seed=seed).run(story)
 
     assert got == {"east": list(range(80)), "west": list(range(80))}
+
+
+def relay(seed: int, members: str, way: str, turn_s: dict[str, float], count: int) -> tuple[list[int], int]:
+    """Let ten callers send numbers along `way`, a grain for each letter. Returns the numbers that have come to its
+    end, and the most that were on the way at once."""
+    sent: list[int] = []
+    done: list[int] = []
+    most = 0
+
+    class Station(Grain):
+        @oneway
+        async def take(self, number: int, place: int) -> None:
+            nonlocal most
+            await asyncio.sleep(turn_s.get(way[place], 0))
+            most = max(most, len(sent) - len(done))
+            if way[place + 1 :]:
+                await self.context.grain(Station, way[place + 1]).take(number, place + 1)
+            else:
+                done.append(number)
+
+    async def keep_sending(cluster: Any, numbers: Any) -> None:
+        for number in numbers:
+            await cluster.grain(Station, way[0], timeout=600).take(number, 0)
+            sent.append(number)
+
+    async def story(sim: Simulation) -> None:
+        await sim.open_database()
+        for name in members:
+            await sim.add_member(name)
+        client, numbers = await sim.add_client("client"), iter(range(count))
+        for _ in range(10):
+            client.spawn(keep_sending(client.cluster, numbers))
+        await sim.until(lambda: len(done) == count, 2 * count * sum(turn_s.get(name, 0) for name in way))
+
+    Simulation(Stage(kinds=lambda _: [Station], config=ClusterConfig(mailbox_count_max=20)), seed=seed).run(story)
+    return done, most
+
+
+@pytest.mark.parametrize("members", ["a", "abc"])
+@pytest.mark.parametrize(
+    ("way", "turn_s"),
+    [("xyz", {"y": 0.6}), ("xyz", {"z": 0.6}), ("xyx", {"y": 0.6}), ("xyzx", {"x": 0.1, "z": 0.1}), ("xx", {"x": 0.1})],
+    ids=["slow in the middle", "slow at the end", "there and back", "a circle", "to itself"],
+)
+def test_full_grains_pass_all_calls_on_and_hold_back_their_callers(seed: int, members: str, way: str, turn_s: Any):
+    done, most = relay(seed, members, way, turn_s, 300)
+
+    assert sorted(done) == list(range(300))
+    assert most < 200
+
+
+def test_a_call_that_waits_for_room_at_a_grain_that_ends_slowly_runs_in_its_next_life(seed: int):
+    got: list[int] = []
+
+    class Mailer(Grain):
+        async def on_stopping(self) -> None:
+            await asyncio.sleep(3)
+
+        @oneway
+        async def send(self, number: int) -> None:
+            if number == 0:
+                await asyncio.sleep(8)
+                self.context.deactivate()
+            got.append(number)
+
+    class Shop(Grain):
+        async def sell(self) -> None:
+            for number in range(ROOM + 2):
+                await self.context.grain(Mailer, "all").send(number)
+
+    async def story(sim: Simulation) -> None:
+        await sim.open_database()
+        members = [await sim.add_member(name) for name in "ab"]
+        await sim.sleep(2)
+        await members[0].process.run(members[0].cluster.grain(Shop, "tea", timeout=60).sell())
+        await sim.sleep(20)
+
+    kinds = [[Shop], [Mailer]]  # of one member after the other
+    Simulation(Stage(kinds=lambda _: kinds.pop(0), config=ClusterConfig(mailbox_count_max=ROOM)), seed=seed).run(story)
+
+    assert got == list(range(ROOM + 2))
