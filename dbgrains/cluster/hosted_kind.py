@@ -15,20 +15,22 @@ from __future__ import annotations
 
 import asyncio
 from collections import OrderedDict
+from contextlib import suppress
 from enum import Enum
 from functools import partial
 from itertools import islice
+from math import inf
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from dbgrains.actor.future import Future
 from dbgrains.actor.mailbox import Overflow, bounded
-from dbgrains.actor.process import CHAIN_HEADER, GIVEN_UP, ReplyTo, has_given_up, turn_not_reached
+from dbgrains.actor.process import CHAIN_HEADER, GIVEN_UP, Headers, ReplyTo, has_given_up, turn_not_reached
 from dbgrains.actor.task_set import TaskSet
 from dbgrains.cluster.call import GONE_ON_HEADER, IN_LINE_HEADER, Activate
 from dbgrains.cluster.idempotency import DIGEST_HEADER, IdempotencyCache
 from dbgrains.cluster.parked_requests import ParkedRequests
 from dbgrains.errors import DbgrainsError, StorageUnavailableError
-from dbgrains.grains.idempotency_key import IDEMPOTENCY_HEADER
+from dbgrains.grains.idempotency_key import IDEMPOTENCY_HEADER, UNSURE_HEADER
 from dbgrains.grains.method import CallMessage
 from dbgrains.grains.turns import CALLS_MAX
 from dbgrains.logger import get_logger
@@ -64,6 +66,9 @@ START_WITHOUT_TURN_S: Final = 1.0
 
 LEAST_USED_MAX: Final = 16
 """Activations among which one that owes no answer and is idle is looked for when there are too many."""
+
+WAY_S: Final = 0.25
+"""Time by which a deadline may have moved on the way from its caller."""
 
 log = get_logger(__name__)
 
@@ -399,11 +404,20 @@ def deliver(item: Queued, cell: GrainCell, config: ClusterConfig) -> None:
             )
         digest = message.digest() if isinstance(message, CallMessage) else headers.get(DIGEST_HEADER)
         queued_count = len(cell.box or ()) + cell.in_line
-        sender = cache.enter(key, sender, deadline, digest, queued_count)
+        sender = cache.enter(key, sender, deadline, digest, queued_count, _unsure_since(headers, deadline, cell))
         if sender is None:
             return
         deadline = None  # a later request with this key may wait longer
     cell.post_user(message, sender, headers, deadline)
+
+
+def _unsure_since(headers: Headers, deadline: float | None, cell: GrainCell) -> float:
+    """The time at which a call was made that may have run on this member before; infinite for other calls."""
+    timeout_s, _, member_id = headers.get(UNSURE_HEADER, "").partition(" ")
+    if deadline is not None and member_id == cell.system.id:
+        with suppress(ValueError):
+            return deadline - float(timeout_s) - WAY_S
+    return inf
 
 
 def refuse(item: Queued, error: DbgrainsError, system: ActorSystem) -> None:

@@ -23,6 +23,7 @@ from collections import OrderedDict, deque
 from collections.abc import Callable, MutableMapping, Sequence
 from enum import Enum
 from hashlib import sha256
+from math import inf
 from typing import Any, Final, cast
 from weakref import WeakValueDictionary
 
@@ -32,7 +33,7 @@ from dbgrains.actor.future import Future
 from dbgrains.actor.message_copy import FIXED, copied
 from dbgrains.actor.pid import PID
 from dbgrains.actor.process import Headers, ReplyTo
-from dbgrains.errors import DbgrainsError, GrainError, NoReplyError, Outcome, OverloadedError
+from dbgrains.errors import DbgrainsError, GrainError, NoReplyError, Outcome, OverloadedError, RequestError
 from dbgrains.grains.annotation_codec import dump
 from dbgrains.grains.exact_values import exact
 from dbgrains.grains.idempotency_key import KEY_CHARACTERS_MAX, check_key
@@ -51,8 +52,8 @@ class IdempotencyCache:
     """Runs of one activation by idempotency key."""
 
     __slots__ = (
-        "_bytes", "_call_later", "_count_max", "_ended", "_now", "_overdue", "_running", "_timer", "copy",
-        "is_closed", "new_future", "ttl_s",
+        "_bytes", "_call_later", "_count_max", "_ended", "_forgotten_until", "_now", "_overdue", "_running", "_timer",
+        "copy", "is_closed", "new_future", "ttl_s",
     )  # fmt: skip
 
     def __init__(
@@ -77,6 +78,8 @@ class IdempotencyCache:
         """Runs that take no room any more. Each is known for as long as some code has it, and so may still answer."""
         self._ended: dict[str, _Run] = {}
         """Requests that were answered, in the order in which they have ended."""
+        self._forgotten_until = -inf
+        """Time at which the last run had ended that was forgotten for want of room."""
         self._bytes = 0
         self.is_closed = False
 
@@ -87,6 +90,7 @@ class IdempotencyCache:
         deadline: float | None = None,
         digest: bytes | str | None = None,
         queued_count: int = 0,
+        unsure_since: float = inf,
     ) -> ReplyTo | None:
         """Return the receiver for the answer of a new run; None if no run is needed.
 
@@ -96,6 +100,9 @@ class IdempotencyCache:
 
         `queued_count` messages wait for the activation. They don't count as running: the mailbox and its line bound
         them, and keep their order.
+
+        `unsure_since` is the time at which the call was first sent to this member, if it may have run here. It is
+        refused if its key may have been forgotten since: each run would push out the key of the next such call.
         """
         self._forget_old()
         run = self._running.get(key) or self._ended.get(key) or self._overdue.get(key)
@@ -105,6 +112,13 @@ class IdempotencyCache:
             else:
                 run.join(sender, deadline)
             return None
+        if unsure_since <= self._forgotten_until:
+            text = (
+                f"this call may have run before its connection broke, and more than {self._count_max} calls with a key "
+                "have run since (ClusterConfig.idempotency_count_max); it was not run again"
+            )
+            sender.fail(RequestError(text, outcome=Outcome.MAY_HAVE_RUN))
+            return None
         running_count = len(self._running) - queued_count
         if running_count >= self._count_max and not self._set_overdue_aside():
             sender.fail(OverloadedError(f"{running_count} requests with an idempotency key are running here already"))
@@ -112,6 +126,7 @@ class IdempotencyCache:
         # Take over a run that an ended activation has left. To wrap it would add a layer with each activation.
         is_taken_over = type(sender) is _Run and sender.move_to(self, key)
         run = self._running[key] = cast("_Run", sender) if is_taken_over else _Run(self, key, sender, deadline, digest)
+        run.was_sent_again = unsure_since < inf
         return run
 
     def ended(self, run: _Run, *, is_remembered: bool) -> None:
@@ -121,7 +136,9 @@ class IdempotencyCache:
         if not is_remembered:
             return
         if len(self._ended) >= self._count_max:
-            self._make_room()
+            forgotten = self._make_room()
+            if not forgotten.was_sent_again:  # or it would keep out those that are sent again with it
+                self._forgotten_until = forgotten.ended_at
         self._ended[run.key] = run
         self._bytes += run.size
         for old in self._ended.values():
@@ -171,10 +188,11 @@ class IdempotencyCache:
             self._overdue[key] = self._running.pop(key)
         return bool(keys)
 
-    def _make_room(self) -> None:
+    def _make_room(self) -> _Run:
         """Forget the run that has ended first."""
         run = self._ended.pop(next(iter(self._ended)))
         self._bytes -= run.size
+        return run
 
 
 class _Run(ReplyTo):
@@ -182,7 +200,7 @@ class _Run(ReplyTo):
 
     __slots__ = (
         "_book", "_by_pid", "_error", "_has_begun", "_headers", "_is_known", "_reply", "_waiting", "asked_until",
-        "digest", "ended_at", "key", "size",
+        "digest", "ended_at", "key", "size", "was_sent_again",
     )  # fmt: skip
 
     def __init__(
@@ -192,6 +210,7 @@ class _Run(ReplyTo):
         self.digest = digest
         self.size = 0
         """Bytes of the answer, as far as it has some."""
+        self.was_sent_again = False
         self.ended_at = 0.0
         """0 while it is going on."""
         self.asked_until = deadline or book.now()

@@ -13,6 +13,9 @@ from dbgrains.errors import ConfigError
 
 IDEMPOTENCY_HEADER: Final = "dbgrains-idempotency-key"
 
+UNSURE_HEADER: Final = "dbgrains-may-have-run"
+"""Stands on a call with a key that is sent again: its timeout in seconds, and the member on which it may have run."""
+
 KEY_CHARACTERS_MAX: Final = 256
 
 

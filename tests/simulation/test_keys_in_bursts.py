@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from dbgrains import ClusterConfig, Grain, RemoteConfig, oneway
+from dbgrains.errors import Outcome
 from dbgrains.testing.simulation.simulation import Simulation, Stage
 
 COUNT = 300
@@ -41,3 +42,39 @@ def test_a_burst_of_calls_with_keys_runs_in_order(method: str):
     Simulation(Stage(kinds=lambda _: [Ledger], config=config, links=RemoteConfig())).run(story)
 
     assert ran == list(range(COUNT))
+
+
+@pytest.mark.parametrize(("lost", "answered"), [("answers", 100), ("calls", 300)])
+def test_calls_that_are_sent_again_run_once_although_they_are_more_than_the_keys_that_a_grain_keeps(
+    seed: int, lost: str, answered: int
+):
+    ran: list[int] = []
+
+    class Account(Grain):
+        async def add(self, number: int) -> int:
+            ran.append(number)
+            return number
+
+    async def add_all(cluster):
+        calls = (cluster.grain(Account, "ada", idempotency_key=str(number)).add(number) for number in range(300))
+        return await asyncio.gather(*calls, return_exceptions=True)
+
+    async def story(simulation):
+        await simulation.open_database()
+        await simulation.add_member("a")
+        client = await simulation.add_client("c")
+        await client.process.run(client.cluster.get("ada", "account"))
+        way = ("a", "c") if lost == "answers" else ("c", "a")
+        simulation.network.block(*way)
+        adding = client.spawn(add_all(client.cluster))
+        await simulation.sleep(0.2)
+        simulation.network.break_streams("c")
+        simulation.network.unblock(*way)
+        await simulation.until(adding.done)
+        return adding.result()
+
+    stage = Stage(kinds=lambda _: [Account], config=ClusterConfig(idempotency_count_max=100), links=RemoteConfig())
+    ends = Simulation(stage, seed=seed).run(story)
+
+    assert ran == list(range(300))
+    assert [getattr(end, "outcome", end) for end in ends] == [Outcome.MAY_HAVE_RUN] * (300 - answered) + ran[-answered:]
