@@ -28,7 +28,7 @@ def mails(redis: str) -> Cluster:
     return Cluster(NAME, kinds=[Customer], redis=redis, config=ClusterConfig(lease=LeaseConfig.fast()))
 
 
-async def _until(cluster: Cluster) -> None:
+async def announce_and_stay(cluster: Cluster) -> None:
     facts = {"member_id": cluster.system.id}
     sys.stdout.write(json.dumps({"dbgrains announces": facts}) + "\n")  # `announce` of e41f445 writes another line
     sys.stdout.flush()
@@ -36,4 +36,4 @@ async def _until(cluster: Cluster) -> None:
 
 
 if __name__ == "__main__":
-    sys.exit(run(mails(sys.argv[1]), until=_until))
+    sys.exit(run(mails(sys.argv[1]), until=announce_and_stay))

@@ -31,6 +31,7 @@ from tests.daily import daily
 from tests.multiprocess import saved_states
 from tests.multiprocess.exchanged_values import VALUES
 from tests.multiprocess.mail_member import NAME, Customer, mails
+from tests.multiprocess.post_member import Carrier, Sorter, post
 from tests.multiprocess.shop_member import SALES, Ledger, Sale, Stall, Stock, shop
 from tests.multiprocess.stored_work import Invoice, invoices
 from tests.released.packages import VERSIONS, environment_of, unpack
@@ -193,6 +194,24 @@ async def test_calls_that_a_member_of_the_first_version_refuses_for_want_of_room
         sold = await asyncio.gather(*(stall.sell() for _ in range(calls)))
 
         assert sorted(sold) == list(range(2, calls + 2))
+
+
+@pytest.mark.timeout(120)
+@pytest.mark.parametrize(("ours", "theirs"), [("sorter", "carrier"), ("carrier", "sorter")])
+async def test_a_full_grain_tells_a_full_grain_of_another_version_all_in_order(ours, theirs, tmp_path):
+    old = environment_of(unpack("e41f445", tmp_path))
+    async with (
+        EmbeddedRedis() as redis,
+        await MemberProcess.start("tests.multiprocess.post_member", redis.url, theirs, environment=old),
+        post(redis.url, ours) as cluster,
+        asyncio.timeout(60),
+    ):
+        for number in range(100):
+            await cluster.grain(Sorter, "north").sort(number)
+        while 99 not in (carried := await cluster.grain(Carrier, "ada").carried()):
+            await asyncio.sleep(0.05)
+
+    assert carried == list(range(100))
 
 
 @pytest.mark.timeout(120)
