@@ -4,18 +4,20 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from dbgrains.actor.dead_letter import DeadLetter
-from dbgrains.actor.gate import GatedHeaders
 from dbgrains.actor.system import ActorSystem
-from dbgrains.cluster.store_and_forward import StoreAndForward
+from dbgrains.cluster.store_and_forward import OnewayCall, StoreAndForward
 from dbgrains.errors import GrainError, NoMemberForKindError
 from tests.waiting import until
 
 COUNT_MAX = 3
+
+CALLER: Any = SimpleNamespace(identity="cid", is_full=False, in_line=0, hosted=SimpleNamespace(pending={}))
 
 
 class Calls:
@@ -28,9 +30,16 @@ class Calls:
         self.error: Exception | None = None
         self.lost: list[DeadLetter] = []
         system.event_stream.subscribe(DeadLetter, self.lost.append)
-        self.stored = StoreAndForward(system, COUNT_MAX, lambda kind, identity: identity in self.away, self._reach)
+        requests: Any = self
+        self.stored = StoreAndForward(system, requests, COUNT_MAX)
 
-    async def _reach(self, kind: str, identity: str) -> None:
+    def is_away(self, kind: str, identity: str) -> bool:
+        return identity in self.away
+
+    def begin_request(self, identity: str, *_: object) -> Any:
+        return SimpleNamespace(answer=lambda: self._reach(identity), headers=None)
+
+    async def _reach(self, identity: str) -> None:
         if identity in self.away:
             await self.back.wait()
 
@@ -43,7 +52,8 @@ class Calls:
         return "accepted"
 
     def tell(self, identity: str, number: int = 0) -> Any:
-        return self.stored.send("user", identity, number, self._call(identity, number), GatedHeaders(), lambda: True)
+        told = OnewayCall(CALLER, ("user", identity), number, asyncio.get_running_loop().time(), 10.0)
+        return self.stored.send(told, self._call(identity, number))
 
 
 @pytest.fixture
