@@ -9,11 +9,12 @@ from typing import Any
 import pytest
 from structlog.testing import capture_logs
 
-from dbgrains import Grain, Topics, oneway
+from dbgrains import Cluster, Grain, SingleNodeIdentityLookup, Topics, oneway
 from dbgrains.config import ClusterConfig, TopicsConfig
-from dbgrains.errors import DbgrainsError
+from dbgrains.errors import DbgrainsError, QueueTimeoutError
 from dbgrains.pubsub.messages import TOPIC_KIND
 from dbgrains.testing.simulation.simulation import Simulation, Stage
+from tests.waiting import until
 
 ROOM = 5
 
@@ -305,3 +306,31 @@ def test_a_call_that_waits_for_room_at_a_grain_that_ends_slowly_runs_in_its_next
     Simulation(Stage(kinds=lambda _: kinds.pop(0), config=ClusterConfig(mailbox_count_max=ROOM)), seed=seed).run(story)
 
     assert got == list(range(ROOM + 2))
+
+
+async def test_calls_that_waited_for_room_keep_their_order_when_their_grain_starts_again_at_once():
+    got: list[int] = []
+    may_end, may_go_on = asyncio.Event(), asyncio.Event()
+
+    class Mailer(Grain):
+        @oneway
+        async def send(self, number: int) -> None:
+            await (may_go_on if number else may_end).wait()
+            got.append(number)
+            if number == 0:
+                self.context.deactivate()
+
+    kinds = [Mailer.kind(mailbox_count_max=1)]
+    async with Cluster(name="mail", lookup=SingleNodeIdentityLookup(), kinds=kinds) as cluster:
+        timeouts = [60, 60, 60, 1, 60]
+        calls = asyncio.gather(*(cluster.grain(Mailer, "all", timeout=s).send(n) for n, s in enumerate(timeouts)))
+        await until(lambda: cluster.system.waiting_lines.count == 3)
+        may_end.set()
+        await calls
+        with pytest.raises(QueueTimeoutError):  # so the time of call 3 is over, too
+            await cluster.grain(Mailer, "all", timeout=1.2).send(99)
+        may_go_on.set()
+
+        await until(lambda: len(got) == len(timeouts))
+
+    assert got == [0, 1, 2, 3, 4]
