@@ -12,6 +12,7 @@ from collections.abc import Callable, Collection
 from functools import partial
 from typing import Any, Final, NamedTuple
 
+from dbgrains.actor.mailbox import Mailbox
 from dbgrains.actor.process import Headers, ReplyTo
 from dbgrains.actor.waiting_line import Place
 from dbgrains.errors import DbgrainsError, Outcome
@@ -78,13 +79,14 @@ class OnewaySender(ReplyTo):
 class OnewayLine:
     """The one-way calls that wait for room in one mailbox, and are not accepted yet."""
 
-    __slots__ = ("_passed", "_waiting")
+    __slots__ = ("_box", "_passed", "_waiting")
 
-    def __init__(self) -> None:
+    def __init__(self, box: Mailbox) -> None:
+        self._box = box
         self._waiting: OrderedDict[OnewaySender, tuple[str | None, Place[Any]]] = OrderedDict()
         """With the marks of the grains that have made them, oldest first."""
         self._passed = 0
-        """Accepted calls that have left the line for the mailbox."""
+        """Accepted calls that have left the line for the mailbox, since the last caller went on for that."""
 
     def add(self, sender: OnewaySender, headers: Headers, place: Place[Any]) -> None:
         """Note a call that was added to the waiting line at `place`, or was refused there."""
@@ -112,11 +114,14 @@ class OnewayLine:
         """Answer a call that has got room in the mailbox, or the error that says why not.
 
         Callers that wait behind very many accepted calls would run out of time. So one of them goes on for every two of
-        those, and the line gets shorter all the same.
+        those. In a circle of grains its call may cause more than two others. So in a line that would fill n mailboxes,
+        one goes on for every n calls, and the line stops growing.
         """
         if self._waiting.pop(sender, None) is None:
             self._passed += 1
-            if self._passed % 2 == 0 and self._waiting:
+            mailboxes = len(self._box.line or ()) // max(1, len(self._box))
+            if self._waiting and self._passed >= max(2, mailboxes):
+                self._passed = 0
                 self._accept(next(iter(self._waiting)))
         sender.is_in_line = False
         error = None if admitted.cancelled() else admitted.exception()

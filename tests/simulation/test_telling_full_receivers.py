@@ -276,6 +276,14 @@ def test_full_grains_pass_all_calls_on_and_hold_back_their_callers(seed: int, me
     assert most < 200
 
 
+@pytest.mark.parametrize("way", ["xxxxx", "xyxyxyx"])
+def test_grains_that_take_several_turns_for_each_call_hold_back_their_callers(seed: int, way: str):
+    done, most = relay(seed, "a", way, {"x": 0.01, "y": 0.01}, 800)
+
+    assert sorted(done) == list(range(800))
+    assert most < 300
+
+
 def test_a_call_that_waits_for_room_at_a_grain_that_ends_slowly_runs_in_its_next_life(seed: int):
     got: list[int] = []
 
