@@ -51,6 +51,9 @@ if TYPE_CHECKING:
 LOOK_INTERVAL_S: Final = 0.01
 """Time between two looks whether callers that wait may go on."""
 
+LOOK_INTERVAL_PER_CALLER_S: Final = 20e-6
+"""The same for each caller, if that is more. Looks at thousands of callers must leave time for their receivers."""
+
 PATIENCE_S: Final = 0.25
 """Time for which a caller waits for a receiver that says nothing: longer than a grain needs to start, and much shorter
 than a member needs to be replaced."""
@@ -189,7 +192,8 @@ class StoreAndForward:
                 self._watch(name)
         self._looks = bool(self._waiting)
         if self._looks:
-            self._system.loop.call_later(LOOK_INTERVAL_S, self._look)
+            interval_s = max(LOOK_INTERVAL_S, LOOK_INTERVAL_PER_CALLER_S * len(self._waiting))
+            self._system.loop.call_later(interval_s, self._look)
 
     def _is_held(self, told: OnewayCall) -> bool:
         """True if the caller is to wait for room at a receiver that shows life."""

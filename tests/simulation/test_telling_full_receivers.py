@@ -10,6 +10,7 @@ import pytest
 from structlog.testing import capture_logs
 
 from dbgrains import Cluster, Grain, SingleNodeIdentityLookup, Topics, oneway
+from dbgrains.cluster.store_and_forward import StoreAndForward
 from dbgrains.config import ClusterConfig, TopicsConfig
 from dbgrains.errors import DbgrainsError, QueueTimeoutError
 from dbgrains.pubsub.messages import TOPIC_KIND
@@ -342,3 +343,25 @@ async def test_calls_that_waited_for_room_keep_their_order_when_their_grain_star
         await until(lambda: len(got) == len(timeouts))
 
     assert got == [0, 1, 2, 3, 4]
+
+
+def test_many_grains_that_wait_for_room_are_looked_at_less_often(seed: int, monkeypatch: pytest.MonkeyPatch):
+    looks: list[None] = []
+    look = StoreAndForward._look
+    monkeypatch.setattr("dbgrains.cluster.store_and_forward.LOOK_INTERVAL_PER_CALLER_S", 1e-3)
+    monkeypatch.setattr(StoreAndForward, "_look", lambda self: (looks.append(None), look(self)))
+
+    async def story(sim: Simulation) -> None:
+        await sim.open_database()
+        member = await sim.add_member("a")
+        for number in range(50):
+            await member.process.run(member.cluster.grain(Clerk, str(number)).have_printed(number))
+        looks.clear()
+
+        await sim.sleep(1)
+
+        assert 10 <= len(looks) <= 30
+
+    Simulation(Stage(kinds=lambda _: [Clerk, Printer], config=ClusterConfig(mailbox_count_max=ROOM)), seed=seed).run(
+        story
+    )
