@@ -130,7 +130,7 @@ def test_calls_that_stayed_behind_for_an_absent_grain_run_although_its_mailbox_i
             await simulation.until(lambda: len(told) >= 50)
             await home.leave()
         await simulation.until(lambda: all(shop.done() for shop in selling), 200)
-        await simulation.sleep(60)
+        await simulation.sleep(90)  # all calls take 80 s
 
     Simulation(Stage(kinds=lambda _: [Mailer, Shop], config=ClusterConfig(mailbox_count_max=50)), seed=seed).run(story)
 
