@@ -219,9 +219,9 @@ def _tell_shared(cls: Any) -> None:
 
 @lru_cache(maxsize=4096)
 def is_row(cls: Any) -> bool:
-    """True if SQLAlchemy maps the class to a table, as it does with the rows of SQLModel."""
+    """True if SQLAlchemy maps the class or one of its bases to a table, as it does with the rows of SQLModel."""
     inspect = getattr(sys.modules.get("sqlalchemy"), "inspect", None)
-    return inspect is not None and inspect(cls, raiseerr=False) is not None
+    return inspect is not None and any(inspect(one, raiseerr=False) is not None for one in cls.__mro__)
 
 
 @lru_cache(maxsize=4096)

@@ -153,3 +153,17 @@ def test_the_defaults_of_a_row_are_read_without_the_settings_of_its_class():
 def test_the_fields_of_a_row_that_travel_as_text_arrive_as_what_they_were():
     for row in arrivals(Invoice(id=1, notes={"paid": True}, labels=["a", "b"])):
         assert (row.notes, row.labels) == ({"paid": True}, ["a", "b"])
+
+
+def test_a_subclass_of_a_row_that_has_no_table_is_sent_as_a_row():
+    class Ticket(SQLModel, table=True):
+        key: uuid.UUID = Field(primary_key=True)
+
+    class ShownTicket(Ticket):
+        title: str = ""
+
+    orm.configure_mappers()  # as the first query does
+    ticket = ShownTicket(key=uuid.uuid4())
+
+    assert model_from_json(ShownTicket, model_as_json(ticket)).key == ticket.key
+    assert copied(ticket) is ticket
