@@ -9,16 +9,16 @@ from __future__ import annotations
 import types
 import typing
 from collections import OrderedDict, deque
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
 from typing import Any, Final
 
 from msgspec import inspect
 
-from dbgrains.grains.annotations import COLLECTIONS, StandIn, arguments_of, is_json_value, knows_pydantic, meaning
+from dbgrains.grains.annotations import StandIn, arguments_of, is_json_value, knows_pydantic, meaning
 from dbgrains.grains.constraints import fields_of
 from dbgrains.grains.stand_ins import with_self
-from dbgrains.remote.type_parts import is_open, parts_within
+from dbgrains.remote.type_parts import is_open, parts_within, with_arguments
 
 _FORGOTTEN: Final = (deque, OrderedDict)
 """Classes that msgspec describes without their arguments."""
@@ -53,15 +53,14 @@ def places_within(info: inspect.Type) -> Iterator[Any]:
 
 
 def described(annotation: Any) -> inspect.Type:
-    """The description of `annotation`. A class that msgspec can't describe is unknown there: it may contain itself."""
+    """The description of `annotation`. A type that msgspec can't describe is unknown there: it may contain itself."""
     if annotation in _FORGOTTEN:
         return described(list if annotation is deque else dict)
-    info: inspect.Type = inspect.CustomType(annotation)
     with suppress(TypeError, NameError, RecursionError):
         info = inspect.type_info(annotation)
         if not any(getattr(part, "cls", None) in _FORGOTTEN for part in parts_within(info)):
             return info
-    return (content_of(annotation) or info) if typing.get_args(annotation) else inspect.CustomType(annotation)
+    return inspect.CustomType(annotation)
 
 
 def content_of(annotation: Any) -> inspect.Type | None:
@@ -77,19 +76,19 @@ def content_of(annotation: Any) -> inspect.Type | None:
         is_name = not arguments and not is_json_value(annotation) and meaning(annotation) is not annotation
         return described(meaning(annotation)) if is_name else None
     if fields_of(origin):
-        return _with_fields(origin) if origin is annotation else None
+        return _with_fields(origin, typing.get_args(annotation))
     if knows_pydantic(origin):
         return None
     if issubclass(origin, Mapping):
         return inspect.DictType(described(arguments[0]), described(arguments[1])) if len(arguments) == 2 else None
     if origin is tuple and ... not in arguments:
         return inspect.TupleType(tuple(map(described, arguments)))
-    is_list = origin in (tuple, Sequence) or issubclass(origin, COLLECTIONS)
-    return inspect.ListType(described(arguments[0])) if is_list and arguments else None
+    return inspect.ListType(described(arguments[0])) if issubclass(origin, Collection) and arguments else None
 
 
-def _with_fields(cls: Any) -> inspect.Type:
-    hints = {name: with_self(hint, cls) for name, hint in fields_of(cls).items()}
+def _with_fields(cls: Any, arguments: tuple[Any, ...]) -> inspect.Type:
+    given = dict(zip(getattr(cls, "__parameters__", ()), arguments, strict=False))
+    hints = {name: with_self(with_arguments(hint, given), cls) for name, hint in fields_of(cls).items()}
     fields = tuple(inspect.Field(name, name, described(meaning(hint))) for name, hint in hints.items())
     if typing.is_typeddict(cls):
         return inspect.TypedDictType(cls, fields)

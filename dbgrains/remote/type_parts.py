@@ -46,15 +46,16 @@ def field_types(cls: Any) -> dict[str, Any]:
     for one in cls.__mro__:
         own = given.get(one, {})
         for base in vars(one).get("__orig_bases__", ()):
-            origin, arguments = typing.get_origin(base), [_filled(part, own) for part in typing.get_args(base)]
+            origin, arguments = typing.get_origin(base), [with_arguments(part, own) for part in typing.get_args(base)]
             given.setdefault(origin, dict(zip(getattr(origin, "__parameters__", ()), arguments, strict=False)))
         names = hints.keys() & inspect.get_annotations(one).keys() - known
         known |= names
-        hints |= {name: _filled(hints[name], own) for name in names}
+        hints |= {name: with_arguments(hints[name], own) for name in names}
     return hints
 
 
-def _filled(annotation: Any, given: dict[Any, Any]) -> Any:
+def with_arguments(annotation: Any, given: dict[Any, Any]) -> Any:
+    """`annotation` with the `given` types in the place of its type variables."""
     if isinstance(annotation, typing.TypeVar):
         return given.get(annotation, annotation)
     variables = getattr(annotation, "__parameters__", ()) if given and typing.get_origin(annotation) else ()

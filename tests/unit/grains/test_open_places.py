@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import enum
 from collections import OrderedDict, deque
+from collections.abc import Collection
 from dataclasses import dataclass, field
 from typing import Annotated, Any, Generic, Literal, NamedTuple, TypedDict, TypeVar
 
@@ -76,6 +77,13 @@ class Taxed:
 class Recent:
     orders: deque[Order]
     others: deque
+
+
+@dataclass
+class Window(Generic[T]):
+    latest: deque[T]
+    others: deque[Any]
+    before: Window[T] | None = None
 
 
 class Bill(pydantic.BaseModel):
@@ -232,3 +240,16 @@ def test_a_subclass_that_its_base_lets_read_hides_its_secrets_itself():
     codec, chosen = AnnotationCodec(tuple[Chooser, Chosen], hides=True), Chosen(about=LOGIN)
 
     assert as_shown(codec.decode, codec.pack((chosen, chosen))) == (chosen, chosen)
+
+
+def test_the_open_places_of_a_generic_dataclass_with_a_deque_are_found():
+    codec = AnnotationCodec(tuple[Window[Login], Collection[Window[Any]]], hides=True)
+    inner = Window(deque([LOGIN]), deque([LOGIN]))
+    window = Window(deque([LOGIN]), deque([TEA]), inner)
+
+    payload = codec.pack((window, [window]))
+
+    narrow, [wide] = codec.decode(payload)
+    assert (narrow.latest, narrow.others) == (deque([LOGIN]), deque([PLAIN]))
+    assert wide.latest == deque([{"password": "secret words", "digest": "secret digest"}])
+    assert b"secret" not in to_json(as_shown(codec.decode, payload))
