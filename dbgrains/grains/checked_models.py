@@ -23,6 +23,7 @@ from functools import lru_cache
 from itertools import islice
 from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
 
+from dbgrains.grains.annotations import is_model
 from dbgrains.grains.pydantic_models import WHOLE, doubtful_fields, serialized_fields
 from dbgrains.logger import get_logger
 from dbgrains.remote.read_back import Change, changes, warn_of
@@ -119,7 +120,7 @@ def checked_plain(model: Any, write: Write, read: Read, *, reader: Any = None, i
                     f"the {type(change.sent).__name__} in this {cls.__name__} would be read as a "
                     f"{type(change.read).__name__}, because the values don't tell the classes of its union apart. Give "
                     'each class a field with a value of its own, as in `kind: Literal["card"] = "card"`, and each enum '
-                    "values of its own"
+                    'values of its own. Beside a dict, name the class first and use `Field(union_mode="left_to_right")`'
                 )
     warn_of(found)
     return _plain_of(model, best, write, is_stored)
@@ -254,6 +255,8 @@ def _is_other_member(change: Change, classes: frozenset[type]) -> bool:
         return False
     if isinstance(sent, enum.Enum) or (isinstance(sent, tuple) and hasattr(sent, "_fields")):
         return not change.is_expected
+    if change.is_expected and is_model(change.owner) and change.field in _sure_fields(change.owner):
+        return False  # no union has chosen: it is under `Any`, say
     is_related = isinstance(sent, type(read)) or isinstance(read, type(sent))
     return type(sent) in classes or (type(read) in classes and not is_related)
 

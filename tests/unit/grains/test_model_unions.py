@@ -1,10 +1,11 @@
 """Unions within pydantic models arrive as the class that was sent, or are refused."""
 
 from dataclasses import dataclass
-from typing import Generic, Literal, TypeVar
+from datetime import date
+from typing import Any, Generic, Literal, TypeVar
 
 import pytest
-from pydantic import BaseModel, create_model
+from pydantic import BaseModel, Field, create_model
 
 from dbgrains import Cluster, Grain, State
 from dbgrains.errors import DbgrainsError, SerializationError
@@ -121,3 +122,25 @@ async def test_a_state_that_would_be_loaded_as_another_class_is_not_saved():
     async with Cluster("unions", kinds=[Account]) as cluster:
         with pytest.raises(DbgrainsError, match="Withdrawal in this Booking would be read as a Deposit"):
             await cluster.grain(Account, "a").withdraw()
+
+
+async def test_a_model_under_any_arrives_as_a_dict_also_beside_a_union_of_its_class():
+    class Statement(BaseModel):
+        last: Fee | Interest
+        details: dict[str, Any]
+
+    arrived = await echoed(Statement(last=Interest(amount=1), details={"replaces": Fee(amount=5)}))
+
+    assert arrived == Statement(last=Interest(amount=1), details={"replaces": {"kind": "fee", "amount": 5}})
+
+
+async def test_a_model_beside_a_dict_arrives_if_its_union_is_read_from_left_to_right():
+    class Due(BaseModel):
+        day: date
+
+    class Reminder(BaseModel):
+        about: Due | dict[str, Any] = Field(union_mode="left_to_right")
+
+    reminder = Reminder(about=Due(day=date(2026, 1, 2)))
+
+    assert await echoed(reminder) == reminder
