@@ -78,3 +78,47 @@ def test_calls_that_are_sent_again_run_once_although_they_are_more_than_the_keys
 
     assert ran == list(range(300))
     assert [getattr(end, "outcome", end) for end in ends] == [Outcome.MAY_HAVE_RUN] * (300 - answered) + ran[-answered:]
+
+
+@pytest.mark.parametrize("way", ["through a relay", "after the first member was lost"])
+def test_calls_that_are_sent_again_run_once_on_whichever_way_they_have_reached_their_grain(seed: int, way: str):
+    ran: list[int] = []
+
+    class Account(Grain):
+        async def add(self, number: int) -> None:
+            ran.append(number)
+
+    async def add_all(cluster):
+        calls = (cluster.grain(Account, "ada", idempotency_key=str(number)).add(number) for number in range(300))
+        await asyncio.gather(*calls, return_exceptions=True)
+
+    async def story(simulation):
+        network = simulation.network
+        await simulation.open_database()
+        first = await simulation.add_member("a")
+        client = await simulation.add_client("c")
+        await client.process.run(client.cluster.get("ada", "account"))
+        await simulation.add_member("b")
+        await simulation.until(lambda: len(client.cluster.members) == 2)
+        if way == "through a relay":
+            network.reject("c", "a")
+            network.break_streams("c")
+            await client.process.run(client.cluster.get("ada", "account"))
+            adding = client.spawn(add_all(client.cluster))
+        else:
+            network.block("c", "a")
+            adding = client.spawn(add_all(client.cluster))
+            await simulation.sleep(0.2)
+            first.crash()
+        while not ran:
+            await simulation.sleep(0.0001)
+        network.block("b", "c")
+        await simulation.sleep(0.2)
+        network.break_streams("c")
+        network.unblock("b", "c")
+        await simulation.until(adding.done)
+
+    stage = Stage(kinds=lambda _: [Account], config=ClusterConfig(idempotency_count_max=100), links=RemoteConfig())
+    Simulation(stage, seed=seed).run(story)
+
+    assert len(ran) == len(set(ran))
