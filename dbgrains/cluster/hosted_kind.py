@@ -404,19 +404,18 @@ def deliver(item: Queued, cell: GrainCell, config: ClusterConfig) -> None:
             )
         digest = message.digest() if isinstance(message, CallMessage) else headers.get(DIGEST_HEADER)
         queued_count = len(cell.box or ()) + cell.in_line
-        sender = cache.enter(key, sender, deadline, digest, queued_count, _unsure_since(headers, deadline, cell))
+        sender = cache.enter(key, sender, deadline, digest, queued_count, _unsure_since(headers, deadline))
         if sender is None:
             return
         deadline = None  # a later request with this key may wait longer
     cell.post_user(message, sender, headers, deadline)
 
 
-def _unsure_since(headers: Headers, deadline: float | None, cell: GrainCell) -> float:
-    """The time at which a call was made that may have run on this member before; infinite for other calls."""
-    timeout_s, _, member_id = headers.get(UNSURE_HEADER, "").partition(" ")
-    if deadline is not None and member_id == cell.system.id:
+def _unsure_since(headers: Headers, deadline: float | None) -> float:
+    """The time at which a call was made that may have run before; infinite for other calls."""
+    if deadline is not None and UNSURE_HEADER in headers:
         with suppress(ValueError):
-            return deadline - float(timeout_s) - WAY_S
+            return deadline - float(headers[UNSURE_HEADER]) - WAY_S
     return inf
 
 

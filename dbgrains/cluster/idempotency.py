@@ -101,8 +101,8 @@ class IdempotencyCache:
         `queued_count` messages wait for the activation. They don't count as running: the mailbox and its line bound
         them, and keep their order.
 
-        `unsure_since` is the time at which the call was first sent to this member, if it may have run here. It is
-        refused if its key may have been forgotten since: each run would push out the key of the next such call.
+        `unsure_since` is the time at which the call was made, if it may have run before. It is refused if its key may
+        have been forgotten since: each run would push out the key of the next such call.
         """
         self._forget_old()
         run = self._running.get(key) or self._ended.get(key) or self._overdue.get(key)
@@ -114,7 +114,7 @@ class IdempotencyCache:
             return None
         if unsure_since <= self._forgotten_until:
             text = (
-                f"this call may have run before its connection broke, and more than {self._count_max} calls with a key "
+                f"this call may have run before it was sent again, and more than {self._count_max} calls with a key "
                 "have run since (ClusterConfig.idempotency_count_max); it was not run again"
             )
             sender.fail(RequestError(text, outcome=Outcome.MAY_HAVE_RUN))
@@ -126,7 +126,6 @@ class IdempotencyCache:
         # Take over a run that an ended activation has left. To wrap it would add a layer with each activation.
         is_taken_over = type(sender) is _Run and sender.move_to(self, key)
         run = self._running[key] = cast("_Run", sender) if is_taken_over else _Run(self, key, sender, deadline, digest)
-        run.was_sent_again = unsure_since < inf
         return run
 
     def ended(self, run: _Run, *, is_remembered: bool) -> None:
@@ -136,9 +135,7 @@ class IdempotencyCache:
         if not is_remembered:
             return
         if len(self._ended) >= self._count_max:
-            forgotten = self._make_room()
-            if not forgotten.was_sent_again:  # or it would keep out those that are sent again with it
-                self._forgotten_until = forgotten.ended_at
+            self._forgotten_until = self._make_room().ended_at
         self._ended[run.key] = run
         self._bytes += run.size
         for old in self._ended.values():
@@ -200,7 +197,7 @@ class _Run(ReplyTo):
 
     __slots__ = (
         "_book", "_by_pid", "_error", "_has_begun", "_headers", "_is_known", "_reply", "_waiting", "asked_until",
-        "digest", "ended_at", "key", "size", "was_sent_again",
+        "digest", "ended_at", "key", "size",
     )  # fmt: skip
 
     def __init__(
@@ -210,7 +207,6 @@ class _Run(ReplyTo):
         self.digest = digest
         self.size = 0
         """Bytes of the answer, as far as it has some."""
-        self.was_sent_again = False
         self.ended_at = 0.0
         """0 while it is going on."""
         self.asked_until = deadline or book.now()

@@ -13,8 +13,8 @@ The third row lets full grains tell each other in a circle: the one with the lon
 So does a grain that starts or ends while such calls wait for it.
 
 A receiver that doesn't accept a call soon gets probes, which don't pass through its mailbox. The answer to a probe is
-its sign of life, and has the length of its waiting line. A probe names the callers whose calls are stored. Nobody
-would hear of a refusal of these calls, so the receiver accepts them also without room.
+its sign of life, and has the length of its waiting line. A probe names the callers whose calls are stored. These
+callers would not hear of a refusal, so the receiver accepts their calls also without room.
 
 A stored call that doesn't reach its receiver within its own time is a dead letter, and a warning. A member that leaves
 waits for what is stored, as long as it may take to leave.
@@ -52,7 +52,7 @@ LOOK_INTERVAL_S: Final = 0.01
 """Time between two looks whether callers that wait may go on."""
 
 LOOK_INTERVAL_PER_CALLER_S: Final = 20e-6
-"""The same for each caller, if that is more. Looks at thousands of callers must leave time for their receivers."""
+"""Time between two looks for each caller, if that is more. Looks at many callers must leave time for other work."""
 
 PATIENCE_S: Final = 0.25
 """Time for which a caller waits for a receiver that says nothing: longer than a grain needs to start, and much shorter
@@ -105,7 +105,7 @@ class _Receiver:
     """Messages in the calls that are stored for it."""
     size_bytes: int = 0
     callers: Counter[str] = field(default_factory=Counter)
-    """Those calls, counted by the marks of their callers."""
+    """The stored calls, counted by the marks of their callers."""
     answered_at: float = -inf
     in_line: float = inf
     """Length of its waiting line at that time. Infinite if its member has a version that doesn't say it."""

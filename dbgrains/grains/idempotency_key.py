@@ -14,7 +14,7 @@ from dbgrains.errors import ConfigError
 IDEMPOTENCY_HEADER: Final = "dbgrains-idempotency-key"
 
 UNSURE_HEADER: Final = "dbgrains-may-have-run"
-"""Stands on a call with a key that is sent again: its timeout in seconds, and the member on which it may have run."""
+"""Marks a call with a key that may have run, and is sent again. It has the timeout of the call, in seconds."""
 
 KEY_CHARACTERS_MAX: Final = 256
 

@@ -44,9 +44,9 @@ def test_a_burst_of_calls_with_keys_runs_in_order(method: str):
     assert ran == list(range(COUNT))
 
 
-@pytest.mark.parametrize(("lost", "answered"), [("answers", 100), ("calls", 300)])
+@pytest.mark.parametrize("lost", ["answers", "calls"])
 def test_calls_that_are_sent_again_run_once_although_they_are_more_than_the_keys_that_a_grain_keeps(
-    seed: int, lost: str, answered: int
+    seed: int, lost: str
 ):
     ran: list[int] = []
 
@@ -76,8 +76,10 @@ def test_calls_that_are_sent_again_run_once_although_they_are_more_than_the_keys
     stage = Stage(kinds=lambda _: [Account], config=ClusterConfig(idempotency_count_max=100), links=RemoteConfig())
     ends = Simulation(stage, seed=seed).run(story)
 
-    assert ran == list(range(300))
-    assert [getattr(end, "outcome", end) for end in ends] == [Outcome.MAY_HAVE_RUN] * (300 - answered) + ran[-answered:]
+    answered = [end for end in ends if isinstance(end, int)]
+    assert ran == list(range(300 if lost == "answers" else 101))
+    assert answered == (ran[-100:] if lost == "answers" else ran)
+    assert {end.outcome for end in ends if end not in answered} == {Outcome.MAY_HAVE_RUN}
 
 
 @pytest.mark.parametrize("way", ["through a relay", "after the first member was lost"])
