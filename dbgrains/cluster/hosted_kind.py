@@ -32,6 +32,7 @@ from dbgrains.cluster.parked_requests import ParkedRequests
 from dbgrains.errors import DbgrainsError, StorageUnavailableError
 from dbgrains.grains.idempotency_key import IDEMPOTENCY_HEADER, UNSURE_HEADER
 from dbgrains.grains.method import CallMessage
+from dbgrains.grains.one_way import OnewaySender
 from dbgrains.grains.turns import CALLS_MAX
 from dbgrains.logger import get_logger
 from dbgrains.sansio.limits import backoff_s
@@ -390,6 +391,8 @@ def deliver(item: Queued, cell: GrainCell, config: ClusterConfig) -> None:
         if isinstance(sender, ReplyTo):
             sender.reply(cell.self, None if marks is None else {IN_LINE_HEADER: str(cell.in_line)})
         return
+    if type(sender) is OnewaySender:  # the last activation may have ended in this step, and not have answered yet
+        sender.leave_line()
     if headers is not None and isinstance(sender, ReplyTo) and (key := headers.get(IDEMPOTENCY_HEADER)):
         caches = cell.hosted.idempotency_caches
         cache = caches.get(cell.identity)

@@ -53,6 +53,11 @@ class OnewaySender(ReplyTo):
             self.is_accepted = True
             sender.reply(self._reply)
 
+    def leave_line(self) -> None:
+        """Accept the call, also if its caller waits for room."""
+        self.is_in_line = False
+        self.accept()
+
     @property
     def abandoned(self) -> bool:
         return self.is_in_line and self._sender is not None and self._sender.abandoned
@@ -107,8 +112,7 @@ class OnewayLine:
         if place.line is not None:  # otherwise `_left` is about to be called
             del self._waiting[sender]
             place.end_deadline()
-            sender.is_in_line = False
-            sender.accept()
+            sender.leave_line()
 
     def _left(self, sender: OnewaySender, admitted: asyncio.Future[None]) -> None:
         """Answer a call that has got room in the mailbox, or the error that says why not.

@@ -317,7 +317,8 @@ def test_a_call_that_waits_for_room_at_a_grain_that_ends_slowly_runs_in_its_next
     assert got == list(range(ROOM + 2))
 
 
-async def test_calls_that_waited_for_room_keep_their_order_when_their_grain_starts_again_at_once():
+@pytest.mark.parametrize("has_keys", [False, True])
+async def test_calls_that_waited_for_room_keep_their_order_when_their_grain_starts_again_at_once(has_keys: bool):
     got: list[int] = []
     may_end, may_go_on = asyncio.Event(), asyncio.Event()
 
@@ -332,7 +333,12 @@ async def test_calls_that_waited_for_room_keep_their_order_when_their_grain_star
     kinds = [Mailer.kind(mailbox_count_max=1)]
     async with Cluster(name="mail", lookup=SingleNodeIdentityLookup(), kinds=kinds) as cluster:
         timeouts = [60, 60, 60, 1, 60]
-        calls = asyncio.gather(*(cluster.grain(Mailer, "all", timeout=s).send(n) for n, s in enumerate(timeouts)))
+        calls = asyncio.gather(
+            *(
+                cluster.grain(Mailer, "all", timeout=s, idempotency_key=str(n) if has_keys else None).send(n)
+                for n, s in enumerate(timeouts)
+            )
+        )
         await until(lambda: cluster.system.waiting_lines.count == 3)
         may_end.set()
         await calls
