@@ -58,6 +58,9 @@ class OnewaySender(ReplyTo):
         self.is_in_line = False
         self.accept()
 
+    def begins(self) -> None:
+        self.leave_line()  # it may have got room in this step, and its turn must not have the caller's deadline
+
     @property
     def abandoned(self) -> bool:
         return self.is_in_line and self._sender is not None and self._sender.abandoned

@@ -351,6 +351,37 @@ async def test_calls_that_waited_for_room_keep_their_order_when_their_grain_star
     assert got == [0, 1, 2, 3, 4]
 
 
+async def test_a_call_that_begins_as_soon_as_it_has_room_gives_its_own_calls_their_full_time():
+    ends: list[str] = []
+    may_go_on = asyncio.Event()
+
+    class Press(Grain):
+        async def print(self) -> str:
+            await asyncio.sleep(1.2)  # longer than the caller of the mailer waits
+            return "printed"
+
+    class Mailer(Grain):
+        @oneway
+        async def send(self, number: int) -> None:
+            await may_go_on.wait()
+            if number == 2:
+                try:
+                    ends.append(await self.context.grain(Press, "all").print())
+                except DbgrainsError as error:
+                    ends.append(type(error).__name__)
+
+    kinds = [Press, Mailer.kind(mailbox_count_max=1)]
+    async with Cluster(name="mail", lookup=SingleNodeIdentityLookup(), kinds=kinds) as cluster:
+        calls = asyncio.gather(*(cluster.grain(Mailer, "all", timeout=1).send(number) for number in range(3)))
+        await until(lambda: cluster.system.waiting_lines.count == 1)
+        may_go_on.set()
+        await calls
+
+        await until(lambda: ends)
+
+    assert ends == ["printed"]
+
+
 def test_many_grains_that_wait_for_room_are_looked_at_less_often(seed: int, monkeypatch: pytest.MonkeyPatch):
     looks: list[None] = []
     look = StoreAndForward._look
