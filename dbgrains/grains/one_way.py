@@ -13,7 +13,7 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 
 from dbgrains.actor.mailbox import Mailbox
-from dbgrains.actor.process import Headers, ReplyTo
+from dbgrains.actor.process import GIVEN_UP, Headers, ReplyTo
 from dbgrains.actor.waiting_line import Place
 from dbgrains.errors import DbgrainsError, Outcome
 
@@ -45,8 +45,8 @@ class OnewaySender(ReplyTo):
         the grain takes the calls."""
 
     def accept(self) -> None:
-        """Answer: the call is in the mailbox, or has begun. Does nothing when the call was refused before."""
-        if self.is_in_line:
+        """Answer: the call is in the mailbox, or has begun. Does nothing if it was refused or cancelled before."""
+        if self.is_in_line or (self._sender is not None and self._sender.waits_until == GIVEN_UP):
             return
         sender, self._sender = self._sender, None
         if sender is not None:
@@ -63,7 +63,7 @@ class OnewaySender(ReplyTo):
 
     @property
     def abandoned(self) -> bool:
-        return self.is_in_line and self._sender is not None and self._sender.abandoned
+        return self._sender is not None and self._sender.abandoned
 
     @property
     def waits_until(self) -> float | None:

@@ -382,6 +382,21 @@ async def test_a_call_that_begins_as_soon_as_it_has_room_gives_its_own_calls_the
     assert ends == ["printed"]
 
 
+@pytest.mark.parametrize("key", [None, "order-7"])
+def test_a_call_that_is_cancelled_while_it_waits_for_room_does_not_run(seed: int, key: str | None):
+    async def story(sim: Simulation, client: Any, name: str) -> None:
+        run, printer = client.process.run, client.cluster.grain(Printer, "news", timeout=60)
+        for number in range(ROOM + 1):
+            await run(printer.print(number))
+
+        with pytest.raises(TimeoutError):
+            await run(asyncio.wait_for(client.cluster.grain(Printer, "news", idempotency_key=key).print(99), 1))
+
+        assert await run(printer.pages()) == list(range(ROOM + 1))
+
+    play(seed, "printer", story)
+
+
 def test_many_grains_that_wait_for_room_are_looked_at_less_often(seed: int, monkeypatch: pytest.MonkeyPatch):
     looks: list[None] = []
     look = StoreAndForward._look
