@@ -281,3 +281,41 @@ def test_large_calls_to_a_killed_member_hold_no_turn(seed):
     Simulation(Stage(kinds=lambda _: kinds.pop(0), config=ClusterConfig()), seed=seed).run(story)
 
     assert kept == list(range(200))
+
+
+def test_a_call_that_was_sent_again_and_accepted_runs_behind_many_other_keys_when_its_member_leaves(seed):
+    sent = []
+
+    class Mailer(Grain):
+        @oneway
+        async def send(self, number: int) -> None:
+            await asyncio.sleep(0.5)
+            sent.append(number)
+
+    async def story(simulation):
+        await simulation.open_database()
+        for name in "ab":
+            await simulation.add_member(name)
+        client = await simulation.add_client("c")
+        await simulation.sleep(2)
+
+        async def tell(number):
+            await client.cluster.grain(Mailer, "m", idempotency_key=str(number)).send(number)
+
+        for number in range(30):
+            await client.process.run(tell(number))
+        await simulation.sleep(1)
+        owner = simulation.owner("m", "mailer")
+        simulation.network.block("c", owner.name)
+        last = client.spawn(tell(30))
+        await simulation.sleep(0.2)
+        simulation.network.break_streams("c")
+        simulation.network.unblock("c", owner.name)
+        await simulation.until(last.done)
+        last.result()
+        await owner.leave()
+        await simulation.sleep(20)
+
+    Simulation(Stage(kinds=lambda _: [Mailer], config=ClusterConfig(idempotency_count_max=10)), seed=seed).run(story)
+
+    assert sent == list(range(31))
