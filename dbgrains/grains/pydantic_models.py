@@ -34,6 +34,7 @@ from dbgrains.grains.annotations import (
     holds_moments,
     is_model,
     knows_pydantic,
+    unsupported,
 )
 from dbgrains.grains.constraints import fields_of
 from dbgrains.grains.described_types import described, has_open_places, places_within
@@ -388,10 +389,14 @@ def _reset_fields(cls: Any) -> Collection[str]:
 
 @lru_cache(maxsize=1024)
 def fields_read_here(cls: Any) -> Mapping[str, Any]:
-    """Types of the fields that pydantic would not read, by their keys: those with enums of tuples or dates, say."""
+    """Types of the fields that pydantic would not read, by their keys: those with enums of tuples or dates, say.
+
+    A type that msgspec refuses, such as a union of models, is left to pydantic all the same.
+    """
     aliased = _aliased_fields(cls)
     fields = [(keys, cls.model_fields[name].annotation) for name, keys in _keys_of(cls) if name not in aliased]
-    return {str(keys[0]): for_msgspec(kind) for keys, kind in fields if len(keys) == 1 and _is_within(kind)}
+    found = {str(keys[0]): for_msgspec(kind) for keys, kind in fields if len(keys) == 1 and _is_within(kind)}
+    return {key: kind for key, kind in found.items() if not unsupported(kind)}
 
 
 def _is_within(annotation: Any) -> bool:
@@ -415,12 +420,14 @@ def _classes_in(annotation: Any) -> Iterator[Any]:
 
 
 def _with_values(plain: Any, fields: Mapping[str, Any], load: Callable[[Any, Any], Any]) -> Any:
+    def read(value: Any, kind: Any) -> Any:
+        return msgspec.convert(value, kind, dec_hook=load, str_keys=True)  # a message has come as JSON
+
     if "root" in fields and not isinstance(plain, dict):
-        return msgspec.convert(plain, fields["root"], dec_hook=load)
+        return read(plain, fields["root"])
     if not isinstance(plain, dict):
         return plain
-    read = {key: msgspec.convert(plain[key], kind, dec_hook=load) for key, kind in fields.items() if key in plain}
-    return plain | read
+    return plain | {key: read(plain[key], kind) for key, kind in fields.items() if key in plain}
 
 
 def text_of_invalid(error: Any) -> str:

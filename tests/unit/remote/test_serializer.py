@@ -22,6 +22,7 @@ from hypothesis import strategies as st
 from dbgrains.actor.messages import POISON_PILL, Stop, Terminated, TerminatedWhy, Unwatch, Watch
 from dbgrains.actor.pid import LOCAL_ADDRESS, PID
 from dbgrains.errors import ConfigError, MessageTooLargeError, SerializationError, UnknownMessageTypeError
+from dbgrains.grains.annotation_codec import AnnotationCodec
 from dbgrains.remote.serializer import DEPTH_MAX, PROTOBUF, Serializers, wire_type
 
 
@@ -446,3 +447,35 @@ def test_a_pydantic_model_arrives_as_it_is(model: pydantic.BaseModel):
     wire, payload = serializers.encode(model)
 
     assert serializers.decoder(wire)(payload) == model
+
+
+class Vat(enum.Enum):
+    LOW = 0.07
+    FULL = 0.19
+
+
+class Goods(pydantic.BaseModel):
+    vat: Vat
+
+
+class Invoice(pydantic.BaseModel):
+    first: Goods | Model | None = None
+    by_number: dict[int, Goods] = {}
+    by_name: dict[str | int, Goods] = {}
+
+
+@pytest.mark.parametrize(
+    "invoice",
+    [
+        Invoice(first=Goods(vat=Vat.LOW)),
+        Invoice(by_number={1: Goods(vat=Vat.FULL)}),
+        Invoice(by_name={"1": Goods(vat=Vat.FULL)}),
+    ],
+    ids=["in a union", "under a number", "under a text"],
+)
+def test_a_model_with_an_enum_of_floats_arrives_within_another(invoice: Invoice):
+    serializers, codec = Serializers(), AnnotationCodec(Invoice)
+    serializers.register(Invoice)
+
+    assert roundtrip(invoice, serializers) == invoice
+    assert codec.decode(codec.pack(invoice)) == invoice
