@@ -311,8 +311,8 @@ def model_from_json(cls: Any, payload: bytes) -> Any:
         return model_of(cls, json.loads(payload), load)
     try:
         model = cls.model_validate_json(payload)
-    except ValueError as error:
-        raise ValueError(text_of_invalid(error)) from None
+    except ValueError:  # after a `before` validator, a strict model takes no text for a date
+        return model_of(cls, json.loads(payload), load)
     if NOT_SET.encode() in payload or DEFAULTS.encode() in payload or has_unread_fields(cls):
         restore_not_set(model, json.loads(payload), has_unread_fields(cls))
     return model

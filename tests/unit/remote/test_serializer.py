@@ -479,3 +479,20 @@ def test_a_model_with_an_enum_of_floats_arrives_within_another(invoice: Invoice)
 
     assert roundtrip(invoice, serializers) == invoice
     assert codec.decode(codec.pack(invoice)) == invoice
+
+
+class Booking(pydantic.BaseModel, strict=True):
+    day: datetime.date
+
+    @pydantic.model_validator(mode="before")
+    @classmethod
+    def without_notes(cls, values: dict[str, Any]) -> dict[str, Any]:
+        return {name: value for name, value in values.items() if name != "note"}
+
+
+def test_a_strict_model_with_a_before_validator_arrives():
+    serializers = Serializers()
+    serializers.register(Booking)
+    booking = Booking(day=datetime.date(2026, 1, 2))
+
+    assert roundtrip(booking, serializers) == booking
