@@ -34,6 +34,7 @@ from dbgrains.grains.annotations import (
     holds_moments,
     is_model,
     knows_pydantic,
+    refers_to_grains,
     unsupported,
 )
 from dbgrains.grains.constraints import fields_of
@@ -397,6 +398,26 @@ def fields_read_here(cls: Any) -> Mapping[str, Any]:
     fields = [(keys, cls.model_fields[name].annotation) for name, keys in _keys_of(cls) if name not in aliased]
     found = {str(keys[0]): for_msgspec(kind) for keys, kind in fields if len(keys) == 1 and _is_within(kind)}
     return {key: kind for key, kind in found.items() if not unsupported(kind)}
+
+
+@lru_cache(maxsize=1024)
+def may_be_unreadable(cls: Any) -> bool:
+    """True if the model has types of which it may refuse the JSON, although the values fit."""
+    schema, named = cls.__pydantic_core_schema__, fields_schema(cls)[1]
+    keys = [one.get("keys_schema") for one in schemas_in(schema) if one["type"] == "dict"]
+    return (
+        _is_within(cls)
+        or refers_to_grains(cls)
+        or not all(isinstance(value, str | int | None) for value in _choices_in(schema, named))
+        or not all(isinstance(value, str) for value in _choices_in(keys, named))
+    )
+
+
+def _choices_in(schema: Any, named: dict[str, Any]) -> Iterator[Any]:
+    """The values that the literals and enums within a schema take."""
+    for one in schemas_in(schema, named):
+        yield from one.get("expected", ())
+        yield from (member.value for member in one.get("members", ()))
 
 
 def _is_within(annotation: Any) -> bool:

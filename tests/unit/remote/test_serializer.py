@@ -8,7 +8,8 @@ import decimal
 import enum
 import math
 import uuid
-from typing import Any, NamedTuple
+from collections import Counter, defaultdict
+from typing import Any, Literal, NamedTuple
 
 import msgspec
 import pydantic
@@ -19,6 +20,7 @@ from google.protobuf.wrappers_pb2 import StringValue
 from hypothesis import given
 from hypothesis import strategies as st
 
+from dbgrains import Cluster, Grain, SingleNodeIdentityLookup
 from dbgrains.actor.messages import POISON_PILL, Stop, Terminated, TerminatedWhy, Unwatch, Watch
 from dbgrains.actor.pid import LOCAL_ADDRESS, PID
 from dbgrains.errors import ConfigError, MessageTooLargeError, SerializationError, UnknownMessageTypeError
@@ -496,3 +498,57 @@ def test_a_strict_model_with_a_before_validator_arrives():
     booking = Booking(day=datetime.date(2026, 1, 2))
 
     assert roundtrip(booking, serializers) == booking
+
+
+class Rank(enum.Enum):
+    FIRST = enum.auto()
+
+
+class Till(Grain):
+    async def total(self) -> int:
+        return 0
+
+
+def dataclass_with(annotation: Any, value: Any) -> Any:
+    return dataclasses.make_dataclass("Report", [("part", annotation)])(value)
+
+
+def model_with(annotation: Any, value: Any) -> Any:
+    return pydantic.create_model("Report", part=(annotation, ...))(part=value)
+
+
+@pytest.mark.parametrize(
+    "message",
+    [
+        dataclass_with(Counter[str], Counter("aab")),
+        dataclass_with(defaultdict[str, int], defaultdict(int, a=1)),
+        dataclass_with(pydantic.AwareDatetime, datetime.datetime(2026, 1, 2, tzinfo=datetime.UTC)),
+        model_with(Literal[Color.RED], Color.RED),
+        model_with(dict[Rank, int], {Rank.FIRST: 1}),
+        model_with(dict[Literal[1, 2], int], {1: 1}),
+    ],
+    ids=["Counter", "defaultdict", "AwareDatetime", "literal enum", "enum as key", "literal as key"],
+)
+def test_a_message_that_no_receiver_could_read_is_refused_when_it_is_sent(message: Any):
+    serializers = Serializers()
+    serializers.register(type(message))
+
+    with pytest.raises(SerializationError, match="no receiver could read it"):
+        serializers.encode(message)
+
+
+@pytest.mark.parametrize("make", [dataclass_with, model_with])
+def test_a_message_without_a_value_of_its_unreadable_type_arrives(make: Any):
+    serializers, message = Serializers(), make(Till | None, None)
+    serializers.register(type(message))
+
+    assert roundtrip(message, serializers) == message
+
+
+async def test_a_message_with_a_reference_to_a_grain_is_refused_when_it_is_sent():
+    async with Cluster(name="tills", lookup=SingleNodeIdentityLookup(), kinds=[Till]) as cluster:
+        serializers, message = Serializers(), model_with(Till, cluster.grain(Till, "a"))
+        serializers.register(type(message))
+
+        with pytest.raises(SerializationError, match="no receiver could read it"):
+            serializers.encode(message)
