@@ -242,7 +242,7 @@ class _ObjectReader:
                 return _dataclass_object(cls, values)
             if any(one.converter or not one.init or one.name[0] == "_" for one in getattr(cls, "__attrs_attrs__", ())):
                 return _attrs_object(cls, values)
-            return cls(**values)
+            return cls(**{_argument_of(cls, name): value for name, value in values.items()})
         except TypeError as error:
             raise ValueError(str(error)) from None
 
@@ -269,6 +269,13 @@ class _ObjectReader:
             array_like=issubclass(cls, tuple),
             rename=dict(zip(getattr(cls, "__struct_fields__", ()), encoded, strict=True)),
         )
+
+
+def _argument_of(cls: Any, name: str) -> str:
+    """The name under which the class takes a field. A dataclass of pydantic's may take only an alias."""
+    alias = getattr(getattr(cls, "__pydantic_fields__", {}).get(name), "validation_alias", None)
+    alias = next((one for one in getattr(alias, "choices", [alias]) if isinstance(one, str)), name)
+    return alias if getattr(cls, "__pydantic_config__", {}).get("validate_by_alias", True) else name
 
 
 def _dataclass_object(cls: Any, values: Mapping[str, Any]) -> Any:

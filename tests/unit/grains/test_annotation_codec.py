@@ -648,3 +648,14 @@ def test_models_in_a_deque_of_a_model_arrive_with_their_fields_not_set():
     arrived = model_from_json(Queue, model_as_json(Queue(lines=[Line()])))
 
     assert arrived.lines[0].model_fields_set == set()
+
+
+def test_a_dataclass_of_pydantic_keeps_a_field_with_an_alias_beside_a_type_that_only_pydantic_reads():
+    @pydantic.dataclasses.dataclass
+    class Birth:
+        day: pydantic.PastDate
+        child_count: int = pydantic.Field(default=1, alias="childCount")
+
+    birth, codec = Birth(datetime.date(2020, 1, 2), childCount=2), AnnotationCodec(Birth)
+
+    assert codec.decode(codec.pack(birth)).child_count == 2
