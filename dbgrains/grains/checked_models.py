@@ -255,9 +255,9 @@ def _is_other_member(change: Change, classes: frozenset[type]) -> bool:
         return False
     if isinstance(sent, enum.Enum) or (isinstance(sent, tuple) and hasattr(sent, "_fields")):
         return not change.is_expected
-    if change.is_expected and is_model(change.owner) and change.field in _sure_fields(change.owner):
-        return False  # no union has chosen: it is under `Any`, say
     is_related = isinstance(sent, type(read)) or isinstance(read, type(sent))
+    if change.is_expected and not is_related and is_model(change.owner) and change.field in _sure_fields(change.owner):
+        return False  # no union has chosen: it is under `Any`, say
     return type(sent) in classes or (type(read) in classes and not is_related)
 
 

@@ -144,3 +144,12 @@ async def test_a_model_beside_a_dict_arrives_if_its_union_is_read_from_left_to_r
     reminder = Reminder(about=Due(day=date(2026, 1, 2)))
 
     assert await echoed(reminder) == reminder
+
+
+def test_a_value_that_the_union_of_a_base_would_read_as_another_class_is_refused_within_a_model():
+    entry = create_model("Entry", change=(Deposit | Gift, ...))
+    gift_entry = create_model("GiftEntry", __base__=entry, change=(Gift, ...))
+    book = create_model("Book", last=(entry, ...))
+
+    with pytest.raises(TypeError, match="the Gift in this Book would be read as a Deposit"):
+        model_as_json(book(last=gift_entry(change=Gift(amount=1))))
