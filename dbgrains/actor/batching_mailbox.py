@@ -42,7 +42,10 @@ class MessageBatch:
 
 
 class BatchReply(ReplyTo):
-    """Sender of a batch: answers all requests in it."""
+    """Sender of a batch: answers all requests in it.
+
+    It is never `abandoned`: a batch also holds messages without a waiting caller, and these must run.
+    """
 
     __slots__ = ("_askers", "_is_answered", "_waiting", "answer")
 
@@ -84,14 +87,6 @@ class BatchReply(ReplyTo):
         if len(senders) == 1:
             return senders[0] if isinstance(senders[0], PID) else senders[0].pid()
         raise TypeError(f"{len(senders)} requests wait for this batch; take the pid of one envelope's sender")
-
-    @property
-    def abandoned(self) -> bool:
-        return not self._askers and all(sender.abandoned for sender in self._waiting)
-
-    @property
-    def is_answered(self) -> bool:
-        return self._is_answered
 
 
 class BatchingMailbox(MailboxWrapper):

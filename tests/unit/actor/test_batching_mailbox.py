@@ -14,6 +14,7 @@ from dbgrains.actor.mailbox import Overflow, bounded
 from dbgrains.actor.messages import NotInfluenceReceiveTimeout, ReceiveTimeout, Started, Stopped
 from dbgrains.actor.process import ReplyTo
 from dbgrains.actor.props import Props
+from dbgrains.actor.router import Broadcast, group
 from dbgrains.actor.system import ActorSystem
 from dbgrains.errors import (
     ActorFailedError,
@@ -296,3 +297,43 @@ async def test_actors_that_ask_get_the_answer_of_the_batch_as_a_message(system: 
     system.root.send(system.root.spawn(Props.from_function(asks)), "go")
 
     await until(lambda: got == ["wrote [1, 2]"] * 2)
+
+
+@pytest.mark.parametrize("way", ["forwarded and answered", "broadcast"])
+async def test_a_batch_runs_although_another_actor_has_answered_its_request(system: ActorSystem, way: str) -> None:
+    collector = Collector()
+    collector.hold.set()
+    writer = spawn(system, collector, 10)
+
+    def accepts(context: Context) -> str:
+        if way == "forwarded and answered":
+            context.forward(writer)
+        return "accepted"
+
+    front = system.root.spawn(Props.from_function(accepts, messages_only=True))
+    if way == "broadcast":
+        front = system.root.spawn(group([front, writer], Broadcast()))
+
+    system.root.send(front, 1)
+    assert await system.root.request_async(front, 2) == "accepted"
+    await system.root.poison_and_wait(writer)
+
+    assert collector.batches == [[1, 2]]
+
+
+async def test_a_forwarded_batch_runs_although_the_caller_of_its_request_has_given_up(system: ActorSystem) -> None:
+    collector = Collector()
+    collector.hold.set()
+    writer = system.root.spawn(Props.from_producer(lambda: collector))
+
+    def passes_on(context: Context) -> None:
+        context.forward(writer)
+        request.cancel()
+
+    front = system.root.spawn(Props.from_function(passes_on, messages_only=True).with_mailbox(batching(10)))
+    system.root.send(front, 1)
+    request = system.root.request_future(front, 2)
+    await system.root.poison_and_wait(front)
+    await system.root.poison_and_wait(writer)
+
+    assert collector.batches == [[1, 2]]
