@@ -40,10 +40,11 @@ from dbgrains.cluster.call import GONE_ON_HEADER, IN_LINE_HEADER, Activate
 from dbgrains.cluster.pid_cache import place_name
 from dbgrains.errors import DbgrainsError, RequestCancelledError, RequestError
 from dbgrains.grains.method import CallMessage, SharedCall
-from dbgrains.grains.one_way import TOLD_BY_HEADER
+from dbgrains.grains.one_way import SENT_ON_HEADER, TOLD_BY_HEADER
 from dbgrains.logger import get_logger
 
 if TYPE_CHECKING:
+    from dbgrains.actor.process import Headers
     from dbgrains.actor.system import ActorSystem
     from dbgrains.cluster.request import RequestPath
     from dbgrains.grains.cell import GrainCell
@@ -158,6 +159,11 @@ class StoreAndForward:
     def store(self, name: _Name, message: object, call: Coroutine[Any, Any, Any]) -> None:
         """Run `call` without a caller: the message was accepted before, and its receiver has ended since."""
         self._store(name, "", message, self._begin(name, call))
+
+    def has_no_caller(self, name: _Name, headers: Headers) -> bool:
+        """True if the call with these headers is stored, or another one of its caller for the same receiver."""
+        receiver = self._receivers.get(name)
+        return SENT_ON_HEADER in headers or (receiver is not None and headers.get(TOLD_BY_HEADER) in receiver.callers)
 
     def _begin(self, name: _Name, call: Coroutine[Any, Any, Any]) -> asyncio.Task[_Outcome]:
         return self._tasks.begin(_outcome_of(call), f"dbgrains one-way call to {name[0]}")

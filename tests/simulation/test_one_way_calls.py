@@ -9,7 +9,7 @@ from structlog.testing import capture_logs
 
 from dbgrains import Grain, oneway, reentrant
 from dbgrains.config import ClusterConfig
-from dbgrains.errors import QueueTimeoutError
+from dbgrains.errors import ActivationFailedError, QueueTimeoutError, StorageUnavailableError
 from dbgrains.telemetry.request_context import RequestContext, request_values
 from dbgrains.telemetry.tracing import Tracing
 from dbgrains.testing.simulation.simulation import Simulation, Stage
@@ -319,3 +319,43 @@ def test_a_call_that_was_sent_again_and_accepted_runs_behind_many_other_keys_whe
     Simulation(Stage(kinds=lambda _: [Mailer], config=ClusterConfig(idempotency_count_max=10)), seed=seed).run(story)
 
     assert sent == list(range(31))
+
+
+@pytest.mark.parametrize("failure", [OSError, StorageUnavailableError])
+@pytest.mark.parametrize("members", ["a", "abc"])
+def test_calls_without_a_caller_outlast_starts_that_fail_and_other_calls_get_the_error(seed, members, failure):
+    sent, starts = [], []
+
+    class Mailer(Grain):
+        async def on_started(self) -> None:
+            starts.append(self)
+            await asyncio.sleep(0.4)
+            if len(starts) in (1, 2, 4, 5, 6):
+                raise failure("the database is away")
+
+        @oneway
+        async def send(self, number: int) -> None:
+            await asyncio.sleep(0.01)
+            sent.append(number)
+            if number == 4:
+                self.context.deactivate()
+
+    class Shop(Grain):
+        async def sell(self) -> None:
+            for number in range(100):
+                await self.context.grain(Mailer, "m").send(number)
+
+    async def story(simulation):
+        await simulation.open_database()
+        for name in members:
+            await simulation.add_member(name)
+        client = await simulation.add_client("client")
+        await client.process.run(client.cluster.grain(Shop, "tea").sell())
+        if failure is OSError:
+            with pytest.raises(ActivationFailedError):
+                await client.process.run(client.cluster.grain(Mailer, "m").send(-1))
+        await simulation.sleep(20)
+
+    Simulation(Stage(kinds=lambda _: [Mailer, Shop], config=ClusterConfig()), seed=seed).run(story)
+
+    assert sent == list(range(100))
