@@ -68,8 +68,8 @@ START_WITHOUT_TURN_S: Final = 1.0
 LEAST_USED_MAX: Final = 16
 """Activations among which one that owes no answer and is idle is looked for when there are too many."""
 
-WAY_S: Final = 0.25
-"""Time by which a deadline may have moved on the way from its caller."""
+WAY_S: Final = 5.0
+"""Time that a call may have been on its way, by which its deadline has moved. A slower connection is given up."""
 
 log = get_logger(__name__)
 
