@@ -36,6 +36,8 @@ QUALIFIERS: Final = (typing.Required, typing.NotRequired, typing.Final, typing.C
 
 _MOMENTS: Final = (msgspec.inspect.DateTimeType, msgspec.inspect.TimeType)
 
+_PYDANTIC_MOMENTS: Final = ("AwareDatetime", "PastDatetime", "FutureDatetime")
+
 
 def is_model(cls: Any) -> bool:
     """True if `cls` is a pydantic model, which checks itself."""
@@ -148,7 +150,10 @@ def holds_moments(annotation: Any) -> bool:
 
 
 def _is_moment(part: Any) -> bool:
-    return isinstance(part, _MOMENTS) or datetime.datetime in getattr(getattr(part, "cls", None), "__mro__", ())
+    cls = getattr(part, "cls", None)
+    if isinstance(cls, StandIn) and name_of(getattr(cls, "of", None)) in _PYDANTIC_MOMENTS:
+        return True
+    return isinstance(part, _MOMENTS) or datetime.datetime in getattr(cls, "__mro__", ())
 
 
 def custom_classes(annotation: Any) -> Iterator[Any]:

@@ -394,7 +394,7 @@ def test_a_value_comes_back_wherever_it_stands(shape: str):
 
 
 def test_a_moment_keeps_its_offset():
-    for annotation in (datetime.datetime, Annotated[datetime.datetime, "in the shop"]):
+    for annotation in (datetime.datetime, Annotated[datetime.datetime, "in the shop"], pydantic.AwareDatetime):
         codec = AnnotationCodec(annotation)
         assert codec.decode(codec.encode(MORNING)).isoformat() == "2026-07-02T08:00:00+09:00"
     visit = AnnotationCodec(Visit).decode(AnnotationCodec(Visit).encode(Visit(MORNING, 1)))
