@@ -6,6 +6,7 @@ Start reading at `Redelivery.handle_failure`. What follows when a subscriber has
                                       the dead-letter topic (`rules.after_failure` decides)
     at most once                      the failure is reported, and the subscriber gets the next batch
     its grain has moved               the grain is searched for, and first gets what it missed
+    its grain waits for the database  the same, until that is back; nothing counts as a failed attempt
     its actor has ended               the actor is unsubscribed
 
 Batches that are published meanwhile are held (`hold_for`). `advance_soon` sends what is held when nothing else is under
@@ -30,6 +31,7 @@ from dbgrains.errors import (
     QueueTimeoutError,
     RequestTimeoutError,
     SerializationError,
+    StorageUnavailableError,
     UnknownMessageTypeError,
 )
 from dbgrains.pubsub.backlog import BatchSlice
@@ -57,7 +59,7 @@ HELD_COUNT_MAX: Final = 1_000
 """Held messages that travel as one delivery: enough to catch up with live subscribers."""
 
 ROOM_PAUSE_S: Final = 0.5
-"""Pause before a subscriber is searched for again when there was no room for it."""
+"""Pause before a subscriber is searched for again when there was no room for it, or the database was away."""
 
 UNREADABLE: Final = (UnknownMessageTypeError.__name__, SerializationError.__name__)
 """Errors of a message that the subscriber's process can't decode. The others of its batch are unharmed."""
@@ -420,7 +422,10 @@ class Redelivery:
             self._searching -= 1
         if self._fan_out.is_closed or subscriber.removed:
             return
-        if isinstance(failure, OverloadedError):  # it waits for room; the bounds of what is held for it are enough
+        if isinstance(failure, StorageUnavailableError):
+            subscriber.sought_since = None  # an outage doesn't use up its time to be found
+            self._backlog.publish_failure(subscriber, *describe(failure))
+        if isinstance(failure, OverloadedError | StorageUnavailableError):  # the bounds of what is held are enough
             subscriber.refusal = str(failure)
             pause_s = max(failure.retry_after_s, ROOM_PAUSE_S)
             self._pause(subscriber, pause_s * (0.5 + self._runtime.system.random.random()))

@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from dbgrains import (
+    ClusterConfig,
     ClusterIdentity,
     ClusterKind,
     DbgrainsError,
@@ -17,6 +18,7 @@ from dbgrains import (
     GrainCell,
     MemorySubscriberStore,
     Props,
+    RemoteConfig,
     StorageUnavailableError,
     Topics,
     TopicsConfig,
@@ -180,3 +182,42 @@ def test_a_dead_letter_waits_for_the_database_whose_outage_has_made_its_subscrib
         Simulation(Stage(extensions=lambda _: [Topics(store, config, keep=keep)])).run(story)
 
     assert letters == ["order"]
+
+
+@pytest.mark.parametrize("away_s", [4, 30])
+@pytest.mark.parametrize("database", ["of the cluster", "of the grain"])
+def test_grains_that_cannot_start_while_a_database_is_away_get_their_messages_afterwards(database: str, away_s: int):
+    store, got = AwayStore(), {"at_most_once": list[int](), "at_least_once": list[int]()}
+
+    class Sleeper(Grain):
+        async def on_started(self) -> None:
+            await store.open("any")
+
+        async def on_receive(self, number: int) -> None:
+            got[self.context.identity].append(number)
+
+    async def story(sim: Simulation) -> None:
+        await sim.open_database()
+        for name in "ab":
+            await sim.add_member(name)
+        client = await sim.add_client("client")
+        run, cluster = client.process.run, client.cluster
+        for guarantee in ("at_most_once", "at_least_once"):
+            await run(cluster.subscribe("news", cluster.grain(Sleeper, guarantee), guarantee=guarantee))
+        store.is_away = True
+        if database == "of the cluster":
+            sim.primary.stall()
+        for number in range(5):
+            await run(cluster.publisher().publish("news", number))
+        await sim.sleep(away_s)
+        store.is_away = False
+        sim.primary.resume()
+        await sim.until(lambda: all(4 in numbers for numbers in got.values()), 10)
+
+    stage = Stage(
+        kinds=lambda _: [Sleeper], extensions=lambda _: [Topics()], config=ClusterConfig(), links=RemoteConfig()
+    )
+    with quiet():
+        Simulation(stage).run(story)
+
+    assert got == {"at_most_once": [0, 1, 2, 3, 4], "at_least_once": [0, 1, 2, 3, 4]}

@@ -30,6 +30,7 @@ from dbgrains.actor.mailbox import bounded
 from dbgrains.actor.message_copy import copied
 from dbgrains.config import TopicsConfig
 from dbgrains.errors import (
+    ActivationFailedError,
     GrainError,
     InvalidTopicError,
     MessageTooLargeError,
@@ -527,7 +528,7 @@ async def test_a_message_that_comes_during_a_search_that_fails_has_a_search_of_i
             searches += 1
             if searches == 1:
                 await fails.wait()
-                raise StorageUnavailableError("away")
+                raise ActivationFailedError("its start has raised")
             return await find(*arguments)
 
         monkeypatch.setattr(runtime, "find", search)
