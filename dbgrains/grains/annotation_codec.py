@@ -34,7 +34,6 @@ from dbgrains.grains.annotations import (
     TEXTS,
     StandIn,
     arguments_of,
-    holds_moments,
     is_grain_class,
     is_model,
     knows_pydantic,
@@ -43,6 +42,7 @@ from dbgrains.grains.annotations import (
 )
 from dbgrains.grains.checked_models import Write, best_way, checked_plain, is_checked
 from dbgrains.grains.constraints import UncheckedConstraintError, constraint_check
+from dbgrains.grains.described_types import holds_moments
 from dbgrains.grains.exact_values import exact, has_extensions, read_extension, read_small_extension
 from dbgrains.grains.open_places import OpenPlaces, Writers
 from dbgrains.grains.pydantic_models import (

@@ -5,7 +5,6 @@ Start with `unsupported`, which says why an annotation is refused.
 
 from __future__ import annotations
 
-import datetime
 import typing
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Iterator
@@ -33,10 +32,6 @@ COLLECTIONS: Final = (deque, OrderedDict, Counter, list, dict, set, frozenset)
 """Classes that are sent as an array or a map, and subclasses of them."""
 
 QUALIFIERS: Final = (typing.Required, typing.NotRequired, typing.Final, typing.ClassVar)
-
-_MOMENTS: Final = (msgspec.inspect.DateTimeType, msgspec.inspect.TimeType)
-
-_PYDANTIC_MOMENTS: Final = ("AwareDatetime", "PastDatetime", "FutureDatetime")
 
 
 def is_model(cls: Any) -> bool:
@@ -139,21 +134,6 @@ def refers_to_grains(annotation: Any, within: tuple[Any, ...] = ()) -> bool:
         )
         for cls in classes
     )
-
-
-def holds_moments(annotation: Any) -> bool:
-    try:
-        return any(map(_is_moment, parts_of(annotation)))
-    except (TypeError, NameError, RecursionError):  # a type that only pydantic knows
-        arguments = typing.get_args(annotation)
-        return str not in arguments and any(map(holds_moments, arguments))  # beside `str` it would arrive as text
-
-
-def _is_moment(part: Any) -> bool:
-    cls = getattr(part, "cls", None)
-    if isinstance(cls, StandIn) and name_of(getattr(cls, "of", None)) in _PYDANTIC_MOMENTS:
-        return True
-    return isinstance(part, _MOMENTS) or datetime.datetime in getattr(cls, "__mro__", ())
 
 
 def custom_classes(annotation: Any) -> Iterator[Any]:

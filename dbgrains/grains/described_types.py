@@ -1,4 +1,4 @@
-"""Descriptions of annotations, in which to find their open places. Start with `has_open_places`.
+"""Descriptions of annotations, in which to find their open places and moments. Start with `has_open_places`.
 
 They are those of `msgspec.inspect`. But msgspec refuses unions with models, and forgets what a deque holds: such types
 are described here, in the same form.
@@ -6,22 +6,25 @@ are described here, in the same form.
 
 from __future__ import annotations
 
+import datetime
 import types
 import typing
-from collections import OrderedDict, deque
+from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
 from typing import Any, Final
 
 from msgspec import inspect
 
-from dbgrains.grains.annotations import StandIn, arguments_of, is_json_value, knows_pydantic, meaning
+from dbgrains.grains.annotations import StandIn, arguments_of, is_json_value, knows_pydantic, meaning, name_of
 from dbgrains.grains.constraints import fields_of
 from dbgrains.grains.stand_ins import with_self
 from dbgrains.remote.type_parts import is_open, parts_within, with_arguments
 
-_FORGOTTEN: Final = (deque, OrderedDict)
+_FORGOTTEN: Final = (deque, OrderedDict, defaultdict, Counter)
 """Classes that msgspec describes without their arguments."""
+
+_PYDANTIC_MOMENTS: Final = ("AwareDatetime", "PastDatetime", "FutureDatetime")
 
 
 def has_open_places(annotation: Any, wide: Collection[Any] = ()) -> bool:
@@ -37,6 +40,23 @@ def has_open_part(info: inspect.Type, wide: Collection[Any]) -> bool:
 def is_wide(part: Any, wide: Collection[Any]) -> bool:
     """True if a described type is one of the `wide` classes of models: see `pydantic_models.wide_models`."""
     return isinstance(cls := getattr(part, "cls", None), type) and cls in wide
+
+
+def holds_moments(annotation: Any) -> bool:
+    """True if `annotation` names moments, which can be sent as text with their offsets."""
+    parts = list(places_within(described(annotation)))
+    unions = [part.types for part in parts if isinstance(part, inspect.UnionType)]
+    would_stay_text = any(inspect.StrType() in members and any(map(_is_moment, members)) for members in unions)
+    return any(map(_is_moment, parts)) and not would_stay_text
+
+
+def _is_moment(part: Any) -> bool:
+    cls = getattr(part, "cls", None)
+    return (
+        isinstance(part, inspect.DateTimeType | inspect.TimeType)
+        or datetime.datetime in getattr(cls, "__mro__", ())
+        or name_of(cls) in _PYDANTIC_MOMENTS
+    )
 
 
 def places_within(info: inspect.Type) -> Iterator[Any]:
@@ -80,6 +100,7 @@ def content_of(annotation: Any) -> inspect.Type | None:
     if knows_pydantic(origin):
         return None
     if issubclass(origin, Mapping):
+        arguments = (*arguments, int) if issubclass(origin, Counter) else arguments
         return inspect.DictType(described(arguments[0]), described(arguments[1])) if len(arguments) == 2 else None
     if origin is tuple and ... not in arguments:
         return inspect.TupleType(tuple(map(described, arguments)))

@@ -31,14 +31,13 @@ from dbgrains.grains.annotations import (
     StandIn,
     arguments_of,
     can_be_encoded,
-    holds_moments,
     is_model,
     knows_pydantic,
     refers_to_grains,
     unsupported,
 )
 from dbgrains.grains.constraints import fields_of
-from dbgrains.grains.described_types import described, has_open_places, places_within
+from dbgrains.grains.described_types import described, has_open_places, holds_moments, places_within
 from dbgrains.grains.exact_values import exact
 from dbgrains.grains.stand_ins import for_msgspec, is_read_here
 from dbgrains.remote.private_fields import with_dicts_in_order

@@ -393,6 +393,30 @@ def test_a_value_comes_back_wherever_it_stands(shape: str):
             assert codec.decode(codec.pack(whole)) == whole, annotation
 
 
+@dataclass
+class Shift:
+    start: pydantic.AwareDatetime
+
+
+@pytest.mark.parametrize(
+    ("annotation", "value"),
+    [
+        (Shift, Shift(MORNING)),
+        (deque[datetime.datetime], deque([MORNING])),
+        (OrderedDict[str, datetime.datetime], OrderedDict(first=MORNING)),
+        (defaultdict[str, list[datetime.datetime]], defaultdict(list, first=[MORNING])),
+        (Counter[datetime.datetime], Counter([MORNING])),
+        (dict[str, datetime.datetime | datetime.date], {"first": MORNING}),
+    ],
+    ids=["dataclass", "deque", "OrderedDict", "defaultdict", "Counter", "union"],
+)
+def test_a_moment_keeps_its_offset_within_types_that_msgspec_does_not_describe(annotation: Any, value: Any):
+    plan = pydantic.create_model("Plan", part=(annotation, ...))
+    codec = AnnotationCodec(plan)
+
+    assert "2026-07-02T08:00:00+09:00" in codec.decode(codec.encode(plan(part=value))).model_dump_json()
+
+
 def test_a_moment_keeps_its_offset():
     for annotation in (datetime.datetime, Annotated[datetime.datetime, "in the shop"], pydantic.AwareDatetime):
         codec = AnnotationCodec(annotation)
