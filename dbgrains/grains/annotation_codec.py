@@ -351,7 +351,18 @@ def _json_fields(message_class: Any, value: Any, plainly: Collection[str] = ()) 
         if "keys are supported" not in str(error):
             raise
         plain = _with_bools_as_keys(msgspec.to_builtins(plain, builtin_types=(bytes,), enc_hook=hook))
-    return _for_json(plain, _BYTES_AS_TEXT[value.model_config.get("val_json_bytes", "utf8")])
+    form = value.model_config.get("val_json_bytes", "utf8")
+    has_keys = isinstance(plain, dict) and not value.__pydantic_root_model__
+    for key in () if form == "base64" else fields_read_here(value.__class__):
+        _for_json(plain.get(key) if has_keys else plain, partial(_refuse_bytes, key))
+    return _for_json(plain, _BYTES_AS_TEXT[form])
+
+
+def _refuse_bytes(field: str, data: bytes) -> str:
+    """For the `fields_read_here`: msgspec would take the text of their bytes for base64."""
+    if data:
+        raise TypeError(f"the bytes within its field {field!r} would arrive changed; make them a field of a model")
+    return ""
 
 
 def _with_bools_as_keys(plain: Any) -> Any:

@@ -552,3 +552,17 @@ async def test_a_message_with_a_reference_to_a_grain_is_refused_when_it_is_sent(
 
         with pytest.raises(SerializationError, match="no receiver could read it"):
             serializers.encode(message)
+
+
+@dataclasses.dataclass
+class Scan:
+    made_at: pydantic.AwareDatetime
+    content: bytes
+
+
+def test_a_model_with_bytes_that_would_be_read_as_base64_is_refused_when_it_is_sent():
+    serializers, message = Serializers(), model_with(Scan, Scan(datetime.datetime.now(datetime.UTC), b"abcd"))
+    serializers.register(type(message))
+
+    with pytest.raises(SerializationError, match="the bytes within its field 'part' would arrive changed"):
+        serializers.encode(message)
