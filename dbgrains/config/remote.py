@@ -135,7 +135,7 @@ class RemoteConfig:
     times the two times above together, but no longer than a lease lasts. Never less than the two."""
 
     drain_timeout_s: float = 2.0
-    """Time to wait at shutdown for queued messages to leave."""
+    """Time to wait at shutdown for queued messages to arrive."""
 
     def __post_init__(self) -> None:
         check_port("remote.port", self.port, minimum=0)

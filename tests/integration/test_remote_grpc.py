@@ -392,3 +392,19 @@ def test_the_event_loop_of_asyncio_serves_as_well(tmp_path: Path, is_secure: boo
             assert await b.ask(a.echo(), "back").answer() == "back"
 
     asyncio.run(talk())
+
+
+@pytest.mark.parametrize("way", ["member to member", "client to member", "member to client"])
+async def test_what_was_sent_before_a_shutdown_arrives_although_the_receiver_is_behind(peers: Peers, way: str):
+    member = await peers.start("a")
+    other = await (peers.start("b") if way == "member to member" else peers.start_client("b"))
+    await other.ask(member.echo(), "connect").answer()
+    sender, receiver = (member, other) if way == "member to client" else (other, member)
+    sizes: list[int] = []
+    pid = receiver.spawn("sizes", lambda c: sizes.append(len(c.message)) if type(c.message) is list else None)
+
+    for _ in range(6):
+        sender.system.root.send(pid, list(range(300_000)))
+    await sender.system.shutdown()
+
+    assert sizes == [300_000] * 6
