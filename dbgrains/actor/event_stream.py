@@ -111,6 +111,10 @@ class EventStream:
         `where(event)` returns False for events that the handler must not get. `queue_max` bounds what waits for an
         async handler.
         """
+        try:
+            isinstance(None, events)
+        except TypeError:
+            raise TypeError(f"events: got {events!r:.80}; expected a class, or a tuple of classes") from None
         check_count("queue_max", queue_max)
         if not isinstance(handler, PID):
             check_function("handler", handler, "the event")

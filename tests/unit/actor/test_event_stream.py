@@ -170,3 +170,14 @@ async def test_nothing_of_the_stream_runs_after_shutdown() -> None:
 
     assert cancelled == [True]
     assert len(system.event_stream) == 0
+
+
+async def test_a_subscription_whose_arguments_are_swapped_is_refused_and_other_events_go_on(system: ActorSystem):
+    events: list[Event] = []
+    system.event_stream.subscribe(Event, events.append)
+
+    with pytest.raises(TypeError, match="expected a class"):
+        system.event_stream.subscribe(events.append, Event)
+    system.event_stream.publish(Event(1))
+
+    assert events == [Event(1)]
