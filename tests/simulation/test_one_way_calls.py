@@ -289,7 +289,7 @@ def test_a_call_that_was_sent_again_and_accepted_runs_behind_many_other_keys_whe
     class Mailer(Grain):
         @oneway
         async def send(self, number: int) -> None:
-            await asyncio.sleep(0.5)
+            await asyncio.sleep(0.6)
             sent.append(number)
 
     async def story(simulation):
@@ -304,7 +304,7 @@ def test_a_call_that_was_sent_again_and_accepted_runs_behind_many_other_keys_whe
 
         for number in range(30):
             await client.process.run(tell(number))
-        await simulation.sleep(1)
+        await simulation.sleep(6)  # so that no key was forgotten shortly before the last call
         owner = simulation.owner("m", "mailer")
         simulation.network.block("c", owner.name)
         last = client.spawn(tell(30))

@@ -316,16 +316,19 @@ async def test_an_attempt_after_a_standstill_has_time(publishing: Publishing, mo
     now, send = loop.time, publishing.send
     publishing.errors = [TopicOverloadedError("full", retry_after_s=0.01)]
 
-    async def send_and_stand_still(*arguments: Any) -> PublishResult:
+    async def note_and_send(*arguments: Any) -> PublishResult:
         timeouts.append(arguments[4])
-        if len(timeouts) == 1:
-            loop.call_later(0.005, monkeypatch.setattr, loop, "time", lambda: now() + 2.0)
         return await send(*arguments)
 
-    monkeypatch.setattr(publishing, "send", send_and_stand_still)
-    async with producer_to(publishing, publish_timeout_s=1.0) as producer:
+    async def stand_still(_: float) -> None:
+        monkeypatch.setattr(loop, "time", lambda: now() + 6.0)
+
+    monkeypatch.setattr(publishing, "send", note_and_send)
+    async with producer_to(publishing, publish_timeout_s=5.0) as producer:
+        monkeypatch.setattr(producer, "_pause", stand_still)
         await producer.produce(1)
 
+    assert len(timeouts) == 2
     assert min(timeouts) > 0
 
 
