@@ -22,7 +22,7 @@ from collections import Counter, deque
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextvars import ContextVar
 from decimal import Decimal
-from functools import cached_property, lru_cache, partial
+from functools import lru_cache, partial
 from typing import Any, Final, NamedTuple
 
 import msgspec
@@ -415,13 +415,16 @@ class Dump:
         self._annotation = annotation
         self._is_stored = is_stored
         self._hides = hides
+        self._wide: frozenset[Any] | None = None
         self._plans: dict[Any, _Plan] = {}
         """By the class of a model; in the place of a wide class, by both."""
 
-    @cached_property
+    @property
     def wide(self) -> frozenset[Any]:
         """The `wide_models` of the annotation. Found at the first value, when all its classes are defined."""
-        return wide_models(self._annotation)
+        if self._wide is None:
+            self._wide = wide_models(self._annotation)
+        return self._wide
 
     def writers(self, wide: Collection[Any]) -> Writers:
         """For each of the `wide` classes, the writer of models in its place."""
