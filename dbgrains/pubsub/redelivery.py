@@ -422,12 +422,13 @@ class Redelivery:
             self._searching -= 1
         if self._fan_out.is_closed or subscriber.removed:
             return
-        if isinstance(failure, StorageUnavailableError):
-            subscriber.sought_since = None  # an outage doesn't use up its time to be found
-            self._backlog.publish_failure(subscriber, *describe(failure))
-        if isinstance(failure, OverloadedError | StorageUnavailableError):  # the bounds of what is held are enough
+        # It waits, and the bounds of what is held are enough. A database that hangs shows as a timeout.
+        if isinstance(failure, OverloadedError | StorageUnavailableError | RequestTimeoutError):
+            if not isinstance(failure, OverloadedError):
+                subscriber.sought_since = None  # an outage doesn't use up its time to be found
+                self._backlog.publish_failure(subscriber, *describe(failure))
             subscriber.refusal = str(failure)
-            pause_s = max(failure.retry_after_s, ROOM_PAUSE_S)
+            pause_s = max(getattr(failure, "retry_after_s", 0.0), ROOM_PAUSE_S)
             self._pause(subscriber, pause_s * (0.5 + self._runtime.system.random.random()))
         elif failure is not None:
             if subscriber.ordered and subscriber.held:

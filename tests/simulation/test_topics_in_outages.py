@@ -221,3 +221,63 @@ def test_grains_that_cannot_start_while_a_database_is_away_get_their_messages_af
         Simulation(stage).run(story)
 
     assert got == {"at_most_once": [0, 1, 2, 3, 4], "at_least_once": [0, 1, 2, 3, 4]}
+
+
+@pytest.mark.parametrize(
+    ("members", "fails_after_s", "is_called", "is_kept"),
+    [
+        ("ab", 6, False, False),
+    ],
+)
+def test_grains_whose_starts_wait_for_their_database_in_vain_get_their_messages_afterwards(
+    members: str, fails_after_s: float, is_called: bool, is_kept: bool
+):
+    is_away, got = True, {"at_most_once": list[int](), "at_least_once": list[int]()}
+
+    class Sleeper(Grain):
+        async def on_started(self) -> None:
+            if is_away:
+                await asyncio.sleep(fails_after_s)
+                raise StorageUnavailableError("no answer")
+
+        async def on_stopped(self) -> None:
+            await asyncio.sleep(0.1)
+
+        async def on_receive(self, number: int) -> None:
+            got[self.context.identity].append(number)
+
+    async def keep_calling(cluster: Any, identity: str) -> None:
+        while is_away:
+            with suppress(DbgrainsError):
+                await cluster.get(identity, "sleeper")
+            await asyncio.sleep(0.2)
+
+    async def story(sim: Simulation) -> None:
+        nonlocal is_away
+        await sim.open_database()
+        for name in members:
+            await sim.add_member(name)
+        client = await sim.add_client("client")
+        run, cluster = client.process.run, client.cluster
+        for guarantee in ("at_most_once", "at_least_once"):
+            await run(cluster.subscribe("news", cluster.grain(Sleeper, guarantee), guarantee=guarantee))
+            if is_called:
+                client.spawn(keep_calling(cluster, guarantee))
+        await sim.sleep(0.5)
+        for number in range(5):
+            await run(cluster.publisher().publish("news", number))
+        await sim.sleep(60)
+        is_away = False
+        await sim.until(lambda: all(4 in numbers for numbers in got.values()), 20)
+
+    keep = {"news": timedelta(days=1)} if is_kept else {}
+    stage = Stage(
+        kinds=lambda _: [Sleeper],
+        extensions=lambda _: [Topics(keep=keep)],
+        config=ClusterConfig(),
+        links=RemoteConfig(),
+    )
+    with quiet():
+        Simulation(stage).run(story)
+
+    assert got == {"at_most_once": [0, 1, 2, 3, 4], "at_least_once": [0, 1, 2, 3, 4]}
