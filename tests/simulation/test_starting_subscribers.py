@@ -1,8 +1,11 @@
-"""A subscribed grain that starts slowly, and ends after each message."""
+"""Subscribed grains that start slowly."""
 
 from __future__ import annotations
 
 import asyncio
+from datetime import timedelta
+
+import pytest
 
 from dbgrains import ClusterConfig, Grain, Topics
 from dbgrains.testing.simulation.simulation import Simulation, Stage
@@ -48,3 +51,30 @@ def test_messages_of_a_topic_do_not_overtake_a_call_that_waits_for_the_start():
     Simulation(stage).run(story)
 
     assert got == list(range(COUNT))
+
+
+@pytest.mark.parametrize("keep", [{}, {"news": timedelta(days=1)}])
+def test_a_grain_that_a_call_starts_slowly_does_not_count_as_hanging(keep: dict[str, timedelta]):
+    got: list[int] = []
+
+    class User(Grain):
+        async def on_started(self) -> None:
+            await asyncio.sleep(7)
+
+        async def on_receive(self, message: int) -> None:
+            got.append(message)
+
+    async def story(simulation: Simulation) -> None:
+        await simulation.open_database()
+        member = await simulation.add_member("a")
+        cluster, run = member.cluster, member.process.run
+        await run(cluster.subscribe("news", cluster.grain(User, "ada")))
+        member.spawn(cluster.get("ada", "user"))
+        await simulation.sleep(0.1)
+        await run(cluster.publisher().publish("news", 1, wait_for="delivered", timeout=20))
+
+    Simulation(Stage(kinds=lambda _: [User], config=ClusterConfig(), extensions=lambda _: [Topics(keep=keep)])).run(
+        story
+    )
+
+    assert got == [1]
