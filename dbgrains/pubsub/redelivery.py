@@ -69,8 +69,8 @@ NOT_BEGUN: Final = (OverloadedError.__name__, QueueTimeoutError.__name__, *UNREA
 
 
 def came_too_late(partial: PartialDelivery) -> bool:
-    """True if the subscriber had ended before the message came. Then the message was not the cause."""
-    return partial.gone and partial.error_type == NotHereError.__name__
+    """True if the subscriber had ended before the message came, or lacks its database. The message was no cause."""
+    return partial.gone and partial.error_type in (NotHereError.__name__, StorageUnavailableError.__name__)
 
 
 class Redelivery:

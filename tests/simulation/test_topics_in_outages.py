@@ -227,6 +227,10 @@ def test_grains_that_cannot_start_while_a_database_is_away_get_their_messages_af
     ("members", "fails_after_s", "is_called", "is_kept"),
     [
         ("ab", 6, False, False),
+        ("a", 6, True, False),
+        ("a", 6, True, True),
+        ("a", 0.5, True, False),
+        ("a", 0.5, True, True),
     ],
 )
 def test_grains_whose_starts_wait_for_their_database_in_vain_get_their_messages_afterwards(
