@@ -273,7 +273,8 @@ class _ObjectReader:
 
 def _argument_of(cls: Any, name: str) -> str:
     """The name under which the class takes a field. A dataclass of pydantic's may take only an alias."""
-    alias = getattr(getattr(cls, "__pydantic_fields__", {}).get(name), "validation_alias", None)
+    own = next(vars(one) for one in cls.__mro__ if "__init__" in vars(one))  # a subclass may be a plain dataclass
+    alias = getattr(own.get("__pydantic_fields__", {}).get(name), "validation_alias", None)
     alias = next((one for one in getattr(alias, "choices", [alias]) if isinstance(one, str)), name)
     return alias if getattr(cls, "__pydantic_config__", {}).get("validate_by_alias", True) else name
 

@@ -683,3 +683,18 @@ def test_a_dataclass_of_pydantic_keeps_a_field_with_an_alias_beside_a_type_that_
     birth, codec = Birth(datetime.date(2020, 1, 2), childCount=2), AnnotationCodec(Birth)
 
     assert codec.decode(codec.pack(birth)).child_count == 2
+
+
+def test_a_plain_dataclass_arrives_although_its_base_of_pydantic_has_an_alias():
+    @pydantic.dataclasses.dataclass
+    class Birth:
+        day: pydantic.PastDate
+        child_count: int = pydantic.Field(default=1, alias="childCount")
+
+    @dataclass
+    class HomeBirth(Birth):
+        town: str = ""
+
+    birth, codec = HomeBirth(datetime.date(2020, 1, 2), 2, "Ulm"), AnnotationCodec(HomeBirth)
+
+    assert codec.decode(codec.pack(birth)) == birth
