@@ -64,6 +64,7 @@ from dbgrains.grains.pydantic_models import (
     shows_alike,
     text_of_invalid,
     wide_models,
+    with_bytes,
     with_parameters,
 )
 from dbgrains.grains.stand_ins import for_msgspec
@@ -308,7 +309,7 @@ def _as_json(plain: Any) -> bytes:
 def model_from_json(cls: Any, payload: bytes) -> Any:
     """The model that `model_as_json` was given."""
     if fields_read_here(cls):
-        return model_of(cls, json.loads(payload), load)
+        return model_of(cls, with_bytes(cls, json.loads(payload)), load)
     try:
         model = cls.model_validate_json(payload)
     except ValueError:  # after a `before` validator, a strict model takes no text for a date
@@ -351,18 +352,7 @@ def _json_fields(message_class: Any, value: Any, plainly: Collection[str] = ()) 
         if "keys are supported" not in str(error):
             raise
         plain = _with_bools_as_keys(msgspec.to_builtins(plain, builtin_types=(bytes,), enc_hook=hook))
-    form = value.model_config.get("val_json_bytes", "utf8")
-    has_keys = isinstance(plain, dict) and not value.__pydantic_root_model__
-    for key in () if form == "base64" else fields_read_here(value.__class__):
-        _for_json(plain.get(key) if has_keys else plain, partial(_refuse_bytes, key))
-    return _for_json(plain, _BYTES_AS_TEXT[form])
-
-
-def _refuse_bytes(field: str, data: bytes) -> str:
-    """For the `fields_read_here`: msgspec would take the text of their bytes for base64."""
-    if data:
-        raise TypeError(f"the bytes within its field {field!r} would arrive changed; make them a field of a model")
-    return ""
+    return _for_json(plain, _BYTES_AS_TEXT[value.model_config.get("val_json_bytes", "utf8")])
 
 
 def _with_bools_as_keys(plain: Any) -> Any:

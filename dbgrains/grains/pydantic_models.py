@@ -18,13 +18,15 @@ from __future__ import annotations
 
 import dataclasses
 import typing
+from base64 import urlsafe_b64decode
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
-from functools import lru_cache
+from functools import lru_cache, reduce
 from typing import Any, Final, NamedTuple, Protocol
 
 import msgspec
+from msgspec import inspect
 
 from dbgrains.actor.message_copy import FIXED, is_row
 from dbgrains.grains.annotations import (
@@ -37,7 +39,14 @@ from dbgrains.grains.annotations import (
     unsupported,
 )
 from dbgrains.grains.constraints import fields_of
-from dbgrains.grains.described_types import described, has_open_places, holds_moments, places_within
+from dbgrains.grains.described_types import (
+    content_of,
+    described,
+    fields_in,
+    has_open_places,
+    holds_moments,
+    places_within,
+)
 from dbgrains.grains.exact_values import exact
 from dbgrains.grains.stand_ins import for_msgspec, is_read_here
 from dbgrains.remote.private_fields import with_dicts_in_order
@@ -65,6 +74,13 @@ _FUNCTIONS: Final = (*_SERIALIZERS, *_READERS, "AfterValidator")
 
 _MADE_ALIKE: Final = (list, dict, set, frozenset, tuple, str, bytes, int, float, bool)
 """Default factories that give an equal value each time."""
+
+_BYTES_OF_TEXT: Final[Mapping[str, Callable[[str], bytes]]] = {
+    "utf8": str.encode,
+    "hex": bytes.fromhex,
+    "base64": urlsafe_b64decode,
+}
+"""Functions that read bytes as a model does, by its setting `val_json_bytes`."""
 
 
 class ModelWriter(Protocol):
@@ -397,6 +413,56 @@ def fields_read_here(cls: Any) -> Mapping[str, Any]:
     fields = [(keys, cls.model_fields[name].annotation) for name, keys in _keys_of(cls) if name not in aliased]
     found = {str(keys[0]): for_msgspec(kind) for keys, kind in fields if len(keys) == 1 and _is_within(kind)}
     return {key: kind for key, kind in found.items() if not unsupported(kind)}
+
+
+def with_bytes(cls: Any, plain: Any) -> Any:
+    """The JSON of a model, with bytes for their texts in the `fields_read_here`. msgspec would take them for base64."""
+    fields, of_text = _fields_with_bytes(cls), _BYTES_OF_TEXT[cls.model_config.get("val_json_bytes", "utf8")]
+    if cls.__pydantic_root_model__ or not isinstance(plain, dict):
+        return _with_bytes(fields.get("root"), plain, of_text)
+    return plain | {key: _with_bytes(info, plain[key], of_text) for key, info in fields.items() if key in plain}
+
+
+@lru_cache(maxsize=1024)
+def _fields_with_bytes(cls: Any) -> Mapping[str, inspect.Type]:
+    """Descriptions of the `fields_read_here` that have bytes, or models that may have some."""
+    found = {key: described(kind) for key, kind in fields_read_here(cls).items()}
+    return {
+        key: info
+        for key, info in found.items()
+        if any(_is_bytes(part) or is_model(getattr(part, "cls", None)) for part in places_within(info))
+    }
+
+
+def _is_bytes(part: Any) -> bool:
+    names = {one.__name__ for one in getattr(getattr(part, "cls", None), "__mro__", ())}
+    return isinstance(part, inspect.BytesType) or not names.isdisjoint(("bytes", "SecretBytes"))
+
+
+def _with_bytes(info: Any, plain: Any, of_text: Callable[[str], bytes]) -> Any:
+    match info, plain:
+        case _, str() if _is_bytes(info):
+            return of_text(plain)
+        case inspect.Metadata() | inspect.Field(), _:
+            return _with_bytes(info.type, plain, of_text)
+        case inspect.CustomType(cls=cls), _:
+            return with_bytes(cls, plain) if is_model(cls) else _with_bytes(_content_of(cls), plain, of_text)
+        case inspect.UnionType(), _:
+            return reduce(lambda made, member: _with_bytes(member, made, of_text), info.types, plain)
+        case inspect.DictType(), dict():
+            return {key: _with_bytes(info.value_type, item, of_text) for key, item in plain.items()}
+        case inspect.CollectionType(), list():
+            return [_with_bytes(info.item_type, item, of_text) for item in plain]
+        case _, list():
+            parts = fields_in(info, plain)
+            return [_with_bytes(parts.get(place), item, of_text) for place, item in enumerate(plain)]
+        case _, dict():
+            parts = fields_in(info, plain)
+            return {key: _with_bytes(parts.get(key), item, of_text) for key, item in plain.items()}
+    return plain
+
+
+_content_of: Final = lru_cache(maxsize=1024)(content_of)
 
 
 @lru_cache(maxsize=1024)

@@ -560,9 +560,32 @@ class Scan:
     content: bytes
 
 
-def test_a_model_with_bytes_that_would_be_read_as_base64_is_refused_when_it_is_sent():
-    serializers, message = Serializers(), model_with(Scan, Scan(datetime.datetime.now(datetime.UTC), b"abcd"))
+class Picture(msgspec.Struct, tag=True, rename="camel"):
+    raw_content: bytes
+
+
+class Caption(msgspec.Struct, tag=True, rename="camel"):
+    raw_content: str
+
+
+SCAN = Scan(datetime.datetime(2026, 1, 2, tzinfo=datetime.UTC), b"abcd")
+
+
+@pytest.mark.parametrize("form", ["utf8", "hex", "base64"])
+@pytest.mark.parametrize(
+    ("annotation", "value"),
+    [
+        (Scan, SCAN),
+        (dict[int, tuple[str, Scan | None]], {1: ("abcd", SCAN)}),
+        (pydantic.RootModel[list[Scan]], pydantic.RootModel[list[Scan]]([SCAN])),
+        (list[Picture | Caption], [Picture(b"abcd"), Caption("abcd")]),
+    ],
+    ids=["dataclass", "in collections", "in another model", "Structs"],
+)
+def test_bytes_in_the_classes_that_msgspec_reads_for_a_model_arrive(annotation: Any, value: Any, form: Any):
+    config = pydantic.ConfigDict(val_json_bytes=form, arbitrary_types_allowed=True)
+    message = pydantic.create_model("Report", part=(annotation, ...), __config__=config)(part=value)
+    serializers = Serializers()
     serializers.register(type(message))
 
-    with pytest.raises(SerializationError, match="the bytes within its field 'part' would arrive changed"):
-        serializers.encode(message)
+    assert roundtrip(message, serializers) == message
