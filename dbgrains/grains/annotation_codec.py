@@ -345,30 +345,27 @@ def _read_json(cls: Any, plain: Any) -> Any:
 
 def _json_fields(message_class: Any, value: Any, plainly: Collection[str] = ()) -> Any:
     plain = plain_model(value, dump, plainly=plainly, base=_dump_of(message_class).base_of(value))
-    hook = partial(_json_form, message_class)
-    try:
-        plain = msgspec.to_builtins(plain, builtin_types=(bytes,), str_keys=True, enc_hook=hook)
-    except TypeError as error:
-        if "keys are supported" not in str(error):
-            raise
-        plain = _with_bools_as_keys(msgspec.to_builtins(plain, builtin_types=(bytes,), enc_hook=hook))
+    plain = msgspec.to_builtins(plain, builtin_types=(bytes,), enc_hook=partial(_json_form, message_class))
     return _for_json(plain, _BYTES_AS_TEXT[value.model_config.get("val_json_bytes", "utf8")])
 
 
-def _with_bools_as_keys(plain: Any) -> Any:
-    """`plain` with "true" and "false" for keys that are bools, which msgspec refuses."""
-    if isinstance(plain, dict):
-        if any(key is None or isinstance(key, tuple) for key in plain):
-            raise TypeError("None and tuples cannot be keys of a dict in JSON")
-        return {json.dumps(k) if isinstance(k, bool) else k: _with_bools_as_keys(item) for k, item in plain.items()}
-    return list(map(_with_bools_as_keys, plain)) if isinstance(plain, list | tuple) else plain
+def _key_for_json(key: Any, as_text: Callable[[bytes], str]) -> Any:
+    """The text of a key that msgspec refuses, or writes in another way than a model reads it."""
+    if key is None or isinstance(key, tuple):
+        raise TypeError("None and tuples cannot be keys of a dict in JSON")
+    if isinstance(key, bool):
+        return json.dumps(key)
+    return as_text(key) if isinstance(key, bytes) else key
 
 
 def _for_json(plain: Any, as_text: Callable[[bytes], str]) -> Any:
     """`plain` without what JSON has no form for. ValueError when `as_text` has no text for its bytes."""
     if isinstance(plain, dict):
-        # Defaults are read without the settings of their model.
-        return {key: _for_json(value, bytes.decode if key == DEFAULTS else as_text) for key, value in plain.items()}
+        return {
+            # Defaults are read without the settings of their model.
+            _key_for_json(key, as_text): _for_json(value, bytes.decode if key == DEFAULTS else as_text)
+            for key, value in plain.items()
+        }
     if isinstance(plain, list | tuple):
         return [_for_json(value, as_text) for value in plain]
     if isinstance(plain, float) and not math.isfinite(plain):

@@ -450,7 +450,10 @@ def _with_bytes(info: Any, plain: Any, of_text: Callable[[str], bytes]) -> Any:
         case inspect.UnionType(), _:
             return reduce(lambda made, member: _with_bytes(member, made, of_text), info.types, plain)
         case inspect.DictType(), dict():
-            return {key: _with_bytes(info.value_type, item, of_text) for key, item in plain.items()}
+            keys = [_with_bytes(info.key_type, key, of_text) for key in plain]
+            return {
+                key: _with_bytes(info.value_type, item, of_text) for key, item in zip(keys, plain.values(), strict=True)
+            }
         case inspect.CollectionType(), list():
             return [_with_bytes(info.item_type, item, of_text) for item in plain]
         case _, list():

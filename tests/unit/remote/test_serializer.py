@@ -589,3 +589,11 @@ def test_bytes_in_the_classes_that_msgspec_reads_for_a_model_arrive(annotation: 
     serializers.register(type(message))
 
     assert roundtrip(message, serializers) == message
+
+
+@pytest.mark.parametrize(("annotation", "value"), [(int, 1), (Scan, SCAN)], ids=["read by pydantic", "by msgspec"])
+def test_bytes_arrive_as_the_keys_of_a_dict_in_a_model(annotation: Any, value: Any):
+    serializers, message = Serializers(), model_with(dict[bytes, annotation], {b"abcd": value})
+    serializers.register(type(message))
+
+    assert roundtrip(message, serializers) == message
