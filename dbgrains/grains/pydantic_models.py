@@ -710,17 +710,36 @@ def _form_of(cls: Any, base: Base | None = None, wide: frozenset[Any] = frozense
 
 
 def _aliased_fields(cls: Any) -> set[str]:
-    """Fields with dataclasses or TypedDicts that pydantic reads by aliases, as with an `alias_generator`."""
+    """Fields with dataclasses or TypedDicts that pydantic must write: it reads them by aliases, or decodes a part."""
     schema, named = fields_schema(cls)
     return {
         name
-        for name, field in ({} if _reads_names(cls) else schema.get("fields", {})).items()
-        if _has_aliases(field, named)
+        for name, field in schema.get("fields", {}).items()
+        if (
+            (_has_encoded_parts(field, named) and not _has_secrets(cls.model_fields[name].annotation))
+            or (not _reads_names(cls) and _has_aliases(field, named))
+        )
         and not any(
             is_read_here(one) and not hasattr(one, "__total__")  # which TypedDicts have
             for one in _classes_in(cls.model_fields[name].annotation)
         )
     }
+
+
+def _has_encoded_parts(field: Any, named: dict[str, Any]) -> bool:
+    """True if a class in the field has a type like `Json[dict]` or `Base64Bytes`, which pydantic reads from text."""
+    found = schemas_in(field["schema"], named, in_models=False)
+    classes = [one for one in found if one["type"] in ("dataclass-args", "typed-dict", "arguments")]
+    parts = list(schemas_in(classes, named, in_models=False))
+    owners = [
+        getattr(one["function"]["function"], "__self__", None) for one in parts if one["type"] == "function-after"
+    ]
+    return any(one["type"] == "json" for one in parts) or _is_marked(owners, ("EncodedBytes", "EncodedStr"))
+
+
+def _has_secrets(annotation: Any) -> bool:
+    """True if pydantic would write stars for a part."""
+    return any(hasattr(getattr(part, "cls", None), "get_secret_value") for part in places_within(described(annotation)))
 
 
 def _has_aliases(field: Any, named: dict[str, Any]) -> bool:

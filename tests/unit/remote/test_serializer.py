@@ -597,3 +597,17 @@ def test_bytes_arrive_as_the_keys_of_a_dict_in_a_model(annotation: Any, value: A
     serializers.register(type(message))
 
     assert roundtrip(message, serializers) == message
+
+
+@pytest.mark.parametrize(
+    ("annotation", "text"),
+    [(pydantic.Base64Bytes, "YWJjZA=="), (pydantic.Base64Str, "YWJjZA=="), (pydantic.Json[list[int]], "[1]")],
+    ids=["Base64Bytes", "Base64Str", "Json"],
+)
+def test_a_type_that_pydantic_decodes_arrives_in_a_dataclass_of_a_model(annotation: Any, text: str):
+    message = model_with(dataclasses.make_dataclass("Attachment", [("content", annotation)]), {"content": text})
+    serializers, codec = Serializers(), AnnotationCodec(type(message))
+    serializers.register(type(message))
+
+    assert roundtrip(message, serializers) == message
+    assert codec.decode(codec.pack(message)) == message
