@@ -20,6 +20,7 @@ import typing
 from base64 import urlsafe_b64encode
 from collections import Counter, deque
 from collections.abc import Callable, Collection, Iterator, Mapping
+from contextlib import suppress
 from contextvars import ContextVar
 from decimal import Decimal
 from functools import lru_cache, partial
@@ -309,11 +310,12 @@ def _as_json(plain: Any) -> bytes:
 def model_from_json(cls: Any, payload: bytes) -> Any:
     """The model that `model_as_json` was given."""
     if fields_read_here(cls):
-        return model_of(cls, with_bytes(cls, json.loads(payload)), load)
+        with suppress(ValueError):  # only pydantic reads bools as keys, and the years in a timedelta of 0.1.0
+            return model_of(cls, with_bytes(cls, json.loads(payload)), load)
     try:
         model = cls.model_validate_json(payload)
     except ValueError:  # after a `before` validator, a strict model takes no text for a date
-        return model_of(cls, json.loads(payload), load)
+        return model_of(cls, with_bytes(cls, json.loads(payload)), load)
     if NOT_SET.encode() in payload or DEFAULTS.encode() in payload or has_unread_fields(cls):
         restore_not_set(model, json.loads(payload), has_unread_fields(cls))
     return model

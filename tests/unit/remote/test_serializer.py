@@ -611,3 +611,19 @@ def test_a_type_that_pydantic_decodes_arrives_in_a_dataclass_of_a_model(annotati
 
     assert roundtrip(message, serializers) == message
     assert codec.decode(codec.pack(message)) == message
+
+
+@dataclasses.dataclass
+class Lease:
+    since: pydantic.AwareDatetime
+    term: datetime.timedelta
+    votes: dict[bool, int]
+
+
+def test_a_model_that_only_pydantic_can_read_arrives_also_from_the_first_release():
+    serializers, message = Serializers(), model_with(Lease, Lease(SCAN.made_at, datetime.timedelta(400), {True: 2}))
+    serializers.register(type(message))
+    wire, _ = serializers.encode(message)
+
+    assert roundtrip(message, serializers) == message
+    assert serializers.decoder(wire)(message.model_dump_json().encode()) == message
