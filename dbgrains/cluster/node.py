@@ -598,7 +598,7 @@ class Node:
         finally:
             at_address.unsubscribe()
             if self.remote is not None:
-                # From now on it is asked by its id. A client's two streams to one process would end each other.
+                # From now on it is asked by its id. A member of an earlier version ends a client's other stream.
                 self.remote.close_unused(member.address)
 
     async def _ask(self, member: Member, relay: Member | None, name: str, message: object, timeout_s: float) -> Any:

@@ -729,6 +729,19 @@ async def test_a_client_without_a_port_calls_and_is_called_over_its_own_stream(p
     assert b.events == [EndpointConnected("client:c1", client.id)]
 
 
+async def test_a_client_uses_pids_with_and_without_a_member_id_side_by_side(peers: Peers):
+    client, b = await peers.start_client("c1"), await peers.start("b")
+    mine, full = client.echo("mine"), b.echo()
+    await client.ask(full, "connect").answer()
+
+    for number in range(20):
+        assert await client.ask(PID(b.address, full.id), number).answer() == number
+        assert await client.ask(full, number).answer() == number
+        assert await b.ask(mine, number).answer() == number
+
+    assert client.remote.statistics.connections_lost == 0
+
+
 async def test_a_client_that_was_never_seen_is_unreachable(peers: Peers):
     b = await peers.start("b")
 
