@@ -749,6 +749,20 @@ async def test_a_client_that_was_never_seen_is_unreachable(peers: Peers):
         await b.ask(PID("client:nobody", "x"), "q").answer()
 
 
+async def test_a_new_member_keeps_messages_for_a_client_that_has_not_found_it_yet(peers: Peers):
+    client, b = await peers.start_client("c1"), await peers.start("b")
+    b.remote.joined()
+    asked, in_vain = b.ask(client.echo("mine"), "early"), b.ask(PID("client:gone", "x", "gone.1"), "q")
+
+    client.remote.connect(b.address, b.id)
+
+    assert await asked.answer() == "early"
+    with pytest.raises(UnreachableError, match="has opened no stream"):
+        await in_vain.answer()
+    with pytest.raises(UnreachableError, match="client without a stream"):
+        await b.ask(PID("client:gone", "x", "gone.1"), "q").answer()
+
+
 async def test_a_client_that_goes_is_given_up(peers: Peers):
     client, b = await peers.start_client("c1"), await peers.start("b", unreachable_after_s=0.1)
     mine = client.echo("mine")
