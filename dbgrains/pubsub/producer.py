@@ -285,6 +285,9 @@ class ProducerQueue:
 POLL_S: Final = 0.005
 """Interval at which a producer looks whether it has published everything, when its process leaves."""
 
+LINGER_POLL_S: Final = 0.001
+"""Interval at which a producer that lingers looks whether its batch is full."""
+
 ACCEPT_TIMEOUT_S: Final = 5.0
 """Time that a topic may take to accept a batch, unless the configuration says otherwise."""
 
@@ -493,9 +496,9 @@ class BatchingProducer:
         until = self._loop.time() + self.config.linger_s
         while self._lingers and len(self._queue.messages) < self.config.batch_size and not self._ends.is_set():
             left_s = until - self._loop.time()
-            if left_s <= 0:
+            await asyncio.sleep(min(left_s, LINGER_POLL_S))
+            if left_s <= LINGER_POLL_S:  # what rounding leaves of the time may be too short for the clock to move
                 return
-            await asyncio.sleep(min(left_s, 0.001))
 
     async def _publish(self, batch: ProducerBatch) -> None:
         """Publish one batch, as often as the error handler wants."""

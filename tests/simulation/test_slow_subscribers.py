@@ -95,6 +95,14 @@ def play(seed: int, work: Callable[[Any], Coroutine[Any, Any, None]], *kinds: An
     Simulation(stage, seed=seed).run(story)
 
 
+def test_a_producer_that_lingers_lets_virtual_time_go_on(seed: int):
+    async def work(cluster: Any) -> None:
+        async with cluster.batching_producer("news", BatchingProducerConfig(linger_s=0.05)) as producer:
+            assert [await producer.produce(number) for number in range(20)] == list(range(1, 21))
+
+    play(seed, work)
+
+
 @pytest.mark.parametrize("topic", ["news", "kept"])
 def test_a_grain_that_ends_while_it_is_behind_gets_the_rest_in_its_next_life(seed: int, topic: str):
     got: list[int] = []
