@@ -120,7 +120,7 @@ class DeadLetterPublisher:
         await asyncio.wait((ended,), timeout=timeout_s)
 
     async def close(self) -> None:
-        if left := self._count + self._producer.waiting_count:
+        if left := self._count + self._producer.unpublished_count:
             self._log_loss(self._topic, left, "the member has left")
         await self._producer.aclose(0.0)
 

@@ -330,7 +330,7 @@ class BatchingProducer:
         """Set when nothing is sent any more."""
         self._error: BaseException | None = None
         self._lingers = self.config.linger_s > 0
-        self._publishing = 0
+        self._publishing: set[ProducerBatch] = set()
         """Batches that are being published."""
         self._is_idle = True
         """True while the sender waits for a message."""
@@ -402,6 +402,11 @@ class BatchingProducer:
     def waiting_count(self) -> int:
         """Messages in the queue."""
         return len(self._queue.messages)
+
+    @property
+    def unpublished_count(self) -> int:
+        """Messages in the queue, and in the batches that are being published."""
+        return self.waiting_count + sum(len(batch.items) for batch in self._publishing)
 
     @property
     def is_stopped(self) -> bool:
@@ -505,7 +510,7 @@ class BatchingProducer:
         retries = 0
         until = self._loop.time() + self._full_timeout_s
         holds_close_until = inf  # a handler may retry for ever, and a close must end
-        self._publishing += 1
+        self._publishing.add(batch)
         try:
             while batch.items and not self._stops.is_set():
                 left_s = until - self._loop.time()
@@ -537,7 +542,7 @@ class BatchingProducer:
             batch.fail(self._ended(batch))
             raise
         finally:
-            self._publishing -= 1
+            self._publishing.remove(batch)
         batch.fail(self._ended(batch))
 
     async def _publish_once(self, batch: ProducerBatch, timeout_s: float) -> PublishResult:

@@ -572,3 +572,19 @@ def test_a_slow_subscriber_holds_publishers_for_a_minute_at_most_when_a_fast_one
     play(seed, work, config=replace(TINY, batch_count_max=20))
 
     assert got[-100:] == list(range(100, 200))
+
+
+def test_dead_letters_that_are_under_way_when_their_member_leaves_are_logged_as_lost(
+    seed: int, caplog: pytest.LogCaptureFixture
+):
+    async def handler(context: Any) -> None:
+        await asyncio.sleep(1)
+
+    async def work(cluster: Any) -> None:
+        await cluster.subscribe("news", handler, guarantee="at_least_once")
+        await cluster.publisher().publish_batch("news", range(100))
+        await cluster.shutdown()
+
+    play(seed, work)
+
+    assert len([text for text in caplog.messages if "dead letters lost" in text and "count=100" in text]) == 1
