@@ -178,6 +178,15 @@ def doubtful_fields(cls: Any) -> frozenset[str]:
     return _form_of(cls).doubtful
 
 
+@lru_cache(maxsize=1024)
+def encoded_fields(cls: Any) -> frozenset[str]:
+    """The `doubtful_fields` that pydantic writes only for a part like `Base64Bytes`, which may be None or empty."""
+    schema, named = fields_schema(cls)
+    form = _form_of(cls)
+    others = {name for name in form.aliased if not _reads_names(cls) and _has_aliases(schema["fields"][name], named)}
+    return frozenset(() if form.writes_itself else form.aliased - others - form.written)
+
+
 def serialized_fields(cls: Any) -> frozenset[str]:
     """The `doubtful_fields` that a serializer of the application writes."""
     return _form_of(cls).serialized
@@ -716,7 +725,7 @@ def _aliased_fields(cls: Any) -> set[str]:
         name
         for name, field in schema.get("fields", {}).items()
         if (
-            (_has_encoded_parts(field, named) and not _has_secrets(cls.model_fields[name].annotation))
+            (_has_encoded_parts(field, named) and not _has_secrets(cls.model_fields[name].annotation, field, named))
             or (not _reads_names(cls) and _has_aliases(field, named))
         )
         and not any(
@@ -729,7 +738,7 @@ def _aliased_fields(cls: Any) -> set[str]:
 def _has_encoded_parts(field: Any, named: dict[str, Any]) -> bool:
     """True if a class in the field has a type like `Json[dict]` or `Base64Bytes`, which pydantic reads from text."""
     found = schemas_in(field["schema"], named, in_models=False)
-    classes = [one for one in found if one["type"] in ("dataclass-args", "typed-dict", "arguments")]
+    classes = [one for one in found if one["type"] in ("dataclass-args", "typed-dict", "arguments", "named-tuple")]
     parts = list(schemas_in(classes, named, in_models=False))
     owners = [
         getattr(one["function"]["function"], "__self__", None) for one in parts if one["type"] == "function-after"
@@ -737,9 +746,12 @@ def _has_encoded_parts(field: Any, named: dict[str, Any]) -> bool:
     return any(one["type"] == "json" for one in parts) or _is_marked(owners, ("EncodedBytes", "EncodedStr"))
 
 
-def _has_secrets(annotation: Any) -> bool:
+def _has_secrets(annotation: Any, field: Any, named: dict[str, Any]) -> bool:
     """True if pydantic would write stars for a part."""
-    return any(hasattr(getattr(part, "cls", None), "get_secret_value") for part in places_within(described(annotation)))
+    models = [one["cls"] for one in schemas_in(field["schema"], named) if one["type"] == "model"]
+    kinds = [annotation, *(inner.annotation for one in models for inner in one.model_fields.values())]
+    parts = (part for kind in kinds for part in places_within(described(kind)))
+    return any(hasattr(getattr(part, "cls", None), "get_secret_value") for part in parts)
 
 
 def _has_aliases(field: Any, named: dict[str, Any]) -> bool:

@@ -627,3 +627,31 @@ def test_a_model_that_only_pydantic_can_read_arrives_also_from_the_first_release
 
     assert roundtrip(message, serializers) == message
     assert serializers.decoder(wire)(message.model_dump_json().encode()) == message
+
+
+def test_base64_bytes_arrive_in_a_named_tuple_of_a_model():
+    class Attachment(NamedTuple):
+        content: pydantic.Base64Bytes
+
+    message = model_with(Attachment, ["YWJjZA=="])
+    serializers = Serializers()
+    serializers.register(type(message))
+
+    assert roundtrip(message, serializers) == message
+
+
+def test_a_state_keeps_its_plain_values_beside_base64_bytes_that_are_none():
+    fields = [("content", pydantic.Base64Bytes | None), ("notes", dict[Any, Any])]
+    state = model_with(dataclasses.make_dataclass("Attachment", fields), {"content": None, "notes": {1: b"ab"}})
+    codec = AnnotationCodec(type(state), is_stored=True)
+
+    assert codec.decode(codec.encode(state)) == state
+
+
+def test_a_state_keeps_the_secret_of_a_model_beside_base64_bytes():
+    login = model_with(pydantic.SecretStr, "word")
+    fields = [("content", pydantic.Base64Bytes), ("login", type(login))]
+    state = model_with(dataclasses.make_dataclass("Attachment", fields), {"content": "YWJjZA==", "login": login})
+    codec = AnnotationCodec(type(state), is_stored=True)
+
+    assert codec.decode(codec.encode(state)).part.login == login
