@@ -385,15 +385,27 @@ def model_of(cls: Any, plain: Any, load: Callable[[Any, Any], Any]) -> Any:
 
     `load` makes values of classes that msgspec doesn't know.
     """
+    refusal = None
     if read_here := fields_read_here(cls):
-        plain = _with_values(plain, read_here, load)
+        try:
+            plain = _with_values(with_bytes(cls, plain) if _may_have_bytes_as_text(cls) else plain, read_here, load)
+        except ValueError as error:  # only pydantic reads bools as keys, and the years in a timedelta of 0.1.0
+            refusal = error
     try:
         # Not strict, whatever the model says: dates arrive as text.
         model = cls.model_validate(plain, strict=False)
     except ValueError as error:
-        raise ValueError(text_of_invalid(error)) from None
+        raise refusal or ValueError(text_of_invalid(error)) from None
     restore_not_set(model, plain, has_unread_fields(cls))
     return model
+
+
+@lru_cache(maxsize=1024)
+def _may_have_bytes_as_text(cls: Any) -> bool:
+    """True if 0.1.0 wrote bytes in the `fields_read_here` as text. Not with `Base64Bytes`, whose text msgspec reads."""
+    schemas = list(schemas_in(cls.__pydantic_core_schema__))
+    has_bytes = any(one["type"] == "bytes" for one in schemas) and bool(_fields_with_bytes(cls))
+    return has_bytes and not _has_encoded_parts({"schema": schemas}, {})
 
 
 @lru_cache(maxsize=1024)

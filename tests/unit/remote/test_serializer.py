@@ -655,3 +655,17 @@ def test_a_state_keeps_the_secret_of_a_model_beside_base64_bytes():
     codec = AnnotationCodec(type(state), is_stored=True)
 
     assert codec.decode(codec.encode(state)).part.login == login
+
+
+@pytest.mark.parametrize(
+    ("annotation", "stored"),
+    [(bytes, "abcd"), (pydantic.Base64Bytes, "YWJjZA=="), (datetime.timedelta, "P1Y35D"), (pydantic.Json[dict], "{}")],
+    ids=["bytes", "Base64Bytes", "timedelta", "Json"],
+)
+def test_a_state_opens_whose_dataclass_an_older_release_let_pydantic_write(annotation: Any, stored: str):
+    part = {"at": "2026-01-02T03:04:00+09:00", "value": stored}
+    state = model_with(
+        dataclasses.make_dataclass("Scan", [("at", pydantic.AwareDatetime), ("value", annotation)]), part
+    )
+
+    assert AnnotationCodec(type(state), is_stored=True).decode(msgspec.msgpack.encode({"part": part})) == state
