@@ -493,7 +493,7 @@ _content_of: Final = lru_cache(maxsize=1024)(content_of)
 def may_be_unreadable(cls: Any) -> bool:
     """True if the model has types of which it may refuse the JSON, although the values fit."""
     schema, named = cls.__pydantic_core_schema__, fields_schema(cls)[1]
-    keys = [one.get("keys_schema") for one in schemas_in(schema) if one["type"] == "dict"]
+    keys = [one.get("keys_schema") for one in schemas_in(schema)]
     return (
         _is_within(cls)
         or refers_to_grains(cls)

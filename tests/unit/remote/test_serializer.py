@@ -8,7 +8,7 @@ import decimal
 import enum
 import math
 import uuid
-from collections import Counter, defaultdict
+from collections import Counter, OrderedDict, defaultdict
 from typing import Any, Literal, NamedTuple
 
 import msgspec
@@ -669,3 +669,13 @@ def test_a_state_opens_whose_dataclass_an_older_release_let_pydantic_write(annot
     )
 
     assert AnnotationCodec(type(state), is_stored=True).decode(msgspec.msgpack.encode({"part": part})) == state
+
+
+@pytest.mark.parametrize("annotation", [Counter[Literal[1, 2]], OrderedDict[Literal[1, 2], int]], ids=str)
+def test_a_message_is_refused_if_no_receiver_could_read_the_keys_of_its_counter(annotation: Any):
+    message = model_with(annotation, {1: 5})
+    serializers = Serializers()
+    serializers.register(type(message))
+
+    with pytest.raises(SerializationError, match="no receiver could read it"):
+        serializers.encode(message)
