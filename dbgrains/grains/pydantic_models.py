@@ -497,6 +497,7 @@ def may_be_unreadable(cls: Any) -> bool:
     return (
         _is_within(cls)
         or refers_to_grains(cls)
+        or _has_encoded_parts({"schema": list(schemas_in(schema))}, {})
         or not all(isinstance(value, str | int | None) for value in _choices_in(schema, named))
         or not all(isinstance(value, str) for value in _choices_in(keys, named))
     )

@@ -679,3 +679,13 @@ def test_a_message_is_refused_if_no_receiver_could_read_the_keys_of_its_counter(
 
     with pytest.raises(SerializationError, match="no receiver could read it"):
         serializers.encode(message)
+
+
+def test_a_message_is_refused_if_no_receiver_could_read_its_dataclass_with_json():
+    fields = [("content", pydantic.Json[dict]), ("key", pydantic.SecretStr)]
+    message = model_with(dataclasses.make_dataclass("Attachment", fields), {"content": "{}", "key": "word"})
+    serializers = Serializers()
+    serializers.register(type(message))
+
+    with pytest.raises(SerializationError, match="no receiver could read it"):
+        serializers.encode(message)
