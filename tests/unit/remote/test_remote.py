@@ -742,6 +742,18 @@ async def test_a_client_uses_pids_with_and_without_a_member_id_side_by_side(peer
     assert client.remote.statistics.connections_lost == 0
 
 
+async def test_the_stream_of_a_client_without_a_member_id_stays_when_the_one_with_it_comes_later(peers: Peers):
+    client, b = await peers.start_client("c1"), await peers.start("b")
+    mine, full = client.echo("mine"), b.echo()
+
+    for number in range(3):
+        assert await client.ask(PID(b.address, full.id), number).answer() == number
+        assert await b.ask(mine, number).answer() == number
+        assert await client.ask(full, number).answer() == number
+
+    assert client.remote.statistics.connections_lost == 0
+
+
 async def test_a_client_that_was_never_seen_is_unreachable(peers: Peers):
     b = await peers.start("b")
 
