@@ -775,6 +775,14 @@ async def test_a_new_member_keeps_messages_for_a_client_that_has_not_found_it_ye
         await b.ask(PID("client:gone", "x", "gone.1"), "q").answer()
 
 
+async def test_a_new_client_does_not_wait_for_another_client(peers: Peers):
+    client = await peers.start_client("c1")
+    client.remote.joined()
+
+    with pytest.raises(UnreachableError, match="client without a stream"):
+        await client.ask(PID("client:other", "x", "other.1"), "q").answer()
+
+
 async def test_a_client_that_goes_is_given_up(peers: Peers):
     client, b = await peers.start_client("c1"), await peers.start("b", unreachable_after_s=0.1)
     mine = client.echo("mine")
