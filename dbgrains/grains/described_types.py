@@ -115,7 +115,8 @@ def fields_in(info: Any, plain: list[Any] | dict[Any, Any]) -> dict[Any, Any]:
     tags = [] if config is None or config.tag is None else [config.tag]
     if isinstance(plain, list):
         return dict(enumerate(fields, len(tags))) if plain[: len(tags)] == tags else {}
-    if isinstance(info, inspect.TupleType) or (tags and plain.get(config.tag_field) not in (None, *tags)):
+    tag = plain.get(config.tag_field) if config is not None and tags else None
+    if isinstance(info, inspect.TupleType) or tag not in (None, *tags):
         return {}
     keys = dict(zip(getattr(cls, "__struct_fields__", ()), getattr(cls, "__struct_encode_fields__", ()), strict=True))
     return {keys.get(field.name, field.name): field for field in fields}
