@@ -265,3 +265,17 @@ async def test_a_watch_follows_no_other_process_at_the_same_address(peers: Peers
 
     await until(lambda: learned)
     assert learned == [Terminated(target, TerminatedWhy.ADDRESS_TERMINATED)]
+
+
+async def test_a_new_member_watches_the_actor_of_a_client_that_has_not_found_it_yet(peers: Peers):
+    client, b = await peers.start_client("c1"), await peers.start("b")
+    b.remote.joined()
+    target = client.echo()
+    _, learned = watcher(b, target)
+
+    client.remote.connect(b.address, b.id)
+    await until(lambda: learned or watches_of(client))
+    await client.system.root.stop_and_wait(target)
+
+    await until(lambda: learned)
+    assert learned == [Terminated(target, TerminatedWhy.STOPPED)]
