@@ -377,7 +377,8 @@ class GrainMethod:
 
     def reply(self, value: Any) -> Any:
         """Make the answer for a returned `value`. InvalidValue when it is no result of this method."""
-        if value.__class__ in self.bare_results:
+        cls = value.__class__
+        if cls in self.bare_results and (cls is not int or value.bit_length() < 64):  # a larger one can't travel bare
             return value
         result = self.result
         if result is None:

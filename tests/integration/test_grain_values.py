@@ -62,6 +62,9 @@ class Book(Grain):
     async def order(self, lines: list[Line], count: pydantic.PositiveInt = 1) -> int:
         return sum(line.count for line in lines) * count
 
+    async def power(self, base: int, exponent: int) -> int:
+        return base**exponent
+
     async def large(self, number: int, at: datetime.datetime) -> tuple[int, datetime.datetime]:
         return 2 * number, at
 
@@ -131,6 +134,11 @@ async def test_numbers_have_no_limit_and_moments_keep_their_offset(caller: Clust
 
     assert number == 2**100
     assert (at, at.hour) == (morning, 8)
+
+
+@pytest.mark.parametrize("exponent", [62, 63, 64, 65, 101])
+async def test_a_result_that_is_only_a_number_has_no_limit_either(caller: Cluster, exponent: int):
+    assert await caller.grain(Book, "a").power(-2, exponent) == (-2) ** exponent
 
 
 async def test_references_can_be_passed_returned_and_kept(caller: Cluster):
