@@ -210,7 +210,7 @@ class GrainRequests(Requests, TopicRequests, GrainCalls):
     ) -> Any | None:
         """Send a request whose answer only says that it was accepted; it has its own time, and belongs to no chain.
 
-        None: the receiver is away, for example because its member was lost. The request goes on by itself.
+        None: the receiver is away or full, and the request goes on by itself (see `store_and_forward`).
         """
         own = self._headers_apart(headers)
         here = self._activator.find(kind, identity)

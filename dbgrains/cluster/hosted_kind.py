@@ -69,7 +69,7 @@ LEAST_USED_MAX: Final = 16
 """Activations among which one that owes no answer and is idle is looked for when there are too many."""
 
 WAY_S: Final = 5.0
-"""Time that a call may have been on its way, by which its deadline has moved. A slower connection is given up."""
+"""Longest time that a call takes to get here. Its deadline seems later by that time, so the call seems newer."""
 
 log = get_logger(__name__)
 

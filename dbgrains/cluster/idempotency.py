@@ -79,7 +79,7 @@ class IdempotencyCache:
         self._ended: dict[str, _Run] = {}
         """Requests that were answered, in the order in which they have ended."""
         self._forgotten_until = -inf
-        """Time at which the last run had ended that was forgotten for want of room."""
+        """End time of the newest run that was forgotten because there were too many."""
         self._bytes = 0
         self.is_closed = False
 

@@ -53,7 +53,7 @@ LOOK_INTERVAL_S: Final = 0.01
 """Time between two looks whether callers that wait may go on."""
 
 LOOK_INTERVAL_PER_CALLER_S: Final = 20e-6
-"""Time between two looks for each caller, if that is more. Looks at many callers must leave time for other work."""
+"""With many waiting callers, the time between two looks is this for each of them. So other work has time too."""
 
 PATIENCE_S: Final = 0.25
 """Time for which a caller waits for a receiver that says nothing: longer than a grain needs to start, and much shorter
@@ -63,7 +63,7 @@ PROBE_INTERVAL_S: Final = 0.1
 """Time after which a receiver that has not accepted a call gets a probe, and the next one."""
 
 TIME_LEFT_MIN_S: Final = 1.0
-"""A call with less time left, and less than half of it, is not stored: its caller waits, to hear how it ends."""
+"""A call is not stored in its last second, or in the second half of a shorter timeout: its caller gets the error."""
 
 SILENT_BYTES_MAX: Final = 512 * 1024
 """Size of the calls that are stored for a receiver that only says nothing. Its sign of life may wait behind them on a

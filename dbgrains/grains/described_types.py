@@ -28,7 +28,7 @@ _PYDANTIC_MOMENTS: Final = ("AwareDatetime", "PastDatetime", "FutureDatetime")
 
 
 def has_open_places(annotation: Any, wide: Collection[Any] = ()) -> bool:
-    """True if `annotation` says of some values not what they are, as `Any`, a plain `dict` and `wide` models do."""
+    """True if `annotation` names no type for some values: it has `Any`, a plain `dict` or a `wide` model."""
     return has_open_part(described(annotation), wide)
 
 
