@@ -20,7 +20,6 @@ import typing
 from base64 import urlsafe_b64encode
 from collections import Counter, deque
 from collections.abc import Callable, Collection, Iterator, Mapping
-from contextlib import suppress
 from contextvars import ContextVar
 from decimal import Decimal
 from functools import lru_cache, partial
@@ -50,7 +49,6 @@ from dbgrains.grains.pydantic_models import (
     DEFAULTS,
     NOT_SET,
     Base,
-    fields_read_here,
     has_keys_of,
     has_reading_code,
     has_unread_fields,
@@ -61,13 +59,14 @@ from dbgrains.grains.pydantic_models import (
     models_in,
     plain_model,
     restore_not_set,
+    schema_reader,
     serialized_fields,
     shows_alike,
     text_of_invalid,
     wide_models,
-    with_bytes,
     with_parameters,
 )
+from dbgrains.grains.schema_walk import SchemaWriter
 from dbgrains.grains.stand_ins import for_msgspec
 from dbgrains.remote.large_values import decode_in_parts, has_parts
 from dbgrains.remote.private_fields import has_private_fields, with_dicts_in_order, with_private_fields
@@ -309,13 +308,12 @@ def _as_json(plain: Any) -> bytes:
 
 def model_from_json(cls: Any, payload: bytes) -> Any:
     """The model that `model_as_json` was given."""
-    if fields_read_here(cls):
-        with suppress(ValueError):  # only pydantic reads bools as keys, and the years in a timedelta of 0.1.0
-            return model_of(cls, with_bytes(cls, json.loads(payload)), load)
+    if schema_reader(cls, load).is_needed:
+        return model_of(cls, json.loads(payload), load)
     try:
         model = cls.model_validate_json(payload)
     except ValueError:  # after a `before` validator, a strict model takes no text for a date
-        return model_of(cls, with_bytes(cls, json.loads(payload)), load)
+        return model_of(cls, json.loads(payload), load)
     if NOT_SET.encode() in payload or DEFAULTS.encode() in payload or has_unread_fields(cls):
         restore_not_set(model, json.loads(payload), has_unread_fields(cls))
     return model
@@ -346,9 +344,20 @@ def _read_json(cls: Any, plain: Any) -> Any:
 
 
 def _json_fields(message_class: Any, value: Any, plainly: Collection[str] = ()) -> Any:
-    plain = plain_model(value, dump, plainly=plainly, base=_dump_of(message_class).base_of(value))
+    plain = plain_model(value, _json_dump, plainly=plainly, base=_dump_of(message_class).base_of(value))
     plain = msgspec.to_builtins(plain, builtin_types=(bytes,), enc_hook=partial(_json_form, message_class))
     return _for_json(plain, _BYTES_AS_TEXT[value.model_config.get("val_json_bytes", "utf8")])
+
+
+@lru_cache(maxsize=2048)
+def _schema_writer(cls: Any, is_json: bool) -> SchemaWriter:
+    hook = partial(_json_form, cls)
+
+    def json_text(value: Any) -> str:
+        plain = msgspec.to_builtins(value, builtin_types=(bytes,), enc_hook=hook)
+        return _as_json(_for_json(plain, _BYTES_AS_TEXT[cls.model_config.get("val_json_bytes", "utf8")])).decode()
+
+    return SchemaWriter(cls, partial(msgspec.to_builtins, enc_hook=hook), json_text, is_json=is_json)
 
 
 def _key_for_json(key: Any, as_text: Callable[[bytes], str]) -> Any:
@@ -398,9 +407,13 @@ class Dump:
     """Turns a value that msgspec does not know, within a value of `annotation`, into one that it can encode.
 
     `is_stored`: fields of models that were not set are written as well. `hides`: web clients may see the value.
+    `is_json`: it will be encoded as JSON.
     """
 
-    def __init__(self, annotation: Any = Any, *, is_stored: bool = False, hides: bool = False) -> None:
+    def __init__(
+        self, annotation: Any = Any, *, is_stored: bool = False, hides: bool = False, is_json: bool = False
+    ) -> None:
+        self._is_json = is_json
         self._annotation = annotation
         self._is_stored = is_stored
         self._hides = hides
@@ -493,9 +506,15 @@ class Dump:
         """The value of a field of the model `cls`, with plain values in its open places."""
         return _places_of(cls, name, self, self._hides).filled(value)
 
+    def schema_writer(self, cls: Any) -> SchemaWriter:
+        """The writer of the parts that the model `cls` would not read in their plain form."""
+        return _schema_writer(cls, self._is_json)
+
 
 dump: Final = Dump()
 """Turns arguments that msgspec does not know into plain values; nothing of a model is hidden."""
+
+_json_dump: Final = Dump(is_json=True)
 
 
 def dump_shown(value: Any) -> Any:

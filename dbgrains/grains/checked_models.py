@@ -24,7 +24,7 @@ from itertools import islice
 from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
 
 from dbgrains.grains.annotations import is_model
-from dbgrains.grains.pydantic_models import WHOLE, doubtful_fields, encoded_fields, serialized_fields
+from dbgrains.grains.pydantic_models import WHOLE, doubtful_fields, serialized_fields
 from dbgrains.logger import get_logger
 from dbgrains.remote.read_back import Change, changes, warn_of
 from dbgrains.remote.type_parts import fields_schema, schemas_in
@@ -211,10 +211,6 @@ def _outermost_form(model: Any, write: Write, read: Read) -> _Trial | None:
 def _best_form(model: Any, write: Write, read: Read) -> _Trial | None:
     """The form with the fewest changes that leaves out the fewest serializers; None if no form can be read."""
     doubtful, plainly = doubtful_fields(model.__class__), frozenset[str]()
-    if encoded := encoded_fields(model.__class__):  # pydantic's JSON would change bytes and keys under `Any`
-        trial = _tried(model, encoded, write, read)
-        if trial is not None and not trial.wrong:
-            return trial
     best = trial = first = _tried(model, plainly, write, read)
     while trial is None or trial.wrong:
         more = doubtful - plainly if trial is None else doubtful.intersection(trial.wrong) - plainly

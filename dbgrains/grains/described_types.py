@@ -107,21 +107,6 @@ def content_of(annotation: Any) -> inspect.Type | None:
     return inspect.ListType(described(arguments[0])) if issubclass(origin, Collection) and arguments else None
 
 
-def fields_in(info: Any, plain: list[Any] | dict[Any, Any]) -> dict[Any, Any]:
-    """The fields of a described class or tuple, by their places or keys in `plain`; none if that has another tag."""
-    fields = getattr(info, "item_types", None) or getattr(info, "fields", ())
-    cls = getattr(info, "cls", None)
-    config: Any = getattr(cls, "__struct_config__", None)
-    tags = [] if config is None or config.tag is None else [config.tag]
-    if isinstance(plain, list):
-        return dict(enumerate(fields, len(tags))) if plain[: len(tags)] == tags else {}
-    tag = plain.get(config.tag_field) if config is not None and tags else None
-    if isinstance(info, inspect.TupleType) or tag not in (None, *tags):
-        return {}
-    keys = dict(zip(getattr(cls, "__struct_fields__", ()), getattr(cls, "__struct_encode_fields__", ()), strict=True))
-    return {keys.get(field.name, field.name): field for field in fields}
-
-
 def _with_fields(cls: Any, arguments: tuple[Any, ...]) -> inspect.Type:
     given = dict(zip(getattr(cls, "__parameters__", ()), arguments, strict=False))
     hints = {name: with_self(with_arguments(hint, given), cls) for name, hint in fields_of(cls).items()}

@@ -18,15 +18,13 @@ from __future__ import annotations
 
 import dataclasses
 import typing
-from base64 import urlsafe_b64decode
 from collections import deque
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress
-from functools import lru_cache, reduce
+from functools import lru_cache
 from typing import Any, Final, NamedTuple, Protocol
 
 import msgspec
-from msgspec import inspect
 
 from dbgrains.actor.message_copy import FIXED, is_row
 from dbgrains.grains.annotations import (
@@ -35,20 +33,17 @@ from dbgrains.grains.annotations import (
     can_be_encoded,
     is_model,
     knows_pydantic,
-    refers_to_grains,
-    unsupported,
 )
 from dbgrains.grains.constraints import fields_of
 from dbgrains.grains.described_types import (
-    content_of,
     described,
-    fields_in,
     has_open_places,
     holds_moments,
     places_within,
 )
 from dbgrains.grains.exact_values import exact
-from dbgrains.grains.stand_ins import for_msgspec, is_read_here
+from dbgrains.grains.schema_walk import SchemaReader, SchemaWriter, put
+from dbgrains.grains.stand_ins import is_read_here
 from dbgrains.remote.private_fields import with_dicts_in_order
 from dbgrains.remote.type_parts import fields_schema, holds_ordered_dicts, schemas_in
 
@@ -75,13 +70,6 @@ _FUNCTIONS: Final = (*_SERIALIZERS, *_READERS, "AfterValidator")
 _MADE_ALIKE: Final = (list, dict, set, frozenset, tuple, str, bytes, int, float, bool)
 """Default factories that give an equal value each time."""
 
-_BYTES_OF_TEXT: Final[Mapping[str, Callable[[str], bytes]]] = {
-    "utf8": str.encode,
-    "hex": bytes.fromhex,
-    "base64": urlsafe_b64decode,
-}
-"""Functions that read bytes as a model does, by its setting `val_json_bytes`."""
-
 
 class ModelWriter(Protocol):
     """The code around `plain_model`, which knows all other types."""
@@ -95,6 +83,10 @@ class ModelWriter(Protocol):
 
     def in_open_places(self, cls: Any, name: str, value: Any) -> Any:
         """The value of a field of `cls`, with plain values where its annotation names no type."""
+
+    def schema_writer(self, cls: Any) -> SchemaWriter:
+        """The writer of the parts that the model `cls` would not read in their plain form."""
+        ...
 
 
 class Base(NamedTuple):
@@ -129,8 +121,7 @@ def plain_model(
         return own | {keys[0]: whole[keys[0]] for name, keys, _ in form.fields if name in plainly}
     values, was_set = model.__dict__, model.__pydantic_fields_set__
     written = _written_fields(model, form, plainly)
-    if form.aliased:
-        written |= _written_with_aliases(model, form.aliased.difference(plainly))
+    writer = dump.schema_writer(model.__class__)
     plain: dict[str, Any] = {}
     not_set, defaults = [], {}
     for name, keys, default in form.fields:
@@ -147,16 +138,18 @@ def plain_model(
             value = written[name]
         elif name in form.alone and (own := _written_alone(model.__class__, name, value)) is not _NO_FORM:
             value = own
-        elif name in form.prepared:
+        elif name in form.prepared or name in writer.fields:
             if name in form.ordered:
                 value = with_dicts_in_order(value)
             if name in form.open:
                 value = dump.in_open_places(form.open[name], name, value)
+            if name in writer.fields:
+                value = writer.written(name, value)
             if name in form.moments:
                 value = exact(value, dump)
         if form.is_root:
             return value
-        _put(plain, keys, value)
+        put(plain, keys, value)
     if extra := model.__pydantic_extra__:
         is_open = form.has_open_extras and not FIXED.issuperset(map(type, extra.values()))
         plain.update(dump.in_open_places(model.__class__, "__pydantic_extra__", extra) if is_open else extra)
@@ -176,15 +169,6 @@ def _load_row(model: Any) -> None:
 def doubtful_fields(cls: Any) -> frozenset[str]:
     """The fields that pydantic writes, and perhaps for display only; `WHOLE` if it writes the whole model."""
     return _form_of(cls).doubtful
-
-
-@lru_cache(maxsize=1024)
-def encoded_fields(cls: Any) -> frozenset[str]:
-    """The `doubtful_fields` that pydantic writes only for a part like `Base64Bytes`, which may be None or empty."""
-    schema, named = fields_schema(cls)
-    form = _form_of(cls)
-    others = {name for name in form.aliased if not _reads_names(cls) and _has_aliases(schema["fields"][name], named)}
-    return frozenset(() if form.writes_itself else form.aliased - others - form.written)
 
 
 def serialized_fields(cls: Any) -> frozenset[str]:
@@ -321,7 +305,7 @@ def open_model(model: Any) -> Any:
     plain: dict[str, Any] = {}
     for name, keys in _usual_keys(model.__class__):
         if name in values:
-            _put(plain, keys, values[name])
+            put(plain, keys, values[name])
     return plain | (model.__pydantic_extra__ or {})
 
 
@@ -372,49 +356,37 @@ def _adapter_of(cls: Any, name: str) -> Any:
         return None
 
 
-def _written_with_aliases(model: Any, names: set[str]) -> dict[str, Any]:
-    found = model.__pydantic_serializer__.to_python(
-        model, mode="json", include=names, by_alias=True, round_trip=True, warnings=False
-    )
-    keys = {name: type(model).model_fields[name].serialization_alias or name for name in names}
-    return {name: found[key] for name, key in keys.items() if key in found}
-
-
 def model_of(cls: Any, plain: Any, load: Callable[[Any, Any], Any]) -> Any:
     """The model that `plain_model` was given. ValueError when `plain` does not fit; it shows no values.
 
     `load` makes values of classes that msgspec doesn't know.
     """
-    refusal = None
-    if read_here := fields_read_here(cls):
-        try:
-            plain = _with_values(with_bytes(cls, plain) if _may_have_bytes_as_text(cls) else plain, read_here, load)
-        except ValueError as error:  # only pydantic reads bools as keys, and the years in a timedelta of 0.1.0
-            refusal = error
+    if (reader := schema_reader(cls, load)).is_needed:
+        plain = reader.prepared(plain)
     try:
         # Not strict, whatever the model says: dates arrive as text.
         model = cls.model_validate(plain, strict=False)
     except ValueError as error:
-        raise refusal or ValueError(text_of_invalid(error)) from None
+        raise ValueError(text_of_invalid(error)) from None
     restore_not_set(model, plain, has_unread_fields(cls))
     return model
 
 
-@lru_cache(maxsize=1024)
-def _may_have_bytes_as_text(cls: Any) -> bool:
-    """True if 0.1.0 wrote bytes in the `fields_read_here` as text. Not with `Base64Bytes`, whose text msgspec reads."""
-    schemas = list(schemas_in(cls.__pydantic_core_schema__))
-    has_bytes = any(one["type"] == "bytes" for one in schemas) and bool(_fields_with_bytes(cls))
-    return has_bytes and not _has_encoded_parts({"schema": schemas}, {})
+schema_reader: Final = lru_cache(maxsize=1024)(SchemaReader)
 
 
 @lru_cache(maxsize=1024)
 def has_unread_fields(cls: Any) -> bool:
-    """True if the model has what pydantic doesn't read: rows of SQLModel, or dataclasses with `init=False` fields."""
-    return any(
-        _reset_fields(one["cls"]) if one["type"] == "dataclass" else one["type"] == "model" and is_row(one["cls"])
-        for one in schemas_in(cls.__pydantic_core_schema__)
-    )
+    """True if the model has what pydantic doesn't read: rows of SQLModel, or dataclasses with `init=False` fields or
+    with models, whose `NOT_SET` and `DEFAULTS` it ignores."""
+    named = fields_schema(cls)[1]
+
+    def is_unread(one: Any) -> bool:
+        if one["type"] != "dataclass":
+            return one["type"] == "model" and is_row(one["cls"])
+        return bool(_reset_fields(one["cls"])) or any(part["type"] == "model" for part in schemas_in(one, named))
+
+    return any(map(is_unread, schemas_in(cls.__pydantic_core_schema__)))
 
 
 @lru_cache(maxsize=1024)
@@ -422,123 +394,6 @@ def _reset_fields(cls: Any) -> Collection[str]:
     if hasattr(cls, "__post_init__"):  # it may have set them
         return ()
     return [field.name for field in dataclasses.fields(cls) if not field.init]
-
-
-@lru_cache(maxsize=1024)
-def fields_read_here(cls: Any) -> Mapping[str, Any]:
-    """Types of the fields that pydantic would not read, by their keys: those with enums of tuples or dates, say.
-
-    A type that msgspec refuses, such as a union of models, is left to pydantic all the same.
-    """
-    aliased = _aliased_fields(cls)
-    fields = [(keys, cls.model_fields[name].annotation) for name, keys in _keys_of(cls) if name not in aliased]
-    found = {str(keys[0]): for_msgspec(kind) for keys, kind in fields if len(keys) == 1 and _is_within(kind)}
-    return {key: kind for key, kind in found.items() if not unsupported(kind)}
-
-
-def with_bytes(cls: Any, plain: Any) -> Any:
-    """The JSON of a model, with bytes for their texts in the `fields_read_here`. msgspec would take them for base64."""
-    fields, of_text = _fields_with_bytes(cls), _BYTES_OF_TEXT[cls.model_config.get("val_json_bytes", "utf8")]
-    if cls.__pydantic_root_model__ or not isinstance(plain, dict):
-        return _with_bytes(fields.get("root"), plain, of_text)
-    return plain | {key: _with_bytes(info, plain[key], of_text) for key, info in fields.items() if key in plain}
-
-
-@lru_cache(maxsize=1024)
-def _fields_with_bytes(cls: Any) -> Mapping[str, inspect.Type]:
-    """Descriptions of the `fields_read_here` that have bytes, or models that may have some."""
-    found = {key: described(kind) for key, kind in fields_read_here(cls).items()}
-    return {
-        key: info
-        for key, info in found.items()
-        if any(_is_bytes(part) or is_model(getattr(part, "cls", None)) for part in places_within(info))
-    }
-
-
-def _is_bytes(part: Any) -> bool:
-    names = {one.__name__ for one in getattr(getattr(part, "cls", None), "__mro__", ())}
-    return isinstance(part, inspect.BytesType) or not names.isdisjoint(("bytes", "SecretBytes"))
-
-
-def _with_bytes(info: Any, plain: Any, of_text: Callable[[str], bytes]) -> Any:
-    match info, plain:
-        case _, str() if _is_bytes(info):
-            return of_text(plain)
-        case inspect.Metadata() | inspect.Field(), _:
-            return _with_bytes(info.type, plain, of_text)
-        case inspect.CustomType(cls=cls), _:
-            return with_bytes(cls, plain) if is_model(cls) else _with_bytes(_content_of(cls), plain, of_text)
-        case inspect.UnionType(), _:
-            return reduce(lambda made, member: _with_bytes(member, made, of_text), info.types, plain)
-        case inspect.DictType(), dict():
-            keys = [_with_bytes(info.key_type, key, of_text) for key in plain]
-            return {
-                key: _with_bytes(info.value_type, item, of_text) for key, item in zip(keys, plain.values(), strict=True)
-            }
-        case inspect.CollectionType(), list():
-            return [_with_bytes(info.item_type, item, of_text) for item in plain]
-        case _, list():
-            parts = fields_in(info, plain)
-            return [_with_bytes(parts.get(place), item, of_text) for place, item in enumerate(plain)]
-        case _, dict():
-            parts = fields_in(info, plain)
-            return {key: _with_bytes(parts.get(key), item, of_text) for key, item in plain.items()}
-    return plain
-
-
-_content_of: Final = lru_cache(maxsize=1024)(content_of)
-
-
-@lru_cache(maxsize=1024)
-def may_be_unreadable(cls: Any) -> bool:
-    """True if the model has types of which it may refuse the JSON, although the values fit."""
-    schema, named = cls.__pydantic_core_schema__, fields_schema(cls)[1]
-    keys = [one.get("keys_schema") for one in schemas_in(schema)]
-    return (
-        _is_within(cls)
-        or refers_to_grains(cls)
-        or _has_encoded_parts({"schema": list(schemas_in(schema))}, {})
-        or not all(isinstance(value, str | int | None) for value in _choices_in(schema, named))
-        or not all(isinstance(value, str) for value in _choices_in(keys, named))
-    )
-
-
-def _choices_in(schema: Any, named: dict[str, Any]) -> Iterator[Any]:
-    """The values that the literals and enums within a schema take."""
-    for one in schemas_in(schema, named):
-        yield from one.get("expected", ())
-        yield from (member.value for member in one.get("members", ()))
-
-
-def _is_within(annotation: Any) -> bool:
-    """True if a value that pydantic would not read may be in `annotation`, or in its models."""
-    todo, seen = [annotation], set()
-    while todo:
-        if is_read_here(one := todo.pop()):
-            return True
-        for model in filter(is_model, _classes_in(one)):
-            if model not in seen:
-                seen.add(model)
-                todo += [field.annotation for field in model.model_fields.values()]
-    return False
-
-
-def _classes_in(annotation: Any) -> Iterator[Any]:
-    if isinstance(annotation, type) and not typing.get_args(annotation):
-        yield annotation
-    for argument in typing.get_args(annotation):
-        yield from _classes_in(argument)
-
-
-def _with_values(plain: Any, fields: Mapping[str, Any], load: Callable[[Any, Any], Any]) -> Any:
-    def read(value: Any, kind: Any) -> Any:
-        return msgspec.convert(value, kind, dec_hook=load, str_keys=True)  # a message has come as JSON
-
-    if "root" in fields and not isinstance(plain, dict):
-        return read(plain, fields["root"])
-    if not isinstance(plain, dict):
-        return plain
-    return plain | {key: read(plain[key], kind) for key, kind in fields.items() if key in plain}
 
 
 def text_of_invalid(error: Any) -> str:
@@ -666,7 +521,6 @@ class _Form:
         self.ordered = {name for name, field in cls.model_fields.items() if holds_ordered_dicts(field.annotation)}
         self.prepared = {*self.moments, *self.open, *self.ordered}
         self.has_open_extras = fields_schema(cls)[0].get("extras_schema", {"type": "any"})["type"] == "any"
-        self.aliased = _aliased_fields(cls)
         decorated = _fields_of(decorators.field_serializers)
         serialized = {
             name
@@ -683,10 +537,10 @@ class _Form:
         """Fields that only pydantic can write: of a type that nothing else knows, or with a serializer of their own
         and a validator that reads what it writes."""
         hiding = {name for name in self.written if name in serialized or _may_hide(cls.model_fields[name].annotation)}
-        self.doubtful = frozenset(() if self.is_root else hiding).union(self.aliased)
+        self.doubtful = frozenset(() if self.is_root else hiding)
         self.alone = {
             name
-            for name in self.written - hiding - self.aliased
+            for name in self.written - hiding
             if self.is_root or cls.model_fields[name].exclude or getattr(cls.model_fields[name], "exclude_if", None)
             if not {name, "*"} & read  # such a validator may take only the object
         }
@@ -731,51 +585,6 @@ def _form_of(cls: Any, base: Base | None = None, wide: frozenset[Any] = frozense
     return _Form(cls, base, wide)
 
 
-def _aliased_fields(cls: Any) -> set[str]:
-    """Fields with dataclasses or TypedDicts that pydantic must write: it reads them by aliases, or decodes a part."""
-    schema, named = fields_schema(cls)
-    return {
-        name
-        for name, field in schema.get("fields", {}).items()
-        if (
-            (_has_encoded_parts(field, named) and not _has_secrets(cls.model_fields[name].annotation, field, named))
-            or (not _reads_names(cls) and _has_aliases(field, named))
-        )
-        and not any(
-            is_read_here(one) and not hasattr(one, "__total__")  # which TypedDicts have
-            for one in _classes_in(cls.model_fields[name].annotation)
-        )
-    }
-
-
-def _has_encoded_parts(field: Any, named: dict[str, Any]) -> bool:
-    """True if a class in the field has a type like `Json[dict]` or `Base64Bytes`, which pydantic reads from text."""
-    found = schemas_in(field["schema"], named, in_models=False)
-    classes = [one for one in found if one["type"] in ("dataclass-args", "typed-dict", "arguments", "named-tuple")]
-    parts = list(schemas_in(classes, named, in_models=False))
-    owners = [
-        getattr(one["function"]["function"], "__self__", None) for one in parts if one["type"] == "function-after"
-    ]
-    return any(one["type"] == "json" for one in parts) or _is_marked(owners, ("EncodedBytes", "EncodedStr"))
-
-
-def _has_secrets(annotation: Any, field: Any, named: dict[str, Any]) -> bool:
-    """True if pydantic would write stars for a part."""
-    models = [one["cls"] for one in schemas_in(field["schema"], named) if one["type"] == "model"]
-    kinds = [annotation, *(inner.annotation for one in models for inner in one.model_fields.values())]
-    parts = (part for kind in kinds for part in places_within(described(kind)))
-    return any(hasattr(getattr(part, "cls", None), "get_secret_value") for part in parts)
-
-
-def _has_aliases(field: Any, named: dict[str, Any]) -> bool:
-    for one in schemas_in(field["schema"], named, in_models=False):
-        if one["type"] in ("dataclass-args", "typed-dict"):
-            parts = one["fields"] if one["type"] == "typed-dict" else {part["name"]: part for part in one["fields"]}
-            if any(part.get("validation_alias", name) != name for name, part in parts.items()):
-                return True
-    return False
-
-
 @lru_cache(maxsize=1024)
 def _keys_of(cls: Any) -> list[tuple[str, tuple[str | int, ...]]]:
     """Name of each field, and the keys under which the class reads it: several when it reads a value within another."""
@@ -807,22 +616,6 @@ def _keys(cls: Any, *, by_name: bool) -> list[tuple[str, tuple[str | int, ...]]]
             alias = next((one for one in choices if isinstance(one, str)), choices[0])
         found.append((name, tuple(getattr(alias, "path", (alias,)))))
     return found
-
-
-def _put(plain: Any, keys: tuple[str | int, ...], value: Any) -> None:
-    """Set `plain[keys[0]][keys[1]]...`, and make the dicts and lists on the way."""
-    *way, last = keys
-    for key, following in zip(way, keys[1:], strict=True):
-        inner: Any = {} if isinstance(following, str) else []
-        if isinstance(key, str):
-            inner = plain.setdefault(key, inner)
-        else:
-            plain.extend([None] * (key + 1 - len(plain)))
-            inner = plain[key] = inner if plain[key] is None else plain[key]
-        plain = inner
-    if isinstance(last, int):
-        plain.extend([None] * (last + 1 - len(plain)))
-    plain[last] = value
 
 
 def _default_of(field: Any) -> Any:

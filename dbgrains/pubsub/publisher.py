@@ -6,7 +6,9 @@ import sys
 from collections.abc import Coroutine, Iterable, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, TypeAlias
+from weakref import WeakSet
 
+from dbgrains.actor.failure_text import text_of
 from dbgrains.actor.gate import with_header
 from dbgrains.actor.message_copy import FIXED, copied
 from dbgrains.actor.messages import Lifecycle, PoisonPill
@@ -23,15 +25,15 @@ from dbgrains.errors import (
     UnknownMessageTypeError,
 )
 from dbgrains.grains.idempotency_key import with_key
+from dbgrains.logger import get_logger
 from dbgrains.pubsub.messages import TOPIC_KIND, Content, Payload, Publish, Published, PublishResult
 from dbgrains.pubsub.rules import longest_s
+from dbgrains.remote.serializer import UnreadableMessageError
 from dbgrains.sansio.identity import check_topic
 
 if TYPE_CHECKING:
-    from dbgrains.actor.propagation import Propagation
-    from dbgrains.actor.slices import Slices
-    from dbgrains.config import BatchingProducerConfig, TopicsConfig
-    from dbgrains.remote.serializer import Serializers
+    from dbgrains.config import BatchingProducerConfig
+    from dbgrains.pubsub.runtime import TopicRuntime
 
 WaitFor: TypeAlias = Literal["accepted", "delivered"]
 
@@ -48,6 +50,11 @@ DELIVERY_GRACE_S: Final = 5.0
 
 _STEERING: Final = (PoisonPill, Lifecycle)
 
+log = get_logger(__name__)
+
+_unreadable: Final[WeakSet[type]] = WeakSet()
+"""Classes that have had their warning."""
+
 
 class _Encoded(NamedTuple):
     """A message that was encoded at once: `copied` doesn't know the data of a class with a codec of its own."""
@@ -62,6 +69,16 @@ def object_of(taken: object) -> object:
     return taken.message if type(taken) is _Encoded else taken
 
 
+def _warn_of_unreadable(cls: type, error: UnreadableMessageError) -> None:
+    if cls not in _unreadable:
+        _unreadable.add(cls)
+        log.warning(
+            "a message is published that no other process could read; it will be refused when there is one",
+            type=f"{cls.__module__}.{cls.__qualname__}",
+            reason=text_of(error.__cause__ or error),
+        )
+
+
 class Publisher:
     """Publishes to any topic. Made by `cluster.publisher()`; keep it.
 
@@ -69,19 +86,12 @@ class Publisher:
     as long as the topic lives. `wait_for="delivered"` returns when each subscriber has handled them or failed.
     """
 
-    def __init__(
-        self,
-        requests: Any,
-        serializers: Serializers | None,
-        config: TopicsConfig,
-        slices: Slices | None = None,
-        propagation: Propagation | None = None,
-    ) -> None:
-        """`slices` spreads publishes that are begun all at once."""
-        self.propagation = propagation
+    def __init__(self, requests: Any, runtime: TopicRuntime) -> None:
+        serializers, config = runtime.serializers, runtime.config
+        self.propagation = runtime.system.propagation
         """Knows the context of the running code, for messages that are published later."""
         self.serializers = serializers
-        self._slices = slices
+        self._runtime = runtime
         self._requests = requests
         self._config = config
         self._bytes_max = sys.maxsize if serializers is None else int(serializers.message_bytes_max * BATCH_SHARE)
@@ -170,8 +180,7 @@ class Publisher:
     async def turn(self) -> None:
         """Wait until the process has time for another publish. `asyncio.gather` begins thousands in one iteration of
         the event loop, so this comes before all work for a publish."""
-        if self._slices is not None:
-            await self._slices.room_in_order()
+        await self._runtime.slices.room_in_order()
 
     def taken(self, message: object) -> object:
         """A message as it is now, for `encoded` and `object_of` at a later time."""
@@ -196,7 +205,13 @@ class Publisher:
             )
         if self.serializers is None:
             return None
-        payload = self.serializers.encode(message)
+        try:
+            payload = self.serializers.encode(message)
+        except UnreadableMessageError as error:
+            if not self._runtime.is_alone():
+                raise
+            payload = error.encoded  # subscribers of this process get a copy of the object
+            _warn_of_unreadable(type(message), error)
         size = len(payload[1]) + MESSAGE_OVERHEAD_BYTES
         if size > self._bytes_max:
             raise MessageTooLargeError(

@@ -101,6 +101,12 @@ class TopicRuntime:
         remote = self.cluster.remote
         return remote is not None and remote.is_connected(*place)
 
+    def is_alone(self) -> bool:
+        """True if this process is the only member, and no client is connected to it."""
+        cluster = self.cluster
+        has_peers = cluster.remote is not None and cluster.remote.has_peers
+        return not (cluster.is_client or has_peers or len(cluster.members) > 1)
+
     def member_ids(self) -> frozenset[str]:
         return frozenset(member.id for member in self.cluster.member_list.members)
 

@@ -391,7 +391,7 @@ class Topics:
     def publisher(self, requests: Any) -> Publisher:
         """A publisher that asks in the name of `requests`."""
         runtime = self._attached()
-        return Publisher(requests, runtime.serializers, self.config, runtime.slices, runtime.system.propagation)
+        return Publisher(requests, runtime)
 
     def batching_producer(self, requests: Any, topic: str, config: Any) -> BatchingProducer:
         """A producer for one topic."""

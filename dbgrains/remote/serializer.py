@@ -49,7 +49,7 @@ from dbgrains.errors import (
 )
 from dbgrains.remote.private_fields import has_private_fields, with_dicts_in_order, with_private_fields
 from dbgrains.remote.read_back import may_change, watching
-from dbgrains.remote.type_parts import holds_ordered_dicts, parts_of
+from dbgrains.remote.type_parts import holds_ordered_dicts
 
 if TYPE_CHECKING:
     from dbgrains.actor.system import ActorSystem
@@ -162,6 +162,8 @@ class Serializers:
             )
         if encode is None or decode is None:
             encode, decode = _model_codec(cls) if is_model else _msgspec_codec(cls, serializer_id)
+            if not name.startswith("dbgrains."):
+                encode = partial(_encode_readable, wire, encode, decode)
         elif not name.startswith("dbgrains."):
             self._with_own_codec.add(cls)
             self._copy_by_codecs()
@@ -310,6 +312,12 @@ class EncodedMessage:
     payload: bytes
 
 
+class UnreadableMessageError(SerializationError):
+    """A message has bytes, but its own class does not read them."""
+
+    encoded: tuple[WireType, bytes]
+
+
 def wire_type(serializer_id: int, type_name: str) -> WireType:
     """Join a serializer id and a type name to one key."""
     return f"{serializer_id}:{type_name}"
@@ -366,8 +374,6 @@ def _msgspec_codec(cls: Any, serializer_id: int) -> tuple[Encode, Decode]:
             encode = partial(_encode_prepared, with_private_fields, encode)
         if _class_may_change(cls):
             encode = watching(encode, _read_back)
-        if _has_unknown_types(cls):
-            encode = partial(_encode_readable, encode, decode)
     except (TypeError, NameError) as error:
         raise ConfigError(f"message type {_name(cls)} cannot be sent: {error}") from error
     return encode, decode
@@ -391,21 +397,19 @@ def _encode_prepared(prepare: Callable[[Any], Any], encode: Encode, message: obj
     return encode(prepare(message))
 
 
-def _encode_readable(encode: Encode, decode: Decode, message: object) -> bytes:
+def _encode_readable(wire: WireType, encode: Encode, decode: Decode, message: object) -> bytes:
     """Refuse a message that its own class would not read: the sender of a `send` or `publish` would never learn it."""
     payload = encode(message)
     try:
         decode(payload)
-    except ValueError as error:
-        raise TypeError(f"no receiver could read it; give the field a plainer type: {error}") from None
+    except Exception as error:  # whatever the code of a user's class raises
+        unreadable = UnreadableMessageError(
+            f"A message of type {_name(message.__class__)} was not sent, because no receiver could read it: "
+            f"{text_of(error)}. Give the field a value that fits its annotation, or a plainer type."
+        )
+        unreadable.encoded = wire, payload
+        raise unreadable from error
     return payload
-
-
-@lru_cache(maxsize=1024)
-def _has_unknown_types(cls: Any) -> bool:
-    """True if `cls` names types that msgspec can't read. It writes some of their values, such as a `Counter`."""
-    unknown = [part.cls for part in parts_of(cls) if isinstance(part, msgspec.inspect.CustomType)]
-    return any((typing.get_origin(one) or one) not in (object, OrderedDict) for one in unknown)
 
 
 _class_has_private_fields: Final = lru_cache(maxsize=1024)(has_private_fields)
@@ -424,9 +428,7 @@ def _model_codec(cls: Any) -> tuple[Encode, Decode]:
     """The codec that keeps all fields of a pydantic model, unlike `model_dump_json`."""
     models = import_module("dbgrains.grains.annotation_codec")  # it stands above this module, which finds it by name
     encode = watching(models.model_as_json, models.read_back_message) if may_change(cls) else models.model_as_json
-    decode = partial(models.model_from_json, cls)
-    may_be_unreadable = import_module("dbgrains.grains.pydantic_models").may_be_unreadable  # once `cls` is complete
-    return lambda model: _encode_readable(encode, decode, model) if may_be_unreadable(cls) else encode(model), decode
+    return encode, partial(models.model_from_json, cls)
 
 
 def _name(cls: Any) -> str:

@@ -34,6 +34,7 @@ from dbgrains.errors import (
     GrainError,
     InvalidTopicError,
     MessageTooLargeError,
+    SerializationError,
     StorageUnavailableError,
     TopicOverloadedError,
 )
@@ -1031,7 +1032,13 @@ class Reading:
     degrees: int
 
 
-async def test_a_subscriber_in_the_process_of_the_publisher_gets_a_message_that_others_could_not_decode():
+async def test_a_message_that_others_could_not_decode_is_refused_when_there_is_another_member():
+    async with several(2, messages=(Reading,)) as cluster:
+        with pytest.raises(SerializationError, match=r"no receiver could read it.*degrees"):
+            await cluster.members[0].publisher().publish("news", Reading(20.5))
+
+
+async def test_a_member_that_is_alone_delivers_a_message_that_others_could_not_decode():
     async with several(1, messages=(Reading,)) as cluster:
         member, collector, reading = cluster.members[0], Collector(), Reading(20.5)
         await member.subscribe("news", collector)

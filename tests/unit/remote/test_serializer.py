@@ -681,11 +681,22 @@ def test_a_message_is_refused_if_no_receiver_could_read_the_keys_of_its_counter(
         serializers.encode(message)
 
 
-def test_a_message_is_refused_if_no_receiver_could_read_its_dataclass_with_json():
-    fields = [("content", pydantic.Json[dict]), ("key", pydantic.SecretStr)]
-    message = model_with(dataclasses.make_dataclass("Attachment", fields), {"content": "{}", "key": "word"})
-    serializers = Serializers()
-    serializers.register(type(message))
+@pytest.mark.parametrize("codec", ["msgpack", "json"])
+@pytest.mark.parametrize(
+    ("annotation", "value"), [(datetime.date, datetime.datetime(2026, 1, 2, 3)), (int, True), (str, None)], ids=str
+)
+def test_a_message_is_refused_if_a_field_does_not_fit_its_annotation(annotation: Any, value: Any, codec: Any):
+    serializers, order = Serializers(), dataclasses.make_dataclass("Order", [("due", annotation)])
+    serializers.register(order, codec=codec)
 
-    with pytest.raises(SerializationError, match="no receiver could read it"):
+    with pytest.raises(SerializationError, match=r"no receiver could read it.*\$\.due"):
+        serializers.encode(order(value))
+
+
+def test_a_model_is_refused_if_a_field_was_given_a_wrong_value_later():
+    serializers, message = Serializers(), model_with(int, 1)
+    serializers.register(type(message))
+    message.part = "many"
+
+    with pytest.raises(SerializationError, match=r"(?s)no receiver could read it.*part"):
         serializers.encode(message)

@@ -1,0 +1,168 @@
+"""Parts of a model that pydantic would not read in their plain form arrive as they are, wherever they stand."""
+
+import dataclasses
+import datetime
+import enum
+from collections import OrderedDict, deque
+from collections.abc import Sequence
+from typing import Annotated, Any, Generic, Literal, NamedTuple, TypeVar
+
+import msgspec
+import pytest
+from pydantic import (
+    AwareDatetime,
+    Base64Bytes,
+    Base64Str,
+    BaseModel,
+    ConfigDict,
+    Field,
+    Json,
+    RootModel,
+    SecretStr,
+    create_model,
+)
+from typing_extensions import TypedDict
+
+from dbgrains.grains.annotation_codec import AnnotationCodec, model_as_json, model_from_json
+
+T = TypeVar("T")
+
+AT = "2026-01-02T03:04:00+09:00"
+
+TWICE_ENCODED = "WVdKalpBPT0="
+"""Its content is base64 again, so a second decoding gives another value and no error."""
+
+
+class Size(enum.Enum):
+    SMALL = (1, 2)
+
+
+class Point(msgspec.Struct):
+    label: bytes
+
+
+class Login(BaseModel):
+    word: SecretStr
+    note: str = Field(default="", exclude=True)
+
+
+@dataclasses.dataclass
+class Box(Generic[T]):
+    content: T
+
+
+ENCODED = {
+    "Base64Bytes": (Base64Bytes, TWICE_ENCODED),
+    "Base64Str": (Base64Str, TWICE_ENCODED),
+    "optional": (Base64Bytes | None, None),
+    "list": (list[Base64Bytes] | None, [TWICE_ENCODED]),
+    "keys": (dict[Base64Str, int], {TWICE_ENCODED: 1}),
+    "Json": (Json[Any], '"[1]"'),
+    "Json with a secret": (Json[Login], '{"word": "open", "note": "n"}'),
+}
+
+NEIGHBOURS = {
+    "int": (int, 1),
+    "bytes": (bytes, b"abcd"),
+    "moment": (AwareDatetime, AT),
+    "secret": (SecretStr, "open"),
+    "excluded field": (Login, {"word": "open", "note": "n"}),
+    "enum of tuples": (Size, Size.SMALL),
+    "Struct": (Point, Point(b"abcd")),
+}
+
+
+def model_with(annotation, value, **settings):
+    config = ConfigDict(arbitrary_types_allowed=True, **settings)
+    return create_model("Message", part=(annotation, ...), __config__=config)(part=value)
+
+
+def assert_arrives(model):
+    for codec in AnnotationCodec(type(model)), AnnotationCodec(type(model), is_stored=True):
+        assert codec.decode(codec.pack(model)) == model
+    assert model_from_json(type(model), model_as_json(model)) == model
+
+
+@pytest.mark.parametrize("neighbour", NEIGHBOURS)
+@pytest.mark.parametrize("encoded", ENCODED)
+def test_an_encoded_part_of_a_dataclass_and_its_neighbour_arrive_as_they_are(encoded, neighbour):
+    (kind, text), (other_kind, other) = ENCODED[encoded], NEIGHBOURS[neighbour]
+    attachment = dataclasses.make_dataclass("Attachment", [("content", kind), ("other", other_kind)])
+
+    assert_arrives(model_with(attachment, {"content": text, "other": other}))
+
+
+@pytest.mark.parametrize(("kind", "value"), [(Base64Bytes, TWICE_ENCODED), (Size, Size.SMALL)], ids=["encoded", "enum"])
+def test_a_part_arrives_in_each_kind_of_container(kind, value):
+    class Row(NamedTuple):
+        content: kind
+
+    class Entry(TypedDict):
+        content: kind
+
+    item, plain = dataclasses.make_dataclass("Item", [("content", kind)]), {"content": value}
+
+    for annotation, given in [
+        (Row, [value]),
+        (Entry, plain),
+        (Box[kind], plain),
+        (tuple[int, item], (1, plain)),
+        (tuple[item, ...], [plain, plain]),
+        (Sequence[item], [plain]),
+        (deque[item], [plain]),
+        (OrderedDict[str, item], {"a": plain}),
+        (item | int, plain),
+        (item | int, 1),
+    ]:
+        assert_arrives(model_with(annotation, given))
+    assert_arrives(RootModel[list[item]]([plain]))
+
+
+def test_only_the_member_of_a_union_that_has_the_encoded_part_is_encoded():
+    class File(TypedDict):
+        kind: Literal["file"]
+        content: Base64Str
+
+    class Text(TypedDict):
+        kind: Literal["text"]
+        content: str
+
+    parts = [{"kind": "file", "content": TWICE_ENCODED}, {"kind": "text", "content": TWICE_ENCODED}]
+
+    assert_arrives(model_with(list[Annotated[File | Text, Field(discriminator="kind")]], parts))
+
+
+def test_a_dataclass_with_aliases_keeps_its_secret_and_its_open_values():
+    fields = [("api_key", SecretStr), ("more_data", dict[Any, Any])]
+    given = {"API_KEY": "open", "MORE_DATA": {1: b"\xff"}}
+    model = create_model(
+        "Settings",
+        part=(dataclasses.make_dataclass("Access", fields), ...),
+        __config__=ConfigDict(alias_generator=str.upper),
+    )(PART=given)
+    codec = AnnotationCodec(type(model), is_stored=True)
+
+    assert codec.decode(codec.pack(model)) == model
+
+
+def test_text_stays_text_beside_an_enum_that_is_written_alike():
+    holiday = enum.Enum("Holiday", {"NEW_YEAR": datetime.date(2026, 1, 1)})
+
+    assert_arrives(model_with(holiday | str, "2026-01-01"))
+
+
+def test_a_model_in_a_dataclass_of_a_model_remembers_which_fields_were_set():
+    state = model_with(Box[Login], {"content": {"word": "open"}})
+    codec = AnnotationCodec(type(state), is_stored=True)
+
+    assert codec.decode(codec.pack(state)).part.content.model_fields_set == {"word"}
+
+
+@pytest.mark.parametrize("kind", [Base64Bytes, Base64Str], ids=["Base64Bytes", "Base64Str"])
+def test_what_pydantic_wrote_for_an_older_release_opens_with_bytes_beside_an_encoded_part(kind):
+    scan = dataclasses.make_dataclass("Scan", [("at", AwareDatetime), ("content", kind), ("raw", bytes)])
+    model = model_with(scan, {"at": AT, "content": TWICE_ENCODED, "raw": b"abcd"})
+    written = {"part": {"at": AT, "content": TWICE_ENCODED, "raw": "abcd"}}
+
+    assert AnnotationCodec(type(model), is_stored=True).decode(msgspec.msgpack.encode(written)) == model
+    assert model_from_json(type(model), msgspec.json.encode(written)) == model
