@@ -2,7 +2,7 @@
 
     produce      takes a message into a bounded queue and returns what resolves when its batch was published
     the sender   one task: gathers what waits into a batch, and publishes it; at most `max_in_flight` at a time
-    a full topic is waited for, also by a producer that closes
+    a slow topic is waited for, also by a producer that closes: one that is full, or still delivers the batch
     an error     is shown to the error handler, which decides (see `rules`)
     close        sends what waits, for as long as the topic takes batches; what is left fails
 
@@ -37,6 +37,7 @@ from dbgrains.errors import (
     Outcome,
     ProducerQueueFullError,
     ProducerStoppedError,
+    RequestTimeoutError,
     TopicOverloadedError,
     WrongLoopError,
 )
@@ -295,6 +296,13 @@ FULL_TIMEOUT_S: Final = 300.0
 """Time that a batch waits for a topic that is full, unless the configuration says otherwise. Room for 1,000 messages
 takes so long with a subscriber that needs 0.3 s for each."""
 
+DELIVERED_TIMEOUT_S: Final = 3600.0
+"""Time that a batch waits for room and for its deliveries together, unless the configuration says otherwise. So long
+take 1,000 messages with a subscriber that needs 3.6 s for each."""
+
+ANSWER_S: Final = 1.0
+"""Time that must be left to ask once more for the deliveries of a batch."""
+
 CLOSE_GRACE_S: Final = 5.0
 """Time that a closing producer waits without progress, in addition to the time of one attempt."""
 
@@ -313,10 +321,13 @@ class BatchingProducer:
         """Names its batches towards the topic."""
         self._system = system
         self._publisher = publisher
+        self._waits_for_deliveries = self.config.wait_for == "delivered"
         self._timeout_s = self.config.publish_timeout_s or (
-            publisher.delivery_timeout_s if self.config.wait_for == "delivered" else ACCEPT_TIMEOUT_S
+            publisher.delivery_timeout_s if self._waits_for_deliveries else ACCEPT_TIMEOUT_S
         )
-        self._full_timeout_s = self.config.publish_timeout_s or max(self._timeout_s, FULL_TIMEOUT_S)
+        self._slow_timeout_s = self.config.publish_timeout_s or (
+            DELIVERED_TIMEOUT_S if self._waits_for_deliveries else FULL_TIMEOUT_S
+        )
         self._loop = asyncio.get_running_loop()
         self._queue = ProducerQueue(self.topic, self.config, system.summary)
         self._batches = 0
@@ -508,7 +519,7 @@ class BatchingProducer:
     async def _publish(self, batch: ProducerBatch) -> None:
         """Publish one batch, as often as the error handler wants."""
         retries = 0
-        until = self._loop.time() + self._full_timeout_s
+        until = self._loop.time() + self._slow_timeout_s
         holds_close_until = inf  # a handler may retry for ever, and a close must end
         self._publishing.add(batch)
         try:
@@ -532,7 +543,7 @@ class BatchingProducer:
                             return
                         retries += 1
                         await self._pause(pause_s)
-                        until = self._loop.time() + self._full_timeout_s
+                        until = self._loop.time() + self._slow_timeout_s
                     batch.forget_cancelled()
                 else:
                     batch.published(result)
@@ -560,7 +571,7 @@ class BatchingProducer:
             self.topic,
             content,
             (),
-            "delivered" if self.config.wait_for == "delivered" else "accepted",
+            "delivered" if self._waits_for_deliveries else "accepted",
             timeout_s,
             batch.key,
         )
@@ -580,10 +591,15 @@ class BatchingProducer:
 
     def _backpressure_s(self, error: Exception, until: float) -> float | None:
         """Time to wait for a topic that is behind. None: that is not the matter, or it has lasted for too long."""
-        if not isinstance(error, TopicOverloadedError) or self._stops.is_set():
+        if self._stops.is_set():
             return None
         # The next attempt needs some time for its answer.
-        return error.retry_after_s if self._loop.time() + 2 * error.retry_after_s < until else None
+        left_s = until - self._loop.time()
+        if isinstance(error, TopicOverloadedError) and left_s > 2 * error.retry_after_s:
+            return error.retry_after_s
+        # The next attempt has the same key, so it waits for the same deliveries. It also shows if the topic is away.
+        is_unanswered = isinstance(error, RequestTimeoutError) and error.outcome is Outcome.MAY_HAVE_RUN
+        return 0.0 if self._waits_for_deliveries and is_unanswered and left_s > ANSWER_S else None
 
     async def _pause(self, pause_s: float) -> None:
         """Wait so long, or until the producer begins to close, or stops."""

@@ -15,6 +15,7 @@ from dbgrains import (
     BatchingProducerConfig,
     ClusterConfig,
     Grain,
+    Outcome,
     PublishingErrorDecision,
     RemoteConfig,
     RequestError,
@@ -101,6 +102,74 @@ def test_a_producer_that_lingers_lets_virtual_time_go_on(seed: int):
             assert [await producer.produce(number) for number in range(20)] == list(range(1, 21))
 
     play(seed, work)
+
+
+DELIVERED = BatchingProducerConfig(wait_for="delivered")
+
+
+@pytest.mark.parametrize("topic", ["news", "kept"])
+@pytest.mark.parametrize(("guarantee", "pause_s"), [("at_most_once", 0.1), ("at_least_once", 0.4)])
+def test_a_producer_waits_until_a_slow_subscriber_has_handled_its_batch(
+    seed: int, topic: str, guarantee: str, pause_s: float
+):
+    got: list[int] = []
+
+    async def handler(context: Any) -> None:
+        await asyncio.sleep(pause_s)
+        got.append(context.message)
+
+    async def work(cluster: Any) -> None:
+        await cluster.subscribe(topic, handler, guarantee=guarantee)
+        async with cluster.batching_producer(topic, DELIVERED) as producer:
+            numbers = [producer.produce(number) for number in range(1100)]
+        assert [number.result() for number in numbers] == list(range(1, 1101))
+        assert len(got) == 1100
+
+    play(seed, work)
+
+    assert got == list(range(1100))
+
+
+def test_a_producer_waits_for_deliveries_behind_the_messages_of_others(seed: int):
+    async def handler(_: Any) -> None:
+        await asyncio.sleep(0.1)
+
+    async def work(cluster: Any) -> None:
+        await cluster.subscribe("news", handler)
+        await cluster.publisher().publish_batch("news", range(4000))
+        async with cluster.batching_producer("news", DELIVERED) as producer:
+            assert await producer.produce("last") == 4001
+
+    play(seed, work)
+
+
+@pytest.mark.parametrize("is_killed", [True, False], ids=["no member", "hanging"])
+def test_a_producer_that_waits_for_deliveries_gives_up_in_the_end(
+    seed: int, monkeypatch: pytest.MonkeyPatch, *, is_killed: bool
+):
+    if not is_killed:
+        monkeypatch.setattr("dbgrains.pubsub.producer.DELIVERED_TIMEOUT_S", 150.0)
+
+    async def handler(_: Any) -> None:
+        await asyncio.sleep(10_000)
+
+    async def produce(cluster: Any) -> BaseException | None:
+        async with cluster.batching_producer("news", DELIVERED) as producer:
+            numbers = [producer.produce(number) for number in range(1000)]
+        return numbers[-1].exception()
+
+    async def story(simulation: Simulation) -> None:
+        await simulation.open_database()
+        member, client = await simulation.add_member("a"), await simulation.add_client("c")
+        await member.process.run(member.cluster.subscribe("news", handler, guarantee="at_least_once"))
+        producing = client.spawn(produce(client.cluster))
+        await simulation.sleep(1)
+        if is_killed:
+            member.crash()
+        await simulation.sleep(200)
+        assert producing.result().outcome is Outcome.MAY_HAVE_RUN
+
+    Simulation(Stage(config=ClusterConfig(), extensions=lambda _: [Topics()]), seed=seed).run(story)
 
 
 @pytest.mark.parametrize("topic", ["news", "kept"])
