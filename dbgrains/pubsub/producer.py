@@ -1,7 +1,7 @@
 """BatchingProducer: a stream of messages to one topic, published in batches.
 
     produce      takes a message into a bounded queue and returns what resolves when its batch was published
-    the sender   one task: gathers what waits into a batch, and publishes it; at most `max_in_flight` at a time
+    the sender   a task while messages wait: gathers them into batches and publishes these, `max_in_flight` at a time
     a slow topic is waited for, also by a producer that closes: one that is full, or still delivers the batch
     an error     is shown to the error handler, which decides (see `rules`)
     close        sends what waits, for as long as the topic takes batches; what is left fails
@@ -18,6 +18,7 @@ import inspect
 from collections import OrderedDict
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
+from contextvars import copy_context
 from math import inf
 from typing import TYPE_CHECKING, Any, Final
 
@@ -169,8 +170,6 @@ class ProducerQueue:
 
     def __init__(self, topic: str, config: BatchingProducerConfig, summary: LogSummary) -> None:
         self._summary = summary
-        self.some = asyncio.Event()
-        """Set when there is something to do for the sender."""
         self.messages: list[Produced] = []
         self.has_cancelled = False
         """True if a message may have been cancelled since `_forget_cancelled` ran."""
@@ -188,10 +187,7 @@ class ProducerQueue:
         """Take a message, after `check_room`."""
         if produced.payload is not None:
             self._bytes += produced.size_bytes
-        messages = self.messages
-        if not messages:
-            self.some.set()
-        messages.append(produced)
+        self.messages.append(produced)
 
     async def put_in_line(self, produced: Produced) -> None:
         """Take a message when there is room, after `check_room` found none. Raises what `fail_waiting` was given."""
@@ -243,7 +239,6 @@ class ProducerQueue:
         self._bytes = 0
         for produced in messages:
             produced.publish_failed(error)
-        self.some.set()
         self.fail_waiting(error)
 
     def log_failure(self, message: object, error: BaseException) -> None:
@@ -343,12 +338,12 @@ class BatchingProducer:
         self._lingers = self.config.linger_s > 0
         self._publishing: set[ProducerBatch] = set()
         """Batches that are being published."""
-        self._is_idle = True
-        """True while the sender waits for a message."""
         self._in_flight: dict[asyncio.Task[None], ProducerBatch] = {}
         self._batch_done = asyncio.Event()
-        self._sender = self._loop.create_task(self._send(), name=f"dbgrains producer {self.topic}")
-        self._sender.add_done_callback(self._sender_ended)
+        self._sender: asyncio.Task[None] | None = None
+        """None while no message waits, so that a producer that is never closed leaves nothing behind."""
+        self._context = copy_context()
+        """Context of each sender. A batch has messages of many callers, and belongs to the turn of none of them."""
 
     # --- for users ----------------------------------------------------------------------------------------
 
@@ -362,8 +357,16 @@ class BatchingProducer:
         self._check_room()
         produced = self._made(message if message.__class__ in FIXED else self._publisher.taken(message))
         if not produced.done():
-            self._queue.put(produced)
+            self._put(produced)
         return produced
+
+    def _put(self, produced: Produced) -> None:
+        """Queue a message, and start a sender unless one runs."""
+        self._queue.put(produced)
+        if self._sender is None or self._sender.done():
+            name, context = f"dbgrains producer {self.topic}", self._context.copy()
+            self._sender = self._loop.create_task(self._send(), name=name, context=context)
+            self._sender.add_done_callback(self._sender_ended)
 
     def _check_room(self) -> None:
         """Raise what keeps the producer from taking a message now."""
@@ -393,7 +396,7 @@ class BatchingProducer:
         if is_full:
             await self._queue.put_in_line(produced)
         else:
-            self._queue.put(produced)
+            self._put(produced)
         return produced
 
     def _made(self, message: object) -> Produced:
@@ -443,20 +446,24 @@ class BatchingProducer:
         else:
             self._closes_at = min(self._closes_at, self._loop.time() + timeout_s)
         self._ends.set()
-        self._queue.some.set()
         self._queue.fail_waiting(self._ended())
         try:
             until = -inf
-            while not self._sender.done() and until < self._gives_up_at:
+            while (tasks := self._running_tasks()) and until < self._gives_up_at:
                 until = self._gives_up_at
-                await asyncio.wait((self._sender,), timeout=until - self._loop.time())
+                _, pending = await asyncio.wait(tasks, timeout=until - self._loop.time())
+                if not pending:  # the sender may have started more batches meanwhile
+                    until = -inf
         finally:
             self._stop(None)
-            tasks = [task for task in (self._sender, *self._in_flight) if not task.done()]
+            tasks = self._running_tasks()
             for task in tasks:
                 task.cancel()
             if tasks:
                 await asyncio.wait(tasks)
+
+    def _running_tasks(self) -> list[asyncio.Task[None]]:
+        return [task for task in (self._sender, *self._in_flight) if task is not None and not task.done()]
 
     @property
     def _gives_up_at(self) -> float:
@@ -476,17 +483,13 @@ class BatchingProducer:
     # --- sending ------------------------------------------------------------------------------------------
 
     async def _send(self) -> None:
-        """Gather batches and publish them, until stopped, or closed and empty."""
+        """Gather batches and publish them, until no message waits."""
         config, queue = self.config, self._queue
-        while not self._stops.is_set():
-            if not queue.messages:
-                if self._ends.is_set():
-                    break
-                self._is_idle = True
-                queue.some.clear()
-                await queue.some.wait()
-                continue
-            self._is_idle = False
+        await asyncio.sleep(0)  # for the other messages of this step: a task factory may start tasks at once
+        while queue.messages:
+            while len(self._in_flight) >= config.max_in_flight:
+                self._batch_done.clear()
+                await self._batch_done.wait()
             if self._lingers and not self._ends.is_set() and len(queue.messages) < config.batch_size:
                 await self._linger()
             await self._publisher.turn()
@@ -500,12 +503,6 @@ class BatchingProducer:
             task = self._loop.create_task(self._publish(batch), name=f"dbgrains batch {batch.key}")
             self._in_flight[task] = batch
             task.add_done_callback(self._batch_ended)
-            while len(self._in_flight) >= config.max_in_flight:
-                self._batch_done.clear()
-                await self._batch_done.wait()
-        while self._in_flight:
-            self._batch_done.clear()
-            await self._batch_done.wait()
 
     async def _linger(self) -> None:
         """Wait for a full batch, but not long."""
@@ -669,11 +666,11 @@ class BatchingProducer:
             log.error("batch failed", topic=self.topic, **failure_fields(error))
 
     def _sender_ended(self, task: asyncio.Task[None]) -> None:
+        if self._sender is task:
+            self._sender = None
         error = asyncio.CancelledError("its task was cancelled") if task.cancelled() else task.exception()
         if error is not None and not self._stops.is_set():
-            # An event loop that ends cancels all its tasks. A producer without messages loses nothing by that.
-            if not task.cancelled() or not self._is_idle or self._queue.messages or self._in_flight:
-                log.error("producer failed", topic=self.topic, **failure_fields(error))
+            log.error("producer failed", topic=self.topic, **failure_fields(error))
             self._stop(error)
 
     def __repr__(self) -> str:

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 from structlog.testing import capture_logs
 
-from dbgrains import Grain
+from dbgrains import Cluster, Grain, Topics
 from dbgrains.actor.message_copy import copied
 from dbgrains.actor.system import ActorSystem
 from dbgrains.config import BatchingProducerConfig, TopicsConfig
@@ -783,26 +783,54 @@ async def test_a_producer_whose_task_was_cancelled_has_stopped_and_says_so():
     await producer.aclose()
 
 
-@pytest.mark.parametrize("is_published", [False, True])
-async def test_a_cancelled_producer_logs_an_error_only_if_it_had_a_message(*, is_published: bool):
+def producer_tasks() -> list[asyncio.Task[Any]]:
+    return [task for task in asyncio.all_tasks() if task.get_name().startswith("dbgrains producer")]
+
+
+async def test_a_cancelled_producer_logs_an_error():
     publishing = Publishing()
     publishing.hold = asyncio.Event()
     producer = producer_to(publishing)
-    message = producer.produce(1)
+    producer.produce(1)
     await until(lambda: publishing.attempts)
-    if is_published:
-        publishing.hold.set()
-        await message
 
-    (task,) = [task for task in asyncio.all_tasks() if task.get_name() == "dbgrains producer news"]
+    (task,) = producer_tasks()
     with capture_logs() as lines:
         task.cancel()
         await until(lambda: producer.is_stopped)
 
-    expected = [] if is_published else ["message of a producer failed", "producer failed"]
-    assert [line["event"] for line in lines] == expected
-    assert (message.exception() is None) == is_published
+    assert [line["event"] for line in lines] == ["message of a producer failed", "producer failed"]
     await producer.aclose()
+
+
+@pytest.mark.parametrize("max_in_flight", [1, 3])
+async def test_a_producer_has_a_task_only_while_it_has_messages(max_in_flight: int):
+    producer = producer_to(Publishing(), batch_size=2, max_in_flight=max_in_flight)
+    assert not producer_tasks()
+
+    for first in (1, 6):
+        assert await asyncio.gather(*map(producer.produce, range(5))) == list(range(first, first + 5))
+        await until(lambda: not producer_tasks())
+
+
+@pytest.mark.parametrize("wait_for", ["accepted", "delivered"])
+async def test_the_producer_of_a_grain_that_has_ended_sends_what_it_has_taken_and_leaves_no_task(wait_for: str):
+    class Till(Grain):
+        async def sell(self) -> None:
+            config = BatchingProducerConfig(batch_size=2, linger_s=0.02, wait_for=wait_for)
+            producer = self.context.cluster.batching_producer("news", config)
+            for number in range(5):
+                producer.produce(number)
+            self.context.deactivate()
+
+    async with Cluster("shop", kinds=[Till], extensions=[Topics()]) as cluster:
+        collector = Collector()
+        await cluster.subscribe("news", collector)
+
+        await cluster.grain(Till, "first").sell()
+
+        await until(lambda: collector.count == 5 and not producer_tasks())
+        assert collector.messages == list(range(5))
 
 
 async def test_a_message_that_cannot_travel_fails_alone():
