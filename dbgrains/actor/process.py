@@ -12,7 +12,7 @@ from typing import Final, TypeAlias
 
 from dbgrains.actor.pid import PID
 from dbgrains.config import EVERY_KIND, Action, Right
-from dbgrains.errors import DbgrainsError, Outcome, RequestTimeoutError
+from dbgrains.errors import ActorFailedError, DbgrainsError, Outcome, RequestTimeoutError
 
 Headers: TypeAlias = Mapping[str, str]
 
@@ -72,8 +72,16 @@ class ReplyTo:
 
     @property
     def is_answered(self) -> bool:
-        """True if the caller has its answer, and no error. Other actors that got the same request still run it."""
+        """True if an actor has run the request, and the caller has its answer or its error.
+
+        Other actors that got the same request still run it.
+        """
         return False
+
+    @property
+    def hides_errors(self) -> bool:
+        """True if the caller may never hear of a `fail`, because the answer of another receiver counts."""
+        return self.is_answered
 
     def refuse_cycle(self, error: Callable[[], DbgrainsError]) -> bool:
         """Called when the receiver is in a turn that waits for this request. Returns whether the request is refused.
@@ -103,6 +111,11 @@ def has_given_up(sender: Sender, deadline: float | None, now: float) -> bool:
         and (sender.abandoned or (deadline is not None and deadline <= now))
         and not sender.is_answered
     )
+
+
+def comes_from_a_turn(error: BaseException) -> bool:
+    """True if `error` is the result of a turn that has run, and so counts as the answer to its request."""
+    return isinstance(error, ActorFailedError) or (isinstance(error, DbgrainsError) and error.outcome is Outcome.RAN)
 
 
 def turn_not_reached(request: str, receiver: str) -> RequestTimeoutError:

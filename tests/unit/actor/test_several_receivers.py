@@ -1,0 +1,100 @@
+"""A request with several receivers: each handles it, or there is a dead letter, unless the caller has given up."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+
+import pytest
+
+from dbgrains.actor.context import Context
+from dbgrains.actor.dead_letter import DeadLetter
+from dbgrains.actor.mailbox import bounded
+from dbgrains.actor.pid import PID
+from dbgrains.actor.props import Props
+from dbgrains.actor.router import Broadcast, group
+from dbgrains.actor.system import ActorSystem
+from dbgrains.errors import ActorFailedError, NoReplyError, RequestTimeoutError
+from tests.unit.actor.conftest import echo, in_virtual_time
+
+
+async def busy_actor(system: ActorSystem, handled: list[str], room: int = 10, overflow: str = "wait") -> PID:
+    """Spawn an actor that is busy for ten seconds, with one message in its mailbox."""
+
+    async def receive(context: Context) -> None:
+        if context.message == "work":
+            await asyncio.sleep(5)
+        elif context.message == "news":
+            handled.append("news")
+
+    pid = system.root.spawn(Props.from_function(receive).with_mailbox(bounded(room, overflow)))
+    for _ in range(2):
+        await asyncio.sleep(0.1)
+        system.root.send(pid, "work")
+    return pid
+
+
+def forwarder(system: ActorSystem, receiver: PID, then: str) -> PID:
+    silent = system.root.spawn(Props.from_function(lambda _: None))
+
+    def receive(context: Context) -> object:
+        if context.message != "news":
+            return None
+        context.forward(receiver)
+        if then == "raises":
+            raise ValueError("told to")
+        if then == "forwards again":
+            context.forward(silent)
+        return "thanks" if then == "answers" else None
+
+    return system.root.spawn(Props.from_function(receive))
+
+
+@pytest.mark.parametrize("room", [1, 10])
+@pytest.mark.parametrize("then", ["answers", "raises", "forwards again"])
+def test_a_forwarded_request_is_handled_however_another_receiver_has_ended_it(then: str, room: int) -> None:
+    async def story(system: ActorSystem) -> None:
+        handled: list[str] = []
+        first = forwarder(system, await busy_actor(system, handled, room), then)
+
+        with suppress(ActorFailedError, NoReplyError):
+            await system.root.request_async(first, "news", timeout=1)
+        await asyncio.sleep(20)
+
+        assert handled == ["news"]
+
+    in_virtual_time(story)
+
+
+def test_a_forwarded_request_whose_caller_has_given_up_is_not_handled() -> None:
+    async def story(system: ActorSystem) -> None:
+        handled: list[str] = []
+        first = forwarder(system, await busy_actor(system, handled), "returns")
+
+        with pytest.raises(RequestTimeoutError):
+            await system.root.request_async(first, "news", timeout=1)
+        await asyncio.sleep(20)
+
+        assert handled == []
+
+    in_virtual_time(story)
+
+
+@pytest.mark.parametrize("overflow", ["wait", "error"])
+@pytest.mark.parametrize("is_first", [False, True])
+def test_a_full_routee_handles_an_answered_broadcast_later_or_makes_a_dead_letter(
+    overflow: str, is_first: bool
+) -> None:
+    async def story(system: ActorSystem) -> None:
+        handled: list[str] = []
+        dead: list[object] = []
+        system.event_stream.subscribe(DeadLetter, lambda letter: dead.append(letter.message))
+        routees = [await busy_actor(system, handled, 1, overflow), system.root.spawn(Props.from_function(echo))]
+        router = system.root.spawn(group(routees if is_first else reversed(routees), Broadcast()))
+
+        assert await system.root.request_async(router, "news", timeout=1) == "news"
+        await asyncio.sleep(20)
+
+        assert (handled, dead) == ((["news"], []) if overflow == "wait" else ([], ["news"]))
+
+    in_virtual_time(story)
