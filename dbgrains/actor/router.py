@@ -153,13 +153,12 @@ class GroupActor:
 class PoolActor(GroupActor):
     """Actor of a pool: also spawns the routees, and stops them."""
 
-    __slots__ = ("_props", "_retiring", "_size")
+    __slots__ = ("_props", "_size")
 
     def __init__(self, cell: RouterCell, props: Props, size: int) -> None:
         super().__init__(cell, ())
         self._props = props
         self._size = size
-        self._retiring = False
 
     def receive(self, context: Context) -> object:
         if isinstance(context.message, RetirePool):
@@ -169,16 +168,16 @@ class PoolActor(GroupActor):
         match context.message:
             case RemoveRoutee(pid) if any(child.id == pid.id for child in context.children):
                 context.poison(pid)
-            case Terminated() if self._retiring:
+            case Started() | Terminated() if self.cell.is_retiring:
                 self._stop_when_alone(context)
         return answer
 
     def first_routees(self, context: Context) -> Iterable[PID]:
         self.cell.routees = Routees()  # a restart has stopped the earlier ones
-        return [context.spawn(self._props) for _ in range(self._size)]
+        return [] if self.cell.is_retiring else [context.spawn(self._props) for _ in range(self._size)]
 
     def _retire(self, context: Context) -> None:
-        self._retiring = True
+        self.cell.is_retiring = True
         self.cell.routees = Routees()
         for child in context.children:
             context.watch(child)  # also one that was removed, and has not ended yet

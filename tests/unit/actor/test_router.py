@@ -443,3 +443,18 @@ async def test_a_pool_that_stops_makes_dead_letters_only_of_what_users_have_sent
     await system.root.send_wait(router, "late")
 
     assert [letter.message for letter in dead] == ["late"]
+
+
+async def test_a_poisoned_pool_stops_also_if_it_is_restarted_meanwhile(
+    system: ActorSystem, log: list[tuple[str, object]]
+) -> None:
+    workers = pool(Props.from_producer(lambda context: SlowWorker(context, log)), 2, RoundRobin())
+    router = system.root.spawn(workers.with_supervisor(OneForOne(lambda _: Directive.ESCALATE)))
+    await system.root.request_async(router, GetRoutees())
+    for message in ("a", "b", "c", "d", "fail"):
+        system.root.send(router, message)
+
+    async with asyncio.timeout(5):
+        await system.root.poison_and_wait(router)
+
+    assert sum(message == repr(Started()) for _, message in log) == 2

@@ -26,7 +26,7 @@ from dbgrains.actor.supervisor import (
     SupervisorStrategy,
 )
 from dbgrains.actor.system import ActorSystem
-from dbgrains.errors import ActorFailedError, ConfigError, NotHereError
+from dbgrains.errors import ActorFailedError, ConfigError, NotHereError, RequestError
 from tests.unit.actor.conftest import Diary, cell_of, in_virtual_time, name_of
 from tests.waiting import until
 
@@ -446,3 +446,48 @@ async def test_a_child_that_fails_during_the_stopping_turn_of_its_parent_goes_on
     await system.root.poison_and_wait(system.root.spawn(Props.from_producer(Buffer)))
 
     assert written == [6, 3, 2]
+
+
+@pytest.mark.parametrize("last_turn", ["Stopping", "Restarting"])
+@pytest.mark.parametrize("fails", ["before", "meanwhile"])
+@pytest.mark.parametrize("decides_itself", [False, True])
+def test_a_parent_that_ends_does_not_wait_for_a_child_that_waits_for_its_decision(
+    last_turn: str, fails: str, decides_itself: bool
+) -> None:
+    errors: list[type[Exception]] = []
+
+    class Asking:
+        async def receive(self, context: Context) -> None:
+            name = name_of(context.message)
+            if name == "Started":
+                self.child = context.spawn(Props.from_producer(lambda: Child(Diary(), "child")))
+            elif name == "end":
+                if fails == "before":
+                    await self.ask(context, "fail")
+                if last_turn == "Restarting":
+                    raise ValueError("told to")
+                context.stop(context.self)
+            elif name == last_turn and NotHereError not in errors:
+                if fails == "meanwhile":
+                    await self.ask(context, "fail")
+                await self.ask(context, "count")
+
+        async def ask(self, context: Context, message: str) -> None:
+            try:
+                await context.request_async(self.child, message)
+            except RequestError as error:
+                errors.append(type(error))
+
+    class Deciding(Asking):
+        def handle_failure(self, supervisor: Supervisor, _: PID, __: ChildStats, reason: Any, message: object) -> None:
+            supervisor.escalate_failure(reason, message)
+
+    async def story(system: ActorSystem) -> None:
+        props = Props.from_producer(Deciding if decides_itself else Asking)
+        parent = system.root.spawn(props.with_supervisor(OneForOne(lambda _: Directive.ESCALATE)))
+        system.root.send(parent, "end")
+        await asyncio.sleep(1)
+
+        assert errors == [ActorFailedError, NotHereError]
+
+    in_virtual_time(story)
