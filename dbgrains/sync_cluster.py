@@ -48,8 +48,9 @@ class ClusterThread:
         """True if no more calls should begin: the cluster leaves, has left or could not join."""
         self._joined: Future[None] = Future()
         self._closing = asyncio.Event()
-        self._calls: set[Future[Any]] = set()
         self._has_left = False
+        self._lock = threading.RLock()
+        """Held to give work to the event loop, and to set `_has_left`. A `__del__` may need it while it is held."""
         self._at_exit: Finalize[None] | None = None
         self._loop: asyncio.AbstractEventLoop
         self._thread: threading.Thread
@@ -89,31 +90,29 @@ class ClusterThread:
     def run(self, work: Coroutine[Any, Any, T]) -> T:
         try:
             self._check_thread()
-            running = asyncio.run_coroutine_threadsafe(work, self._loop)
-        except BaseException as error:
+        except BaseException:
             work.close()
-            if type(error) is RuntimeError:  # the event loop has ended
-                raise self._closed(Outcome.NOT_STARTED) from None
             raise
-        self._calls.add(running)
+        running = self.run_later(work)
+        if running is None:
+            raise self._closed(Outcome.NOT_STARTED)
         try:
-            if self._has_left:
-                running.cancel()  # the event loop may end before it looks at this
             return running.result()
         except CancelledError:
             if self.is_over:
                 raise self._closed() from None
             raise
         finally:
-            self._calls.discard(running)
             running.cancel()  # after Ctrl-C; does nothing to one that is done
 
-    def run_later(self, work: Coroutine[Any, Any, object]) -> None:
-        """Run a coroutine without waiting for it, if the event loop still runs. May be called anywhere."""
-        try:
-            asyncio.run_coroutine_threadsafe(work, self._loop)
-        except RuntimeError:  # the event loop has ended
-            work.close()
+    def run_later(self, work: Coroutine[Any, Any, T]) -> Future[T] | None:
+        """Run a coroutine without waiting for it. None if it is too late for that. May be called anywhere."""
+        if self.process == os.getpid():  # after a fork, a thread that is gone may hold the lock
+            with self._lock:
+                if not self._has_left:
+                    return asyncio.run_coroutine_threadsafe(work, self._loop)
+        work.close()
+        return None
 
     def check_open(self) -> None:
         """Raise ClusterNotRunningError if the event loop ends or has ended: it closes streams that are being read."""
@@ -168,14 +167,14 @@ class ClusterThread:
                 try:
                     runner.run(serve())
                 finally:
-                    self.is_over = self._has_left = True
+                    with self._lock:
+                        self.is_over = self._has_left = True
+                    runner.run(asyncio.sleep(0))  # work that came last becomes tasks, which the runner cancels
         except BaseException as error:
             if self._joined.done():
                 raise
             self._joined.set_exception(error)
         finally:
-            for call in list(self._calls):
-                call.cancel()
             if self._at_exit is not None:
                 self._at_exit.cancel()
 
@@ -370,6 +369,10 @@ def _as_it_is(value: Any) -> Any:
     return value
 
 
+async def _close(stream: Any) -> None:
+    await stream.aclose()
+
+
 class _Items(Iterator[Any]):
     """The items of a stream, for a thread. Once it has failed, so does each further `next`: items may be missing, so it
     must not look like the end."""
@@ -407,6 +410,6 @@ class _Items(Iterator[Any]):
         """End the stream, without waiting for that: Python may remove a half-read one in any thread."""
         if not self._is_over:
             self._is_over = True
-            self._thread.run_later(self._stream.aclose())
+            self._thread.run_later(_close(self._stream))
 
     __del__ = close

@@ -11,6 +11,7 @@ from collections.abc import AsyncIterator, Iterator
 from concurrent.futures import CancelledError, ThreadPoolExecutor
 from contextlib import suppress
 from datetime import timedelta
+from inspect import CORO_CLOSED, getcoroutinestate
 from typing import Any
 
 import pydantic
@@ -504,3 +505,32 @@ def test_a_close_on_its_own_event_loop_is_refused(cluster: SyncCluster):
 
     with pytest.raises(WrongLoopError, match="its own event loop"):
         cluster.run(close())
+
+
+def test_work_that_comes_while_the_event_loop_is_closed_is_refused_and_never_left_unawaited(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    cluster = SyncCluster("shop", kinds=[Counter])
+    thread = cluster._started()
+    has_stopped, may_close = threading.Event(), threading.Event()
+    close = thread._loop.close
+
+    def close_later() -> None:
+        has_stopped.set()
+        may_close.wait(10)
+        close()
+
+    monkeypatch.setattr(thread._loop, "close", close_later)
+    call, cleanup = asyncio.sleep(0), asyncio.sleep(0)
+    with ThreadPoolExecutor(1) as threads:
+        threads.submit(cluster.close)
+        assert has_stopped.wait(10)
+        try:
+            thread.run_later(cleanup)
+            with pytest.raises(ClusterNotRunningError) as refused:
+                thread.run(call)
+        finally:
+            may_close.set()
+
+    assert [getcoroutinestate(work) for work in (call, cleanup)] == [CORO_CLOSED, CORO_CLOSED]
+    assert refused.value.outcome is Outcome.NOT_STARTED
