@@ -68,7 +68,7 @@ START_WITHOUT_TURN_S: Final = 1.0
 LEAST_USED_MAX: Final = 16
 """Activations among which one that owes no answer and is idle is looked for when there are too many."""
 
-WAY_S: Final = 5.0
+TRAVEL_TIME_MAX_S: Final = 5.0
 """Longest time that a call takes to get here. Its deadline seems later by that time, so the call seems newer."""
 
 log = get_logger(__name__)
@@ -418,7 +418,7 @@ def _unsure_since(headers: Headers, deadline: float | None) -> float:
     """The time at which a call was made that may have run before; infinite for other calls."""
     if deadline is not None and UNSURE_HEADER in headers:
         with suppress(ValueError):
-            return deadline - float(headers[UNSURE_HEADER]) - WAY_S
+            return deadline - float(headers[UNSURE_HEADER]) - TRAVEL_TIME_MAX_S
     return inf
 
 

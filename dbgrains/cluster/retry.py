@@ -19,6 +19,8 @@ again.
                                                    queues
     storage away                                   ForgetPlace, avoiding that member: perhaps only that member cannot
                                                    reach it; after two hops: Raise
+    failed to activate or storage away, and        Wait instead of Raise: nobody would get the error. Calls that have
+    a call has no caller                           a caller get it
     any wait that would end after the deadline     Wait for half of the time that is left; Raise when that is
                                                    shorter than the shortest wait
 
@@ -35,6 +37,7 @@ from dataclasses import dataclass
 from typing import Final, TypeAlias
 
 from dbgrains.errors import (
+    ActivationFailedError,
     DbgrainsError,
     MovedError,
     NotHereError,
@@ -76,6 +79,9 @@ class Attempt:
     relays: bool = False
     """True if there is a member that may reach the unreachable ones."""
 
+    has_no_caller: bool = False
+    """True if one of the calls that wait together is a one-way call whose caller has gone on."""
+
 
 @dataclass(frozen=True, slots=True)
 class Follow:
@@ -103,6 +109,8 @@ class Wait:
     """Forget the remembered place, pause, then ask the lookup again and send."""
 
     until: float
+    fails_callers: bool = False
+    """True if only calls without a caller wait. The others get the error now."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,11 +126,12 @@ Step: TypeAlias = Follow | Relay | ForgetPlace | Wait | Raise
 
 def next_step(error: DbgrainsError, attempt: Attempt, *, retry_min_s: float, retry_max_s: float) -> Step:
     """Return the next step after `error`. This ends: no step goes past the deadline, and pauses grow."""
-    if not may_send_again(error, repeatable=attempt.repeatable):
+    if not may_send_again(error, repeatable=attempt.repeatable, has_no_caller=attempt.has_no_caller):
         return Raise(out_of_time=False)
     if attempt.now >= attempt.deadline:
         return Raise(out_of_time=True)
     wait_s = backoff_s(attempt.waits, first_s=retry_min_s, max_s=retry_max_s, jitter=0.5, random=attempt.jitter)
+    fails_callers = attempt.has_no_caller and _is_failed_start(error)
     match error:
         case MovedError() if attempt.hops < HOPS_MAX and error.member_id not in attempt.unreachable:
             return Follow(error.member_id, error.address)
@@ -132,7 +141,7 @@ def next_step(error: DbgrainsError, attempt: Attempt, *, retry_min_s: float, ret
             return ForgetPlace(avoid_place=False)
         case UnreachableError() | StorageUnavailableError() if attempt.hops < 2:
             return ForgetPlace(avoid_place=True)
-        case StorageUnavailableError():
+        case StorageUnavailableError() if not fails_callers:
             return Raise(out_of_time=False)
     if attempt.lease_ends > attempt.now:
         wait_s = min(wait_s, attempt.lease_ends - attempt.now + retry_min_s * (1 + attempt.jitter))
@@ -141,14 +150,20 @@ def next_step(error: DbgrainsError, attempt: Attempt, *, retry_min_s: float, ret
         wait_s = left_s / 2
         if wait_s < retry_min_s:
             return Raise(out_of_time=True)
-    return Wait(attempt.now + wait_s)
+    return Wait(attempt.now + wait_s, fails_callers)
 
 
-def may_send_again(error: DbgrainsError, *, repeatable: bool) -> bool:
+def may_send_again(error: DbgrainsError, *, repeatable: bool, has_no_caller: bool = False) -> bool:
     """True if the request may be sent again, and that has a chance to help."""
+    if has_no_caller and _is_failed_start(error):
+        return True
     if not error.retryable or (isinstance(error, OverloadedError) and not is_temporary_overload(error)):
         return False
     return error.outcome is Outcome.NOT_STARTED or (repeatable and error.outcome is Outcome.MAY_HAVE_RUN)
+
+
+def _is_failed_start(error: DbgrainsError) -> bool:
+    return isinstance(error, ActivationFailedError | StorageUnavailableError) and error.outcome is Outcome.NOT_STARTED
 
 
 def is_temporary_overload(error: DbgrainsError | None) -> bool:

@@ -51,8 +51,11 @@ def at(
     unreachable: tuple[str, ...] = (),
     lease_ends: float = 0.0,
     relays: bool = False,
+    has_no_caller: bool = False,
 ) -> Attempt:
-    return Attempt(now, deadline, waits, hops, repeatable, 0.0, frozenset(unreachable), lease_ends, relays)
+    return Attempt(
+        now, deadline, waits, hops, repeatable, 0.0, frozenset(unreachable), lease_ends, relays, has_no_caller
+    )
 
 
 def step(error, attempt):
@@ -87,6 +90,11 @@ def step(error, attempt):
         (StorageUnavailableError("away"), at(), ForgetPlace(avoid_place=True)),
         (StorageUnavailableError("away"), at(hops=2), Raise(out_of_time=False)),
         (ActivationFailedError("failed"), at(), Raise(out_of_time=False)),
+        (ActivationFailedError("failed"), at(waits=1, has_no_caller=True), Wait(0.04, fails_callers=True)),
+        (StorageUnavailableError("away"), at(has_no_caller=True), ForgetPlace(avoid_place=True)),
+        (StorageUnavailableError("away"), at(hops=2, has_no_caller=True), Wait(0.02, fails_callers=True)),
+        (IdentityRefusedError("no"), at(has_no_caller=True), Raise(out_of_time=False)),
+        (NOT_HERE, at(hops=1, has_no_caller=True), Wait(0.02)),
         (ActorFailedError("raised", type_name="E", text=""), at(repeatable=True), Raise(out_of_time=False)),
         (NoReplyError("none"), at(repeatable=True), Raise(out_of_time=False)),
         (IdentityRefusedError("no"), at(), Raise(out_of_time=False)),
