@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any
 
+import msgspec
 import pytest
 
 from dbgrains import (
@@ -23,6 +24,7 @@ from dbgrains import (
 from dbgrains.config import ClusterConfig, TopicsConfig
 from dbgrains.errors import Outcome, SerializationError
 from dbgrains.pubsub.messages import TOPIC_KIND
+from dbgrains.remote.serializer import EncodedMessage
 from dbgrains.testing.simulation.simulation import Simulation, Stage
 
 
@@ -115,8 +117,9 @@ def test_a_dead_letter_has_a_message_with_its_own_codec_as_it_was_published():
 def test_a_reader_goes_on_behind_a_message_that_it_cannot_decode():
     async def story(sim: Simulation, client: Any) -> None:
         async def read() -> None:
-            wrong: Any = 19.99
-            result = await client.cluster.publisher().publish_batch("kept", [Order(1), Order(wrong), Order(3)])
+            wire, _ = client.cluster.remote.serializers.encode(Order(2))
+            of_another_version = EncodedMessage(wire, msgspec.msgpack.encode({"cents": 19.99}))
+            result = await client.cluster.publisher().publish_batch("kept", [Order(1), of_another_version, Order(3)])
             messages = client.cluster.messages("kept", start="first")
 
             assert (await anext(messages)).value == Order(1)
