@@ -52,16 +52,18 @@ def forwarder(system: ActorSystem, receiver: PID, then: str) -> PID:
 
 @pytest.mark.parametrize("room", [1, 10])
 @pytest.mark.parametrize("then", ["answers", "raises", "forwards again"])
-def test_a_forwarded_request_is_handled_however_another_receiver_has_ended_it(then: str, room: int) -> None:
+def test_a_forwarded_request_that_another_receiver_has_ended_is_handled_or_a_dead_letter(then: str, room: int) -> None:
     async def story(system: ActorSystem) -> None:
         handled: list[str] = []
+        dead: list[object] = []
+        system.event_stream.subscribe(DeadLetter, lambda letter: dead.append(letter.message))
         first = forwarder(system, await busy_actor(system, handled, room), then)
 
         with suppress(ActorFailedError, NoReplyError):
             await system.root.request_async(first, "news", timeout=1)
         await asyncio.sleep(20)
 
-        assert handled == ["news"]
+        assert (handled, dead) == ((["news"], []) if room > 1 else ([], ["news"]))
 
     in_virtual_time(story)
 
@@ -82,9 +84,7 @@ def test_a_forwarded_request_whose_caller_has_given_up_is_not_handled() -> None:
 
 @pytest.mark.parametrize("overflow", ["wait", "error"])
 @pytest.mark.parametrize("is_first", [False, True])
-def test_a_full_routee_handles_an_answered_broadcast_later_or_makes_a_dead_letter(
-    overflow: str, is_first: bool
-) -> None:
+def test_an_answered_broadcast_is_a_dead_letter_for_a_routee_that_stays_full(overflow: str, is_first: bool) -> None:
     async def story(system: ActorSystem) -> None:
         handled: list[str] = []
         dead: list[object] = []
@@ -95,6 +95,6 @@ def test_a_full_routee_handles_an_answered_broadcast_later_or_makes_a_dead_lette
         assert await system.root.request_async(router, "news", timeout=1) == "news"
         await asyncio.sleep(20)
 
-        assert (handled, dead) == ((["news"], []) if overflow == "wait" else ([], ["news"]))
+        assert (handled, dead) == ([], ["news"])
 
     in_virtual_time(story)
