@@ -467,7 +467,7 @@ def test_a_parent_that_ends_does_not_wait_for_a_child_that_waits_for_its_decisio
                 if last_turn == "Restarting":
                     raise ValueError("told to")
                 context.stop(context.self)
-            elif name == last_turn and NotHereError not in errors:
+            elif name == last_turn and len(errors) < 2:
                 if fails == "meanwhile":
                     await self.ask(context, "fail")
                 await self.ask(context, "count")
