@@ -316,7 +316,7 @@ class PendingActivation:
 
     def is_wanted(self, now: float) -> bool:
         """True if a caller still waits. Requests whose caller has given up are refused."""
-        if self.parked:
+        if any(has_given_up(sender, deadline, now) for _, sender, _, deadline in self.parked):
             self.park_first(self.take_wanted(now))
         return bool(self.parked)
 

@@ -344,7 +344,7 @@ class ActivationStopper:
             again = hosted.pending[pending.identity] = PendingActivation(
                 hosted, pending.identity, PendingPhase.ADMITTING
             )
-            again.park_first(pending.take_parked())
+            again.parked, pending.parked = pending.parked, []  # they stay counted for their kind
             activator.starting.admit(again)
 
     def _next_place(self, pending: PendingActivation) -> DbgrainsError | None:
