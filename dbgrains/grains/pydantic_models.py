@@ -21,7 +21,7 @@ import typing
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Any, Final, NamedTuple, Protocol
 
 import msgspec
@@ -120,8 +120,8 @@ def plain_model(
         whole = plain_model(model, dump, with_defaults=True, plainly={WHOLE, *plainly}, base=base)
         return own | {keys[0]: whole[keys[0]] for name, keys, _ in form.fields if name in plainly}
     values, was_set = model.__dict__, model.__pydantic_fields_set__
-    written = _written_fields(model, form, plainly)
     writer = dump.schema_writer(model.__class__)
+    written = _written_fields(model, form, plainly, writer.aliased)
     plain: dict[str, Any] = {}
     not_set, defaults = [], {}
     for name, keys, default in form.fields:
@@ -323,13 +323,16 @@ def _written_by_itself(model: Any) -> Any:
     return model.__pydantic_serializer__.to_python(model, mode="json", by_alias=True, round_trip=True)
 
 
-def _written_fields(model: Any, form: _Form, plainly: Collection[str] = ()) -> dict[str, Any]:
+def _written_fields(model: Any, form: _Form, plainly: Collection[str], aliased: Collection[str] = ()) -> dict[str, Any]:
     if not form.written or form.is_root:
         return {}
     names = form.written.difference(plainly)
-    found: dict[str, Any] = model.__pydantic_serializer__.to_python(
-        model, mode="json", include=names, by_alias=False, round_trip=True, warnings=False
-    )
+    write = partial(model.__pydantic_serializer__.to_python, model, mode="json", round_trip=True, warnings=False)
+    found: dict[str, Any] = write(include=names.difference(aliased), by_alias=False)
+    for name in names.intersection(aliased):
+        key = type(model).model_fields[name].serialization_alias or name
+        if key in (own := write(include={name}, by_alias=True)):
+            found[name] = own[key]
     return found
 
 

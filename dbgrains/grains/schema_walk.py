@@ -126,6 +126,12 @@ class SchemaWriter(_Walk):
         fields = {"root": own["schema"]} if own.get("root_model") else _fields_in(own)
         self.fields: Final = {name: field for name, field in fields.items() if self._has_parts(field)}
         """The fields that `written` may change."""
+        self.aliased: Final = frozenset(
+            name
+            for name, field in self.fields.items()
+            if any(map(_needs_aliases, schemas_in(field, self._named, in_models=False)))
+        )
+        """The fields with a dataclass or TypedDict that is read by its aliases."""
 
     def written(self, name: str, value: Any) -> Any:
         """The value of one of the `fields`, in the form that is sent."""

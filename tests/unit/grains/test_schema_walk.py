@@ -3,6 +3,7 @@
 import dataclasses
 import datetime
 import enum
+import re
 from collections import OrderedDict, deque
 from collections.abc import Sequence
 from typing import Annotated, Any, Generic, Literal, NamedTuple, TypeVar
@@ -166,3 +167,18 @@ def test_what_pydantic_wrote_for_an_older_release_opens_with_bytes_beside_an_enc
 
     assert AnnotationCodec(type(model), is_stored=True).decode(msgspec.msgpack.encode(written)) == model
     assert model_from_json(type(model), msgspec.json.encode(written)) == model
+
+
+def test_a_field_that_only_pydantic_can_write_keeps_the_values_that_have_aliases():
+    @dataclasses.dataclass
+    class Search:
+        pattern: re.Pattern
+        page_size: Annotated[int, Field(alias="pageSize")] = 10
+
+    class Options(TypedDict, total=False):
+        page_size: int
+
+    assert_arrives(model_with(Search, {"pattern": "a+", "pageSize": 50}))
+    assert_arrives(
+        model_with(Json[Options], '{"PAGE_SIZE": 50}', alias_generator=lambda n: n.upper() if "_" in n else n)
+    )
