@@ -130,9 +130,11 @@ def plain_model(
         value = values[name]
         if name not in was_set and not form.is_root:
             if not with_defaults and _is_alike(value, default):
-                if form.takes_defaults and form.can_be_sent(name, default, dump):
+                if not (form.takes_defaults and form.can_be_sent(name, default, dump)):
+                    continue
+                if name not in writer.fields or writer.written(name, value) is value:  # `DEFAULTS` has plain forms
                     defaults[name] = value
-                continue
+                    continue
             not_set.append(name)
         if name in written:
             value = written[name]
@@ -470,7 +472,7 @@ def _restore_defaults(model: Any, defaults: Mapping[str, Any]) -> None:
         if name not in values or name in model.__pydantic_fields_set__ or _is_alike(plain, values[name]):
             continue
         try:
-            default = _reader_of(model.__class__, name)(plain)
+            default = _reader_of(model.__class__, name, "arbitrary_types_allowed")(plain)
         except ValueError:  # defaults need not fit their annotation, and then the receiver's own counts
             continue
         if not _is_alike(default, values[name]):

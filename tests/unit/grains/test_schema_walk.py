@@ -182,3 +182,20 @@ def test_a_field_that_only_pydantic_can_write_keeps_the_values_that_have_aliases
     assert_arrives(
         model_with(Json[Options], '{"PAGE_SIZE": 50}', alias_generator=lambda n: n.upper() if "_" in n else n)
     )
+
+
+@dataclasses.dataclass(frozen=True)
+class Paging:
+    page_size: Annotated[int, Field(alias="pageSize")] = 10
+
+
+@dataclasses.dataclass(frozen=True)
+class Logo:
+    content: Base64Str
+
+
+@pytest.mark.parametrize("default", [Paging(50), Logo("YWJjZA=="), Point(b"abcd")], ids=["alias", "encoded", "Struct"])
+def test_a_default_that_pydantic_would_not_read_in_its_plain_form_arrives_as_it_is(default):
+    config = ConfigDict(arbitrary_types_allowed=True)
+
+    assert_arrives(create_model("Message", part=(type(default), default), __config__=config)())
