@@ -43,7 +43,7 @@ from dbgrains.grains.annotations import (
 from dbgrains.grains.checked_models import Write, best_way, checked_plain, is_checked
 from dbgrains.grains.constraints import UncheckedConstraintError, constraint_check
 from dbgrains.grains.described_types import holds_moments
-from dbgrains.grains.exact_values import exact, has_extensions, read_extension, read_small_extension
+from dbgrains.grains.exact_values import as_shown, exact, has_extensions, hidden, read_extension, read_small_extension
 from dbgrains.grains.open_places import OpenPlaces, Writers
 from dbgrains.grains.pydantic_models import (
     DEFAULTS,
@@ -350,14 +350,22 @@ def _json_fields(message_class: Any, value: Any, plainly: Collection[str] = ()) 
 
 
 @lru_cache(maxsize=2048)
-def _schema_writer(cls: Any, is_json: bool) -> SchemaWriter:
+def _schema_writer(cls: Any, is_json: bool, hides: bool) -> SchemaWriter:
     hook = partial(_json_form, cls)
 
     def json_text(value: Any) -> str:
         plain = msgspec.to_builtins(value, builtin_types=(bytes,), enc_hook=hook)
         return _as_json(_for_json(plain, _BYTES_AS_TEXT[cls.model_config.get("val_json_bytes", "utf8")])).decode()
 
-    return SchemaWriter(cls, partial(msgspec.to_builtins, enc_hook=hook), json_text, is_json=is_json)
+    def hiding_text(value: Any) -> Any:
+        """Two texts if the value has secrets in open places, because web clients could read them in the first."""
+        payload = msgspec.msgpack.encode(exact(value, _hiding_dump))
+        decode = partial(msgspec.msgpack.decode, payload, ext_hook=read_extension)
+        text, shown = json_text(value), as_shown(decode)
+        return text if shown == decode() else hidden(text, json_text(shown), dump)
+
+    json_form = partial(msgspec.to_builtins, enc_hook=hook)
+    return SchemaWriter(cls, json_form, hiding_text if hides else json_text, is_json=is_json)
 
 
 def _key_for_json(key: Any, as_text: Callable[[bytes], str]) -> Any:
@@ -508,13 +516,15 @@ class Dump:
 
     def schema_writer(self, cls: Any) -> SchemaWriter:
         """The writer of the parts that the model `cls` would not read in their plain form."""
-        return _schema_writer(cls, self._is_json)
+        return _schema_writer(cls, self._is_json, self._hides)
 
 
 dump: Final = Dump()
 """Turns arguments that msgspec does not know into plain values; nothing of a model is hidden."""
 
 _json_dump: Final = Dump(is_json=True)
+
+_hiding_dump: Final = Dump(hides=True)
 
 
 def dump_shown(value: Any) -> Any:

@@ -116,7 +116,7 @@ class SchemaWriter(_Walk):
     """
 
     def __init__(
-        self, cls: Any, json_form: Callable[[Any], Any], json_text: Callable[[Any], str], *, is_json: bool
+        self, cls: Any, json_form: Callable[[Any], Any], json_text: Callable[[Any], Any], *, is_json: bool
     ) -> None:
         super().__init__(cls)
         self._json_form = json_form

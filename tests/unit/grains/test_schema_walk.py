@@ -25,6 +25,7 @@ from pydantic import (
 from typing_extensions import TypedDict
 
 from dbgrains.grains.annotation_codec import AnnotationCodec, model_as_json, model_from_json
+from dbgrains.grains.exact_values import as_shown
 
 T = TypeVar("T")
 
@@ -199,3 +200,16 @@ def test_a_default_that_pydantic_would_not_read_in_its_plain_form_arrives_as_it_
     config = ConfigDict(arbitrary_types_allowed=True)
 
     assert_arrives(create_model("Message", part=(type(default), default), __config__=config)())
+
+
+def test_a_secret_in_an_open_place_of_a_json_is_read_by_grains_and_not_by_web_clients():
+    @dataclasses.dataclass
+    class Event:
+        details: Json[dict[str, Any]]
+
+    model = model_with(Event, Event({"login": Login(word="open", note="n")}))
+    codec = AnnotationCodec(type(model), hides=True)
+    payload = codec.pack(model)
+
+    assert codec.decode(payload).part.details == {"login": {"word": "open", "note": "n"}}
+    assert as_shown(codec.decode, payload).part.details == {"login": {"word": "**********"}}
