@@ -45,7 +45,7 @@ from dbgrains.grains.exact_values import exact
 from dbgrains.grains.schema_walk import SchemaReader, SchemaWriter, put
 from dbgrains.grains.stand_ins import is_read_here
 from dbgrains.remote.private_fields import with_dicts_in_order
-from dbgrains.remote.type_parts import fields_schema, holds_ordered_dicts, schemas_in
+from dbgrains.remote.type_parts import field_types, fields_schema, holds_ordered_dicts, schemas_in
 
 NOT_SET: Final = "__pydantic_fields_not_set__"
 """Key of the fields that are sent although they were not set."""
@@ -198,8 +198,15 @@ def models_in(annotation: Any) -> set[Any]:
             if isinstance(one, StandIn):
                 todo += [one.stands_for, getattr(one, "of", None)]
             elif isinstance(one, type):
-                todo += [*fields_of(one).values(), *arguments_of(one)]
+                todo += [*_types_in(one), *arguments_of(one)]
     return {one for one in seen.values() if isinstance(one, type) and is_model(one)}
+
+
+def _types_in(cls: type) -> Collection[Any]:
+    """The types of the `fields_of` a class, and of a TypedDict of `typing_extensions`, which pydantic asks for."""
+    with suppress(NameError, TypeError):
+        return (field_types(cls) if hasattr(cls, "__total__") else fields_of(cls)).values()
+    return ()
 
 
 def wide_models(annotation: Any) -> frozenset[Any]:
@@ -663,7 +670,7 @@ def _may_hide(annotation: Any) -> bool:
     """True if `annotation` has secrets, or classes with fields, of which pydantic may not write all."""
     if hasattr(annotation, "__value__") or hasattr(annotation, "get_secret_value"):  # the first is a type alias
         return True
-    if isinstance(annotation, type) and (is_model(annotation) or fields_of(annotation)):
+    if isinstance(annotation, type) and (is_model(annotation) or _types_in(annotation)):
         return True
     return any(map(_may_hide, typing.get_args(annotation)))
 

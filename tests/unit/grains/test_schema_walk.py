@@ -213,3 +213,19 @@ def test_a_secret_in_an_open_place_of_a_json_is_read_by_grains_and_not_by_web_cl
 
     assert codec.decode(payload).part.details == {"login": {"word": "open", "note": "n"}}
     assert as_shown(codec.decode, payload).part.details == {"login": {"word": "**********"}}
+
+
+def test_a_model_in_a_typed_dict_of_typing_extensions_is_written_for_the_class_that_reads_it():
+    class User(BaseModel, extra="allow"):
+        level: int = 0
+
+    class Admin(User):
+        level: int = 9
+        word: SecretStr
+
+    class Entry(TypedDict):
+        user: User
+
+    codec = AnnotationCodec(Entry, hides=True)
+
+    assert codec.decode(codec.pack({"user": Admin(word="open")}))["user"].model_dump() == {"level": 9}
