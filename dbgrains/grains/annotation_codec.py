@@ -351,18 +351,18 @@ def _json_fields(message_class: Any, value: Any, plainly: Collection[str] = ()) 
 
 @lru_cache(maxsize=2048)
 def _schema_writer(cls: Any, is_json: bool, hides: bool) -> SchemaWriter:
-    hook = partial(_json_form, cls)
+    hook, hiding_dump = partial(_json_form, cls), Dump(cls, hides=True)
 
     def json_text(value: Any) -> str:
         plain = msgspec.to_builtins(value, builtin_types=(bytes,), enc_hook=hook)
         return _as_json(_for_json(plain, _BYTES_AS_TEXT[cls.model_config.get("val_json_bytes", "utf8")])).decode()
 
     def hiding_text(value: Any) -> Any:
-        """Two texts if the value has secrets in open places, because web clients could read them in the first."""
-        payload = msgspec.msgpack.encode(exact(value, _hiding_dump))
-        decode = partial(msgspec.msgpack.decode, payload, ext_hook=read_extension)
-        text, shown = json_text(value), as_shown(decode)
-        return text if shown == decode() else hidden(text, json_text(shown), dump)
+        """Two texts if the value has secrets that web clients could read in the first."""
+        payload = msgspec.msgpack.encode(exact(value, hiding_dump))
+        text = json_text(value)
+        shown = json_text(as_shown(partial(msgspec.msgpack.decode, payload, ext_hook=read_extension)))
+        return text if shown == text else hidden(text, shown, dump)
 
     json_form = partial(msgspec.to_builtins, enc_hook=hook)
     return SchemaWriter(cls, json_form, hiding_text if hides else json_text, is_json=is_json)
@@ -523,8 +523,6 @@ dump: Final = Dump()
 """Turns arguments that msgspec does not know into plain values; nothing of a model is hidden."""
 
 _json_dump: Final = Dump(is_json=True)
-
-_hiding_dump: Final = Dump(hides=True)
 
 
 def dump_shown(value: Any) -> Any:

@@ -3,7 +3,8 @@
 | part | `SchemaWriter` writes | `SchemaReader` gives pydantic |
 |---|---|---|
 | `Base64Bytes`, `Base64Str`, `Json` | the text that pydantic decodes | |
-| a field of a dataclass or TypedDict with an alias | the alias | the alias, where an older release wrote the name |
+| a field of a dataclass or TypedDict with a serializer and a validator | what that writes, if it is read as equal | |
+| such a field with an alias | the alias | the alias, where an older release wrote the name |
 | a Struct, an enum of tuples, a subclass of `str`, ... | in JSON: bytes as base64 | the object, made by msgspec |
 
 All other parts stay as they are, and pydantic reads them. So do values that don't fit: pydantic reports them.
@@ -33,8 +34,12 @@ Keys: TypeAlias = tuple[str | int, ...]
 
 _ANY: Final[Schema] = {"type": "any"}
 
+_NO_FORM: Final = object()
+
 _INNER: Final = ("schema", "lax_schema", "json_schema")
 """Keys under which a schema that only wraps another one has it."""
+
+_READERS: Final = ("function-before", "function-wrap", "function-plain")
 
 _WITH_FIELDS: Final = ("model", "dataclass", "typed-dict")
 
@@ -122,6 +127,7 @@ class SchemaWriter(_Walk):
         self._json_form = json_form
         self._json_text = json_text
         self._is_json = is_json
+        self._own_fields: dict[int, Mapping[str, _OwnForm]] = {}
         own = next((one for one in schemas_in(self._schema) if one["type"] == "model" and one["cls"] is cls), _ANY)
         fields = {"root": own["schema"]} if own.get("root_model") else _fields_in(own)
         self.fields: Final = {name: field for name, field in fields.items() if self._has_parts(field)}
@@ -139,7 +145,10 @@ class SchemaWriter(_Walk):
 
     def _finds_parts(self, schema: Schema) -> bool:
         parts = schemas_in(schema, self._named, in_models=False)
-        return any(_is_encoded(one) or _needs_aliases(one) or (self._is_json and _object_class(one)) for one in parts)
+        return any(
+            _is_encoded(one) or _needs_aliases(one) or _own_forms(one) or (self._is_json and _object_class(one))
+            for one in parts
+        )
 
     def _changed_member(self, members: Sequence[Schema], value: Any) -> Any:
         for member in [one for one in members if one.get("cls") is type(value)][:1] or members:
@@ -160,16 +169,46 @@ class SchemaWriter(_Walk):
             return schema["serialization"]["function"](value) if fits else value
         if (cls := _object_class(schema)) is not None:
             return self._json_form(value) if self._is_json and isinstance(value, cls) else value
+        whole = value
         if schema["type"] == "dataclass" and isinstance(value, schema["cls"]):
             value = {name: getattr(value, name) for name in field_names(value) if hasattr(value, name)}
         elif schema["type"] != "typed-dict" or not isinstance(value, dict):
             return value
         fields, uses_aliases = _fields_in(schema), _needs_aliases(schema)
         plain = {name: item for name, item in value.items() if name not in fields}
+        if (own := self._own_fields.get(id(schema))) is None:
+            own = {name: _OwnForm(self._schema, schema, name) for name in _own_forms(schema)}
+            self._own_fields[id(schema)] = own
         for name in filter(value.__contains__, fields):
+            written = own[name].written(whole, value[name]) if name in own else _NO_FORM
             aliases = _aliases_of(fields[name]) if uses_aliases else []
-            put(plain, min(aliases, key=len, default=(name,)), self._changed(fields[name], value[name]))
+            keys = min(aliases, key=len, default=(name,))
+            put(plain, keys, self._changed(fields[name], value[name]) if written is _NO_FORM else written)
         return plain
+
+
+class _OwnForm:
+    """A field of a dataclass or TypedDict whose validator may expect what its serializer writes."""
+
+    def __init__(self, model: Schema, owner: Schema, name: str) -> None:
+        from pydantic_core import SchemaSerializer, SchemaValidator
+
+        def alone(schema: Schema) -> Any:
+            own = {key: part for key, part in schema.items() if key != "ref"}
+            return {"type": "definitions", "schema": own, "definitions": model.get("definitions", [])}
+
+        self._name = name
+        self._write = SchemaSerializer(alone(owner)).to_python
+        self._read = SchemaValidator(alone(_fields_in(owner)[name]["schema"]), owner.get("config")).validate_python
+
+    def written(self, owner: Any, value: Any) -> Any:
+        """`_NO_FORM` if it would not be read as `value`: the serializer may round or mask, for display."""
+        with suppress(Exception):  # whatever the code of a user's class raises
+            options: Any = {"mode": "json", "by_alias": False, "round_trip": True, "warnings": False}
+            plain = self._write(owner, include={self._name}, **options)[self._name]
+            if self._read(plain, strict=False) == value:
+                return plain
+        return _NO_FORM
 
 
 class SchemaReader(_Walk):
@@ -297,6 +336,26 @@ def _needs_aliases(schema: Schema) -> bool:
     others = {keys[0] for name, field in fields.items() for keys in _aliases_of(field) if keys != (name,)}
     reads_names = config.get("populate_by_name") or config.get("validate_by_name")
     return bool(others & fields.keys() if reads_names else others)
+
+
+def _own_forms(schema: Schema) -> list[str]:
+    """The fields of a dataclass or TypedDict with a serializer of the application, and a validator that reads first."""
+
+    def has_both(field: Schema) -> bool:
+        parts = list(schemas_in(field, in_models=False))
+        readers = [one["function"] for one in parts if one["type"] in _READERS and "function" in one]
+        return any(_is_own(one["function"]) for one in readers if isinstance(one, dict)) and any(
+            _is_own(one.get("serialization", {}).get("function")) for one in parts
+        )
+
+    fields = _fields_in(schema) if schema["type"] in ("dataclass", "typed-dict") else {}
+    return [name for name, field in fields.items() if has_both(field)]
+
+
+def _is_own(function: Any) -> bool:
+    """True for a function of the application, and not of pydantic."""
+    function = getattr(function, "func", function)  # of a `partial`
+    return function is not None and (getattr(function, "__module__", None) or "").partition(".")[0] != "pydantic"
 
 
 def _was_sent_by_names(schema: Schema) -> bool:

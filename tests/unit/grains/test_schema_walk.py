@@ -15,12 +15,16 @@ from pydantic import (
     Base64Bytes,
     Base64Str,
     BaseModel,
+    BeforeValidator,
     ConfigDict,
     Field,
     Json,
+    PlainSerializer,
     RootModel,
     SecretStr,
     create_model,
+    field_serializer,
+    field_validator,
 )
 from typing_extensions import TypedDict
 
@@ -229,3 +233,36 @@ def test_a_model_in_a_typed_dict_of_typing_extensions_is_written_for_the_class_t
     codec = AnnotationCodec(Entry, hides=True)
 
     assert codec.decode(codec.pack({"user": Admin(word="open")}))["user"].model_dump() == {"level": 9}
+
+
+def test_a_field_of_a_dataclass_is_written_by_its_serializer_only_if_that_keeps_its_value():
+    @dataclasses.dataclass
+    class Line:
+        cents: Annotated[int, BeforeValidator(lambda euros: round(euros * 100)), PlainSerializer(lambda n: n / 100)]
+        card: Annotated[str, BeforeValidator(str.strip), PlainSerializer(lambda _: "****")]
+        tags: list[str]
+
+        @field_validator("tags", mode="before")
+        @classmethod
+        def split(cls, text):
+            return text.split(",")
+
+        @field_serializer("tags")
+        def join(self, tags):
+            return ",".join(tags)
+
+    assert_arrives(model_with(list[Line], [{"cents": 1.5, "card": "4711", "tags": "a,b"}]))
+
+
+def test_web_clients_see_no_secret_of_a_subclass_in_a_json_part():
+    class Account(BaseModel, extra="allow"):
+        name: str
+
+    class WithKey(Account):
+        key: SecretStr
+
+    result = model_with(Box[Json[Account]], {"content": '{"name": "ann"}'})
+    result.part.content = WithKey(name="ann", key="open")
+    codec = AnnotationCodec(type(result), hides=True)
+
+    assert as_shown(codec.decode, codec.pack(result)).part.content.model_dump() == {"name": "ann"}
