@@ -78,6 +78,10 @@ class BatchReply(ReplyTo):
             sender.kept()
 
     @property
+    def is_answered(self) -> bool:
+        return all(sender.is_answered for sender in self._waiting)
+
+    @property
     def callers(self) -> Sequence[ReplyTo]:
         """Senders of the requests in the batch."""
         return self._waiting

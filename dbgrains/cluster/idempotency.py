@@ -32,7 +32,7 @@ import msgspec
 from dbgrains.actor.future import Future
 from dbgrains.actor.message_copy import FIXED, copied
 from dbgrains.actor.pid import PID
-from dbgrains.actor.process import Headers, ReplyTo
+from dbgrains.actor.process import Headers, ReplyTo, comes_from_a_turn
 from dbgrains.errors import DbgrainsError, GrainError, NoReplyError, Outcome, OverloadedError, RequestError
 from dbgrains.grains.annotation_codec import dump
 from dbgrains.grains.exact_values import exact
@@ -308,6 +308,10 @@ class _Run(ReplyTo):
             return False
         now = self._book.now()
         return all(sender.abandoned or (deadline is not None and deadline <= now) for sender, deadline in self._waiting)
+
+    @property
+    def is_answered(self) -> bool:
+        return bool(self.ended_at) and (self._error is None or comes_from_a_turn(self._error))
 
     @property
     def waits_until(self) -> float | None:

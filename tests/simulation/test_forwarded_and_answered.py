@@ -1,0 +1,80 @@
+"""A message that is forwarded, and ended by another turn: its receiver handles it, however it has come."""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+
+import pytest
+
+from dbgrains import ClusterConfig, ClusterKind, Context, Props, Started, Topics
+from dbgrains.actor.mailbox import bounded
+from dbgrains.testing.simulation.simulation import Simulation, Stage
+
+NUMBERS = list(range(20))
+
+
+class Front:
+    """Forwards each number to a slow child. Then it answers, or forwards the number to a fast child as well."""
+
+    def __init__(self, handled: list[int], room: int, then: str) -> None:
+        self.handled, self.room, self.then = handled, room, then
+
+    async def receive(self, context: Context) -> object:
+        if isinstance(context.message, Started):
+            self.slow = context.spawn(Props.from_function(self.work).with_mailbox(bounded(self.room, "wait")))
+            self.fast = context.spawn(Props.from_function(lambda _: None))
+        elif isinstance(context.message, int):
+            await asyncio.sleep(0.001)
+            context.forward(self.slow)
+            if self.then == "answers":
+                return "thanks"
+            context.forward(self.fast)
+        return None
+
+    async def work(self, context: Context) -> None:
+        if isinstance(context.message, int):
+            await asyncio.sleep(2)
+            self.handled.append(context.message)
+
+
+@pytest.mark.parametrize("room", [2, 100])
+@pytest.mark.parametrize("then", ["answers", "forwards again"])
+def test_a_message_of_a_topic_is_handled_by_each_actor_that_its_subscriber_forwards_it_to(then: str, room: int) -> None:
+    handled: list[int] = []
+
+    async def story(sim: Simulation) -> None:
+        await sim.open_database()
+        member = await sim.add_member("a")
+
+        async def publish() -> None:
+            front = member.cluster.system.root.spawn(Props.from_producer(partial(Front, handled, room, then)))
+            await member.cluster.subscribe("numbers", front)
+            await member.cluster.publisher().publish_batch("numbers", NUMBERS)
+
+        await member.process.run(publish())
+        await sim.sleep(45)
+
+    Simulation(Stage(config=ClusterConfig(), extensions=lambda _: [Topics()])).run(story)
+
+    assert handled == NUMBERS
+
+
+def test_an_answered_request_with_an_idempotency_key_waits_for_room_beyond_its_deadline() -> None:
+    handled: list[int] = []
+    kind = ClusterKind("front", Props.from_producer(partial(Front, handled, 2, "answers")))
+
+    async def story(sim: Simulation) -> None:
+        await sim.open_database()
+        member = await sim.add_member("a")
+
+        async def ask() -> None:
+            for number in NUMBERS:
+                await member.cluster.request("x", "front", number, idempotency_key=str(number))
+
+        await member.process.run(ask())
+        await sim.sleep(45)
+
+    Simulation(Stage(kinds=lambda _: [kind], config=ClusterConfig())).run(story)
+
+    assert handled == NUMBERS
