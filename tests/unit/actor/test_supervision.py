@@ -491,3 +491,29 @@ def test_a_parent_that_ends_does_not_wait_for_a_child_that_waits_for_its_decisio
         assert errors == [ActorFailedError, NotHereError]
 
     in_virtual_time(story)
+
+
+def test_a_child_that_a_restarted_parent_spawns_in_its_constructor_can_escalate() -> None:
+    failures = [OSError("not yet"), OSError("not yet")]
+
+    def child(context: Context) -> str:
+        if failures and name_of(context.message) == "Started":
+            raise failures.pop()
+        return "here"
+
+    class Parent:
+        def __init__(self, context: Context) -> None:
+            self.child = context.spawn(Props.from_function(child))
+
+        def receive(self, context: Context) -> None:
+            if context.message == "ask":
+                context.forward(self.child)
+
+    async def story(system: ActorSystem) -> None:
+        props = Props.from_producer(lambda context: Parent(context))
+        parent = system.root.spawn(props.with_supervisor(OneForOne(lambda _: Directive.ESCALATE)))
+        await asyncio.sleep(5)
+
+        assert await system.root.request_async(parent, "ask") == "here"
+
+    in_virtual_time(story)
