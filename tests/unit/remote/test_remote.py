@@ -15,6 +15,7 @@ from dbgrains.actor.gate import Gate
 from dbgrains.actor.pid import PID
 from dbgrains.actor.process import Headers, Process, ReplyTo, Sender
 from dbgrains.actor.props import Props
+from dbgrains.actor.router import Broadcast, group
 from dbgrains.actor.system import ActorSystem
 from dbgrains.config import RemoteConfig
 from dbgrains.errors import (
@@ -974,3 +975,25 @@ async def test_what_others_connect_to_can_be_told_apart_from_what_is_bound(peers
 
     assert a.address == "a.example:99"
     assert a.echo() == PID("a.example:99", "echo", a.id)
+
+
+@pytest.mark.parametrize("by", ["broadcast", "forward"])
+async def test_an_answered_request_that_another_process_refuses_is_a_dead_letter(peers: Peers, by: str):
+    a, b = await peers.start("a"), await peers.start("b")
+    far, held = b.pid("far"), Held()
+    b.system.registry.add("far", held)
+    dead: list[DeadLetter] = []
+    a.system.event_stream.subscribe(DeadLetter, dead.append)
+
+    def forward(context: ActorCell) -> object:
+        if context.message == "news":
+            context.forward(far)
+        return context.message
+
+    props = group([a.echo(), far], Broadcast()) if by == "broadcast" else Props.from_function(forward)
+    assert await a.system.root.request_async(a.system.root.spawn(props), "news") == "news"
+    await until(lambda: held.requests)
+    held.requests[0][1].fail(OverloadedError("the mailbox is full"))
+
+    await until(lambda: dead)
+    assert [(letter.target, letter.message) for letter in dead] == [(far, "news")]
