@@ -19,10 +19,12 @@ from dbgrains.actor.actor_cell import start_cell
 from dbgrains.actor.mailbox import Mailbox
 from dbgrains.actor.messages import Lifecycle, Started, Stopped, Stopping, Terminated
 from dbgrains.actor.pid import PID
+from dbgrains.actor.process import Headers, Sender
 from dbgrains.actor.props import Props, SpawnCall
 from dbgrains.actor.router_cell import CatchUp, RetirePool, RouterCell, RouterManagement
 from dbgrains.actor.routing import Broadcast, ConsistentHash, RandomChoice, RoundRobin, Routees, Strategy
 from dbgrains.config import check_count
+from dbgrains.errors import MessageError
 
 if TYPE_CHECKING:
     from dbgrains.actor.context import Context
@@ -131,7 +133,7 @@ class GroupActor:
             case GetRoutees() | CatchUp():
                 return self.listed()
             case BroadcastMessage(message):
-                cell.broadcast(message, cell.kept_sender, context.headers, None)
+                self._pass_on(cell.broadcast, message)
             case Terminated(pid):
                 cell.remove_routee(pid)
             case Stopping() | Stopped():
@@ -139,8 +141,17 @@ class GroupActor:
             case Lifecycle():
                 pass
             case message:  # posted before the router had started
-                cell.route(message, cell.kept_sender, context.headers, None)
+                self._pass_on(cell.route, message)
         return None
+
+    def _pass_on(self, post: Callable[[object, Sender, Headers, None], None], message: object) -> None:
+        """Post a message in a turn. One that can't travel is a dead letter: that is no failure of the router."""
+        cell = self.cell
+        sender, headers = cell.kept_sender, cell.headers
+        try:
+            post(message, sender, headers, None)
+        except MessageError as error:
+            cell.system.dead_letters.add(cell.self, message, sender, headers, error)
 
     def listed(self) -> RouteeList:
         return RouteeList(self.cell.routees.pids)

@@ -15,7 +15,7 @@ from dbgrains.actor.gate import Gate
 from dbgrains.actor.pid import PID
 from dbgrains.actor.process import Headers, Process, ReplyTo, Sender
 from dbgrains.actor.props import Props
-from dbgrains.actor.router import Broadcast, group
+from dbgrains.actor.router import Broadcast, BroadcastMessage, group
 from dbgrains.actor.system import ActorSystem
 from dbgrains.config import RemoteConfig
 from dbgrains.errors import (
@@ -997,3 +997,15 @@ async def test_an_answered_request_that_another_process_refuses_is_a_dead_letter
 
     await until(lambda: dead)
     assert [(letter.target, letter.message) for letter in dead] == [(far, "news")]
+
+
+async def test_a_router_goes_on_after_broadcasts_that_cannot_travel(peers: Peers):
+    a, b = await peers.start("a"), await peers.start("b")
+    far, got = b.recorder()
+    router = a.system.root.spawn(group([far], Broadcast()))
+
+    for message in [*(object() for _ in range(20)), "news"]:
+        a.system.root.send(router, BroadcastMessage(message))
+
+    await until(lambda: "news" in got)
+    assert a.system.dead_letters.count == 20
