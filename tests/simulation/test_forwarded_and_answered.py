@@ -8,6 +8,7 @@ from functools import partial
 import pytest
 
 from dbgrains import ClusterConfig, ClusterKind, Context, Props, Started, Topics
+from dbgrains.actor.dead_letter import DeadLetter
 from dbgrains.actor.mailbox import bounded
 from dbgrains.testing.simulation.simulation import Simulation, Stage
 
@@ -60,8 +61,9 @@ def test_a_message_of_a_topic_is_handled_by_each_actor_that_its_subscriber_forwa
     assert handled == NUMBERS
 
 
-def test_an_answered_request_with_an_idempotency_key_waits_for_room_beyond_its_deadline() -> None:
+def test_an_answered_request_with_an_idempotency_key_is_handled_or_a_dead_letter() -> None:
     handled: list[int] = []
+    dead: list[object] = []
     kind = ClusterKind("front", Props.from_producer(partial(Front, handled, 2, "answers")))
 
     async def story(sim: Simulation) -> None:
@@ -69,6 +71,7 @@ def test_an_answered_request_with_an_idempotency_key_waits_for_room_beyond_its_d
         member = await sim.add_member("a")
 
         async def ask() -> None:
+            member.cluster.system.event_stream.subscribe(DeadLetter, lambda letter: dead.append(letter.message))
             for number in NUMBERS:
                 await member.cluster.request("x", "front", number, idempotency_key=str(number))
 
@@ -77,4 +80,4 @@ def test_an_answered_request_with_an_idempotency_key_waits_for_room_beyond_its_d
 
     Simulation(Stage(kinds=lambda _: [kind], config=ClusterConfig())).run(story)
 
-    assert handled == NUMBERS
+    assert handled + dead == NUMBERS

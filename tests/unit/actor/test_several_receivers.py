@@ -14,7 +14,7 @@ from dbgrains.actor.pid import PID
 from dbgrains.actor.props import Props
 from dbgrains.actor.router import Broadcast, group
 from dbgrains.actor.system import ActorSystem
-from dbgrains.errors import ActorFailedError, NoReplyError, RequestTimeoutError
+from dbgrains.errors import ActorFailedError, NoReplyError, Outcome, RequestError, RequestTimeoutError
 from tests.unit.actor.conftest import echo, in_virtual_time
 
 
@@ -96,5 +96,24 @@ def test_an_answered_broadcast_is_a_dead_letter_for_a_routee_that_stays_full(ove
         await asyncio.sleep(20)
 
         assert (handled, dead) == ([], ["news"])
+
+    in_virtual_time(story)
+
+
+@pytest.mark.parametrize("overflow", ["wait", "error"])
+def test_a_request_that_one_of_two_receivers_refuses_is_not_said_to_be_unstarted(overflow: str) -> None:
+    async def story(system: ActorSystem) -> None:
+        handled: list[str] = []
+        receivers = [await busy_actor(system, handled, 1, overflow), await busy_actor(system, handled)]
+
+        def receive(context: Context) -> None:
+            for receiver in receivers if context.message == "news" else ():
+                context.forward(receiver)
+
+        with pytest.raises(RequestError) as failed:
+            await system.root.request_async(system.root.spawn(Props.from_function(receive)), "news", timeout=1)
+        await asyncio.sleep(20)
+
+        assert (failed.value.outcome, handled) == (Outcome.RAN, ["news"])
 
     in_virtual_time(story)
