@@ -19,7 +19,7 @@ again.
                                                    queues
     storage away                                   ForgetPlace, avoiding that member: perhaps only that member cannot
                                                    reach it; after two hops: Raise
-    failed to activate or storage away, and        Wait instead of Raise: nobody would get the error. Calls that have
+    failed to activate or storage away, and        Wait instead of Raise, since the error would be lost. Calls with
     a call has no caller                           a caller get it
     any wait that would end after the deadline     Wait for half of the time that is left; Raise when that is
                                                    shorter than the shortest wait

@@ -10,11 +10,13 @@ from dataclasses import dataclass
 from datetime import timedelta
 
 import httpx
+import msgspec
 import pytest
 
 from dbgrains import AccessPolicy, Cluster, ClusterConfig, Grain, Topics
 from dbgrains.asgi import gateway
 from dbgrains.errors import ConfigError
+from dbgrains.remote.serializer import EncodedMessage
 from dbgrains.testing.cluster_fixture import cluster_of
 from tests.unit.asgi.test_gateway import a_server
 
@@ -78,7 +80,9 @@ async def test_a_page_goes_on_behind_a_message_that_the_server_cannot_decode():
         cluster_of(1, extensions=lambda: [Topics(keep=keep)], messages=[Said], client=True) as cluster,
         a_server(gateway(cluster.client, topics=["room/*"])) as url,
     ):
-        await cluster.client.publisher().publish_batch("room/7", [Said(7), Said("hello")])
+        wire, _ = cluster.client.remote.serializers.encode(Said(""))
+        of_another_version = EncodedMessage(wire, msgspec.msgpack.encode({"text": 7}))
+        await cluster.client.publisher().publish_batch("room/7", [of_another_version, Said("hello")])
 
         assert [text for _, text in await events(f"{url}/topics/room/7?after=first", 2)] == [None, "hello"]
 
