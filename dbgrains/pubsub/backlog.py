@@ -17,11 +17,12 @@ from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 from dbgrains.actor.process import CHAIN_HEADER
 from dbgrains.actor.waiting_line import FullQueue, WaitingLine
-from dbgrains.errors import DbgrainsError, FencedError, NotHereError, Outcome, RequestCancelledError
+from dbgrains.errors import DbgrainsError, FencedError, NotHereError, Outcome, RequestCancelledError, RequestError
 from dbgrains.grains.one_way import TOLD_BY_HEADER
 from dbgrains.logger import get_logger
 from dbgrains.pubsub.messages import (
     FAILURES_MAX,
+    ONLY_ASKS_HEADER,
     DeliveryFailure,
     Published,
     SubscriberFailing,
@@ -64,6 +65,17 @@ class HeldPublish(NamedTuple):
             return False
         self.sender.fail(RequestCancelledError("its publisher gave up before there was room; nothing was published"))
         return True
+
+
+def refuse_unknown(topic: str, sender: ReplyTo | None) -> None:
+    """Answer a publish that only asks for the result of an earlier one, which the topic doesn't know."""
+    if sender is not None:
+        sender.knows_key()  # or this answer would be repeated to a publisher that decides to publish again
+        text = (
+            f"topic {topic!r} doesn't know this batch: it has moved, or has forgotten the key "
+            "(ClusterConfig.idempotency_ttl_s). The batch may have been published; it was not published again"
+        )
+        sender.fail(RequestError(text, outcome=Outcome.MAY_HAVE_RUN))
 
 
 class Failing(Protocol):
@@ -189,6 +201,9 @@ class Backlog(FailureReports):
 
         While the backlog is full, publishers wait in line, until their deadline `until`.
         """
+        if ONLY_ASKS_HEADER in headers:  # the activation answers by itself for keys that it knows
+            refuse_unknown(self.topic, sender)
+            return None
         call_chain = headers.get(CHAIN_HEADER)
         if not self._publishers and not self._is_full:
             return self._accept(publish, sender, call_chain)

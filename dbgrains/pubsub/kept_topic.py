@@ -40,13 +40,14 @@ from dbgrains.errors import (
     StorageUnavailableError,
 )
 from dbgrains.grains.idempotency_key import IDEMPOTENCY_HEADER
-from dbgrains.pubsub.backlog import FailureReports, HeldPublish, PublishedBatch
+from dbgrains.pubsub.backlog import FailureReports, HeldPublish, PublishedBatch, refuse_unknown
 from dbgrains.pubsub.codec import read_stored, read_stored_keys, stored
 from dbgrains.pubsub.fan_out import DRAIN_POLL_S, REPORT_GRACE_S, DeliveryReply
 from dbgrains.pubsub.losses import EndNotices
 from dbgrains.pubsub.message_log import Changed, LogSummary, StoredBatch
 from dbgrains.pubsub.messages import (
     FIRST,
+    ONLY_ASKS_HEADER,
     Content,
     Deliver,
     DeliveryReport,
@@ -280,7 +281,9 @@ class KeptTopic:
                     self._answer(held, first, count, is_repeated=True)
                     self._find_cycles(held.call_chain)
                 return None
-        if self._line or self._is_full:
+        if ONLY_ASKS_HEADER in headers:
+            refuse_unknown(self.topic, sender)
+        elif self._line or self._is_full:
             self._line.add(held, until=until, size=publish.content.size_bytes)
         else:
             self._take(held)

@@ -168,6 +168,10 @@ EPOCH_HEADER: Final = "dbgrains-topic-epoch"
 FORMER_HEADER: Final = "dbgrains-topic-former-member"
 """With a subscription: the member id under which the actor was subscribed before its process joined again."""
 
+ONLY_ASKS_HEADER: Final = "dbgrains-topic-only-asks"
+"""With a publish: it asks for the result of an earlier one with its key. A topic that doesn't know the key takes
+nothing."""
+
 FIRST: Final = "first"
 """The start of a reader that wants all that a topic has kept."""
 

@@ -516,6 +516,7 @@ class BatchingProducer:
     async def _publish(self, batch: ProducerBatch) -> None:
         """Publish one batch, as often as the error handler wants."""
         retries = 0
+        only_asks = False  # the topic may have forgotten the key, so only the handler may have it published again
         until = self._loop.time() + self._slow_timeout_s
         holds_close_until = inf  # a handler may retry for ever, and a close must end
         self._publishing.add(batch)
@@ -525,11 +526,12 @@ class BatchingProducer:
                 # None is left if the process has stood still in a pause.
                 timeout_s = left_s if 0 < left_s < self._timeout_s else self._timeout_s
                 try:
-                    result = await self._publish_once(batch, timeout_s)
+                    result = await self._publish_once(batch, timeout_s, only_asks=only_asks)
                 except Exception as error:  # noqa: BLE001  every error is the handler's to decide on
                     batch.not_published(error)
                     pause_s = self._backpressure_s(error, until)
                     if pause_s is not None:
+                        only_asks = only_asks or not isinstance(error, TopicOverloadedError)
                         holds_close_until = min(holds_close_until, until)
                         if self._loop.time() < holds_close_until:
                             self._note_progress()
@@ -539,6 +541,7 @@ class BatchingProducer:
                         if pause_s is None:
                             return
                         retries += 1
+                        only_asks = False
                         await self._pause(pause_s)
                         until = self._loop.time() + self._slow_timeout_s
                     batch.forget_cancelled()
@@ -553,7 +556,7 @@ class BatchingProducer:
             self._publishing.remove(batch)
         batch.fail(self._ended(batch))
 
-    async def _publish_once(self, batch: ProducerBatch, timeout_s: float) -> PublishResult:
+    async def _publish_once(self, batch: ProducerBatch, timeout_s: float, *, only_asks: bool) -> PublishResult:
         publisher = self._publisher
         items = batch.items
         content = publisher.content(
@@ -571,6 +574,7 @@ class BatchingProducer:
             "delivered" if self._waits_for_deliveries else "accepted",
             timeout_s,
             batch.key,
+            only_asks=only_asks,
         )
         if result.failed:
             first = result.failures[0]

@@ -26,7 +26,7 @@ from dbgrains.errors import (
 )
 from dbgrains.grains.idempotency_key import with_key
 from dbgrains.logger import get_logger
-from dbgrains.pubsub.messages import TOPIC_KIND, Content, Payload, Publish, Published, PublishResult
+from dbgrains.pubsub.messages import ONLY_ASKS_HEADER, TOPIC_KIND, Content, Payload, Publish, Published, PublishResult
 from dbgrains.pubsub.rules import longest_s
 from dbgrains.remote.serializer import UnreadableMessageError
 from dbgrains.sansio.identity import check_topic
@@ -257,9 +257,10 @@ class Publisher:
         idempotency_key: str | None,
         *,
         directly: bool = False,
+        only_asks: bool = False,
     ) -> PublishResult:
         """Let the topic take a batch. `directly`: it comes from no producer, which has to wait for the answer, and may
-        publish a part of the batch again with the same key."""
+        publish a part of the batch again with the same key. `only_asks`: see `ONLY_ASKS_HEADER`."""
         wait_delivered = wait_for == "delivered"
         if timeout is not None:
             timeout = check_positive("timeout", timeout, maximum=REQUEST_TIMEOUT_S_MAX)
@@ -270,6 +271,8 @@ class Publisher:
             request = getattr(self._requests, "tell" if directly else "request_apart", request)
         if directly and idempotency_key is not None and (digest := digest_of(content.messages(self.serializers))):
             headers = with_header(headers, DIGEST_HEADER, digest)
+        if only_asks:
+            headers = with_header(headers, ONLY_ASKS_HEADER, "1")
         try:
             message = Publish(content, wait_delivered)
             answer: Published | None = await request(topic, TOPIC_KIND, message, timeout, headers)

@@ -173,6 +173,48 @@ def test_a_producer_that_waits_for_deliveries_gives_up_in_the_end(
 
 
 @pytest.mark.parametrize("topic", ["news", "kept"])
+@pytest.mark.parametrize("retries", [False, True], ids=["fails", "retries"])
+def test_only_its_error_handler_lets_a_producer_publish_a_batch_again_that_the_topic_has_forgotten(
+    seed: int, topic: str, *, retries: bool
+):
+    got: list[int] = []
+    outcomes: list[Outcome] = []
+
+    async def handler(context: Any) -> None:
+        await asyncio.sleep(1)
+        got.append(context.message)
+
+    def decide(_: int, error: Any, __: object) -> PublishingErrorDecision:
+        outcomes.append(error.outcome)
+        return (
+            PublishingErrorDecision.RETRY_BATCH_IMMEDIATELY if retries else PublishingErrorDecision.FAIL_BATCH_AND_STOP
+        )
+
+    async def produce(cluster: Any) -> None:
+        async with cluster.batching_producer(topic, replace(DELIVERED, on_error=decide)) as producer:
+            for number in range(10):
+                producer.produce(number)
+
+    async def story(simulation: Simulation) -> None:
+        await simulation.open_database()
+        member, client = await simulation.add_member("a"), await simulation.add_client("c")
+        await member.process.run(member.cluster.subscribe(topic, handler))
+        producing = client.spawn(produce(client.cluster))
+        await simulation.until(lambda: len(got) == 8)
+        client.process.pause(20)
+        await simulation.until(producing.done, 60)
+
+    topics = TopicsConfig(deliveries_max=1, subscriber_timeout_s=2.0)
+    stage = Stage(
+        config=ClusterConfig(idempotency_ttl_s=10.0),
+        extensions=lambda _: [Topics(config=topics, keep={"kept": timedelta(days=1)})],
+    )
+    Simulation(stage, seed=seed).run(story)
+
+    assert (got, outcomes) == (list(range(10)) * (1 + retries), [Outcome.MAY_HAVE_RUN])
+
+
+@pytest.mark.parametrize("topic", ["news", "kept"])
 def test_a_grain_that_ends_while_it_is_behind_gets_the_rest_in_its_next_life(seed: int, topic: str):
     got: list[int] = []
 

@@ -79,7 +79,7 @@ class Publishing:
         return Content(messages, None)
 
     async def send(
-        self, topic: str, content: Content, refused: Any, wait_for: str, timeout: float, key: str
+        self, topic: str, content: Content, refused: Any, wait_for: str, timeout: float, key: str, only_asks: bool
     ) -> PublishResult:
         self.attempts.append(list(content.messages(None)))
         self.keys.append(key)
@@ -316,9 +316,9 @@ async def test_an_attempt_after_a_standstill_has_time(publishing: Publishing, mo
     now, send = loop.time, publishing.send
     publishing.errors = [TopicOverloadedError("full", retry_after_s=0.01)]
 
-    async def note_and_send(*arguments: Any) -> PublishResult:
+    async def note_and_send(*arguments: Any, **named: Any) -> PublishResult:
         timeouts.append(arguments[4])
-        return await send(*arguments)
+        return await send(*arguments, **named)
 
     async def stand_still(_: float) -> None:
         monkeypatch.setattr(loop, "time", lambda: now() + 6.0)
@@ -561,7 +561,7 @@ async def test_a_grain_may_use_a_producer_until_its_last_turn_on_a_member_that_l
 
 
 async def test_a_batch_that_is_retried_for_ever_ends_with_the_cluster(monkeypatch: pytest.MonkeyPatch):
-    async def broken(*_: object) -> PublishResult:
+    async def broken(*_: object, **__: object) -> PublishResult:
         raise UnreachableError("nobody there")
 
     monkeypatch.setattr(Publisher, "send", broken)
