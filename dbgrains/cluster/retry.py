@@ -51,6 +51,9 @@ from dbgrains.sansio.limits import backoff_s
 HOPS_MAX: Final = 4
 """Steps in a row without a pause. Two are usual (a stale place, then a redirect)."""
 
+NEXT_START_MAX_S: Final = 0.25
+"""Longest pause after a failed start for calls without a caller. With longer ones more of them run out of time."""
+
 
 @dataclass(frozen=True, slots=True)
 class Attempt:
@@ -132,6 +135,8 @@ def next_step(error: DbgrainsError, attempt: Attempt, *, retry_min_s: float, ret
         return Raise(out_of_time=True)
     wait_s = backoff_s(attempt.waits, first_s=retry_min_s, max_s=retry_max_s, jitter=0.5, random=attempt.jitter)
     fails_callers = attempt.has_no_caller and _is_failed_start(error)
+    if fails_callers:
+        wait_s = min(wait_s, NEXT_START_MAX_S)
     match error:
         case MovedError() if attempt.hops < HOPS_MAX and error.member_id not in attempt.unreachable:
             return Follow(error.member_id, error.address)

@@ -91,6 +91,7 @@ def step(error, attempt):
         (StorageUnavailableError("away"), at(hops=2), Raise(out_of_time=False)),
         (ActivationFailedError("failed"), at(), Raise(out_of_time=False)),
         (ActivationFailedError("failed"), at(waits=1, has_no_caller=True), Wait(0.04, fails_callers=True)),
+        (ActivationFailedError("failed"), at(waits=9, has_no_caller=True), Wait(0.25, fails_callers=True)),
         (StorageUnavailableError("away"), at(has_no_caller=True), ForgetPlace(avoid_place=True)),
         (StorageUnavailableError("away"), at(hops=2, has_no_caller=True), Wait(0.02, fails_callers=True)),
         (IdentityRefusedError("no"), at(has_no_caller=True), Raise(out_of_time=False)),
