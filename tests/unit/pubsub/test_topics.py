@@ -660,11 +660,16 @@ async def test_who_waits_for_deliveries_hears_what_fails_after_a_subscriber_in_a
     publishing: list[asyncio.Task[Any]] = []
     began, go = asyncio.Event(), asyncio.Event()
 
+    def is_handed_out() -> bool:
+        """A busy process hands a message to its subscribers in several steps, and looks for cycles after the last."""
+        return any(not one.is_new for one in cluster.pubsub._runtime.delivery._unreported.values())
+
     class Speaker(Grain):
         async def speak(self) -> None:
             publisher = self.context.cluster.publisher()
             publishing.append(asyncio.create_task(publisher.publish("news", 1, wait_for="delivered")))
             await began.wait()
+            await until(is_handed_out)
 
         async def on_receive(self, message: Any) -> None:
             pass
