@@ -117,3 +117,18 @@ def test_a_request_that_one_of_two_receivers_refuses_is_not_said_to_be_unstarted
         assert (failed.value.outcome, handled) == (Outcome.RAN, ["news"])
 
     in_virtual_time(story)
+
+
+def test_a_request_is_answered_after_thousands_of_forwards() -> None:
+    async def story(system: ActorSystem) -> None:
+        hops = iter(range(5_000, -1, -1))
+
+        def receive(context: Context) -> None:
+            if context.message == "go" and next(hops):
+                context.forward(context.self)
+            else:
+                context.respond("done")
+
+        assert await system.root.request_async(system.root.spawn(Props.from_function(receive)), "go") == "done"
+
+    in_virtual_time(story)
