@@ -464,9 +464,6 @@ class MessageError(RequestError):
 class UnknownMessageTypeError(MessageError):
     """The type has no serializer (sending), or the type name is not registered here (receiving)."""
 
-    encoded: Any = None
-    """The message as received, for a process that only passes it on."""
-
 
 class SerializationError(MessageError):
     """A serializer refused the value, or the bytes are not a value of the named type."""

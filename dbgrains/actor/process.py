@@ -130,6 +130,9 @@ class Process:
 
     __slots__ = ()
 
+    takes_encoded = False
+    """True if requests of other processes are posted to it as they were received, because it only passes them on."""
+
     def post_user(
         self,
         message: object,

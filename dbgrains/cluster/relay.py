@@ -65,7 +65,7 @@ class _Relay(Process):
     __slots__ = ("_find_member", "_member_id", "_remote", "_target")
 
     takes_encoded = True
-    """Messages of unknown types are posted to it as they were received."""
+    """The class of a message may be unknown here, or of another version."""
 
     def __init__(
         self, find_member: Callable[[str], Member | None], remote: Remote, member_id: str, target: str

@@ -17,7 +17,7 @@ from typing import Any, Final
 
 import msgspec
 
-from dbgrains.remote.frame import Received
+from dbgrains.remote.frame import Received, TypeDecoder
 from dbgrains.remote.large_values import decode_in_parts
 from dbgrains.remote.serializer import Decode
 
@@ -44,6 +44,8 @@ async def decode_large(received: Received) -> None:
 async def _decoded(decode: Decode, payload: bytes) -> Decode:
     if len(payload) < LARGE_BYTES:
         return decode
+    if isinstance(decode, TypeDecoder):
+        return TypeDecoder(decode.wire, await _decoded(decode.decode, payload))
     await asyncio.sleep(0)
     try:
         message = await _message(decode, payload)

@@ -306,7 +306,7 @@ class Serializers:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class EncodedMessage:
-    """A message of a type that this process doesn't know. A relay passes it on as it is."""
+    """A message as it was received. A relay passes it on as it is."""
 
     wire: WireType
     payload: bytes

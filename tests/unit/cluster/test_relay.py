@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-from dataclasses import dataclass
+from dataclasses import dataclass, make_dataclass
 from typing import Any
 
 import pytest
 
-from dbgrains import ClusterConfig, idempotent
+from dbgrains import ClusterConfig, ClusterKind, Props, idempotent
 from dbgrains import Grain as TypedGrain
 from dbgrains.actor.future import Future
 from dbgrains.cluster.cluster import Cluster, ClusterState
@@ -189,3 +189,30 @@ async def test_what_is_relayed_is_of_the_member_that_asked_the_relay():
             with pytest.raises(MessageError, match="a client may ask where a grain is, and tell nothing"):
                 forged = {RELAYED_FOR: one.member_id}
                 await ask(cluster.client, receiver, target, Releases(member_id=one.member_id), **forged)
+
+
+@pytest.mark.parametrize("count", [1, 300_000], ids=["small", "large"])
+@pytest.mark.parametrize("old_fields", [[], [("name", str)], [("name", int)]], ids=["none", "fewer", "other"])
+async def test_a_relay_with_an_older_class_changes_neither_a_request_nor_its_answer(
+    old_fields: list[tuple[str, type]], count: int
+):
+    site = Site()
+    new = make_dataclass("Order", [("name", str), ("note", str, "")])
+    old = make_dataclass("Order", old_fields)
+    echo = ClusterKind("echo", Props.from_function(lambda context: context.message))
+
+    def member(order: type, *kinds: ClusterKind) -> Cluster:
+        parts = site.parts()
+        return Cluster(
+            "test", provider=parts.provider, lookup=parts.lookup, transport=parts.transport, kinds=kinds,
+            messages=[order], config=ClusterConfig.for_tests(),
+        )  # fmt: skip
+
+    async with member(new, echo) as home, member(new) as caller, member(old) as relay:
+        await until(lambda: len(caller.members) == len(home.members) == len(relay.members) == 3)
+        order = new("pear", "x" * count)
+        assert await caller.request("1", "echo", order, 10.0) == order
+
+        site.cut(caller, home)
+
+        assert await caller.request("1", "echo", order, 10.0, idempotency_key="first") == order
