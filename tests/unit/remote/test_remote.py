@@ -15,7 +15,7 @@ from dbgrains.actor.gate import Gate
 from dbgrains.actor.pid import PID
 from dbgrains.actor.process import Headers, Process, ReplyTo, Sender
 from dbgrains.actor.props import Props
-from dbgrains.actor.router import Broadcast, BroadcastMessage, group
+from dbgrains.actor.router import Broadcast, BroadcastMessage, GetRoutees, group
 from dbgrains.actor.system import ActorSystem
 from dbgrains.config import RemoteConfig
 from dbgrains.errors import (
@@ -1009,3 +1009,16 @@ async def test_a_router_goes_on_after_broadcasts_that_cannot_travel(peers: Peers
 
     await until(lambda: "news" in got)
     assert a.system.dead_letters.count == 20
+
+
+async def test_a_broadcast_that_cannot_travel_reaches_all_routees_of_its_own_process(peers: Peers):
+    a, b = await peers.start("a"), await peers.start("b")
+    (first, got_first), (far, _), (last, got_last) = a.recorder("first"), b.recorder(), a.recorder("last")
+    router = a.system.root.spawn(group([first, far, last], Broadcast()))
+    await a.system.root.request_async(router, GetRoutees())
+    message = 2**70
+
+    with pytest.raises(SerializationError):
+        a.system.root.send(router, message)
+
+    await until(lambda: message in got_first and message in got_last)
