@@ -15,7 +15,7 @@ from dbgrains.actor.mailbox import Mailbox, Overflow
 from dbgrains.actor.message_copy import copied
 from dbgrains.actor.pid import PID
 from dbgrains.config import check_positive
-from dbgrains.errors import ConfigError, FencedError, StoppedError
+from dbgrains.errors import ConfigError, FencedError, MessageError, StoppedError
 
 if TYPE_CHECKING:
     from dbgrains.actor.process import Headers, ReplyTo
@@ -110,6 +110,8 @@ class Timer:
                 self._owner.request(self._target, self._message, headers=self._headers)
             else:
                 self._owner.send(self._target, self._message, headers=self._headers)
+        except MessageError as error:
+            self._owner.system.dead_letters.add(self._target, self._message, None, self._headers, error)
         except FencedError:
             if self._interval_s is None:
                 self._handle = self._owner.system.loop.call_later(FENCED_RETRY_S, self._fire)

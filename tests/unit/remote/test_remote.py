@@ -1022,3 +1022,16 @@ async def test_a_broadcast_that_cannot_travel_reaches_all_routees_of_its_own_pro
         a.system.root.send(router, message)
 
     await until(lambda: message in got_first and message in got_last)
+
+
+@pytest.mark.parametrize("sent_by", ["timer", "thread"])
+async def test_a_message_that_is_sent_later_and_cannot_travel_is_a_dead_letter(peers: Peers, sent_by: str):
+    a, b = await peers.start("a"), await peers.start("b")
+    far, _ = b.recorder()
+
+    if sent_by == "timer":
+        a.system.root.timers.send_once(0, far, object())
+    else:
+        await asyncio.to_thread(a.system.root.send, far, object())
+
+    await until(lambda: a.system.dead_letters.count == 1)
