@@ -660,16 +660,17 @@ async def test_who_waits_for_deliveries_hears_what_fails_after_a_subscriber_in_a
     publishing: list[asyncio.Task[Any]] = []
     began, go = asyncio.Event(), asyncio.Event()
 
-    def is_handed_out() -> bool:
-        """A busy process hands a message to its subscribers in several steps, and looks for cycles after the last."""
-        return any(not one.is_new for one in cluster.pubsub._runtime.delivery._unreported.values())
+    def has_looked_for_cycles() -> bool:
+        """A busy process finds a grain, and gives it the message, in later steps than the other subscriber."""
+        deliveries = cluster.pubsub._runtime.delivery._unreported.values()
+        return sum(len(one.local_ids) for one in deliveries if not one.is_new) == 2
 
     class Speaker(Grain):
         async def speak(self) -> None:
             publisher = self.context.cluster.publisher()
             publishing.append(asyncio.create_task(publisher.publish("news", 1, wait_for="delivered")))
             await began.wait()
-            await until(is_handed_out)
+            await until(has_looked_for_cycles)
 
         async def on_receive(self, message: Any) -> None:
             pass
