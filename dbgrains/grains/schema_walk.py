@@ -177,7 +177,7 @@ class SchemaWriter(_Walk):
         fields, uses_aliases = _fields_in(schema), _needs_aliases(schema)
         plain = {name: item for name, item in value.items() if name not in fields}
         if (own := self._own_fields.get(id(schema))) is None:
-            own = {name: _OwnForm(self._schema, schema, name) for name in _own_forms(schema)}
+            own = {name: _OwnForm(self._schema, schema, name, self._json_form) for name in _own_forms(schema)}
             self._own_fields[id(schema)] = own
         for name in filter(value.__contains__, fields):
             written = own[name].written(whole, value[name]) if name in own else _NO_FORM
@@ -190,7 +190,7 @@ class SchemaWriter(_Walk):
 class _OwnForm:
     """A field of a dataclass or TypedDict whose validator may expect what its serializer writes."""
 
-    def __init__(self, model: Schema, owner: Schema, name: str) -> None:
+    def __init__(self, model: Schema, owner: Schema, name: str, json_form: Callable[[Any], Any]) -> None:
         from pydantic_core import SchemaSerializer, SchemaValidator
 
         def alone(schema: Schema) -> Any:
@@ -198,6 +198,7 @@ class _OwnForm:
             return {"type": "definitions", "schema": own, "definitions": model.get("definitions", [])}
 
         self._name = name
+        self._json_form = json_form
         self._write = SchemaSerializer(alone(owner)).to_python
         self._read = SchemaValidator(alone(_fields_in(owner)[name]["schema"]), owner.get("config")).validate_python
 
@@ -206,9 +207,16 @@ class _OwnForm:
         with suppress(Exception):  # whatever the code of a user's class raises
             options: Any = {"mode": "json", "by_alias": False, "round_trip": True, "warnings": False}
             plain = self._write(owner, include={self._name}, **options)[self._name]
-            if self._read(plain, strict=False) == value:
+            if (read := self._read(plain, strict=False)) == value and not self._is_better_without(value, read):
                 return plain
         return _NO_FORM
+
+    def _is_better_without(self, value: Any, read: Any) -> bool:
+        """True if `read` is only equal, as a moment with another offset is, and the validator takes the plain form."""
+        with suppress(Exception):  # as above
+            plain = self._json_form(value)
+            return repr(plain) != repr(self._json_form(read)) and bool(self._read(plain, strict=False) == value)
+        return False
 
 
 class SchemaReader(_Walk):

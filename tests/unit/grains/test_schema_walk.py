@@ -266,3 +266,23 @@ def test_web_clients_see_no_secret_of_a_subclass_in_a_json_part():
     codec = AnnotationCodec(type(result), hides=True)
 
     assert as_shown(codec.decode, codec.pack(result)).part.content.model_dump() == {"name": "ann"}
+
+
+def test_a_serializer_in_a_dataclass_is_left_out_if_its_value_is_equal_and_not_the_same():
+    in_utc = PlainSerializer(lambda at: at.astimezone(datetime.UTC).isoformat())
+
+    @dataclasses.dataclass
+    class Card:
+        name: Annotated[str, BeforeValidator(str.strip)]
+        number: Annotated[str, PlainSerializer(lambda _: "****")] = dataclasses.field(compare=False)
+
+    @dataclasses.dataclass
+    class Payment:
+        at: Annotated[datetime.datetime, BeforeValidator(lambda at: at), in_utc]
+        card: Card
+
+    sent = model_with(Payment, {"at": AT, "card": {"name": "ann", "number": "4711"}})
+    codec = AnnotationCodec(type(sent))
+
+    for read in codec.decode(codec.pack(sent)), model_from_json(type(sent), model_as_json(sent)):
+        assert (read.part.at.isoformat(), read.part.card.number) == (AT, "4711")
