@@ -132,8 +132,10 @@ def plain_model(
             if not with_defaults and _is_alike(value, default):
                 if not (form.takes_defaults and form.can_be_sent(name, default, dump)):
                     continue
-                if name not in writer.fields or writer.written(name, value) is value:  # `DEFAULTS` has plain forms
-                    defaults[name] = value
+                if name not in writer.fields or (own := writer.written(name, value)) is value:
+                    defaults[name] = value  # `DEFAULTS` has only plain forms
+                    continue
+                if not _fits(model.__class__, name, own):  # defaults need not, and then the receiver's own counts
                     continue
             not_set.append(name)
         if name in written:
@@ -160,6 +162,14 @@ def plain_model(
     if defaults:
         plain[DEFAULTS] = defaults
     return plain
+
+
+def _fits(cls: Any, name: str, plain: Any) -> bool:
+    try:
+        _reader_of(cls, name, *cls.model_config)(plain)
+    except Exception:  # noqa: BLE001  whatever the code of a user's class raises
+        return False
+    return True
 
 
 def _load_row(model: Any) -> None:

@@ -286,3 +286,10 @@ def test_a_serializer_in_a_dataclass_is_left_out_if_its_value_is_equal_and_not_t
 
     for read in codec.decode(codec.pack(sent)), model_from_json(type(sent), model_as_json(sent)):
         assert (read.part.at.isoformat(), read.part.card.number) == (AT, "4711")
+
+
+def test_a_model_arrives_whose_default_has_aliases_and_does_not_fit_its_annotation():
+    sent = create_model("Message", part=(Paging, Paging(page_size=None)))()
+
+    assert AnnotationCodec(type(sent)).decode(AnnotationCodec(type(sent)).pack(sent)) == sent
+    assert model_from_json(type(sent), model_as_json(sent)) == sent
