@@ -347,10 +347,12 @@ def _needs_aliases(schema: Schema) -> bool:
 
 
 def _own_forms(schema: Schema) -> list[str]:
-    """The fields of a dataclass or TypedDict with a serializer of the application, and a validator that reads first."""
+    """The fields of a dataclass or TypedDict with a serializer, and a validator that may expect what it writes."""
 
     def has_both(field: Schema) -> bool:
         parts = list(schemas_in(field, in_models=False))
+        if any(one["type"] == "function-plain" and "serialization" in one for one in parts):
+            return True  # as for a `ZoneInfo`, which has no plain form
         readers = [one["function"] for one in parts if one["type"] in _READERS and "function" in one]
         return any(_is_own(one["function"]) for one in readers if isinstance(one, dict)) and any(
             _is_own(one.get("serialization", {}).get("function")) for one in parts

@@ -7,6 +7,7 @@ import re
 from collections import OrderedDict, deque
 from collections.abc import Sequence
 from typing import Annotated, Any, Generic, Literal, NamedTuple, TypeVar
+from zoneinfo import ZoneInfo
 
 import msgspec
 import pytest
@@ -293,3 +294,10 @@ def test_a_model_arrives_whose_default_has_aliases_and_does_not_fit_its_annotati
 
     assert AnnotationCodec(type(sent)).decode(AnnotationCodec(type(sent)).pack(sent)) == sent
     assert model_from_json(type(sent), model_as_json(sent)) == sent
+
+
+@pytest.mark.parametrize(("kind", "text"), [(ZoneInfo, "UTC"), (re.Pattern, "a+")], ids=["ZoneInfo", "Pattern"])
+def test_a_secret_in_a_dataclass_arrives_beside_a_type_that_only_pydantic_can_write(kind, text):
+    settings = dataclasses.make_dataclass("Settings", [("other", kind), ("word", SecretStr)])
+
+    assert_arrives(model_with(settings, {"other": text, "word": "open"}))
