@@ -146,7 +146,10 @@ class SchemaWriter(_Walk):
     def _finds_parts(self, schema: Schema) -> bool:
         parts = schemas_in(schema, self._named, in_models=False)
         return any(
-            _is_encoded(one) or _needs_aliases(one) or _own_forms(one) or (self._is_json and _object_class(one))
+            _is_encoded(one)
+            or _needs_aliases(one)
+            or _own_forms(one, self._named)
+            or (self._is_json and _object_class(one))
             for one in parts
         )
 
@@ -177,7 +180,9 @@ class SchemaWriter(_Walk):
         fields, uses_aliases = _fields_in(schema), _needs_aliases(schema)
         plain = {name: item for name, item in value.items() if name not in fields}
         if (own := self._own_fields.get(id(schema))) is None:
-            own = {name: _OwnForm(self._schema, schema, name, self._json_form) for name in _own_forms(schema)}
+            own = {
+                name: _OwnForm(self._schema, schema, name, self._json_form) for name in _own_forms(schema, self._named)
+            }
             self._own_fields[id(schema)] = own
         for name in filter(value.__contains__, fields):
             written = own[name].written(whole, value[name]) if name in own else _NO_FORM
@@ -346,11 +351,11 @@ def _needs_aliases(schema: Schema) -> bool:
     return bool(others & fields.keys() if reads_names else others)
 
 
-def _own_forms(schema: Schema) -> list[str]:
+def _own_forms(schema: Schema, named: dict[str, Any]) -> list[str]:
     """The fields of a dataclass or TypedDict with a serializer, and a validator that may expect what it writes."""
 
     def has_both(field: Schema) -> bool:
-        parts = list(schemas_in(field, in_models=False))
+        parts = list(schemas_in(field, named, in_models=False))
         if any(one["type"] == "function-plain" and "serialization" in one for one in parts):
             return True  # as for a `ZoneInfo`, which has no plain form
         readers = [one["function"] for one in parts if one["type"] in _READERS and "function" in one]

@@ -27,7 +27,7 @@ from pydantic import (
     field_serializer,
     field_validator,
 )
-from typing_extensions import TypedDict
+from typing_extensions import TypeAliasType, TypedDict
 
 from dbgrains.grains.annotation_codec import AnnotationCodec, model_as_json, model_from_json
 from dbgrains.grains.exact_values import as_shown
@@ -301,3 +301,14 @@ def test_a_secret_in_a_dataclass_arrives_beside_a_type_that_only_pydantic_can_wr
     settings = dataclasses.make_dataclass("Settings", [("other", kind), ("word", SecretStr)])
 
     assert_arrives(model_with(settings, {"other": text, "word": "open"}))
+
+
+Cents = TypeAliasType("Cents", Annotated[int, BeforeValidator(lambda n: n * 100), PlainSerializer(lambda n: n // 100)])
+
+
+def test_the_serializer_in_a_type_alias_is_used_for_each_field_of_a_typed_dict():
+    class Price(TypedDict):
+        net: Cents
+        tax: Cents
+
+    assert_arrives(model_with(Price, {"net": 5, "tax": 1}))
