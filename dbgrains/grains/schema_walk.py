@@ -355,7 +355,7 @@ def _own_forms(schema: Schema, named: dict[str, Any]) -> list[str]:
     """The fields of a dataclass or TypedDict with a serializer, and a validator that may expect what it writes."""
 
     def has_both(field: Schema) -> bool:
-        parts = list(schemas_in(field, named, in_models=False))
+        parts = list(schemas_in(field, named, in_models=False, ends=("dataclass-args", "typed-dict")))
         if any(one["type"] == "function-plain" and "serialization" in one for one in parts):
             return True  # as for a `ZoneInfo`, which has no plain form
         readers = [one["function"] for one in parts if one["type"] in _READERS and "function" in one]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 import typing
 from collections import OrderedDict
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 import msgspec
@@ -72,8 +72,13 @@ def holds_ordered_dicts(annotation: Any) -> bool:
     return any(isinstance(cls, type) and issubclass(cls, OrderedDict) for cls in classes)
 
 
-def schemas_in(schema: Any, named: dict[str, Any] | None = None, *, in_models: bool = True) -> Iterator[dict[str, Any]]:
-    """A core schema of pydantic's, and all within it. `named`: the schemas to which references lead."""
+def schemas_in(
+    schema: Any, named: dict[str, Any] | None = None, *, in_models: bool = True, ends: Sequence[str] = ()
+) -> Iterator[dict[str, Any]]:
+    """A core schema of pydantic's, and all within it. `named`: the schemas to which references lead.
+
+    `ends`: types of schemas whose parts are left out.
+    """
     rest, named = [schema], dict(named or {})
     while rest:
         one = rest.pop()
@@ -81,7 +86,7 @@ def schemas_in(schema: Any, named: dict[str, Any] | None = None, *, in_models: b
             rest += one
         elif isinstance(one, dict):
             is_schema = isinstance(one.get("type"), str)  # otherwise it has schemas by the names of fields, or by tags
-            if in_models or one.get("type") != "model":
+            if (in_models or one.get("type") != "model") and one.get("type") not in ends:
                 rest += [part for key, part in one.items() if not (is_schema and key in ("default", "metadata"))]
             if is_schema:
                 rest.append(named.pop(one.get("schema_ref", ""), None))

@@ -312,3 +312,16 @@ def test_the_serializer_in_a_type_alias_is_used_for_each_field_of_a_typed_dict()
         tax: Cents
 
     assert_arrives(model_with(Price, {"net": 5, "tax": 1}))
+
+
+def test_a_serializer_in_an_inner_dataclass_does_not_change_the_model_beside_it():
+    class Change(BaseModel):
+        name: str = ""
+        count: int = 0
+
+    line = dataclasses.make_dataclass("Line", [("price", Cents.__value__), ("change", Change)])
+    sent = model_with(Box[line], {"content": {"price": 5, "change": {"count": 2}}})
+    codec = AnnotationCodec(type(sent))
+
+    read = codec.decode(codec.pack(sent)).part.content
+    assert (read.price, read.change.model_fields_set) == (500, {"count"})
