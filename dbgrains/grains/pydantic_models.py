@@ -669,6 +669,8 @@ def _marks_in(field: Any) -> list[Any]:
     found = [field.annotation, *field.metadata]
     for one in found:
         found += typing.get_args(one)
+        if hasattr(one, "__value__") and all(one.__value__ is not known for known in found):  # a type alias
+            found.append(one.__value__)
     return found
 
 

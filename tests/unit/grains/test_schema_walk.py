@@ -4,6 +4,7 @@ import dataclasses
 import datetime
 import enum
 import re
+import typing
 from collections import OrderedDict, deque
 from collections.abc import Sequence
 from typing import Annotated, Any, Generic, Literal, NamedTuple, TypeVar
@@ -325,3 +326,10 @@ def test_a_serializer_in_an_inner_dataclass_does_not_change_the_model_beside_it(
 
     read = codec.decode(codec.pack(sent)).part.content
     assert (read.price, read.change.model_fields_set) == (500, {"count"})
+
+
+def test_the_serializer_in_a_type_alias_is_used_for_a_field_of_a_model():
+    # Since Python 3.12 it is the class of `type Cents = ...`, which msgspec knows.
+    alias = getattr(typing, "TypeAliasType", TypeAliasType)("Cents", Cents.__value__)
+
+    assert_arrives(model_with(list[alias], [5]))
