@@ -40,7 +40,7 @@ from dbgrains.grains.annotations import (
     refers_to_grains,
     unsupported,
 )
-from dbgrains.grains.checked_models import Write, best_way, checked_plain, is_checked
+from dbgrains.grains.checked_models import MaskedSecretError, Write, best_way, checked_plain, is_checked
 from dbgrains.grains.constraints import UncheckedConstraintError, constraint_check
 from dbgrains.grains.described_types import holds_moments
 from dbgrains.grains.exact_values import as_shown, exact, has_extensions, hidden, read_extension, read_small_extension
@@ -169,6 +169,8 @@ class Packing:
             error = found
         else:
             return "", TypeError("it was changed meanwhile")
+        if isinstance(error, MaskedSecretError):  # the parts beside the secret have no form without their model
+            return "", error
         for place, part in _parts_of(value):
             try:
                 self.pack_exactly(part)

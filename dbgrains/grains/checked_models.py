@@ -43,6 +43,9 @@ _WITH_FIELDS: Final = frozenset({"model", "dataclass", "dict", "typed-dict", "de
 _WITHOUT_NAMES: Final = frozenset({"enum", "call", "named-tuple"})
 """Types of the schemas of enums and NamedTuples, which are written as plain values."""
 
+_STARS: Final = frozenset({"**********", b"**********"})
+"""The text that pydantic writes for a secret."""
+
 _ITEMS_MAX: Final = 8
 """Items that are read back of a list or dict about which there is no doubt."""
 
@@ -76,6 +79,10 @@ class _Faults(NamedTuple):
     change_count: int = 0
     lost: tuple[str, ...] = ()
     """Fields that were set, and arrive with a default."""
+
+
+class MaskedSecretError(TypeError):
+    """A secret would be sent or stored as stars."""
 
 
 class _CycleError(RecursionError):
@@ -122,6 +129,13 @@ def checked_plain(model: Any, write: Write, read: Read, *, reader: Any = None, i
                     'each class a field with a value of its own, as in `kind: Literal["card"] = "card"`, and each enum '
                     'values of its own. Beside a dict, name the class first and use `Field(union_mode="left_to_right")`'
                 )
+    for change in found:
+        is_masked = change.read.__class__ in (str, bytes) and change.read in _STARS
+        if is_masked and change.outer_field not in serialized_fields(cls):
+            raise MaskedSecretError(
+                f"a secret in the field {change.outer_field!r} of this {cls.__name__} would arrive as stars, because "
+                "only pydantic can write the values beside it. Give the secret a field of its own"
+            )
     warn_of(found)
     return _plain_of(model, best, write, is_stored)
 
@@ -237,7 +251,11 @@ def _tried(model: Any, plainly: frozenset[str], write: Write, read: Read) -> _Tr
         raise
     except Exception:  # noqa: BLE001  whatever the code of a user's class raises
         return None
-    return _Trial(plainly, plain, found, [change.outer_field for change in found if _is_unequal(change)])
+    # A serializer of the application may encrypt, so it is not left out only to keep `model_fields_set`.
+    others = doubtful_fields(model.__class__) - serialized_fields(model.__class__)
+    wrong = [change.outer_field for change in found if _is_unequal(change)]
+    wrong += [one.outer_field for one in found if one.field == "model_fields_set" and one.outer_field in others]
+    return _Trial(plainly, plain, found, wrong)
 
 
 def _is_unequal(change: Change) -> bool:

@@ -49,6 +49,11 @@ class Point(msgspec.Struct):
     label: bytes
 
 
+class Update(BaseModel):
+    name: str = ""
+    count: int = 0
+
+
 class Login(BaseModel):
     word: SecretStr
     note: str = Field(default="", exclude=True)
@@ -316,11 +321,7 @@ def test_the_serializer_in_a_type_alias_is_used_for_each_field_of_a_typed_dict()
 
 
 def test_a_serializer_in_an_inner_dataclass_does_not_change_the_model_beside_it():
-    class Change(BaseModel):
-        name: str = ""
-        count: int = 0
-
-    line = dataclasses.make_dataclass("Line", [("price", Cents.__value__), ("change", Change)])
+    line = dataclasses.make_dataclass("Line", [("price", Cents.__value__), ("change", Update)])
     sent = model_with(Box[line], {"content": {"price": 5, "change": {"count": 2}}})
     codec = AnnotationCodec(type(sent))
 
@@ -333,3 +334,22 @@ def test_the_serializer_in_a_type_alias_is_used_for_a_field_of_a_model():
     alias = getattr(typing, "TypeAliasType", TypeAliasType)("Cents", Cents.__value__)
 
     assert_arrives(model_with(list[alias], [5]))
+
+
+@pytest.mark.parametrize(
+    ("annotation", "given"),
+    [(TypeAliasType("Updates", list[Update]), [{"count": 1}]), (Json[list[Update]], '[{"count": 1}]')],
+    ids=["alias", "Json"],
+)
+def test_a_model_within_an_alias_or_json_remembers_which_fields_were_set(annotation, given):
+    result = model_with(annotation, given)
+    codec = AnnotationCodec(type(result))
+
+    assert codec.decode(codec.pack(result)).part[0].model_fields_set == {"count"}
+
+
+def test_a_secret_that_would_arrive_as_stars_is_refused():
+    state = model_with(tuple[re.Pattern, SecretStr], ("a+", "open"))
+
+    with pytest.raises(ValueError, match="a secret in the field 'part' of this Message would arrive as stars"):
+        AnnotationCodec(type(state), is_stored=True).pack(state)
