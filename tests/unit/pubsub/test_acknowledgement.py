@@ -13,6 +13,7 @@ from dbgrains.actor.process import ReplyTo
 from dbgrains.actor.router import AddRoutee, group
 from dbgrains.actor.routing import Broadcast, RoundRobin
 from dbgrains.config import TopicsConfig
+from dbgrains.errors import Outcome
 from dbgrains.pubsub.subscription import Guarantee
 from tests.unit.pubsub.scene import Collector, alone, several, spawn_inbox
 from tests.waiting import until
@@ -202,3 +203,29 @@ async def test_an_actor_stays_subscribed_when_the_next_receiver_of_a_message_is_
         await publisher.publish("news", "b", wait_for="delivered")
 
         assert (first.failed, got) == (1, ["b"])
+
+
+async def test_only_the_message_that_was_forwarded_to_an_ended_actor_becomes_a_dead_letter():
+    async with alone(IMPATIENT) as cluster:
+        worker, _ = spawn_inbox(cluster)
+        await cluster.system.root.stop_and_wait(worker)
+        letters: list[Any] = []
+        handled: list[str] = []
+
+        async def collect(context: Any) -> None:
+            letters.append(context.message)
+
+        async def handler(context: Any) -> None:
+            if context.message == "forwarded":
+                context.forward(worker)
+            else:
+                handled.append(context.message)
+
+        await cluster.subscribe("dead-letters", collect)
+        await cluster.subscribe("news", handler, guarantee="at_least_once")
+
+        await cluster.publisher().publish_batch("news", ["a", "forwarded", "b", "c"], wait_for="delivered")
+        await until(lambda: letters)
+
+        assert handled == ["a", "b", "c"]
+        assert [(letter.message, letter.outcome) for letter in letters] == [("forwarded", Outcome.RAN)]
