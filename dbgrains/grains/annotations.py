@@ -18,7 +18,7 @@ from typing import Any, Final
 import msgspec
 
 from dbgrains.grains.context import GrainBase
-from dbgrains.remote.type_parts import parts_of
+from dbgrains.remote.type_parts import parts_of, with_arguments
 
 TEXTS: Final = (
     PurePath, Fraction, IPv4Address, IPv6Address, IPv4Network, IPv6Network, IPv4Interface, IPv6Interface,
@@ -84,6 +84,33 @@ class StandIn(type):
 
 def is_json_value(annotation: Any) -> bool:
     return getattr(annotation, "__name__", "") == "JsonValue" and annotation.__module__ == "pydantic.types"
+
+
+def named_by(annotation: Any) -> Any:
+    """The type that a NewType or a type alias names, with the arguments of the alias.
+
+    None for other types, and for an alias that can't be written out: it names itself, or something that is not defined.
+    """
+    if isinstance(annotation, typing.NewType):
+        return annotation.__supertype__
+    alias = typing.get_origin(annotation) or annotation
+    if not _is_alias(alias) or _is_endless(alias):
+        return None
+    return with_arguments(alias.__value__, dict(zip(alias.__type_params__, typing.get_args(annotation), strict=False)))
+
+
+def _is_alias(annotation: Any) -> bool:
+    return type(annotation).__name__ == "TypeAliasType"  # of `typing` or of `typing_extensions`
+
+
+def _is_endless(annotation: Any, within: tuple[Any, ...] = ()) -> bool:
+    alias = typing.get_origin(annotation) or annotation
+    try:
+        if _is_alias(alias) and (alias in within or _is_endless(alias.__value__, (*within, alias))):
+            return True
+    except NameError:
+        return True
+    return any(_is_endless(argument, within) for argument in typing.get_args(annotation))
 
 
 def meaning(annotation: Any) -> Any:

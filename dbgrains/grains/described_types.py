@@ -16,7 +16,7 @@ from typing import Any, Final
 
 from msgspec import inspect
 
-from dbgrains.grains.annotations import StandIn, arguments_of, is_json_value, knows_pydantic, meaning, name_of
+from dbgrains.grains.annotations import StandIn, arguments_of, is_json_value, knows_pydantic, meaning, name_of, named_by
 from dbgrains.grains.constraints import fields_of
 from dbgrains.grains.stand_ins import with_self
 from dbgrains.remote.type_parts import is_open, parts_within, with_arguments
@@ -92,6 +92,8 @@ def content_of(annotation: Any) -> inspect.Type | None:
         return described(arguments[0])
     if origin in (typing.Union, types.UnionType):
         return inspect.UnionType(tuple(map(described, arguments)))
+    if (named := named_by(annotation)) is not None:
+        return described(named)
     if not isinstance(origin, type):
         is_name = not arguments and not is_json_value(annotation) and meaning(annotation) is not annotation
         return described(meaning(annotation)) if is_name else None
@@ -110,7 +112,9 @@ def content_of(annotation: Any) -> inspect.Type | None:
 def _with_fields(cls: Any, arguments: tuple[Any, ...]) -> inspect.Type:
     given = dict(zip(getattr(cls, "__parameters__", ()), arguments, strict=False))
     hints = {name: with_self(with_arguments(hint, given), cls) for name, hint in fields_of(cls).items()}
-    fields = tuple(inspect.Field(name, name, described(meaning(hint))) for name, hint in hints.items())
+    fields = tuple(
+        inspect.Field(name, name, described(named_by(hint) or meaning(hint))) for name, hint in hints.items()
+    )
     if typing.is_typeddict(cls):
         return inspect.TypedDictType(cls, fields)
     return (inspect.NamedTupleType if issubclass(cls, tuple) else inspect.DataclassType)(cls, fields)

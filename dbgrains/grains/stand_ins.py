@@ -34,6 +34,7 @@ from dbgrains.grains.annotations import (
     is_only_annotation,
     knows_pydantic,
     name_of,
+    named_by,
 )
 from dbgrains.grains.constraints import fields_of
 
@@ -54,9 +55,9 @@ def for_msgspec(annotation: Any) -> Any:
 
 def changed(annotation: Any, change: Callable[[Any], Any]) -> Any:
     """`annotation` with other types as its arguments: those that `change` returns for them."""
-    if isinstance(annotation, typing.NewType):
-        inner = change(annotation.__supertype__)
-        return annotation if inner is annotation.__supertype__ else inner
+    if (named := named_by(annotation)) is not None:
+        inner = change(named)
+        return annotation if inner is named else inner
     origin, arguments = typing.get_origin(annotation), typing.get_args(annotation)
     if origin is None or origin is typing.Literal or origin is Callable:
         return annotation
@@ -172,8 +173,8 @@ def _has_odd_field(cls: Any) -> bool:
 
 def _parts_of(annotation: Any) -> Iterator[Any]:
     yield annotation
-    if isinstance(annotation, typing.NewType):
-        yield from _parts_of(annotation.__supertype__)
+    if (named := named_by(annotation)) is not None:
+        yield from _parts_of(named)
     origin, arguments = typing.get_origin(annotation), typing.get_args(annotation)
     if origin not in (None, typing.Literal, Callable):
         for argument in arguments[:1] if origin is typing.Annotated else arguments:

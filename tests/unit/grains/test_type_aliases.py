@@ -1,0 +1,52 @@
+"""An alias of a `type` statement travels as the type that it names."""
+
+import dataclasses
+import datetime
+import typing
+from collections import deque
+from typing import Annotated, Literal, TypeVar
+
+import pytest
+import typing_extensions
+from pydantic import AwareDatetime, BaseModel, Field
+
+from dbgrains.grains.annotation_codec import AnnotationCodec
+
+T = TypeVar("T")
+
+Alias = getattr(typing, "TypeAliasType", typing_extensions.TypeAliasType)
+
+Many = Alias("Many", list[T], type_params=(T,))
+
+needs_type_statement = pytest.mark.skipif(not hasattr(typing, "TypeAliasType"), reason="msgspec knows no others")
+
+AT = datetime.datetime.fromisoformat("2026-01-02T03:04:00+09:00")
+
+
+class Card(BaseModel):
+    kind: Literal["card"] = "card"
+
+
+class Cash(BaseModel):
+    kind: Literal["cash"] = "cash"
+
+
+def arrived(annotation, value):
+    codec = AnnotationCodec(annotation)
+    return codec.decode(codec.pack(value))
+
+
+@pytest.mark.parametrize(
+    ("named", "value"), [(Annotated[Card | Cash, Field(discriminator="kind")], Cash()), (AwareDatetime, AT)]
+)
+def test_an_alias_may_name_a_type_that_only_pydantic_reads(named, value):
+    alias = Alias("Named", named)
+    order = dataclasses.make_dataclass("Order", [("part", alias)])
+
+    assert arrived(list[alias], [value]) == [value]
+    assert arrived(order, order(value)) == order(value)
+
+
+@needs_type_statement
+def test_a_moment_in_the_argument_of_an_alias_keeps_its_offset():
+    assert arrived(Many[deque[datetime.datetime]], [deque([AT])])[0][0].utcoffset() == AT.utcoffset()
