@@ -14,7 +14,7 @@ from dbgrains.actor.future import Future
 from dbgrains.cluster.cluster import Cluster, ClusterState
 from dbgrains.cluster.interfaces import IdentityLookup
 from dbgrains.cluster.relay import RELAYED_FOR, relay_name
-from dbgrains.errors import MessageError, NotHereError, RequestError
+from dbgrains.errors import MessageError, NotHereError, Outcome, RequestError, UnknownMessageTypeError
 from dbgrains.lookups.consistent_hash import ConsistentHashIdentityLookup
 from dbgrains.lookups.handover_codec import SERVICE
 from dbgrains.lookups.partition.lookup import PartitionIdentityLookup
@@ -216,3 +216,36 @@ async def test_a_relay_with_an_older_class_changes_neither_a_request_nor_its_ans
         site.cut(caller, home)
 
         assert await caller.request("1", "echo", order, 10.0, idempotency_key="first") == order
+
+
+@pytest.mark.parametrize("known_at_home", [[], [Fruit]], ids=["can't be sent", "can't be read"])
+async def test_a_relayed_call_whose_answer_has_an_unknown_type_runs_once(known_at_home: list[type]):
+    site = Site()
+    picked: list[Fruit] = []
+
+    def receive(context: Any) -> object:
+        if context.message == "pick":
+            picked.append(Fruit("pear"))
+            return picked[-1]
+        return "hello"
+
+    def member(messages: list[type], *kinds: ClusterKind) -> Cluster:
+        parts = site.parts()
+        return Cluster(
+            "test", provider=parts.provider, lookup=parts.lookup, transport=parts.transport, kinds=kinds,
+            messages=messages, config=ClusterConfig.for_tests(),
+        )  # fmt: skip
+
+    tree = ClusterKind("tree", Props.from_function(receive))
+    async with member(known_at_home, tree) as home, member([]) as caller, member([]) as relay:
+        await until(lambda: len(caller.members) == len(home.members) == len(relay.members) == 3)
+        for name in ("1", "2"):
+            await relay.request(name, "tree", "greet", 10.0)
+        site.cut(caller, home)
+        await caller.request("1", "tree", "greet", 10.0, idempotency_key="finds the cut")
+
+        with pytest.raises(UnknownMessageTypeError) as raised:
+            await caller.request("2", "tree", "pick", 10.0)
+
+        assert raised.value.outcome is Outcome.RAN
+        assert len(picked) == 1
