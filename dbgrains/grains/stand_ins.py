@@ -35,6 +35,7 @@ from dbgrains.grains.annotations import (
     knows_pydantic,
     name_of,
     named_by,
+    with_parts,
 )
 from dbgrains.grains.constraints import fields_of
 
@@ -54,22 +55,11 @@ def for_msgspec(annotation: Any) -> Any:
 
 
 def changed(annotation: Any, change: Callable[[Any], Any]) -> Any:
-    """`annotation` with other types as its arguments: those that `change` returns for them."""
+    """`with_parts`, also for the type that a NewType or an alias names."""
     if (named := named_by(annotation)) is not None:
         inner = change(named)
         return annotation if inner is named else inner
-    origin, arguments = typing.get_origin(annotation), typing.get_args(annotation)
-    if origin is None or origin is typing.Literal or origin is Callable:
-        return annotation
-    if origin is typing.Annotated:
-        inner = change(arguments[0])
-        return annotation if inner is arguments[0] else typing.Annotated[(inner, *arguments[1:])]
-    made = tuple(map(change, arguments))
-    if all(new is old for new, old in zip(made, arguments, strict=True)):
-        return annotation
-    if origin in _UNIONS:
-        return typing.Union[made]  # noqa: UP007
-    return origin[made[0]] if len(made) == 1 else origin[made]
+    return with_parts(annotation, change)
 
 
 def with_self(annotation: Any, cls: type) -> Any:

@@ -4,7 +4,7 @@ import dataclasses
 import datetime
 import typing
 from collections import deque
-from typing import Annotated, Literal, TypeVar
+from typing import Annotated, Generic, Literal, TypeVar
 
 import pytest
 import typing_extensions
@@ -31,6 +31,11 @@ class Cash(BaseModel):
     kind: Literal["cash"] = "cash"
 
 
+class Paid(BaseModel, Generic[T]):
+    kind: Literal["paid"] = "paid"
+    by: T
+
+
 def arrived(annotation, value):
     codec = AnnotationCodec(annotation)
     return codec.decode(codec.pack(value))
@@ -50,3 +55,17 @@ def test_an_alias_may_name_a_type_that_only_pydantic_reads(named, value):
 @needs_type_statement
 def test_a_moment_in_the_argument_of_an_alias_keeps_its_offset():
     assert arrived(Many[deque[datetime.datetime]], [deque([AT])])[0][0].utcoffset() == AT.utcoffset()
+
+
+def test_a_generic_model_in_an_alias_gets_the_argument_of_the_alias():
+    result = Alias("Result", Annotated[Paid[T] | Cash, Field(discriminator="kind")], type_params=(T,))
+
+    assert arrived(result[Card], Paid[Card](by=Card())).by == Card()
+
+
+@needs_type_statement
+def test_an_alias_with_any_number_of_arguments_keeps_them_all():
+    types = typing.TypeVarTuple("types")
+    row = Alias("Row", tuple[*types], type_params=(types,))
+
+    assert arrived(row[AwareDatetime, int], (AT, 2)) == (AT, 2)
