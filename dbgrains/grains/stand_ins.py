@@ -5,6 +5,7 @@
 | a union of models with a discriminator, `EmailStr` and the like | pydantic |
 | an enum whose values are neither all text nor all ints | the plain forms of its members |
 | a dataclass, NamedTuple, TypedDict, Struct or attrs class with a field of such a type, or with `Self` | its fields |
+| a generic alias that msgspec would take for another type | as the type that it names |
 | any JSON: `JsonValue`, or a union that names itself | as `Any` |
 
 msgspec writes all of them by itself. Start with `for_msgspec`.
@@ -78,7 +79,17 @@ def _stand_in(annotation: Any) -> Any:
         return Any
     if origin in _UNIONS and has_names(annotation) and _is_json(annotation):
         return _with_any(annotation)
+    if arguments and (named := named_by(annotation)) is not None and _is_misread(annotation, named):
+        return for_msgspec(named)
     return None
+
+
+def _is_misread(alias: Any, named: Any) -> bool:
+    """True if msgspec takes a generic alias for another type: it fills variables as they come, and not in models."""
+    try:
+        return bool(alias.__value__[typing.get_args(alias)] != named)
+    except TypeError:  # msgspec refuses it
+        return False
 
 
 def has_names(annotation: Any) -> bool:

@@ -69,3 +69,14 @@ def test_an_alias_with_any_number_of_arguments_keeps_them_all():
     row = Alias("Row", tuple[*types], type_params=(types,))
 
     assert arrived(row[AwareDatetime, int], (AT, 2)) == (AT, 2)
+
+
+@needs_type_statement
+def test_an_alias_may_use_its_parameters_in_any_order_and_in_models():
+    key = TypeVar("key")
+    by_key = Alias("ByKey", dict[key, tuple[T, Paid[T]]], type_params=(T, key))[datetime.date, str]
+    order = dataclasses.make_dataclass("Order", [("part", by_key)])
+    value = {"2026-01-01": (AT.date(), Paid[datetime.date](by=AT.date()))}
+
+    assert arrived(by_key, value) == value
+    assert arrived(order, order(value)) == order(value)
