@@ -87,7 +87,8 @@ class ClusterThread:
             self._loop.call_soon_threadsafe(self._closing.set)
         self._thread.join()
 
-    def run(self, work: Coroutine[Any, Any, T]) -> T:
+    def run(self, work: Coroutine[Any, Any, T], *, has_begun: bool = False) -> T:
+        """Run a coroutine and wait for it. `has_begun`: it continues a call of which a part has run."""
         try:
             self._check_thread()
         except BaseException:
@@ -95,7 +96,7 @@ class ClusterThread:
             raise
         running = self.run_later(work)
         if running is None:
-            raise self._closed(Outcome.NOT_STARTED)
+            raise self._closed(Outcome.MAY_HAVE_RUN if has_begun else Outcome.NOT_STARTED)
         try:
             return running.result()
         except CancelledError:
@@ -382,6 +383,7 @@ class _Items(Iterator[Any]):
         self._stream: Any = stream
         self._read = read
         self._error: BaseException | None = None
+        self._has_begun = False
         self._is_over = False
 
     def __next__(self) -> Any:
@@ -390,8 +392,9 @@ class _Items(Iterator[Any]):
         if self._is_over:
             raise StopIteration
         try:
-            item = self._thread.run(self._following())
+            item = self._thread.run(self._following(), has_begun=self._has_begun)
             if item:
+                self._has_begun = True
                 return self._read(item[0])
             self._thread.check_open()
         except BaseException as error:  # also one that has only interrupted this thread: it may have lost an item

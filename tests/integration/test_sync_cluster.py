@@ -285,6 +285,18 @@ def test_a_stream_that_is_read_when_the_cluster_is_closed_ends_with_an_error(clu
         list(numbers)
 
 
+def test_a_stream_of_a_closed_cluster_did_not_start_only_if_it_gave_no_item(cluster: SyncCluster):
+    begun, unread = cluster.grain(Counter, "clicks").upto(1000), cluster.grain(Counter, "clicks").upto(1000)
+    assert next(begun) == 0
+
+    cluster.close()
+
+    for numbers, outcome in ((begun, Outcome.MAY_HAVE_RUN), (unread, Outcome.NOT_STARTED)):
+        with pytest.raises(ClusterNotRunningError) as raised:
+            next(numbers)
+        assert raised.value.outcome is outcome
+
+
 def test_work_that_has_begun_when_the_cluster_is_closed_may_have_run(cluster: SyncCluster):
     has_begun = threading.Event()
 
