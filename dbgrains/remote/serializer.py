@@ -165,6 +165,7 @@ class Serializers:
             if not name.startswith("dbgrains."):
                 encode = partial(_encode_readable, wire, encode, decode)
         elif not name.startswith("dbgrains."):
+            encode = partial(_encode_as_bytes, encode)
             self._with_own_codec.add(cls)
             self._copy_by_codecs()
         self.codecs[cls] = (wire, encode)
@@ -266,7 +267,7 @@ class Serializers:
         for _, serializer_id, serializer in self._custom:
             name = serializer.type_name(cls)
             if name is not None:
-                known = wire_type(serializer_id, name), serializer.encode
+                known = wire_type(serializer_id, name), partial(_encode_as_bytes, serializer.encode)
                 self._with_own_codec.add(cls)
                 break
         else:
@@ -395,6 +396,12 @@ def _read_back(part: object) -> object:
 
 def _encode_prepared(prepare: Callable[[Any], Any], encode: Encode, message: object) -> bytes:
     return encode(prepare(message))
+
+
+def _encode_as_bytes(encode: Encode, message: object) -> bytes:
+    """Copy a buffer that an application's encoder returns, and refuse text: either would fail a whole frame."""
+    payload = encode(message)
+    return payload if payload.__class__ is bytes else bytes(memoryview(payload))
 
 
 def _encode_readable(wire: WireType, encode: Encode, decode: Decode, message: object) -> bytes:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Callable
+from types import SimpleNamespace
 from typing import Any, NamedTuple
 
 import pytest
@@ -36,6 +37,8 @@ class Scene(NamedTuple):
     pid: PID
     """An actor of the other member."""
     got: list[int]
+    there: Cluster
+    is_registered: bool
 
 
 @pytest.fixture(params=["registered", "serializer"])
@@ -56,7 +59,7 @@ async def scene(request: pytest.FixtureRequest) -> AsyncIterator[Scene]:
                 serializers.register(Price, encode=prices.encode, decode=lambda payload: Price(int(payload)))
         here, there = cluster.members
         await there.subscribe("prices", receive)
-        yield Scene(here, there.system.root.spawn(props), got)
+        yield Scene(here, there.system.root.spawn(props), got, there, request.param == "registered")
 
 
 WAYS: dict[str, Callable[[Scene, Price], Any]] = {
@@ -119,3 +122,44 @@ async def test_a_remembered_answer_stays_as_it_was():
         again = await member.request("one", "till", "add", idempotency_key="first")
 
     assert again.cents == 1
+
+
+async def test_a_codec_may_write_each_message_into_one_buffer(scene: Scene):
+    buffer = bytearray()
+
+    def encode(price: Price) -> Any:
+        buffer[:] = b"%d" % price.cents
+        return buffer
+
+    offer = offers_written_by(encode, scene)
+
+    for cents in range(3):
+        scene.here.system.root.send(scene.pid, offer(cents))
+    await scene.here.system.root.request_async(scene.pid, Price(3))
+
+    assert scene.got == [0, 1, 2, 3]
+
+
+async def test_a_codec_that_returns_text_fails_only_its_own_message(scene: Scene):
+    offer, root = offers_written_by(lambda price: str(price.cents), scene), scene.here.system.root
+
+    root.send(scene.pid, Price(1))
+    with pytest.raises(SerializationError, match=r"Offer could not be encoded.*bytes"):
+        root.send(scene.pid, offer(2))
+    await root.request_async(scene.pid, Price(3))
+
+    assert scene.got == [1, 3]
+
+
+def offers_written_by(encode: Callable[[Price], Any], scene: Scene) -> type[Price]:
+    """A new class that both members know, in the way in which they know `Price`."""
+    offer = type("Offer", (Price,), {})
+    offers: Any = SimpleNamespace(
+        type_name=lambda cls: "Offer" if cls is offer else None, encode=encode, decode=Prices().decode
+    )
+    for member in (scene.here, scene.there):
+        if scene.is_registered:
+            member.remote.serializers.register(offer, encode=encode, decode=lambda payload: Price(int(payload)))
+        else:
+            member.remote.serializers.add(17, offers)
+    return offer
