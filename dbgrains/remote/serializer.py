@@ -144,12 +144,19 @@ class Serializers:
         """
         if not isinstance(cls, type):
             raise ConfigError(f"message type: got {cls!r:.80}; expected a class")
+        if (encode is None) != (decode is None):
+            raise ConfigError(f"message type {cls.__qualname__}: pass both encode= and decode=, or neither")
         name = name or cls.__name__
         is_model = hasattr(cls, "model_validate_json")
         serializer_id = JSON if codec == "json" or is_model else MSGPACK
         wire = wire_type(serializer_id, name)
         known = self.codecs.get(cls)
         if known is not None and known[0] == wire:
+            if encode is not None and cls not in self._with_own_codec and not name.startswith("dbgrains."):
+                raise ConfigError(
+                    f"message type {cls.__qualname__} is already registered without encode= and decode=; "
+                    "register it only once, and leave it out of Cluster(messages=[...])"
+                )
             return cls
         if known is not None:
             raise ConfigError(

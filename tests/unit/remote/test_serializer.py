@@ -700,3 +700,19 @@ def test_a_model_is_refused_if_a_field_was_given_a_wrong_value_later():
 
     with pytest.raises(SerializationError, match=r"(?s)no receiver could read it.*part"):
         serializers.encode(message)
+
+
+@pytest.mark.parametrize("given", ["encode", "decode"])
+def test_half_of_a_codec_is_refused(given: str):
+    half: Any = {given: bytes}
+
+    with pytest.raises(ConfigError, match="both encode= and decode="):
+        Serializers().register(Order, **half)
+
+
+def test_a_codec_is_refused_for_a_class_that_was_registered_without_one():
+    serializers = Serializers()
+    serializers.register(Order)
+
+    with pytest.raises(ConfigError, match="already registered without"):
+        serializers.register(Order, encode=lambda _: b"", decode=lambda _: Order("tea"))
