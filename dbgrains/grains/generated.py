@@ -266,7 +266,15 @@ class _Request:
             raise _not_encoded(self._method, cls, error) from error
 
     def check(self, payload: bytes) -> None:
-        """Do nothing: `pack` takes only messages of the right class."""
+        """Protobuf writes messages that are nested more deeply than it reads."""
+        if self.cls is not None:
+            try:
+                self._unpack(payload)
+            except DecodeError as error:
+                raise self._not_read(error) from error
+
+    def _not_read(self, error: DecodeError) -> SerializationError:
+        return SerializationError(f"{self._method}: its request is no {_name_of(self.cls)}: {error}")
 
     def in_order(self, payload: bytes) -> bytes:
         try:
@@ -286,8 +294,7 @@ class _Request:
             try:
                 request = unpack(call.payload)
             except DecodeError as error:
-                what = f"{self._method}: its request is no {_name_of(self.cls)}: {error}"
-                raise InvalidValue(SerializationError(what)) from error
+                raise InvalidValue(self._not_read(error)) from error
             return function(grain, request)
 
         return invoke

@@ -11,7 +11,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from google.protobuf.descriptor_pb2 import UninterpretedOption
+from google.protobuf.descriptor_pb2 import DescriptorProto, UninterpretedOption
 from google.protobuf.empty_pb2 import Empty
 from google.protobuf.timestamp_pb2 import Timestamp
 from google.protobuf.wrappers_pb2 import Int32Value, StringValue
@@ -381,3 +381,13 @@ async def test_an_answer_that_has_no_bytes_is_refused_wherever_the_grain_lives(w
             await keeper.option()
 
     assert ran.value.outcome is Outcome.RAN
+
+
+def test_a_one_way_request_that_is_nested_too_deeply_to_be_read_is_refused():
+    plant = generated.rpc("garden", "Plant", "plant", DescriptorProto, None, oneway=True)
+    tree = branch = DescriptorProto()
+    for _ in range(150):
+        branch = branch.nested_type.add()
+
+    with pytest.raises(SerializationError, match=r"garden.Plant: its request is no google.protobuf.DescriptorProto"):
+        plant.call((tree,))
