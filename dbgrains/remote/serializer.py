@@ -47,6 +47,7 @@ from dbgrains.errors import (
     SerializationError,
     UnknownMessageTypeError,
 )
+from dbgrains.logger import get_logger
 from dbgrains.remote.private_fields import has_private_fields, with_dicts_in_order, with_private_fields
 from dbgrains.remote.read_back import may_change, watching
 from dbgrains.remote.type_parts import holds_ordered_dicts
@@ -91,6 +92,8 @@ _Container: TypeAlias = list[Any] | tuple[Any, ...] | dict[Any, Any]
 Codec: TypeAlias = tuple[str, type, Callable[[Any], bytes], Callable[[bytes], object]]
 
 T = TypeVar("T")
+
+log = get_logger(__name__)
 
 
 class Serializer(Protocol):
@@ -145,7 +148,7 @@ class Serializers:
         if not isinstance(cls, type):
             raise ConfigError(f"message type: got {cls!r:.80}; expected a class")
         if (encode is None) != (decode is None):
-            raise ConfigError(f"message type {cls.__qualname__}: pass both encode= and decode=, or neither")
+            log.warning("a codec is not used, because it needs both encode= and decode=", type=_name(cls))
         name = name or cls.__name__
         is_model = hasattr(cls, "model_validate_json")
         serializer_id = JSON if codec == "json" or is_model else MSGPACK
@@ -153,9 +156,10 @@ class Serializers:
         known = self.codecs.get(cls)
         if known is not None and known[0] == wire:
             if encode is not None and cls not in self._with_own_codec and not name.startswith("dbgrains."):
-                raise ConfigError(
-                    f"message type {cls.__qualname__} is already registered without encode= and decode=; "
-                    "register it only once, and leave it out of Cluster(messages=[...])"
+                log.warning(
+                    "a codec is not used, because its class is already registered without one, as by "
+                    "Cluster(messages=[...])",
+                    type=_name(cls),
                 )
             return cls
         if known is not None:

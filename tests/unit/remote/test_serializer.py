@@ -703,16 +703,19 @@ def test_a_model_is_refused_if_a_field_was_given_a_wrong_value_later():
 
 
 @pytest.mark.parametrize("given", ["encode", "decode"])
-def test_half_of_a_codec_is_refused(given: str):
+def test_half_of_a_codec_gets_a_warning(given: str, caplog: pytest.LogCaptureFixture):
     half: Any = {given: bytes}
 
-    with pytest.raises(ConfigError, match="both encode= and decode="):
-        Serializers().register(Order, **half)
+    Serializers().register(Order, **half)
+
+    assert "needs both encode= and decode=" in caplog.text
 
 
-def test_a_codec_is_refused_for_a_class_that_was_registered_without_one():
+def test_a_codec_gets_a_warning_if_its_class_was_registered_without_one(caplog: pytest.LogCaptureFixture):
     serializers = Serializers()
     serializers.register(Order)
 
-    with pytest.raises(ConfigError, match="already registered without"):
-        serializers.register(Order, encode=lambda _: b"", decode=lambda _: Order("tea"))
+    serializers.register(Order, encode=lambda _: b"", decode=lambda _: Order("tea"))
+
+    assert "already registered without one" in caplog.text
+    assert roundtrip(Order("milk"), serializers) == Order("milk")
