@@ -33,7 +33,6 @@ from dbgrains.grains.annotations import (
     SCALARS,
     TEXTS,
     StandIn,
-    arguments_of,
     is_grain_class,
     is_model,
     knows_pydantic,
@@ -71,7 +70,7 @@ from dbgrains.grains.stand_ins import for_msgspec
 from dbgrains.remote.large_values import decode_in_parts, has_parts
 from dbgrains.remote.private_fields import has_private_fields, with_dicts_in_order, with_private_fields
 from dbgrains.remote.read_back import may_change, watching
-from dbgrains.remote.type_parts import holds_ordered_dicts
+from dbgrains.remote.type_parts import arguments_of, holds_ordered_dicts
 from dbgrains.sansio.identity import ClusterIdentity, check_name
 
 _WHAT_TRAVELS: Final = (

@@ -5,10 +5,9 @@ Start with `unsupported`, which says why an annotation is refused.
 
 from __future__ import annotations
 
-import types
 import typing
 from collections import Counter, OrderedDict, defaultdict, deque
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from decimal import Decimal
 from fractions import Fraction
 from functools import lru_cache
@@ -87,62 +86,6 @@ def is_json_value(annotation: Any) -> bool:
     return getattr(annotation, "__name__", "") == "JsonValue" and annotation.__module__ == "pydantic.types"
 
 
-def named_by(annotation: Any) -> Any:
-    """The type that a NewType or a type alias names, with the arguments of the alias.
-
-    None for other types, and for an alias that can't be written out: it names itself or something that is not defined,
-    or it takes any number of arguments.
-    """
-    if isinstance(annotation, typing.NewType):
-        return annotation.__supertype__
-    alias = typing.get_origin(annotation) or annotation
-    if not _is_alias(alias) or _is_endless(alias):
-        return None
-    if not all(isinstance(one, typing.TypeVar) for one in alias.__type_params__):
-        return None
-    given = dict(zip(alias.__type_params__, typing.get_args(annotation), strict=False))
-    return _filled(alias.__value__, given) if given else alias.__value__
-
-
-def _filled(annotation: Any, given: dict[Any, Any]) -> Any:
-    """`annotation` with the `given` types for its type variables, also in `Page[T]` of a model, unlike `typing`."""
-    if isinstance(annotation, typing.TypeVar):
-        return given.get(annotation, annotation)
-    if variables := getattr(annotation, "__pydantic_generic_metadata__", {}).get("parameters"):
-        return annotation[tuple(given.get(one, one) for one in variables)]
-    return with_parts(annotation, lambda part: _filled(part, given))
-
-
-def with_parts(annotation: Any, change: Callable[[Any], Any]) -> Any:
-    """`annotation` with other types as its arguments: those that `change` returns for them."""
-    origin, arguments = typing.get_origin(annotation), typing.get_args(annotation)
-    if origin is None or origin is typing.Literal or origin is Callable:
-        return annotation
-    if origin is typing.Annotated:
-        inner = change(arguments[0])
-        return annotation if inner is arguments[0] else typing.Annotated[(inner, *arguments[1:])]
-    made = tuple(map(change, arguments))
-    if all(new is old for new, old in zip(made, arguments, strict=True)):
-        return annotation
-    if origin in (typing.Union, types.UnionType):
-        return typing.Union[made]  # noqa: UP007
-    return origin[made[0]] if len(made) == 1 else origin[made]
-
-
-def _is_alias(annotation: Any) -> bool:
-    return type(annotation).__name__ == "TypeAliasType"  # of `typing` or of `typing_extensions`
-
-
-def _is_endless(annotation: Any, within: tuple[Any, ...] = ()) -> bool:
-    alias = typing.get_origin(annotation) or annotation
-    try:
-        if _is_alias(alias) and (alias in within or _is_endless(alias.__value__, (*within, alias))):
-            return True
-    except NameError:
-        return True
-    return any(_is_endless(argument, within) for argument in typing.get_args(annotation))
-
-
 def meaning(annotation: Any) -> Any:
     """The type that a NewType, a type alias, a stand-in, or a qualifier such as `NotRequired` stands for."""
     if isinstance(annotation, StandIn):
@@ -215,16 +158,3 @@ def _is_supported(cls: Any) -> bool:
             and not issubclass(cls, defaultdict)
         )
     )
-
-
-def arguments_of(annotation: Any) -> tuple[Any, ...]:
-    """The type arguments of a collection, or of the one that its class inherits, as in `class Tags(list[str])`."""
-    arguments = typing.get_args(annotation)
-    if arguments:
-        return arguments
-    for cls in getattr(annotation, "__mro__", ()):
-        for base in vars(cls).get("__orig_bases__", ()):
-            arguments = typing.get_args(base)
-            if arguments and not any(isinstance(argument, typing.TypeVar) for argument in arguments):
-                return arguments
-    return ()

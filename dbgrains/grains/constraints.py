@@ -7,16 +7,16 @@ rest of the annotation, in containers and in the fields of dataclasses too. As i
 
 from __future__ import annotations
 
-import dataclasses
 import types
 import typing
+from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final, TypeAlias
 
 import msgspec
 
-from dbgrains.grains.annotations import is_model, knows_pydantic, meaning
-from dbgrains.remote.type_parts import field_types
+from dbgrains.grains.annotations import knows_pydantic, meaning
+from dbgrains.remote.type_parts import fields_of, is_typed_dict
 
 Check: TypeAlias = Callable[[Any], Any]
 """Returns the checked value. ValueError when it breaks a constraint."""
@@ -55,7 +55,7 @@ def _is_constrained(annotation: Any, seen: set[Any]) -> bool:
     origin = typing.get_origin(annotation) or annotation
     if isinstance(origin, type) and origin not in seen:
         seen.add(origin)
-        if any(_is_constrained(field, seen) for field in fields_of(origin).values()):
+        if any(_is_constrained(field, seen) for field in _checked_fields(origin).values()):
             return True
     return any(_is_constrained(argument, seen) for argument in typing.get_args(annotation))
 
@@ -71,26 +71,9 @@ def _is_constraint(metadata: Any) -> bool:
     )
 
 
-def fields_of(cls: Any) -> Mapping[str, Any]:
-    """The annotations of the fields of a dataclass, Struct, NamedTuple, TypedDict or attrs class; empty for others."""
-    if is_model(cls):
-        return {}  # it has checked itself
-    if not (
-        dataclasses.is_dataclass(cls)
-        or hasattr(cls, "__struct_fields__")
-        or hasattr(cls, "__attrs_attrs__")
-        or (issubclass(cls, tuple) and hasattr(cls, "_fields"))
-        or typing.is_typeddict(cls)
-    ):
-        return {}
-    try:
-        hints = field_types(cls)
-    except (NameError, TypeError):
-        return {}
-    for name, field in getattr(cls, "__pydantic_fields__", {}).items():
-        if field.metadata:  # a dataclass of pydantic's, with `count: int = Field(ge=1)`
-            hints[name] = typing.Annotated[(field.annotation, *field.metadata)]
-    return hints
+def _checked_fields(cls: type) -> Mapping[str, Any]:
+    """None of a TypedDict of `typing_extensions`: released versions have stored values that break its constraints."""
+    return {} if is_typed_dict(cls) and not typing.is_typeddict(cls) else fields_of(cls)
 
 
 def _check_of(annotation: Any, known: dict[Any, _FieldsCheck]) -> Check | None:
@@ -109,7 +92,7 @@ def _check_of(annotation: Any, known: dict[Any, _FieldsCheck]) -> Check | None:
     if origin is typing.Literal:
         return None
     cls = origin or annotation
-    if fields := fields_of(cls) if isinstance(cls, type) else {}:
+    if fields := _checked_fields(cls) if isinstance(cls, type) else {}:
         return _fields_check(cls, fields, known)
     if not arguments or not isinstance(cls, type):
         return None
@@ -118,7 +101,7 @@ def _check_of(annotation: Any, known: dict[Any, _FieldsCheck]) -> Check | None:
     checks = [_check_of(argument, known) for argument in arguments if argument is not ...]
     if not any(checks):
         return None
-    return _dict_check(*checks) if len(checks) == 2 else _items_check(checks[0])
+    return _dict_check(*checks) if issubclass(cls, Counter) or len(checks) == 2 else _items_check(checks[0])
 
 
 def _pydantic_check(annotation: Any, constraints: list[Any]) -> Check:
@@ -194,14 +177,11 @@ def _tuple_check(checks: list[Check | None]) -> Check | None:
     return check_tuple
 
 
-def _dict_check(check_key: Check | None, check_value: Check | None) -> Check:
+def _dict_check(check_key: Check | None, check_value: Check | None = None) -> Check:
     def check_dict(value: Any) -> Any:
-        return {
-            key if check_key is None else _checked(check_key, key, "[...]"): item
-            if check_value is None
-            else _checked(check_value, item, "[...]")
-            for key, item in value.items()
-        }
+        keys = value if check_key is None else [_checked(check_key, key, "[...]") for key in value]
+        items = [item if check_value is None else _checked(check_value, item, "[...]") for item in value.values()]
+        return type(value)(dict(zip(keys, items, strict=True)))
 
     return check_dict
 

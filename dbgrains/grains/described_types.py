@@ -16,10 +16,16 @@ from typing import Any, Final
 
 from msgspec import inspect
 
-from dbgrains.grains.annotations import StandIn, arguments_of, is_json_value, knows_pydantic, meaning, name_of, named_by
-from dbgrains.grains.constraints import fields_of
+from dbgrains.grains.annotations import StandIn, is_json_value, knows_pydantic, meaning, name_of
 from dbgrains.grains.stand_ins import with_self
-from dbgrains.remote.type_parts import is_open, parts_within, with_arguments
+from dbgrains.remote.type_parts import (
+    arguments_of,
+    fields_of,
+    is_open,
+    is_typed_dict,
+    named_by,
+    parts_within,
+)
 
 _FORGOTTEN: Final = (deque, OrderedDict, defaultdict, Counter)
 """Classes that msgspec describes without their arguments."""
@@ -98,7 +104,7 @@ def content_of(annotation: Any) -> inspect.Type | None:
         is_name = not arguments and not is_json_value(annotation) and meaning(annotation) is not annotation
         return described(meaning(annotation)) if is_name else None
     if fields_of(origin):
-        return _with_fields(origin, typing.get_args(annotation))
+        return _with_fields(origin, fields_of(annotation))
     if knows_pydantic(origin):
         return None
     if issubclass(origin, Mapping):
@@ -109,12 +115,11 @@ def content_of(annotation: Any) -> inspect.Type | None:
     return inspect.ListType(described(arguments[0])) if issubclass(origin, Collection) and arguments else None
 
 
-def _with_fields(cls: Any, arguments: tuple[Any, ...]) -> inspect.Type:
-    given = dict(zip(getattr(cls, "__parameters__", ()), arguments, strict=False))
-    hints = {name: with_self(with_arguments(hint, given), cls) for name, hint in fields_of(cls).items()}
+def _with_fields(cls: Any, hints: Mapping[str, Any]) -> inspect.Type:
+    hints = {name: with_self(hint, cls) for name, hint in hints.items()}
     fields = tuple(
         inspect.Field(name, name, described(named_by(hint) or meaning(hint))) for name, hint in hints.items()
     )
-    if typing.is_typeddict(cls):
+    if is_typed_dict(cls):
         return inspect.TypedDictType(cls, fields)
     return (inspect.NamedTupleType if issubclass(cls, tuple) else inspect.DataclassType)(cls, fields)

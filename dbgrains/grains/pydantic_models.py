@@ -27,14 +27,7 @@ from typing import Any, Final, NamedTuple, Protocol
 import msgspec
 
 from dbgrains.actor.message_copy import FIXED, is_row
-from dbgrains.grains.annotations import (
-    StandIn,
-    arguments_of,
-    can_be_encoded,
-    is_model,
-    knows_pydantic,
-)
-from dbgrains.grains.constraints import fields_of
+from dbgrains.grains.annotations import can_be_encoded, is_model, knows_pydantic
 from dbgrains.grains.described_types import (
     described,
     has_open_places,
@@ -45,7 +38,13 @@ from dbgrains.grains.exact_values import exact
 from dbgrains.grains.schema_walk import SchemaReader, SchemaWriter, put
 from dbgrains.grains.stand_ins import is_read_here
 from dbgrains.remote.private_fields import with_dicts_in_order
-from dbgrains.remote.type_parts import field_types, fields_schema, holds_ordered_dicts, schemas_in
+from dbgrains.remote.type_parts import (
+    fields_of,
+    fields_schema,
+    holds_ordered_dicts,
+    schemas_in,
+    types_in,
+)
 
 NOT_SET: Final = "__pydantic_fields_not_set__"
 """Key of the fields that are sent although they were not set."""
@@ -190,33 +189,10 @@ def serialized_fields(cls: Any) -> frozenset[str]:
 
 def models_in(annotation: Any) -> set[Any]:
     """The classes of models that `annotation` names, at any depth; none if a name in it was not looked up."""
-    todo, seen = [annotation], dict[int, Any]()
-    while todo:
-        one = todo.pop()
-        origin, arguments = typing.get_origin(one), typing.get_args(one)
-        if isinstance(one, str | typing.ForwardRef):
-            return set()
-        if id(one) in seen or origin is typing.Literal:
-            continue
-        seen[id(one)] = one
-        if origin is not None:
-            todo += arguments[:1] if origin is typing.Annotated else (origin, *arguments)
-        elif is_model(one):
-            todo += [field.annotation for field in one.model_fields.values()]
-        else:
-            todo += [getattr(one, name, None) for name in ("__value__", "__supertype__", "__bound__")]
-            if isinstance(one, StandIn):
-                todo += [one.stands_for, getattr(one, "of", None)]
-            elif isinstance(one, type):
-                todo += [*_types_in(one), *arguments_of(one)]
-    return {one for one in seen.values() if isinstance(one, type) and is_model(one)}
-
-
-def _types_in(cls: type) -> Collection[Any]:
-    """The types of the `fields_of` a class, and of a TypedDict of `typing_extensions`, which pydantic asks for."""
-    with suppress(NameError, TypeError):
-        return (field_types(cls) if hasattr(cls, "__total__") else fields_of(cls)).values()
-    return ()
+    found = list(types_in(annotation, in_models=True))
+    if any(isinstance(one, str | typing.ForwardRef) for one in found):
+        return set()
+    return {one for one in found if isinstance(one, type) and is_model(one)}
 
 
 def wide_models(annotation: Any) -> frozenset[Any]:
@@ -680,11 +656,10 @@ def _is_marked(metadata: Iterable[Any], names: Collection[str]) -> bool:
 
 def _may_hide(annotation: Any) -> bool:
     """True if `annotation` has secrets, or classes with fields, of which pydantic may not write all."""
-    if hasattr(annotation, "__value__") or hasattr(annotation, "get_secret_value"):  # the first is a type alias
-        return True
-    if isinstance(annotation, type) and (is_model(annotation) or _types_in(annotation)):
-        return True
-    return any(map(_may_hide, typing.get_args(annotation)))
+    return any(
+        hasattr(one, "get_secret_value") or hasattr(one, "__value__") or is_model(one) or fields_of(one)
+        for one in types_in(annotation)
+    )
 
 
 def _has_plain_form(annotation: Any) -> bool:

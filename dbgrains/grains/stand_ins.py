@@ -35,10 +35,8 @@ from dbgrains.grains.annotations import (
     is_only_annotation,
     knows_pydantic,
     name_of,
-    named_by,
-    with_parts,
 )
-from dbgrains.grains.constraints import fields_of
+from dbgrains.remote.type_parts import fields_of, named_by, with_parts
 
 _JSON: Final = (str, int, float, bool, types.NoneType)
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import copy
 import dataclasses
 import enum
+from collections import deque
 from collections.abc import Collection
 from typing import Any
 
@@ -61,6 +62,8 @@ def with_dicts_in_order(value: Any) -> Any:
         return value
     if isinstance(value, dict):
         return {key: with_dicts_in_order(item) for key, item in value.items()}
+    if isinstance(value, deque):
+        return deque(map(with_dicts_in_order, value), value.maxlen)
     if isinstance(value, list | tuple):
         items = list(map(with_dicts_in_order, value))
         return getattr(value, "_make", tuple)(items) if isinstance(value, tuple) else items

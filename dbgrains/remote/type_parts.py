@@ -1,14 +1,63 @@
-"""The parts of an annotation: all types that its values may consist of."""
+"""The parts of an annotation: all types that its values may consist of. Start with `types_in`.
+
+`parts_of` has them as msgspec describes them, and `schemas_in` as pydantic does. Neither library sees all.
+"""
 
 from __future__ import annotations
 
+import dataclasses
 import inspect
+import types
 import typing
-from collections import OrderedDict
-from collections.abc import Iterator, Sequence
-from typing import Any
+from collections import OrderedDict, deque
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any, Final
 
 import msgspec
+
+FORMS_MAX: Final = 100
+"""Forms of one generic class whose fields are looked at. `Nest[T]` with a field `Nest[list[T]]` has no last one."""
+
+
+def types_in(annotation: Any, *, in_models: bool = False) -> Iterator[Any]:
+    """`annotation` and all types within it: arguments, fields, and the types that aliases and stand-ins name.
+
+    `in_models`: also the fields of pydantic models.
+    """
+    todo, opened = deque([annotation]), dict[Any, list[Any]]()
+    while todo:
+        one = todo.popleft()
+        yield one
+        origin, arguments = typing.get_origin(one) or one, typing.get_args(one)
+        if origin not in (typing.Literal, Callable):
+            todo += arguments[:1] if origin is typing.Annotated else arguments
+        if isinstance(origin, type | typing.NewType | typing.TypeVar) or _is_alias(origin):
+            forms = opened.setdefault(origin, [])
+            if len(forms) < FORMS_MAX and one not in forms:
+                forms.append(one)
+                todo += _types_behind(one, in_models)
+
+
+def _types_behind(annotation: Any, in_models: bool) -> Sequence[Any]:
+    """The types in the definition of a class, an alias or a type variable."""
+    origin = typing.get_origin(annotation) or annotation
+    if isinstance(origin, typing.TypeVar):
+        return [origin.__bound__] if origin.__bound__ else []
+    if not isinstance(origin, type):
+        try:
+            return [named_by(annotation) or origin.__value__]
+        except NameError as error:
+            return [error.name]
+    if hasattr(origin, "__dbgrains_parts__"):
+        return [annotation.stands_for or annotation.of]
+    if in_models and hasattr(origin, "model_fields"):
+        return [field.annotation for field in annotation.model_fields.values()]
+    return [*fields_of(annotation).values(), *arguments_of(origin)]
+
+
+def classes_in(annotation: Any) -> Iterator[type]:
+    """The classes of the `types_in` an annotation, without their arguments."""
+    return (cls for one in types_in(annotation) if isinstance(cls := typing.get_origin(one) or one, type))
 
 
 def parts_of(annotation: Any) -> Iterator[Any]:
@@ -33,9 +82,43 @@ def parts_within(info: msgspec.inspect.Type) -> Iterator[Any]:
             yield part
             todo += [getattr(part, name) for name in part.__struct_fields__ if name != "cls"]
             cls = getattr(part, "cls", None)
-            if (types := getattr(cls, "__dbgrains_parts__", ())) and cls not in described:
-                described[cls] = [msgspec.inspect.type_info(one) for one in types]
+            if (within := getattr(cls, "__dbgrains_parts__", ())) and cls not in described:
+                described[cls] = [msgspec.inspect.type_info(one) for one in within]
                 todo += described[cls]
+
+
+def fields_of(annotation: Any) -> Mapping[str, Any]:
+    """The types of the fields of a dataclass, Struct, NamedTuple, TypedDict or attrs class; empty for other types.
+
+    Those of `Box[Item]` have `Item` in the place of the type variable.
+    """
+    cls: Any = typing.get_origin(annotation) or annotation
+    if not isinstance(cls, type) or hasattr(cls, "model_fields") or not _has_fields(cls):
+        return {}
+    try:
+        hints = field_types(cls)
+        for name, field in getattr(cls, "__pydantic_fields__", {}).items():
+            if field.metadata:  # a dataclass of pydantic's, with `count: int = Field(ge=1)`
+                hints[name] = typing.Annotated[(field.annotation, *field.metadata)]
+        given = dict(zip(getattr(cls, "__parameters__", ()), typing.get_args(annotation), strict=False))
+        return {name: with_arguments(hint, given) for name, hint in hints.items()}
+    except (NameError, TypeError):
+        return {}
+
+
+def _has_fields(cls: type) -> bool:
+    return (
+        dataclasses.is_dataclass(cls)
+        or hasattr(cls, "__struct_fields__")
+        or hasattr(cls, "__attrs_attrs__")
+        or (issubclass(cls, tuple) and hasattr(cls, "_fields"))
+        or is_typed_dict(cls)
+    )
+
+
+def is_typed_dict(cls: Any) -> bool:
+    """True also for one of `typing_extensions`, which `typing.is_typeddict` doesn't know."""
+    return isinstance(cls, type) and issubclass(cls, dict) and hasattr(cls, "__total__")
 
 
 def field_types(cls: Any) -> dict[str, Any]:
@@ -54,22 +137,80 @@ def field_types(cls: Any) -> dict[str, Any]:
     return hints
 
 
+def named_by(annotation: Any) -> Any:
+    """The type that a NewType or a type alias names, with the arguments of the alias.
+
+    None for other types, and for an alias that can't be written out: it names itself or something that is not defined,
+    or it takes any number of arguments.
+    """
+    if isinstance(annotation, typing.NewType):
+        return annotation.__supertype__
+    alias = typing.get_origin(annotation) or annotation
+    if not _is_alias(alias) or _is_endless(alias):
+        return None
+    if not all(isinstance(one, typing.TypeVar) for one in alias.__type_params__):
+        return None
+    given = dict(zip(alias.__type_params__, typing.get_args(annotation), strict=False))
+    return with_arguments(alias.__value__, given)
+
+
 def with_arguments(annotation: Any, given: dict[Any, Any]) -> Any:
-    """`annotation` with the `given` types in the place of its type variables."""
+    """`annotation` with the `given` types for its type variables, also in `Page[T]` of a model, unlike `typing`."""
+    if not given:
+        return annotation
     if isinstance(annotation, typing.TypeVar):
         return given.get(annotation, annotation)
-    variables = getattr(annotation, "__parameters__", ()) if given and typing.get_origin(annotation) else ()
-    return annotation[tuple(given.get(one, one) for one in variables)] if variables else annotation
+    if variables := getattr(annotation, "__pydantic_generic_metadata__", {}).get("parameters"):
+        return annotation[tuple(given.get(one, one) for one in variables)]
+    return with_parts(annotation, lambda part: with_arguments(part, given))
+
+
+def with_parts(annotation: Any, change: Callable[[Any], Any]) -> Any:
+    """`annotation` with other types as its arguments: those that `change` returns for them."""
+    origin, arguments = typing.get_origin(annotation), typing.get_args(annotation)
+    if origin is None or origin is typing.Literal or origin is Callable:
+        return annotation
+    if origin is typing.Annotated:
+        inner = change(arguments[0])
+        return annotation if inner is arguments[0] else typing.Annotated[(inner, *arguments[1:])]
+    made = tuple(map(change, arguments))
+    if all(new is old for new, old in zip(made, arguments, strict=True)):
+        return annotation
+    if origin in (typing.Union, types.UnionType):
+        return typing.Union[made]  # noqa: UP007
+    return origin[made[0]] if len(made) == 1 else origin[made]
+
+
+def _is_alias(annotation: Any) -> bool:
+    return type(annotation).__name__ == "TypeAliasType"  # of `typing` or of `typing_extensions`
+
+
+def _is_endless(annotation: Any, within: tuple[Any, ...] = ()) -> bool:
+    alias = typing.get_origin(annotation) or annotation
+    try:
+        if _is_alias(alias) and (alias in within or _is_endless(alias.__value__, (*within, alias))):
+            return True
+    except NameError:
+        return True
+    return any(_is_endless(argument, within) for argument in typing.get_args(annotation))
+
+
+def arguments_of(annotation: Any) -> tuple[Any, ...]:
+    """The type arguments of a collection, or of the one that its class inherits, as in `class Tags(list[str])`."""
+    arguments = typing.get_args(annotation)
+    if arguments:
+        return arguments
+    for cls in getattr(annotation, "__mro__", ()):
+        for base in vars(cls).get("__orig_bases__", ()):
+            arguments = typing.get_args(base)
+            if arguments and not any(isinstance(argument, typing.TypeVar) for argument in arguments):
+                return arguments
+    return ()
 
 
 def holds_ordered_dicts(annotation: Any) -> bool:
     """True if `annotation` names an OrderedDict, of which msgspec would write the keys in the order of their making."""
-    try:
-        classes = [getattr(part, "cls", None) for part in parts_of(annotation)]
-    except (TypeError, NameError, RecursionError):  # a type that only pydantic knows
-        return any(map(holds_ordered_dicts, typing.get_args(annotation)))
-    classes = [typing.get_origin(cls) or cls for cls in classes]
-    return any(isinstance(cls, type) and issubclass(cls, OrderedDict) for cls in classes)
+    return any(issubclass(cls, OrderedDict) for cls in classes_in(annotation))
 
 
 def schemas_in(
