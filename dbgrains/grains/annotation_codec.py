@@ -43,25 +43,20 @@ from dbgrains.grains.checked_models import MaskedSecretError, Write, best_way, c
 from dbgrains.grains.constraints import UncheckedConstraintError, constraint_check
 from dbgrains.grains.described_types import holds_moments
 from dbgrains.grains.exact_values import as_shown, exact, has_extensions, hidden, read_extension, read_small_extension
+from dbgrains.grains.model_reader import ModelReader, text_of_invalid, without_notes
 from dbgrains.grains.open_places import OpenPlaces, Writers
 from dbgrains.grains.pydantic_models import (
     DEFAULTS,
-    NOT_SET,
     Base,
     has_keys_of,
     has_reading_code,
-    has_unread_fields,
     hidden_extras,
     is_other_form,
     is_written_alike,
-    model_of,
     models_in,
     plain_model,
-    restore_not_set,
-    schema_reader,
     serialized_fields,
     shows_alike,
-    text_of_invalid,
     wide_models,
     with_parameters,
 )
@@ -307,19 +302,6 @@ def _as_json(plain: Any) -> bytes:
         return json.dumps(plain).encode()
 
 
-def model_from_json(cls: Any, payload: bytes) -> Any:
-    """The model that `model_as_json` was given."""
-    if schema_reader(cls, load).is_needed:
-        return model_of(cls, json.loads(payload), load)
-    try:
-        model = cls.model_validate_json(payload)
-    except ValueError:  # after a `before` validator, a strict model takes no text for a date
-        return model_of(cls, json.loads(payload), load)
-    if NOT_SET.encode() in payload or DEFAULTS.encode() in payload or has_unread_fields(cls):
-        restore_not_set(model, json.loads(payload), has_unread_fields(cls))
-    return model
-
-
 class _NotFinite(float):
     """An infinite number or NaN. Pydantic reads them in JSON, but msgspec would write null for a plain float."""
 
@@ -509,7 +491,7 @@ class Dump:
 
     def _read(self, cls: Any, plain: Any) -> Any:
         payload = msgspec.msgpack.encode(exact(plain, self, moments=False))
-        return in_name_of(NO_CALLER, model_of, cls, msgspec.msgpack.decode(payload, ext_hook=read_extension), load)
+        return in_name_of(NO_CALLER, _models.from_plain, cls, msgspec.msgpack.decode(payload, ext_hook=read_extension))
 
     def in_open_places(self, cls: Any, name: str, value: Any) -> Any:
         """The value of a field of the model `cls`, with plain values in its open places."""
@@ -570,19 +552,24 @@ def load(cls: Any, plain: Any) -> Any:
         raise ValueError(str(error)) from error  # to which msgspec adds the place of the whole
 
 
+_models: Final = ModelReader(load, dump)
+
+model_from_json: Final = _models.from_json
+
+
 def _loaded(cls: Any, plain: Any) -> Any:
     if isinstance(cls, StandIn) and cls.reader is not None:
         return cls.reader.read(plain, load)
     if is_model(cls):
-        return model_of(cls, plain, load)
+        return _models.from_plain(cls, plain)
     if is_grain_class(cls):
         return _reference(cls, plain)
     if knows_pydantic(cls):
         try:
-            value = _adapter(cls).validate_python(plain, strict=False)
+            value = _adapter(cls).validate_python(without_notes(plain), strict=False)
         except ValueError as error:
             raise ValueError(text_of_invalid(error)) from None
-        restore_not_set(value, plain, in_dataclasses=True)
+        _models.restore(value, plain, in_dataclasses=True)
         return value
     origin = typing.get_origin(cls) or cls
     if issubclass(origin, TEXTS):

@@ -1,4 +1,4 @@
-"""Pydantic models as arguments: to plain values, and back to a model that is what it was.
+"""The plain form of pydantic models, of which `model_reader` makes the same model again.
 
 `model_dump` makes what a web service shows: without excluded fields, with their outside names, with secrets as stars.
 `plain_model` makes what the model's constructor takes: every field, under the name that is read again. The values stay
@@ -16,9 +16,8 @@ model is there.
 
 from __future__ import annotations
 
-import dataclasses
+import inspect
 import typing
-from collections import deque
 from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress
 from functools import lru_cache, partial
@@ -35,14 +34,13 @@ from dbgrains.grains.described_types import (
     places_within,
 )
 from dbgrains.grains.exact_values import exact
-from dbgrains.grains.schema_walk import SchemaReader, SchemaWriter, put
+from dbgrains.grains.schema_walk import SchemaWriter, put
 from dbgrains.grains.stand_ins import is_read_here
 from dbgrains.remote.private_fields import with_dicts_in_order
 from dbgrains.remote.type_parts import (
     fields_of,
     fields_schema,
     holds_ordered_dicts,
-    schemas_in,
     types_in,
 )
 
@@ -128,7 +126,7 @@ def plain_model(
             continue
         value = values[name]
         if name not in was_set and not form.is_root:
-            if not with_defaults and _is_alike(value, default):
+            if not with_defaults and is_alike(value, default):
                 if not (form.takes_defaults and form.can_be_sent(name, default, dump)):
                     continue
                 if name not in writer.fields or (own := writer.written(name, value)) is value:
@@ -165,7 +163,7 @@ def plain_model(
 
 def _fits(cls: Any, name: str, plain: Any) -> bool:
     try:
-        _reader_of(cls, name, *cls.model_config)(plain)
+        field_reader(cls, name, *cls.model_config)(plain)
     except Exception:  # noqa: BLE001  whatever the code of a user's class raises
         return False
     return True
@@ -175,6 +173,10 @@ def _load_row(model: Any) -> None:
     """A row of SQLModel forgets its values at a commit. It loads them when they are read, or raises."""
     for name in type(model).model_fields.keys() - model.__dict__.keys():
         getattr(model, name)
+
+
+def written_by_pydantic(cls: Any) -> Collection[str]:
+    return _form_of(cls).written
 
 
 def doubtful_fields(cls: Any) -> frozenset[str]:
@@ -192,7 +194,7 @@ def models_in(annotation: Any) -> set[Any]:
     found = list(types_in(annotation, in_models=True))
     if any(isinstance(one, str | typing.ForwardRef) for one in found):
         return set()
-    return {one for one in found if isinstance(one, type) and is_model(one)}
+    return {one for one in found if isinstance(one, type) and is_model(one) and one.__base__ is not object}
 
 
 def wide_models(annotation: Any) -> frozenset[Any]:
@@ -258,7 +260,7 @@ def _keys_in(form: _Form) -> list[tuple[str | int, ...]]:
 
 def has_keys_of(cls: Any, base: Any) -> bool:
     """True if `cls` reads the fields of `base` under the same keys."""
-    return set(_keys_of(base)) <= set(_keys_of(cls))
+    return set(keys_of(base)) <= set(keys_of(cls))
 
 
 def hidden_extras(cls: Any, bases: Iterable[Any]) -> frozenset[object]:
@@ -266,7 +268,7 @@ def hidden_extras(cls: Any, bases: Iterable[Any]) -> frozenset[object]:
     keeping = [base for base in bases if base.model_config.get("extra") == "allow"]
     return frozenset(
         keys[0]
-        for name, keys in _keys_of(cls)
+        for name, keys in keys_of(cls)
         if any(name not in base.model_fields for base in keeping)
         and (cls.model_fields[name].exclude or _may_hide(cls.model_fields[name].annotation))
     )
@@ -333,16 +335,16 @@ def _written_fields(model: Any, form: _Form, plainly: Collection[str], aliased: 
 
 def _written_alone(cls: Any, name: str, value: Any) -> Any:
     """A field without its model, as pydantic writes its type. `_NO_FORM` if that would not be read as it."""
-    if (adapter := _adapter_of(cls, name)) is not None:
+    if (adapter := field_adapter(cls, name)) is not None:
         with suppress(Exception):  # whatever the code of a user's class raises
             plain = adapter.dump_python(value, mode="json", round_trip=True, warnings=False)
-            if _is_alike(adapter.validate_python(plain, strict=False), value):
+            if is_alike(adapter.validate_python(plain, strict=False), value):
                 return plain
     return _NO_FORM
 
 
 @lru_cache(maxsize=4096)
-def _adapter_of(cls: Any, name: str) -> Any:
+def field_adapter(cls: Any, name: str) -> Any:
     """Writes and reads a field with all that its annotation says; None if that needs its model."""
     from pydantic import TypeAdapter
 
@@ -354,126 +356,8 @@ def _adapter_of(cls: Any, name: str) -> Any:
         return None
 
 
-def model_of(cls: Any, plain: Any, load: Callable[[Any, Any], Any]) -> Any:
-    """The model that `plain_model` was given. ValueError when `plain` does not fit; it shows no values.
-
-    `load` makes values of classes that msgspec doesn't know.
-    """
-    if (reader := schema_reader(cls, load)).is_needed:
-        plain = reader.prepared(plain)
-    try:
-        # Not strict, whatever the model says: dates arrive as text.
-        model = cls.model_validate(plain, strict=False)
-    except ValueError as error:
-        raise ValueError(text_of_invalid(error)) from None
-    restore_not_set(model, plain, has_unread_fields(cls))
-    return model
-
-
-schema_reader: Final = lru_cache(maxsize=1024)(SchemaReader)
-
-
-@lru_cache(maxsize=1024)
-def has_unread_fields(cls: Any) -> bool:
-    """True if the model has what pydantic doesn't read: rows of SQLModel, or dataclasses with `init=False` fields or
-    with models, whose `NOT_SET` and `DEFAULTS` it ignores."""
-    named = fields_schema(cls)[1]
-
-    def is_unread(one: Any) -> bool:
-        if one["type"] != "dataclass":
-            return one["type"] == "model" and is_row(one["cls"])
-        return bool(_reset_fields(one["cls"])) or any(part["type"] == "model" for part in schemas_in(one, named))
-
-    return any(map(is_unread, schemas_in(cls.__pydantic_core_schema__)))
-
-
-@lru_cache(maxsize=1024)
-def _reset_fields(cls: Any) -> Collection[str]:
-    if hasattr(cls, "__post_init__"):  # it may have set them
-        return ()
-    return [field.name for field in dataclasses.fields(cls) if not field.init]
-
-
-def text_of_invalid(error: Any) -> str:
-    """Pydantic's text without the values, which may be secret."""
-    if not hasattr(error, "errors"):
-        return str(error)
-    found = error.errors(include_url=False, include_context=False, include_input=False)
-    lines = [f"{len(found)} validation error{'s' if len(found) > 1 else ''} for {error.title}"]
-    for one in found:
-        lines += [".".join(map(str, one["loc"])), f"  {one['msg']}"] if one["loc"] else [f"  {one['msg']}"]
-    return "\n".join(lines)
-
-
-def restore_not_set(value: Any, plain: Any, in_dataclasses: bool) -> None:
-    """Take the fields named under `NOT_SET` out of `model_fields_set`, in `value` and in the models within it. Give
-    those under `DEFAULTS` the values of their sender. `in_dataclasses`: also there, and set their `init=False` fields.
-    """
-    if isinstance(plain, dict):
-        if isinstance(value, dict):
-            for inner, plain_inner in zip(value.values(), plain.values(), strict=False):
-                restore_not_set(inner, plain_inner, in_dataclasses)
-        elif (was_set := getattr(value, "__pydantic_fields_set__", None)) is not None:
-            if "root" in was_set and value.__pydantic_root_model__:
-                restore_not_set(value.root, plain, in_dataclasses)
-                return
-            if is_row(value.__class__):
-                _restore_row(value, plain)
-            if NOT_SET in plain:
-                was_set.difference_update(plain[NOT_SET])
-            if DEFAULTS in plain:
-                _restore_defaults(value, plain[DEFAULTS])
-            for name, keys in _keys_of(value.__class__):
-                inner = plain.get(keys[0])
-                if inner.__class__ in (dict, list) and len(keys) == 1:
-                    restore_not_set(value.__dict__.get(name), inner, in_dataclasses)
-        elif in_dataclasses and dataclasses.is_dataclass(value):
-            _restore_dataclass(value, plain)
-    elif isinstance(plain, list):
-        if isinstance(value, list | tuple | deque):
-            for inner, plain_inner in zip(value, plain, strict=False):
-                restore_not_set(inner, plain_inner, in_dataclasses)
-        elif getattr(value, "__pydantic_root_model__", False):
-            restore_not_set(value.root, plain, in_dataclasses)
-
-
-def _restore_row(row: Any, plain: Mapping[Any, Any]) -> None:
-    """Pydantic makes a row of SQLModel by its constructor, which validates nothing: a date would stay a text."""
-    cls = row.__class__
-    for name, keys in _keys_of(cls):
-        # The sender's row was not validated either, and may not fit its annotations.
-        with suppress(Exception):
-            if name in _form_of(cls).written and row.__dict__[name] == plain[keys[0]]:  # as the text of a `Json[dict]`
-                setattr(row, name, _adapter_of(cls, name).validate_python(plain[keys[0]], strict=False))
-        with suppress(Exception):
-            if row.__dict__[name] == plain[keys[0]]:
-                setattr(row, name, _reader_of(cls, name, "use_enum_values", "val_json_bytes")(plain[keys[0]]))
-
-
-def _restore_dataclass(value: Any, plain: Mapping[str, Any]) -> None:
-    cls = value.__class__
-    for name in plain.keys() & _reset_fields(cls):
-        with suppress(Exception):  # a type that pydantic can't read; `read_back` warns of it
-            object.__setattr__(value, name, _reader_of(cls, name)(plain[name]))
-    for name in plain.keys() & cls.__dataclass_fields__.keys():
-        restore_not_set(getattr(value, name, None), plain[name], in_dataclasses=True)
-
-
-def _restore_defaults(model: Any, defaults: Mapping[str, Any]) -> None:
-    values = model.__dict__
-    for name, plain in defaults.items():
-        if name not in values or name in model.__pydantic_fields_set__ or _is_alike(plain, values[name]):
-            continue
-        try:
-            default = _reader_of(model.__class__, name, "arbitrary_types_allowed")(plain)
-        except ValueError:  # defaults need not fit their annotation, and then the receiver's own counts
-            continue
-        if not _is_alike(default, values[name]):
-            values[name] = default
-
-
 @lru_cache(maxsize=4096)
-def _reader_of(cls: Any, name: str, *settings: str) -> Callable[[Any], Any]:
+def field_reader(cls: Any, name: str, *settings: str) -> Callable[[Any], Any]:
     """Reads a field with these `settings` of its model. Without constraints: defaults and rows need not keep them."""
     from pydantic import TypeAdapter
 
@@ -496,15 +380,18 @@ class _Form:
         )
         """The model has a serializer of its own, and a validator that reads what it writes."""
         self.ignores_unknown_names = cls.model_config.get("extra", "ignore") == "ignore"
-        self.takes_defaults = self.ignores_unknown_names and all(
-            one.info.mode == "after" for one in decorators.model_validators.values()
+        takes_any_name = any(one.kind is one.VAR_KEYWORD for one in inspect.signature(cls.__init__).parameters.values())
+        self.takes_defaults = (
+            self.ignores_unknown_names
+            and takes_any_name
+            and all(one.info.mode == "after" for one in decorators.model_validators.values())
         )
-        """No validator of the class would see the entry with the defaults."""
+        """No code of the class would mind the entry with the defaults, which older releases pass on to it."""
         self._sent: dict[str, bool] = {}
         sends_all = _has_name_as_alias(cls)  # a field that is left out would take the value of another
         self.fields = [
             (name, keys, _NO_DEFAULT if sends_all else _default_of(cls.model_fields[name]))
-            for name, keys in _keys_of(cls)
+            for name, keys in keys_of(cls)
         ]
         """Name, keys of the value in the plain form, and default of each field."""
         self.moments = {name for name, field in cls.model_fields.items() if holds_moments(field.annotation)}
@@ -558,12 +445,12 @@ class _Form:
 
     def _fit_to(self, base: Any, reader: Any) -> None:
         """Send defaults that `base` would not learn, and write its fields under the keys that `reader` reads."""
-        theirs = dict(_keys_of(reader))
+        theirs = dict(keys_of(reader))
         for place, (name, _, default) in enumerate(self.fields):
             if name in base.model_fields:
                 keys, field = theirs[name], base.model_fields[name]
                 is_told = self.takes_defaults and name not in self.written and not field.is_required()
-                is_lost = not (is_told or _is_alike(default, _default_of(field)))
+                is_lost = not (is_told or is_alike(default, _default_of(field)))
                 kind: Any = type(default)
                 self.fields[place] = name, keys, _NO_DEFAULT if is_lost and can_be_encoded(kind) else default
 
@@ -584,7 +471,7 @@ def _form_of(cls: Any, base: Base | None = None, wide: frozenset[Any] = frozense
 
 
 @lru_cache(maxsize=1024)
-def _keys_of(cls: Any) -> list[tuple[str, tuple[str | int, ...]]]:
+def keys_of(cls: Any) -> list[tuple[str, tuple[str | int, ...]]]:
     """Name of each field, and the keys under which the class reads it: several when it reads a value within another."""
     return _keys(cls, by_name=False) if _has_name_as_alias(cls) else _usual_keys(cls)
 
@@ -618,7 +505,9 @@ def _keys(cls: Any, *, by_name: bool) -> list[tuple[str, tuple[str | int, ...]]]
 
 def _default_of(field: Any) -> Any:
     """The default that a receiver would give the field; `_NO_DEFAULT` when the value must be sent in any case."""
-    if typing.get_origin(field.annotation) is typing.Literal:
+    if typing.get_origin(field.annotation) is typing.Literal and (
+        field.default is not None or None in typing.get_args(field.annotation)
+    ):
         return _NO_DEFAULT  # it may tell the members of a union apart
     factory = field.default_factory
     if factory is not None:
@@ -626,7 +515,7 @@ def _default_of(field: Any) -> Any:
     return _NO_DEFAULT if field.is_required() else field.default
 
 
-def _is_alike(value: Any, default: Any) -> bool:
+def is_alike(value: Any, default: Any) -> bool:
     if value is default:
         return True
     try:

@@ -39,7 +39,8 @@ _NO_FORM: Final = object()
 _INNER: Final = ("schema", "lax_schema", "json_schema")
 """Keys under which a schema that only wraps another one has it."""
 
-_READERS: Final = ("function-before", "function-wrap", "function-plain")
+READERS: Final = ("function-before", "function-wrap", "function-plain")
+"""Types of schemas whose function gets the plain form."""
 
 _WITH_FIELDS: Final = ("model", "dataclass", "typed-dict")
 
@@ -358,7 +359,7 @@ def _own_forms(schema: Schema, named: dict[str, Any]) -> list[str]:
         parts = list(schemas_in(field, named, in_models=False, ends=("dataclass-args", "typed-dict")))
         if any(one["type"] == "function-plain" and "serialization" in one for one in parts):
             return True  # as for a `ZoneInfo`, which has no plain form
-        readers = [one["function"] for one in parts if one["type"] in _READERS and "function" in one]
+        readers = [one["function"] for one in parts if one["type"] in READERS and "function" in one]
         return any(_is_own(one["function"]) for one in readers if isinstance(one, dict)) and any(
             _is_own(one.get("serialization", {}).get("function")) for one in parts
         )
