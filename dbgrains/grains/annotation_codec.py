@@ -578,11 +578,18 @@ def _loaded(cls: Any, plain: Any) -> Any:
         base: Any = next(base for base in SCALARS if issubclass(origin, base))
         return base.__new__(origin, msgspec.convert(plain, base))
     assert issubclass(origin, COLLECTIONS)
-    arguments = arguments_of(cls)
-    if issubclass(origin, Counter):
-        arguments = (*arguments, int) if arguments else ()
-    base = dict if issubclass(origin, dict) else list
-    return origin(msgspec.convert(plain, base[arguments] if arguments else base, dec_hook=load))
+    return origin(msgspec.convert(plain, _plain_collection(cls), dec_hook=load))
+
+
+def _plain_collection(annotation: Any) -> Any:
+    """The type of list or dict as which the items of another collection are read."""
+    origin, arguments = typing.get_origin(annotation) or annotation, arguments_of(annotation)
+    if arguments != typing.get_args(annotation):  # those of a base
+        arguments = tuple(map(for_msgspec, arguments))
+    if arguments and issubclass(origin, Counter):
+        arguments = (*arguments, int)
+    base: Any = dict if issubclass(origin, dict) else list
+    return base[arguments] if arguments else base
 
 
 def _plain_scalar(value: Any) -> Any:

@@ -10,7 +10,7 @@ import inspect
 import types
 import typing
 from collections import OrderedDict, deque
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import Any, Final
 
 import msgspec
@@ -197,15 +197,13 @@ def _is_endless(annotation: Any, within: tuple[Any, ...] = ()) -> bool:
 
 def arguments_of(annotation: Any) -> tuple[Any, ...]:
     """The type arguments of a collection, or of the one that its class inherits, as in `class Tags(list[str])`."""
-    arguments = typing.get_args(annotation)
-    if arguments:
-        return arguments
-    for cls in getattr(annotation, "__mro__", ()):
-        for base in vars(cls).get("__orig_bases__", ()):
-            arguments = typing.get_args(base)
-            if arguments and not any(isinstance(argument, typing.TypeVar) for argument in arguments):
-                return arguments
-    return ()
+    origin, arguments = typing.get_origin(annotation) or annotation, typing.get_args(annotation)
+    for base in getattr(origin, "__orig_bases__", ()):
+        if isinstance(cls := typing.get_origin(base) or base, type) and issubclass(cls, Collection):
+            variables = getattr(origin, "__parameters__", ()) or getattr(base, "__parameters__", ())
+            if inherited := arguments_of(with_arguments(base, dict(zip(variables, arguments, strict=False)))):
+                return inherited
+    return arguments
 
 
 def holds_ordered_dicts(annotation: Any) -> bool:
