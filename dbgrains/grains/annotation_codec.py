@@ -86,6 +86,8 @@ _PLANS_MAX: Final = 1024
 
 _TIMES: Final = (datetime.date, datetime.time, datetime.timedelta)
 
+_BYTES: Final = (bytes, bytearray, memoryview)
+
 _BYTES_AS_TEXT: Final[Mapping[str, Callable[[bytes], str]]] = {
     "utf8": bytes.decode,
     "hex": bytes.hex,
@@ -328,8 +330,13 @@ def _read_json(cls: Any, plain: Any) -> Any:
 
 def _json_fields(message_class: Any, value: Any, plainly: Collection[str] = ()) -> Any:
     plain = plain_model(value, _json_dump, plainly=plainly, base=_dump_of(message_class).base_of(value))
-    plain = msgspec.to_builtins(plain, builtin_types=(bytes,), enc_hook=partial(_json_form, message_class))
-    return _for_json(plain, _BYTES_AS_TEXT[value.model_config.get("val_json_bytes", "utf8")])
+    return _json_values(message_class, type(value), plain)
+
+
+def _json_values(message_class: Any, owner: Any, value: Any) -> Any:
+    """A part of the model `owner` as values that JSON has."""
+    plain = msgspec.to_builtins(value, builtin_types=_BYTES, enc_hook=partial(_json_form, message_class))
+    return _for_json(plain, _BYTES_AS_TEXT[owner.model_config.get("val_json_bytes", "utf8")])
 
 
 @lru_cache(maxsize=2048)
@@ -337,8 +344,7 @@ def _schema_writer(cls: Any, is_json: bool, hides: bool) -> SchemaWriter:
     hook, hiding_dump = partial(_json_form, cls), Dump(cls, hides=True)
 
     def json_text(value: Any) -> str:
-        plain = msgspec.to_builtins(value, builtin_types=(bytes,), enc_hook=hook)
-        return _as_json(_for_json(plain, _BYTES_AS_TEXT[cls.model_config.get("val_json_bytes", "utf8")])).decode()
+        return _as_json(_json_values(cls, cls, value)).decode()
 
     def hiding_text(value: Any) -> Any:
         """Two texts if the value has secrets that web clients could read in the first."""
@@ -372,7 +378,7 @@ def _for_json(plain: Any, as_text: Callable[[bytes], str]) -> Any:
         return [_for_json(value, as_text) for value in plain]
     if isinstance(plain, float) and not math.isfinite(plain):
         return _NotFinite(plain)
-    return as_text(plain) if isinstance(plain, bytes) else plain
+    return as_text(bytes(plain)) if isinstance(plain, _BYTES) else plain
 
 
 # --- objects that msgspec doesn't know ------------------------------------------------------------------------

@@ -12,7 +12,7 @@ from collections import deque
 from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Any, Final, TypeAlias
 
-from msgspec import inspect
+from msgspec import UNSET, inspect
 
 from dbgrains.grains.annotations import is_model, knows_pydantic
 from dbgrains.grains.described_types import content_of, described, has_open_part, is_wide, places_within
@@ -59,7 +59,7 @@ class OpenPlaces:
 
     def _filled(self, info: inspect.Type, value: Any) -> Any:
         if is_open(info):
-            return exact(value, self.dump, moments=False)
+            return value if value is UNSET else exact(value, self.dump, moments=False)
         if not self._has_open_place(info):
             return value
         match info:
@@ -80,7 +80,8 @@ class OpenPlaces:
             case inspect.TupleType() if isinstance(value, tuple) and len(value) <= len(info.item_types):
                 return tuple(map(self._filled, info.item_types, value))
             case inspect.CollectionType() if isinstance(value, list | tuple | set | frozenset | deque):
-                return [self._filled(info.item_type, item) for item in value]
+                items = [self._filled(info.item_type, item) for item in value]
+                return tuple(items) if isinstance(value, tuple | frozenset) else items  # it may be a key
             case inspect.TypedDictType() if isinstance(value, dict):
                 return value | self._filled_fields(info.fields, value.__getitem__, value)
             case inspect.NamedTupleType() if isinstance(value, info.cls):

@@ -422,7 +422,8 @@ class _Form:
         """Fields that only pydantic can write: of a type that nothing else knows, or with a serializer of their own
         and a validator that reads what it writes."""
         hiding = {name for name in self.written if name in serialized or _may_hide(cls.model_fields[name].annotation)}
-        self.doubtful = frozenset(() if self.is_root else hiding)
+        inexact = {name for name in self.written if _may_be_inexact(cls, name)}
+        self.doubtful = frozenset(() if self.is_root else hiding | inexact)
         self.alone = {
             name
             for name in self.written - hiding
@@ -549,6 +550,13 @@ def _may_hide(annotation: Any) -> bool:
         hasattr(one, "get_secret_value") or hasattr(one, "__value__") or is_model(one) or fields_of(one)
         for one in types_in(annotation)
     )
+
+
+def _may_be_inexact(cls: Any, name: str) -> bool:
+    """True if pydantic's JSON of a field may be read as another value: by a setting of the model, or as null for NaN."""
+    has_settings = any(key.startswith(("ser_json_", "json_encoders")) for key in cls.model_config)
+    annotation = cls.model_fields[name].annotation
+    return has_settings or has_open_places(annotation) or (annotation is not float and float in types_in(annotation))
 
 
 def _has_plain_form(annotation: Any) -> bool:

@@ -17,6 +17,7 @@ from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
+from copy import copy
 from itertools import chain, repeat
 from operator import is_
 from typing import Any, Final, TypeAlias
@@ -282,15 +283,15 @@ class SchemaReader(_Walk):
 
 
 def put(plain: Any, keys: Keys, value: Any) -> None:
-    """Set `plain[keys[0]][keys[1]]...`, and make the dicts and lists on the way."""
+    """Set `plain[keys[0]][keys[1]]...`, in new dicts and lists: those on the way may belong to the sender."""
     *way, last = keys
     for key, following in zip(way, keys[1:], strict=True):
         inner: Any = {} if isinstance(following, str) else []
         if isinstance(key, str):
-            inner = plain.setdefault(key, inner)
+            inner = plain[key] = copy(plain.get(key, inner))
         else:
             plain.extend([None] * (key + 1 - len(plain)))
-            inner = plain[key] = inner if plain[key] is None else plain[key]
+            inner = plain[key] = inner if plain[key] is None else copy(plain[key])
         plain = inner
     if isinstance(last, int):
         plain.extend([None] * (last + 1 - len(plain)))
