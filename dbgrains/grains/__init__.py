@@ -13,8 +13,8 @@ One call of a method goes through these files:
 Where a grain lives and when it starts is decided in `dbgrains.cluster`. Beside these there are:
 
     codec, annotation_codec         arguments and results as bytes; `annotations`, `exact_values`, `constraints` and
-                                    `pydantic_models` know the types that need more than msgspec, and
-                                    `checked_models` the models that are read back before they are sent
+                                    `pydantic_models` (with `model_reader`) know the types that need more than msgspec,
+                                    and `checked_models` the models that are read back before they are sent
     streams, interceptor            methods that yield, and code around each call
     context, hooks, factory         what a grain sees of itself, what is called when it starts and ends, and how its
                                     object is made

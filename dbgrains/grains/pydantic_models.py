@@ -553,7 +553,7 @@ def _may_hide(annotation: Any) -> bool:
 
 
 def _may_be_inexact(cls: Any, name: str) -> bool:
-    """True if pydantic's JSON of a field may be read as another value: by a setting of the model, or as null for NaN."""
+    """True if pydantic's JSON may change a field: by a setting of the model, or with null for NaN."""
     has_settings = any(key.startswith(("ser_json_", "json_encoders")) for key in cls.model_config)
     annotation = cls.model_fields[name].annotation
     return has_settings or has_open_places(annotation) or (annotation is not float and float in types_in(annotation))

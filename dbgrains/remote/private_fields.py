@@ -16,15 +16,16 @@ from typing import Any
 import msgspec
 
 from dbgrains.actor.message_copy import FIXED
-from dbgrains.remote.type_parts import parts_of
+from dbgrains.remote.type_parts import classes_in
 
 
 def has_private_fields(annotation: Any) -> bool:
-    """True if values of `annotation` may hold objects with private fields."""
-    try:
-        classes = [getattr(part, "cls", None) for part in parts_of(annotation)]
-    except (TypeError, NameError, RecursionError):  # a type that only pydantic knows
-        return False
+    """True if values of `annotation` may hold objects with private fields.
+
+    Not those of a class with a stand-in: older releases refuse them there. `read_back` warns of their loss.
+    """
+    classes = set(classes_in(annotation))
+    classes -= {getattr(cls, "stands_for", None) for cls in classes}
     return any(name.startswith("_") for cls in classes for name in _attrs_fields(cls))
 
 
@@ -41,6 +42,8 @@ def with_private_fields(value: Any) -> Any:
     """`value` in a form of which msgspec writes all fields: attrs objects are dicts, and what holds them is copied."""
     if isinstance(value, dict):
         return {key: with_private_fields(item) for key, item in value.items()}
+    if isinstance(value, deque):
+        return deque(map(with_private_fields, value), value.maxlen)
     if isinstance(value, list | tuple | set | frozenset):
         return [with_private_fields(item) for item in value]
     parts = {name: getattr(value, name) for name in field_names(value)}
