@@ -64,7 +64,7 @@ from dbgrains.grains.schema_walk import SchemaWriter
 from dbgrains.grains.stand_ins import for_msgspec
 from dbgrains.remote.large_values import decode_in_parts, has_parts
 from dbgrains.remote.private_fields import has_private_fields, with_dicts_in_order, with_private_fields
-from dbgrains.remote.read_back import may_change, watching
+from dbgrains.remote.read_back import Check, may_change, watching
 from dbgrains.remote.type_parts import arguments_of, holds_ordered_dicts
 from dbgrains.sansio.identity import ClusterIdentity, check_name
 
@@ -140,8 +140,7 @@ class Packing:
         self._dump = places.dump if places.is_all else dump
         self._encode = msgspec.msgpack.Encoder(enc_hook=self._dump).encode
         is_quick = not (self._moments or self._private_fields or self._is_ordered) and self._open_places is None
-        pack: Callable[[Any], bytes] = self._encode if is_quick else self.pack_exactly
-        self.pack: Final = watching(pack, _read_back) if may_change(annotation) else pack
+        self.pack: Final[Callable[[Any], bytes]] = self._encode if is_quick else self.pack_exactly
         """The quick way. It may fail for values that `pack_exactly` encodes."""
 
     def pack_exactly(self, value: Any) -> bytes:
@@ -187,6 +186,7 @@ class AnnotationCodec:
     """
 
     def __init__(self, annotation: Any, *, is_stored: bool = False, hides: bool = False) -> None:
+        samples = Check(annotation, self.read_back, read_back_part)
         self._annotation = annotation = for_msgspec(annotation)
         refused = unsupported(annotation)
         if refused:
@@ -196,7 +196,8 @@ class AnnotationCodec:
         """True if values may hold references to grains: then decode them within `in_name_of`."""
         own = Dump(annotation, is_stored=is_stored, hides=hides)
         self._packing = Packing(own, annotation, own.writers(wide_models(annotation)), hides=hides)
-        self.pack_quickly: Final = self._packing.pack
+        pack = self._packing.pack
+        self.pack_quickly: Final = watching(pack, samples) if may_change(annotation) else pack
         """May fail for values that `pack` encodes."""
         self.pack_exactly: Final = self._packing.pack_exactly
         """The slow way, which takes no samples."""
@@ -219,6 +220,10 @@ class AnnotationCodec:
         """Decode a large value, with a round of the event loop after each part. May fail where `decode` doesn't."""
         return await decode_in_parts(self._annotation, memoryview(payload), _decoder_of)
 
+    def read_back(self, value: Any) -> Any:
+        """The value as a receiver gets it."""
+        return in_name_of(NO_CALLER, self.decode, self.pack_exactly(value))
+
     def encode(self, value: Any) -> bytes:
         """The bytes of `value`. ValueError, with the place within it, when it could not be decoded again."""
         payload = self.pack(value)
@@ -228,7 +233,7 @@ class AnnotationCodec:
     def pack(self, value: Any) -> bytes:
         """The bytes of `value`, whether it fits the annotation or not. ValueError when it has none."""
         try:
-            return self._packing.pack(value)
+            return self.pack_quickly(value)
         except Exception:  # noqa: BLE001  packed again, for values that need more, and to say what is wrong
             try:
                 return self._packing.pack_exactly(value)
@@ -279,17 +284,9 @@ def model_as_json(model: Any) -> bytes:
     return _as_json(_json_form(model.__class__, model))
 
 
-def read_back_message(part: Any) -> Any:
-    """A part of a model that is a message, as a receiver gets it."""
-    if not is_model(type(part)):
-        return _read_back(part)
-    return in_name_of(NO_CALLER, model_from_json, type(part), model_as_json(part))
-
-
-def _read_back(part: Any) -> Any:
+def read_back_part(part: Any) -> Any:
     """A part of an argument, a result or a state, as a receiver gets it."""
-    codec = _codec_of(part.__class__)
-    return in_name_of(NO_CALLER, codec.decode, codec.pack_exactly(part))
+    return _codec_of(part.__class__).read_back(part)
 
 
 @lru_cache(maxsize=1024)

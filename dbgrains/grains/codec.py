@@ -36,12 +36,13 @@ import msgspec
 
 from dbgrains.actor.failure_text import summary_of
 from dbgrains.errors import SerializationError
-from dbgrains.grains.annotation_codec import NO_CALLER, AnnotationCodec, Dump, Packing, dump, in_name_of
+from dbgrains.grains.annotation_codec import NO_CALLER, AnnotationCodec, Dump, Packing, dump, in_name_of, read_back_part
 from dbgrains.grains.annotations import SCALARS, is_model, name_of
 from dbgrains.grains.constraints import BrokenConstraintError
 from dbgrains.grains.method import BytesCall, InvalidValue
 from dbgrains.grains.pydantic_models import wide_models
 from dbgrains.grains.stand_ins import for_msgspec
+from dbgrains.remote.read_back import Check, may_change, watching
 from dbgrains.sansio.grain_contract import Shape
 
 BARE: Final = frozenset(
@@ -83,6 +84,12 @@ class TypedArguments:
         together: Any = tuple[tuple(annotations)]  # type: ignore[misc]
         own = Dump(together)
         self._packing = Packing(partial(_dump_with, own), together, own.writers(wide_models(together)))
+        self._checks = [
+            Check(parameter.annotation, partial(self._read_back, place), read_back_part)
+            for place, parameter in enumerate(parameters)
+        ]
+        pack = self._packing.pack
+        self._pack = watching(pack, self._warn_if_changed) if may_change(together) else pack
         self._packings = tuple(Packing(_dump, annotation, {}) for annotation in annotations)
         self._codecs = tuple(AnnotationCodec(parameter.annotation) for parameter in parameters)
         self.refers: Final = any(codec.refers for codec in self._codecs)
@@ -105,12 +112,23 @@ class TypedArguments:
         if not args:
             return b""
         try:
-            return self._packing.pack(args)
+            return self._pack(args)
         except Exception:  # noqa: BLE001  packed again, for values that need more, and to say what is wrong
             try:
                 return self._packing.pack_exactly(args)
             except Exception as error:
                 raise self._refused(args, error) from error
+
+    def _warn_if_changed(self, args: tuple[Any, ...]) -> None:
+        for check, arg in zip(self._checks, args, strict=False):
+            if arg.__class__ is not Parameter:
+                check(arg)
+
+    def _read_back(self, place: int, arg: Any) -> Any:
+        """One argument as the grain gets it. Its bytes also depend on the annotations of the others."""
+        payload = self._packing.pack_exactly((*[None] * place, arg))
+        part = msgspec.msgpack.decode(payload, type=list[msgspec.Raw])[place]
+        return in_name_of(NO_CALLER, self._codecs[place].decode, part)
 
     def check(self, payload: bytes) -> None:
         with suppress(Exception):  # decoded again, for an error that says what is wrong

@@ -1,31 +1,32 @@
 """Reading back: the sender decodes what it has encoded, and compares it with the value that it was given.
 
-Code of a class runs again when an object is decoded: `__post_init__`, validators, converters. That is wanted where it
-refuses or normalises input. But code that draws an id, or escapes a text, gives the receiver another value.
+The bytes name no classes, so the receiver makes each value anew, by its annotation. That can give another value: a
+`__post_init__` draws an id again, or a union takes a text for a number. No list of such classes can be complete, so all
+annotations are watched that have more than plain types.
 
-`changes` compares, and `watching` warns of what it finds. Reading back takes much longer than encoding, so `watching`
-tries only samples, and only of classes with such code. `dbgrains.grains.checked_models` reads each value back where
-something can be done about a change.
+`changes` compares, and `Check` warns of what it finds. Reading back takes much longer than encoding, so `watching`
+checks only samples. `dbgrains.grains.checked_models` reads each value back where something can be done about a change.
 """
 
 from __future__ import annotations
 
+import dataclasses
 import datetime
 import enum
 import types
 import typing
-from collections import deque
-from collections.abc import Callable, Collection, Iterator
+from collections import OrderedDict, deque
+from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import suppress
-from functools import lru_cache
+from functools import cached_property, lru_cache
 from itertools import islice
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, Literal, NamedTuple
 from weakref import WeakSet
 
 from dbgrains.actor.message_copy import FIXED
 from dbgrains.logger import get_logger
 from dbgrains.remote.private_fields import field_names
-from dbgrains.remote.type_parts import field_types, parts_of, schemas_in
+from dbgrains.remote.type_parts import classes_in, field_types, is_typed_dict
 
 FIRST_VALUES: Final = 20
 """Values of one annotation that are all tried."""
@@ -46,15 +47,6 @@ _OPEN: Final = (Any, object, dict, list, tuple, set, frozenset, deque)
 _ROWS: Final = (list, tuple, deque)
 
 _SETS: Final = (set, frozenset)
-
-_ORDINARY_SCHEMAS: Final = frozenset({
-    "any", "bool", "bytes", "date", "datetime", "decimal", "default", "definition-ref", "definitions", "dict", "enum",
-    "float", "int", "list", "literal", "model", "model-field", "model-fields", "none", "nullable", "set", "str", "time",
-    "timedelta", "tuple", "uuid",
-})  # fmt: skip
-"""Types of pydantic's schemas that read what was written, unless they have one of `_SCHEMA_HOOKS`."""
-
-_SCHEMA_HOOKS: Final = ("post_init", "custom_init", "serialization", "validation_alias")
 
 log = get_logger(__name__)
 
@@ -77,78 +69,82 @@ class Change(NamedTuple):
 
 
 def may_change(annotation: Any) -> bool:
-    """True if values of `annotation` may hold objects that code of their class could change."""
-    try:
-        classes = [getattr(part, "cls", None) for part in parts_of(annotation)]
-    except (TypeError, NameError, RecursionError):  # a type that only pydantic knows
-        return False
-    classes = [getattr(cls, "stands_for", None) or typing.get_origin(cls) or cls for cls in classes]
-    return any(isinstance(cls, type) and _has_own_code(cls) for cls in classes)
+    """True if `annotation` has more than plain types and single values, such as dates."""
+    return not (_PLAIN | FIXED | {Any, types.UnionType}).issuperset(classes_in(annotation))
 
 
-def watching(encode: Callable[[Any], bytes], read_back: Callable[[Any], Any]) -> Callable[[Any], bytes]:
-    """`encode`, which also warns of objects that would arrive changed. `read_back` returns what a receiver gets."""
+def watching(encode: Callable[[Any], bytes], check: Callable[[Any], None]) -> Callable[[Any], bytes]:
+    """`encode`, which also gives samples of its values to `check`."""
     count = 0
 
     def watched(value: Any) -> bytes:
         nonlocal count
         count += 1
         if count <= FIRST_VALUES or not count % SAMPLE_INTERVAL:
-            with suppress(Exception):  # to refuse a value is left to the encoder, and to the receiver
-                _try_parts(value, read_back)
+            check(value)
         return encode(value)
 
     return watched
 
 
-def warn_of(found: Collection[Change]) -> None:
+class Check:
+    """Warns of values of one annotation that would arrive changed.
+
+    `read_back` returns what a receiver gets for such a value, and `read_part` for an object within a large one.
+    """
+
+    def __init__(self, annotation: Any, read_back: Callable[[Any], Any], read_part: Callable[[Any], Any]) -> None:
+        self._annotation = annotation
+        self._read_back = read_back
+        self._read_part = read_part
+
+    def __call__(self, value: Any) -> None:
+        with suppress(Exception):  # to refuse a value is left to the encoder, and to the receiver
+            if _is_small(value):
+                warn_of(changes(self._owner(value), self._owner(self._read_back(value)), by_names=True))
+            else:
+                self._check_parts(value)
+
+    @cached_property
+    def _owner(self) -> Any:
+        """A class with the whole value as its field, because `changes` finds annotations in the classes of objects."""
+        cls = dataclasses.make_dataclass("Owner", [("value", self._annotation)])
+        cls.__module__, cls.__qualname__ = "", str(self._annotation)
+        return cls
+
+    def _check_parts(self, value: Any) -> None:
+        rest = deque([value])
+        for _ in range(PARTS_MAX):
+            if not rest:
+                return
+            part = rest.popleft()
+            if type(part) not in _PLAIN and _is_small(part):
+                with suppress(Exception):
+                    warn_of(changes(part, self._read_part(part), by_names=True))
+                    continue
+            rest.extend(one for one in islice(_within(part), PARTS_MAX) if one.__class__ not in FIXED)
+
+
+def warn_of(found: Iterable[Change]) -> None:
     """Log a warning for each class with an unexpected change, once. It shows no values, which may be secret."""
-    found = [change for change in found if not change.is_expected]
+    found = [change for change in found if not change.is_expected or _is_misread_union(change)]
     for cls in dict.fromkeys(change.owner for change in found):
         if cls not in _warned:
             _warned.add(cls)
             log.warning(
                 "a value is changed when it arrives or is loaded, most often because __post_init__ or a validator runs "
-                "again: make new values with default_factory, and change fields before the object is made",
-                type=f"{cls.__module__}.{cls.__qualname__}",
+                "again: make new values with default_factory, and change fields before the object is made. Or the "
+                "annotation does not tell the class of the value: name that class alone",
+                type=f"{cls.__module__}.{cls.__qualname__}".removeprefix("."),
                 fields=sorted({change.field for change in found if change.owner is cls}),
             )
 
 
-@lru_cache(maxsize=4096)
-def _has_own_code(cls: Any) -> bool:
-    if hasattr(cls, "model_fields"):
-        return not cls.__pydantic_complete__ or any(
-            one["type"] not in _ORDINARY_SCHEMAS or any(map(one.get, _SCHEMA_HOOKS))
-            for one in schemas_in(cls.__pydantic_core_schema__)
-        )
-    if hasattr(cls, "__get_pydantic_core_schema__"):
-        return not cls.__module__.startswith("pydantic")
-    if issubclass(cls, (*_ROWS, *_SETS, dict)):
-        return isinstance(cls.__init__, types.FunctionType) and cls.__module__ != "collections"
-    if _has_own_init(cls):
-        return True  # beside a type that msgspec doesn't take, it runs again
-    if any(field.init and field.name.startswith("_") for field in getattr(cls, "__attrs_attrs__", ())):
-        return True  # beside a type that msgspec doesn't take they are not sent: older readers refuse them
-    return any(hasattr(cls, name) for name in ("__post_init__", "__attrs_post_init__", "__pydantic_fields__"))
-
-
-def _has_own_init(cls: Any) -> bool:
-    code = getattr(cls.__init__, "__code__", None)
-    return hasattr(cls, "__dataclass_fields__") and code is not None and code.co_filename != "<string>"
-
-
-def _try_parts(value: Any, read_back: Callable[[Any], Any]) -> None:
-    rest = deque([value])
-    for _ in range(PARTS_MAX):
-        if not rest:
-            return
-        part = rest.popleft()
-        if _has_own_code(part.__class__) and _is_small(part):
-            with suppress(Exception):
-                warn_of(list(changes(part, read_back(part))))
-                continue
-        rest.extend(one for one in islice(_within(part), PARTS_MAX) if one.__class__ not in FIXED)
+def _is_misread_union(change: Change) -> bool:
+    """True if a union with text has chosen another type. It is not refused, because released versions take it."""
+    sent, read = change.sent, change.read
+    is_single = type(read) in FIXED or type(sent) in FIXED
+    return is_single and _open_by(change.owner, change.field) == "union" and (sent != read) is True
 
 
 def _is_small(value: Any) -> bool:
@@ -186,8 +182,11 @@ def _model_fields(cls: Any) -> Collection[str]:
 # --- comparing ------------------------------------------------------------------------------------------------
 
 
-def changes(sent: Any, read: Any) -> Iterator[Change]:
-    """The parts of `sent` that are different in `read`. Not by `==`, which fails for NaN and for `eq=False`."""
+def changes(sent: Any, read: Any, *, by_names: bool = False) -> Iterator[Change]:
+    """The parts of `sent` that are different in `read`. Not by `==`, which fails for NaN and for `eq=False`.
+
+    `by_names`: an object may arrive as another class, and then the fields that both have are compared.
+    """
     rest: list[tuple[Any, Any, type, str, str]] = [(sent, read, type(sent), "", "")]
     seen: dict[tuple[int, int], Any] = {}
     while rest:
@@ -199,6 +198,9 @@ def changes(sent: Any, read: Any) -> Iterator[Change]:
             continue  # an object that contains itself
         if hasattr(cls, "cluster_identity") and hasattr(read, "cluster_identity") and not _names_of(sent):
             continue  # a reference to a grain
+        if by_names and cls is not type(read) and (shared := _shared_fields(sent, read)):
+            rest += [(getattr(sent, n, None), getattr(read, n, None), type(read), n, outer or n) for n in shared]
+            continue
         if cls is not type(read):
             is_expected = _is_expected(sent, read, owner, field)
             yield Change(*pair, is_expected)
@@ -213,10 +215,17 @@ def changes(sent: Any, read: Any) -> Iterator[Change]:
             rest += [(one, other, owner, field, outer) for one, other in parts]
 
 
+def _shared_fields(sent: Any, read: Any) -> Collection[str]:
+    own, other = (set(_names_of(one) or getattr(one, "_fields", ())) for one in (sent, read))
+    return (own & other) - {"model_fields_set", "model_extra"}
+
+
 def _parts(sent: Any, read: Any, owner: type, field: str) -> list[tuple[Any, Any]] | None:
     """The parts of two values without fields that are still to be compared; None if the values differ."""
     if isinstance(sent, (*_ROWS, *_SETS, dict)):
         if len(sent) != len(read) or (field == "model_fields_set" and sent != read):
+            return None
+        if isinstance(sent, OrderedDict) and isinstance(read, dict) and _is_reordered(sent, read):
             return None
         own = [(vars(sent), getattr(read, "__dict__", {}))] if getattr(sent, "__dict__", None) else []
         if isinstance(sent, _SETS):
@@ -244,6 +253,10 @@ def _parts(sent: Any, read: Any, owner: type, field: str) -> list[tuple[Any, Any
         return [] if repr(sent) == repr(read) else None
 
 
+def _is_reordered(sent: dict[Any, Any], read: dict[Any, Any]) -> bool:
+    return sent.keys() == read.keys() and list(sent) != list(read)
+
+
 def _is_expected(sent: Any, read: Any, owner: type, field: str) -> bool:
     """True if the other class of `read` is no surprise."""
     cls, other = type(sent), type(read)
@@ -262,24 +275,28 @@ def _is_expected(sent: Any, read: Any, owner: type, field: str) -> bool:
     return (other in _PLAIN or other in FIXED) and _is_open(owner, field)
 
 
-@lru_cache(maxsize=4096)
 def _is_open(cls: Any, field: str) -> bool:
-    """True if the annotation of the field leaves classes open: with `Any`, or with text in a union."""
+    return bool(_open_by(cls, field))
+
+
+@lru_cache(maxsize=4096)
+def _open_by(cls: Any, field: str) -> Literal["", "any", "union"]:
+    """The way in which the annotation of the field leaves classes open: with `Any`, or only with text in a union."""
+    has_union = False
     if hasattr(cls, "model_fields"):
         rest = [getattr(cls.model_fields.get(field), "annotation", Any)]
     else:
         try:
             rest = [field_types(cls).get(field, Any)]
         except (NameError, TypeError):
-            return True
+            return "any"
     while rest:
         one = rest.pop()
         origin, arguments = typing.get_origin(one), typing.get_args(one)
         if origin in (typing.Union, types.UnionType) and len(arguments) > 1 + (types.NoneType in arguments):
-            if any(text in arguments for text in (str, bytes, float)):
-                return True
-        elif one in _OPEN or typing.is_typeddict(one) or not (arguments or isinstance(one, type) or one is ...):
-            return True
+            has_union = has_union or any(text in arguments for text in (str, bytes, float))
+        elif one in _OPEN or is_typed_dict(one) or not (arguments or isinstance(one, type) or one is ...):
+            return "any"
         if origin is not typing.Literal:
             rest += arguments[:1] if origin is typing.Annotated else arguments
-    return False
+    return "union" if has_union else ""

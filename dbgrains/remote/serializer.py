@@ -49,7 +49,7 @@ from dbgrains.errors import (
 )
 from dbgrains.logger import get_logger
 from dbgrains.remote.private_fields import has_private_fields, with_dicts_in_order, with_private_fields
-from dbgrains.remote.read_back import may_change, watching
+from dbgrains.remote.read_back import Check, watching
 from dbgrains.remote.type_parts import holds_ordered_dicts
 
 if TYPE_CHECKING:
@@ -150,12 +150,13 @@ class Serializers:
         if (encode is None) != (decode is None):
             log.warning("a codec is not used, because it needs both encode= and decode=", type=_name(cls))
         name = name or cls.__name__
+        is_of_application = not name.startswith("dbgrains.")
         is_model = hasattr(cls, "model_validate_json")
         serializer_id = JSON if codec == "json" or is_model else MSGPACK
         wire = wire_type(serializer_id, name)
         known = self.codecs.get(cls)
         if known is not None and known[0] == wire:
-            if encode is not None and cls not in self._with_own_codec and not name.startswith("dbgrains."):
+            if encode is not None and cls not in self._with_own_codec and is_of_application:
                 log.warning(
                     "a codec is not used, because its class is already registered without one, as by "
                     "Cluster(messages=[...])",
@@ -172,10 +173,11 @@ class Serializers:
                 f"its own: register({cls.__name__}, name=...)"
             )
         if encode is None or decode is None:
-            encode, decode = _model_codec(cls) if is_model else _msgspec_codec(cls, serializer_id)
-            if not name.startswith("dbgrains."):
-                encode = partial(_encode_readable, wire, encode, decode)
-        elif not name.startswith("dbgrains."):
+            encode, decode = _codec_of(cls, serializer_id)
+            if is_of_application:
+                read_back = partial(_read_back, serializer_id)
+                encode = watching(partial(_encode_readable, wire, encode, decode), Check(cls, read_back, read_back))
+        elif is_of_application:
             encode = partial(_encode_as_bytes, encode)
             self._with_own_codec.add(cls)
             self._copy_by_codecs()
@@ -362,6 +364,11 @@ class _CustomDecoder:
         return self._serializer.decode(self._type_name, payload)
 
 
+@lru_cache(maxsize=1024)  # each Cluster registers the same classes, and to look at one takes a millisecond
+def _codec_of(cls: Any, serializer_id: int) -> tuple[Encode, Decode]:
+    return _model_codec(cls) if hasattr(cls, "model_validate_json") else _msgspec_codec(cls, serializer_id)
+
+
 def _msgspec_codec(cls: Any, serializer_id: int) -> tuple[Encode, Decode]:
     if not (
         dataclasses.is_dataclass(cls)
@@ -375,17 +382,15 @@ def _msgspec_codec(cls: Any, serializer_id: int) -> tuple[Encode, Decode]:
     encode: Encode
     decode: Decode
     try:
-        hook = partial(_ordered_dict, serializer_id == JSON) if _class_holds_ordered_dicts(cls) else None
+        hook = partial(_ordered_dict, serializer_id == JSON) if holds_ordered_dicts(cls) else None
         if serializer_id == JSON:
             encode, decode = msgspec.json.Encoder().encode, msgspec.json.Decoder(cls, dec_hook=hook).decode
         else:
             encode, decode = msgspec.msgpack.Encoder().encode, msgspec.msgpack.Decoder(cls, dec_hook=hook).decode
         if hook is not None:
             encode = partial(_encode_prepared, with_dicts_in_order, encode)
-        if _class_has_private_fields(cls):
+        if has_private_fields(cls):
             encode = partial(_encode_prepared, with_private_fields, encode)
-        if _class_may_change(cls):
-            encode = watching(encode, _read_back)
     except (TypeError, NameError) as error:
         raise ConfigError(f"message type {_name(cls)} cannot be sent: {error}") from error
     return encode, decode
@@ -400,9 +405,10 @@ def _ordered_dict(is_json: bool, cls: Any, plain: Any) -> Any:
     return OrderedDict(msgspec.convert(plain, kind, dec_hook=partial(_ordered_dict, is_json), str_keys=is_json))
 
 
-def _read_back(part: object) -> object:
-    payload = _pack(with_private_fields(part))
-    return msgspec.msgpack.decode(payload, type=type(part), dec_hook=partial(_ordered_dict, False))
+def _read_back(serializer_id: int, part: object) -> object:
+    """A message, or an object within one, as a receiver gets it."""
+    encode, decode = _codec_of(part.__class__, serializer_id)
+    return decode(encode(part))
 
 
 def _encode_prepared(prepare: Callable[[Any], Any], encode: Encode, message: object) -> bytes:
@@ -430,14 +436,6 @@ def _encode_readable(wire: WireType, encode: Encode, decode: Decode, message: ob
     return payload
 
 
-_class_has_private_fields: Final = lru_cache(maxsize=1024)(has_private_fields)
-"""Each Cluster registers the same classes, and a look takes a millisecond."""
-
-_class_holds_ordered_dicts: Final = lru_cache(maxsize=1024)(holds_ordered_dicts)
-
-_class_may_change: Final = lru_cache(maxsize=1024)(may_change)
-
-
 def _type_name(known: tuple[WireType, Encode]) -> str:
     return split_wire_type(known[0])[1]
 
@@ -445,8 +443,7 @@ def _type_name(known: tuple[WireType, Encode]) -> str:
 def _model_codec(cls: Any) -> tuple[Encode, Decode]:
     """The codec that keeps all fields of a pydantic model, unlike `model_dump_json`."""
     models = import_module("dbgrains.grains.annotation_codec")  # it stands above this module, which finds it by name
-    encode = watching(models.model_as_json, models.read_back_message) if may_change(cls) else models.model_as_json
-    return encode, partial(models.model_from_json, cls)
+    return models.model_as_json, partial(models.model_from_json, cls)
 
 
 def _name(cls: Any) -> str:

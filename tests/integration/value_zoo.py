@@ -431,6 +431,7 @@ REFUSED = [
 ]
 
 WARNED = [
+    model("Amount", str | Decimal, Decimal(1)),
     Ticket(),
     Patient(ssn="123-45"),
     Visit(at=TOKYO, seen=TOKYO),
@@ -450,7 +451,6 @@ WARNED = [
 DOCUMENTED = [
     model("Loose", tuple[Stripped, dict[str, Any]], ("a", {"price": Decimal(1), "item": ITEMS[0], "at": (1, 2)})),
     model("LooseEnum", tuple[Refund | Cancel, Any], (Refund.DAMAGED, Cancel.TOO_LATE)),
-    model("Amount", str | Decimal, Decimal(1)),
     changed(Task(reason=1, other=5), reason=Refund.DAMAGED),
     Envelope[int](content=1, more=PASSWORD),
     model("Numbers", list[int] | set[int], {1}),

@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import math
 import uuid
+from collections import deque
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
-from typing import Any
+from decimal import Decimal
+from typing import Any, NamedTuple
 
 import attrs
 import msgspec
 import pytest
+from pydantic import BaseModel, Field
 from structlog.testing import capture_logs
 
 from dbgrains.grains.annotation_codec import AnnotationCodec
@@ -113,3 +116,71 @@ def test_a_class_whose_first_values_stay_the_same_is_found_later(logs: list[Any]
         encode(Comment("a & b"))
 
     assert len(logs) == 1
+
+
+class Limit(BaseModel):
+    count: int = 1
+
+
+class AliasedLimit(BaseModel):
+    count: int = Field(1, alias="Count")
+
+
+class NamedLimit(Limit):
+    name: str = ""
+
+
+class Code(BaseModel):
+    text: Decimal | str
+
+
+class Place(NamedTuple):
+    lat: float
+    lon: float
+
+
+class Swapped(NamedTuple):
+    lon: float
+    lat: float
+
+
+@pytest.mark.parametrize("way", [as_argument, as_result_or_state])
+@pytest.mark.parametrize(
+    ("annotation", "value", "names"),
+    [
+        (AliasedLimit, Limit(count=5), ["count"]),
+        (Swapped, Place(1.0, 2.0), ["lat", "lon"]),
+        (deque[Comment], deque([Comment("&")]), ["text"]),
+        (list[Comment], [Comment("&")] * 2000, ["text"]),
+        (Code, Code(text=Decimal(7)), ["text"]),
+    ],
+)
+def test_any_value_that_its_annotation_reads_as_another_gets_a_warning(logs, way, annotation, value, names):
+    way(annotation)(value)
+
+    assert [one["fields"] for one in logs] == [names]
+
+
+@pytest.mark.parametrize("way", [as_argument, as_result_or_state])
+@pytest.mark.parametrize(
+    ("annotation", "value"),
+    [
+        (Limit, NamedLimit(count=5, name="a")),
+        (Limit, {"count": 5}),
+        (Place, (1, 2)),
+        (tuple[Limit, Any], (Limit(), Limit())),
+    ],
+)
+def test_a_value_that_only_takes_the_class_of_its_annotation_gets_no_warning(logs, way, annotation, value):
+    way(annotation)(value)
+
+    assert logs == []
+
+
+def test_a_message_is_read_back_with_its_own_codec(logs):
+    serializers = Serializers()
+    measured = serializers.register(msgspec.defstruct("Measured", [("value", float | None)]), codec="json")
+
+    serializers.encode(measured(math.inf))
+
+    assert [one["fields"] for one in logs] == [["value"]]
