@@ -9,8 +9,8 @@ from __future__ import annotations
 import copy
 import dataclasses
 import enum
-from collections import deque
-from collections.abc import Collection
+from collections import OrderedDict, deque
+from collections.abc import Callable, Collection
 from typing import Any
 
 import msgspec
@@ -60,22 +60,35 @@ def with_private_fields(value: Any) -> Any:
 
 
 def with_dicts_in_order(value: Any) -> Any:
-    """`value` with plain dicts for its OrderedDicts, whose order msgspec would not keep. What holds them is copied."""
-    if value.__class__ in FIXED or isinstance(value, enum.Enum):
-        return value
-    if isinstance(value, dict):
-        return {key: with_dicts_in_order(item) for key, item in value.items()}
-    if isinstance(value, deque):
-        return deque(map(with_dicts_in_order, value), value.maxlen)
-    if isinstance(value, list | tuple):
-        items = list(map(with_dicts_in_order, value))
-        return getattr(value, "_make", tuple)(items) if isinstance(value, tuple) else items
-    made = value
-    for name in field_names(value):
-        if (new := with_dicts_in_order(part := getattr(value, name, None))) is not part:
-            made = copy.copy(value) if made is value else made
-            set_field(made, name, new)
-    return made
+    """`value` with plain dicts for its OrderedDicts, whose order msgspec would not keep."""
+    return with_replaced(OrderedDict, lambda one: {key: with_dicts_in_order(item) for key, item in one.items()}, value)
+
+
+def with_replaced(cls: type, replace: Callable[[Any], Any], value: Any, *, in_models: bool = False) -> Any:
+    """`value` with what `replace` returns for its parts of the class `cls`. What holds them is copied."""
+
+    def replaced(part: Any) -> Any:
+        if part.__class__ in FIXED or isinstance(part, enum.Enum):
+            return part
+        if isinstance(part, cls):
+            return replace(part)
+        if isinstance(part, dict):
+            return {key: replaced(item) for key, item in part.items()}
+        if isinstance(part, deque):
+            return deque(map(replaced, part), part.maxlen)
+        if isinstance(part, list | tuple):
+            items = list(map(replaced, part))
+            return getattr(part, "_make", tuple)(items) if isinstance(part, tuple) else items
+        if part.__class__ in (set, frozenset):
+            return part.__class__(map(replaced, part))
+        made = part
+        for name in (in_models and getattr(type(part), "model_fields", None)) or field_names(part):
+            if (new := replaced(field := getattr(part, name, None))) is not field:
+                made = copy.copy(part) if made is part else made
+                set_field(made, name, new)
+        return made
+
+    return replaced(value)
 
 
 def _attrs_fields(cls: Any) -> list[str]:

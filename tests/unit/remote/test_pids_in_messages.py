@@ -1,0 +1,35 @@
+"""A PID that was made before its process had an address gets that address when it leaves in a message."""
+
+from dataclasses import dataclass
+
+import pytest
+from pydantic import BaseModel
+
+from dbgrains.actor.pid import LOCAL_ADDRESS, PID
+from dbgrains.remote.serializer import Serializers
+
+
+@dataclass(frozen=True)
+class Ask:
+    reply_to: PID
+    others: set[PID]
+
+
+class AskModel(BaseModel):
+    reply_to: PID
+    others: set[PID]
+
+
+@pytest.mark.parametrize("cls", [Ask, AskModel])
+def test_a_local_pid_in_a_field_arrives_with_the_address_of_its_process(cls):
+    serializers = Serializers()
+    serializers.register(cls)
+    serializers.identity.address, serializers.identity.member_id = "here:1", "m1"
+    local, far = PID(LOCAL_ADDRESS, "$1"), PID("far:2", "$1")
+    message = cls(reply_to=local, others={local, far})
+
+    wire, payload = serializers.encode(message)
+
+    outside = PID("here:1", "$1", "m1")
+    assert serializers.decoder(wire)(payload) == cls(reply_to=outside, others={outside, far})
+    assert message == cls(reply_to=local, others={local, far})
