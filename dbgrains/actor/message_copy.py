@@ -14,7 +14,8 @@ import sys
 import uuid
 from array import array
 from collections import ChainMap, Counter, OrderedDict, UserDict, UserList, defaultdict, deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, ItemsView, Iterable, KeysView, ValuesView
+from contextlib import suppress
 from copy import copy, deepcopy
 from dataclasses import fields
 from functools import lru_cache, partial
@@ -34,7 +35,7 @@ FIXED: Final = frozenset({
 })  # fmt: skip
 """Classes of single values that can't change."""
 
-_CONTAINERS: Final = (list, dict, tuple, set, deque, UserList, UserDict)
+_CONTAINERS: Final = (list, dict, tuple, set, deque, UserList, UserDict, ChainMap)
 """Classes whose subclasses may have attributes beside their items."""
 
 _CONSTRUCTED: Final = (set, deque, OrderedDict, defaultdict, Counter)
@@ -162,6 +163,8 @@ class _Copier:
             vars(new).update(vars(value), maps=self._copy(value.maps))
         elif cls is MappingProxyType:
             new = MappingProxyType(self._copy(cast("Any", value).copy()))
+        elif cls in (KeysView, ValuesView, ItemsView):
+            new = cls(self._copy(cast("Any", value)._mapping))
         elif cls in _VIEWS:
             new = getattr(self._copy(cast("Any", value).mapping.copy()), _VIEWS[cls])()
         return new
@@ -193,6 +196,11 @@ class _Copier:
             # Nor does it get a cached property that the class has left out: SQLAlchemy keeps the row of a list there.
             names = [name for name in old if name in own or not hasattr(getattr(type(new), name, None), "__get__")]
             own.update({name: self._copy(old[name]) for name in names if own.get(name, old[name]) is old[name]})
+        cls: Any = type(new)
+        for slot in _slots(cls):
+            with suppress(AttributeError):  # it is not set, or can't be
+                if (item := slot.__get__(original)) is slot.__get__(new):
+                    slot.__set__(new, self._copy(item))
 
     def _replace_fields(self, new: Any) -> None:
         """Replace all that the object keeps, where it keeps it: a property may refuse a value, or change it."""
@@ -257,15 +265,16 @@ def _may_change(keys: Iterable[Any]) -> bool:
 def _frozen_attributes(cls: Any) -> tuple[str, ...] | None:
     """Names of the attributes that hold all parts of a frozen class; None for other classes.
 
-    These are its fields, and `__dict__` if the `__post_init__` of a dataclass may set more.
+    These are its fields, and `__dict__` if its `__post_init__` may set more.
     """
     if issubclass(cls, enum.Enum | type) or hasattr(cls, "__dbgrains_fixed__"):
         return ()
-    if hasattr(cls, "__struct_config__"):
-        return tuple(cls.__struct_fields__) if cls.__struct_config__.frozen else None
-    if "__dataclass_params__" not in cls.__dict__ or not cls.__dataclass_params__.frozen:
+    if hasattr(cls, "__struct_config__") and cls.__struct_config__.frozen:
+        names = tuple(cls.__struct_fields__)
+    elif "__dataclass_params__" in cls.__dict__ and cls.__dataclass_params__.frozen:
+        names = tuple(field.name for field in fields(cls))
+    else:
         return None
-    names = tuple(field.name for field in fields(cls))
     return (*names, "__dict__") if hasattr(cls, "__post_init__") else names
 
 

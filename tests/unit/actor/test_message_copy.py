@@ -988,3 +988,42 @@ def test_the_class_of_a_struct_is_passed_as_it_is(caplog: pytest.LogCaptureFixtu
     assert copied(("load", Row)) == ("load", Row)
     assert copied({Row: [Row]}) == {Row: [Row]}
     assert not caplog.text
+
+
+class SlottedList(list):
+    __slots__ = ("notes",)
+
+
+class Settings(ChainMap):
+    pass
+
+
+@pytest.mark.parametrize("cls", [SlottedList, Settings])
+def test_what_a_container_keeps_beside_its_items_is_copied(cls):
+    sent = cls()
+    sent.notes = [1]
+
+    came = copied(sent)
+    sent.notes.append(2)
+
+    assert came.notes == [1]
+
+
+def test_a_view_of_a_user_dict_is_copied():
+    sent = UserDict(a=[1])
+
+    came = copied(sent.values())
+    sent["a"].append(2)
+
+    assert list(came) == [[1]]
+
+
+def test_what_a_frozen_struct_sets_in_its_post_init_is_copied():
+    class Indexed(msgspec.Struct, frozen=True, dict=True):
+        def __post_init__(self):
+            self.__dict__["index"] = [1]
+
+    came = copied(sent := Indexed())
+    sent.index.append(2)
+
+    assert came.index == [1]
