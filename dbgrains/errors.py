@@ -407,7 +407,7 @@ class DeliveryFailedError(RequestError):
 
 @dataclass(frozen=True, slots=True)
 class DeliveryFailure:
-    """Messages of one publish that one subscriber did not handle."""
+    """Messages of one publish that one subscriber did not handle, or not in time."""
 
     subscriber: str
     """Name of the subscriber in a store: `grain:<kind>/<identity>` or `pid:...`."""

@@ -38,16 +38,17 @@ class TopicsConfig:
 
     subscriber_queue_max: int = 20_000
     """Messages of one topic that wait for one subscriber in its process. Full: at-most-once subscribers lose what
-    comes (a failure, and a gap), for at-least-once ones it waits in the topic."""
+    comes (a failure, and a gap), for at-least-once ones it waits in the topic. As many again may wait that were
+    reported after `subscriber_timeout_s`."""
 
     subscriber_queue_bytes_max: int = 64 * 1024 * 1024
     """Bytes of one topic that wait for subscribers in one process. Full: as with `subscriber_queue_max`. What waits for
     several subscribers counts once."""
 
     subscriber_timeout_s: float = 5.0
-    """A subscriber that has messages and finishes none of them for this long counts as stuck: what it has not finished
-    has failed. One that is slow and goes on has all the time that it needs, also for the calls and other messages that
-    are before them in its mailbox."""
+    """A subscriber that has messages and finishes none of them for this long is reported as hanging. The messages of
+    an at-most-once one go on waiting for it; for an at-least-once one an attempt has failed. One that is slow and goes
+    on has all the time that it needs, also for the calls and other messages that are before them in its mailbox."""
 
     deliveries_max: int = 8
     """Attempts to deliver a message to an at-least-once subscriber before it goes to the dead-letter topic."""

@@ -95,18 +95,23 @@ class FailureReports:
         self.epoch = epoch
         self._runtime = runtime
 
-    def report_failure(self, subscriber: Failing, part: BatchSlice, count: int, error_type: str, text: str) -> None:
-        """Tell the publisher, the log and the event stream that `count` messages were not handled."""
-        self._runtime.statistics.failed += count
+    def report_failure(
+        self, subscriber: Failing, part: BatchSlice, count: int, error_type: str, text: str, *, overdue: int = 0
+    ) -> None:
+        """Tell the publisher, the log and the event stream that `count` messages were not handled. `overdue` of them
+        still wait for the subscriber, and so are not counted as failed."""
+        self._runtime.statistics.failed += count - overdue
         part.batch.failed_for(DeliveryFailure(subscriber.key, part.sequence, count, error_type, text))
         self.publish_failure(subscriber, error_type, text)
         about = {
             "topic": self.topic, "epoch": self.epoch, "subscriber": subscriber.key, "sequence": part.sequence,
-            "count": count, "attempts": subscriber.attempts, "text": text[:200],
+            "attempts": subscriber.attempts, "text": text[:200],
         }  # fmt: skip
-        self._runtime.summary.warning(
-            "topic messages not delivered", about, member=self._runtime.system.id, error=error_type
-        )
+        for event, number in (("topic messages not delivered", count - overdue), ("subscriber hangs", overdue)):
+            if number:
+                self._runtime.summary.warning(
+                    event, {**about, "count": number}, member=self._runtime.system.id, error=error_type
+                )
 
     def publish_failure(self, subscriber: Failing, error_type: str, text: str) -> None:
         """Tell the event stream that a subscriber fails."""

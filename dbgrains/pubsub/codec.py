@@ -351,6 +351,7 @@ def _partial(value: m.PartialDelivery) -> pb.Setback:
         ran=value.ran,
         behind=value.behind,
         first_failed=value.first_failed,
+        overdue=value.overdue,
         error_type=cut_text(value.error_type, TEXT_CHARACTERS_MAX),
         text=cut_text(value.text, TEXT_CHARACTERS_MAX),
     )
@@ -368,4 +369,5 @@ def _read_partial(wire: pb.Setback) -> m.PartialDelivery:
         ran=wire.ran,
         behind=wire.behind,
         first_failed=wire.first_failed,
+        overdue=wire.overdue,
     )

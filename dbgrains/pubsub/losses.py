@@ -3,6 +3,8 @@
 A topic counts and logs what its subscribers report as lost. When it ends, their processes may still have thousands of
 its messages, and most often handle them all. So the topic names the deliveries that it leaves open (`EndNotices`), and
 each process counts for itself what becomes of them (`Losses`). A loss is counted on one side only.
+
+A process also counts what is lost of overdue deliveries (`subscriber_queue`), which the topic waits for no longer.
 """
 
 from __future__ import annotations
@@ -65,7 +67,7 @@ class Loss(NamedTuple):
 
 
 class Losses:
-    """Counts and logs what subscribers of this process lose of deliveries that were left open."""
+    """Counts and logs what subscribers of this process lose of deliveries that were left open, or are overdue."""
 
     def __init__(self, runtime: TopicRuntime) -> None:
         self._runtime = runtime

@@ -486,6 +486,9 @@ class PartialDelivery:
     first_failed: int = 0
     """Position of the first of the `failed` messages if `again` is set: they lie before `position` then."""
 
+    overdue: int = 0
+    """Messages among the `failed` ones that are not lost: they still wait for a subscriber that hangs."""
+
 
 @dataclass(frozen=True, slots=True)
 class DeliveryReport:

@@ -393,7 +393,9 @@ class Reader:
         if partial.failed:  # at most once
             offset = partial.first_failed if partial.again else partial.position
             failed = self._slice(first + offset, content, offset)
-            self._failures.report_failure(self, failed, partial.failed, partial.error_type, partial.text)
+            self._failures.report_failure(
+                self, failed, partial.failed, partial.error_type, partial.text, overdue=partial.overdue
+            )
         if not partial.again:  # the others were handled
             self._advance(first + len(content) - 1)
             return 0.0

@@ -190,7 +190,9 @@ class Redelivery:
             self._failing.add(subscriber)
         if partial.failed:
             failed = delivery.cut(partial.first_failed)[1] if partial.again else rest
-            self._backlog.report_failure(subscriber, failed[0], partial.failed, partial.error_type, partial.text)
+            self._backlog.report_failure(
+                subscriber, failed[0], partial.failed, partial.error_type, partial.text, overdue=partial.overdue
+            )
         if not partial.again:
             self._backlog.settle(rest[0].batch, (subscriber,), ran=partial.ran)
             return

@@ -25,6 +25,7 @@ from dbgrains import (
 )
 from dbgrains.actor.props import Props
 from dbgrains.actor.router import ConsistentHash, pool
+from dbgrains.pubsub.messages import SubscriberFailing
 from dbgrains.pubsub.topic import TopicActor
 from dbgrains.testing.simulation.simulation import Simulation, Stage
 
@@ -313,7 +314,7 @@ def test_the_fastest_subscriber_loses_nothing_because_another_one_does(seed: int
     assert got == list(range(300))
 
 
-def test_publishers_go_on_when_a_subscriber_is_back_that_has_lost_what_fills_the_backlog(seed: int):
+def test_publishers_go_on_when_a_subscriber_is_back_that_has_hung_on_what_fills_the_backlog(seed: int):
     got: list[int] = []
 
     async def hanging(_: Any) -> None:
@@ -332,7 +333,7 @@ def test_publishers_go_on_when_a_subscriber_is_back_that_has_lost_what_fills_the
 
     play(seed, work, config=TINY)
 
-    assert got == [0, *range(20, 300)]
+    assert got == list(range(300))
 
 
 def test_a_grain_that_was_found_has_all_the_time_for_what_came_while_it_started(seed: int):
@@ -469,6 +470,8 @@ def test_a_router_is_stuck_if_one_routee_hangs_while_the_others_go_on(seed: int)
             await asyncio.sleep(3600 if context.message == "news" else 1)
 
     async def work(cluster: Any) -> None:
+        failing: list[SubscriberFailing] = []
+        cluster.system.event_stream.subscribe(SubscriberFailing, failing.append)
         router = cluster.system.root.spawn(pool(Props.from_function(routee), 4, ConsistentHash(key=str)))
         await cluster.subscribe("news", router)
         await cluster.publisher().publish("news", "news")
@@ -476,7 +479,7 @@ def test_a_router_is_stuck_if_one_routee_hangs_while_the_others_go_on(seed: int)
         for number in range(300):
             cluster.system.root.send(router, str(number))
         await asyncio.sleep(10)
-        assert cluster.pubsub.statistics().failed == 1
+        assert [event.timeouts for event in failing] == [1]
 
     play(seed, work)
 

@@ -141,7 +141,7 @@ async def test_a_message_that_could_not_be_sent_until_a_later_one_had_come_is_re
         assert [message.value for message, _ in inbox["ada"]] == [0, 2]
 
 
-async def test_messages_that_a_hanging_subscriber_was_not_given_are_a_gap():
+async def test_messages_that_have_waited_for_a_hanging_subscriber_are_no_gap():
     async with alone(TopicsConfig(subscriber_timeout_s=0.1)) as cluster:
         slow, gaps, publisher = SlowCollector(), list[TopicGap](), cluster.publisher()
         await cluster.subscribe("news", slow, on_gap=gaps.append)
@@ -151,5 +151,5 @@ async def test_messages_that_a_hanging_subscriber_was_not_given_are_a_gap():
         await until(lambda: not cluster.pubsub.statistics().lag)
         await publisher.publish("news", 10, wait_for="delivered")
 
-        assert slow.messages == [0, 10]
-        assert [gap.missing for gap in gaps] == [9]
+        assert slow.messages == list(range(11))
+        assert gaps == []

@@ -831,7 +831,7 @@ def test_grains_that_subscribe_anew_get_the_old_messages_also_if_the_outbox_to_t
 
 def new_subscription_waits(cluster: Cluster) -> bool:
     """True if the delivery that announces a subscription waits behind earlier ones."""
-    return any(delivery.is_first for queue in cluster.pubsub._runtime.delivery.busy for delivery, _, _ in queue._queue)
+    return any(delivery.is_first for queue in cluster.pubsub._runtime.delivery.busy for delivery, _ in queue._queue)
 
 
 async def test_a_grain_that_subscribes_anew_gets_the_old_messages_also_if_an_earlier_delivery_still_waits_for_it():
