@@ -28,7 +28,8 @@ LOOK_SHARE: Final = 0.1
 def end_early(handlers: Mapping[type, MethodHandler], turn_timeout_s: float | None) -> None:
     """Let the methods behind `handlers` end early: all of them after `turn_timeout_s`, and those that are marked so."""
     for handler in handlers.values():
-        if handler.waits and not handler.answers_later and (handler.is_cancellable or turn_timeout_s is not None):
+        is_one_turn = not (handler.answers_later or handler.method.is_stream)
+        if handler.waits and is_one_turn and (handler.is_cancellable or turn_timeout_s is not None):
             handler.invoke = handler.own_invoke = _ending_early(handler, turn_timeout_s)
 
 
