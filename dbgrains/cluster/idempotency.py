@@ -79,7 +79,7 @@ class IdempotencyCache:
         self._ended: dict[str, _Run] = {}
         """Requests that were answered, in the order in which they have ended."""
         self._forgotten_until = -inf
-        """End time of the newest run that was forgotten because there were too many."""
+        """End time of the newest run that was forgotten."""
         self._bytes = 0
         self.is_closed = False
 
@@ -114,8 +114,8 @@ class IdempotencyCache:
             return None
         if unsure_since <= self._forgotten_until:
             text = (
-                f"this call may have run before it was sent again, and more than {self._count_max} calls with a key "
-                "have run since (ClusterConfig.idempotency_count_max); it was not run again"
+                f"this call may have run before it was sent again, and its grain remembers only {self._count_max} keys "
+                f"for {self.ttl_s:g} s (ClusterConfig.idempotency_count_max, idempotency_ttl_s); it was not run again"
             )
             sender.fail(RequestError(text, outcome=Outcome.MAY_HAVE_RUN))
             return None
@@ -135,7 +135,7 @@ class IdempotencyCache:
         if not is_remembered:
             return
         if len(self._ended) >= self._count_max:
-            self._forgotten_until = self._make_room().ended_at
+            self._make_room()
         self._ended[run.key] = run
         self._bytes += run.size
         for old in self._ended.values():
@@ -185,11 +185,11 @@ class IdempotencyCache:
             self._overdue[key] = self._running.pop(key)
         return bool(keys)
 
-    def _make_room(self) -> _Run:
+    def _make_room(self) -> None:
         """Forget the run that has ended first."""
         run = self._ended.pop(next(iter(self._ended)))
         self._bytes -= run.size
-        return run
+        self._forgotten_until = run.ended_at
 
 
 class _Run(ReplyTo):
