@@ -13,7 +13,7 @@ from dbgrains.actor.message_copy import copied
 from dbgrains.actor.messages import Terminated, TerminatedWhy, Watch
 from dbgrains.actor.pid import PID
 from dbgrains.actor.process import Headers, Process, ReplyTo, Sender
-from dbgrains.errors import DbgrainsError, NotHereError
+from dbgrains.errors import DbgrainsError, NotHereError, Outcome
 from dbgrains.logger import get_logger
 from dbgrains.sansio.limits import LogThrottle
 
@@ -104,3 +104,12 @@ class DeadLetterProcess(Process):
             watcher = self._dead_letters._system.registry.resolve(message.watcher)
             if not isinstance(watcher, DeadLetterProcess):
                 watcher.post_system(Terminated(self._pid, TerminatedWhy.NOT_FOUND))
+
+
+def no_actor(target: PID, *, is_passed_on: bool) -> NotHereError:
+    """The error for a `DeadLetterResponse`. `is_passed_on`: a turn has run, so the request must not be sent again."""
+    if not is_passed_on:
+        return NotHereError(f"no actor {target}; nothing was run")
+    error = NotHereError(f"the request has run, and was passed on to {target}, where no actor is", outcome=Outcome.RAN)
+    error.retryable = False
+    return error

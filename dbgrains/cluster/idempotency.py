@@ -288,7 +288,7 @@ class _Run(ReplyTo):
             waits_s = (self.waits_until or 0.0) - self._book.now()
             self._by_pid = self._book.new_future()
             self._by_pid.expire_after(max(waits_s, self._book.ttl_s))
-            self._by_pid.copies = True
+            self._by_pid.begins()
             self._by_pid.asyncio_future.add_done_callback(self._answered_by_pid)
             if self.ended_at:
                 self._by_pid.cancel()
