@@ -3,7 +3,7 @@
     @relay/<member id>/<target>    the relay sends the request to `target` at that member, and the answer back
 
 Two members that cannot reach each other can mostly reach a third one. Every member is a relay for other members and for
-clients. A relay uses only open connections, and fails a request at once where there is none, so that the caller can try
+clients. A relay that has failed to connect to the member fails a request at once, so that the caller can try
 another relay. A relayed request is never relayed again, so requests cannot go in circles. A relay needs no type of what
 it passes on, so members that host other kinds can be one.
 
@@ -25,7 +25,7 @@ from dbgrains.sansio.topology import Member
 
 if TYPE_CHECKING:
     from dbgrains.actor.registry import Finder, ProcessRegistry
-    from dbgrains.remote.handshake import Hello
+    from dbgrains.remote.handshake import Hello, Lane
     from dbgrains.remote.remote import Remote
 
 NAMESPACE: Final = "@relay"
@@ -89,13 +89,22 @@ class _Relay(Process):
         member = self._find_member(self._member_id)
         if member is None:
             sender.fail(NotHereError(f"{me} relays to members only, and {self._member_id!r:.80} is none"))
-        elif not self._remote.is_connected(member.address, member.id, peer.lane):
+        elif not self._may_reach(member, peer.lane):
             sender.fail(UnreachableError(f"{me} has no connection to {member.id} either; nothing was sent"))
         else:
             passed_on = {**(headers or {}), RELAYED_FOR: "" if peer.is_client else peer.member_id}
             self._remote.post_request(
                 member.address, member.id, self._target, message, sender, deadline, passed_on, lane=peer.lane
             )
+
+    def _may_reach(self, member: Member, lane: Lane) -> bool:
+        """Calls of grains wait for a connection that is being opened: later ones would overtake those it refused."""
+        if self._remote.is_connected(member.address, member.id, lane):
+            return True
+        return (
+            self._target.partition("/")[0] in ("@place", "@enter")
+            and self._remote.endpoint(member.address, member.id) is not None
+        )
 
     def right_for(self, message: object) -> None:
         """None: `cluster/access` decides by the target."""
