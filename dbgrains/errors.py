@@ -304,6 +304,8 @@ class ActorFailedError(RequestError):
             return self
         if original.outcome is Outcome.MAY_HAVE_RUN or getattr(original, "may_have_written", False):
             self.leave_open()
+        elif not original.retryable:
+            self.retryable = False
         elif wait_s := getattr(original, "retry_after_s", 0.0):
             self.retry_after_s = wait_s
         return self

@@ -113,6 +113,13 @@ def has_given_up(sender: Sender, deadline: float | None, now: float) -> bool:
     )
 
 
+def has_changed_nothing(error: BaseException) -> bool:
+    """True if the request that ended with `error` did not start, or its method asks for another attempt."""
+    if not isinstance(error, DbgrainsError):
+        return False
+    return error.outcome is Outcome.NOT_STARTED or (error.outcome is Outcome.RAN and error.retryable)
+
+
 def comes_from_a_turn(error: BaseException) -> bool:
     """True if `error` is the result of a turn that has run, and so counts as the answer to its request."""
     return isinstance(error, ActorFailedError) or (isinstance(error, DbgrainsError) and error.outcome is Outcome.RAN)

@@ -22,7 +22,7 @@ from dbgrains.grains.client import GrainCalls
 from dbgrains.grains.method import CallMessage
 from dbgrains.grains.one_way import TOLD_BY_HEADER
 from dbgrains.grains.streams import StreamOpened
-from dbgrains.grains.turns import begin_call
+from dbgrains.grains.turns import begin_call, note_sent
 from dbgrains.sansio.identity import ClusterIdentity
 
 if TYPE_CHECKING:
@@ -197,7 +197,8 @@ class GrainRequests(Requests, TopicRequests, GrainCalls):
         turn = cell.current_turn()
         if turn is None:
             return await self._cluster.send_request(identity, kind, message, timeout, GatedHeaders.of(cell, headers))
-        with begin_call(turn, timeout, headers, (kind, identity, message)) as call:
+        is_repeatable = isinstance(message, CallMessage) and message.method.repeatable
+        with begin_call(turn, timeout, headers, (kind, identity, message), is_repeatable=is_repeatable) as call:
             if call.is_late:
                 raise await call.refusal(f"{kind}/{identity}")
             answer = await self._cluster.send_request(identity, kind, message, call.timeout, call.headers)
@@ -213,6 +214,7 @@ class GrainRequests(Requests, TopicRequests, GrainCalls):
         None: the receiver is away or full, and the request goes on by itself (see `store_and_forward`).
         """
         own = self._headers_apart(headers)
+        note_sent(self._cell)
         here = self._activator.find(kind, identity)
         if here is not None and not here.is_full:
             return await self._cluster.send_request(identity, kind, message, timeout, own)
@@ -242,7 +244,7 @@ class GrainRequests(Requests, TopicRequests, GrainCalls):
         turn = self._cell.current_turn()
         if turn is None:
             return await self._cluster.get(identity, kind, timeout, headers=GatedHeaders.of(self._cell, headers))
-        with begin_call(turn, timeout, headers, (kind, identity, None)) as call:
+        with begin_call(turn, timeout, headers, (kind, identity, None), is_repeatable=True) as call:
             if call.is_late:
                 raise await call.refusal(f"{kind}/{identity}")
             return await self._cluster.get(identity, kind, call.timeout, headers=call.headers)

@@ -32,7 +32,7 @@ import msgspec
 from dbgrains.actor.future import Future
 from dbgrains.actor.message_copy import FIXED, copied
 from dbgrains.actor.pid import PID
-from dbgrains.actor.process import Headers, ReplyTo, comes_from_a_turn
+from dbgrains.actor.process import Headers, ReplyTo, comes_from_a_turn, has_changed_nothing
 from dbgrains.errors import DbgrainsError, GrainError, NoReplyError, Outcome, OverloadedError, RequestError
 from dbgrains.grains.annotation_codec import dump
 from dbgrains.grains.exact_values import exact
@@ -254,8 +254,7 @@ class _Run(ReplyTo):
             self._error = error
             # Only the method itself can ask for another attempt. After a lost lease it is unknown what the run did, and
             # the router would send the call again.
-            runs_again = error.outcome is Outcome.NOT_STARTED or (error.outcome is Outcome.RAN and error.retryable)
-            for sender in self._end(is_remembered=not (runs_again or self._is_known)):
+            for sender in self._end(is_remembered=not (has_changed_nothing(error) or self._is_known)):
                 sender.fail(error.again())
 
     def knows_key(self) -> None:

@@ -80,6 +80,7 @@ def encode_failure(request_id: int, error: DbgrainsError) -> Failure:
         failure.type_name = cut_text(error.type_name)
         failure.original_text = cut_text(error.text)
         failure.retry_after_ms = _ms(error.retry_after_s)
+        failure.is_final = not error.retryable
         if isinstance(error, errors.GrainError):
             failure.grain_code = cut_text(error.code)
             failure.grain_details = _packed(error.details)
@@ -135,7 +136,8 @@ def decode_failure(failure: Failure) -> DbgrainsError:
         error = errors.StorageUnavailableError(failure.text, retry_after_s=failure.retry_after_ms / 1000)
     else:
         error = cls(failure.text)
-    if isinstance(error, errors.ActorFailedError) and failure.retry_after_ms:
+    if isinstance(error, errors.ActorFailedError):
+        error.retryable = error.retryable and not failure.is_final
         error.retry_after_s = failure.retry_after_ms / 1000
     if isinstance(error, errors.MessageError):
         error.by_receiver = True

@@ -183,7 +183,7 @@ class StateSession:
             with around_step(self.context, "save state"):
                 await self._write(changes)
             changes.saved()
-            note_saved()
+            note_saved(self.context)
             await self._note_first_save()
 
     async def check_stored(self, name: str) -> None:
@@ -240,7 +240,7 @@ class StateSession:
                 raise
             self._written(reply)
             changes.saved()
-            note_saved()
+            note_saved(self.context)
             await self._note_first_save()
         finally:
             self._lock.release()
@@ -265,7 +265,7 @@ class StateSession:
         for save in saves:
             save.failed()
             if others_run and save.is_in_place:  # the others may save this change with theirs
-                note_saved()
+                note_saved(self.context)
                 if isinstance(error, StorageUnavailableError):
                     error.may_have_written = True
         with suppress(StoppedError):
@@ -306,7 +306,7 @@ class StateSession:
             error.may_have_written = error.was_sent
             if not error.was_sent:
                 return
-        note_saved()  # perhaps: so no later error of this turn invites to repeat its call
+        note_saved(self.context)  # perhaps: so no later error of this turn invites to repeat its call
 
     def _check_may_write(self) -> None:
         if self._ended is not None:

@@ -1,0 +1,211 @@
+"""A call of another process runs once and in its order, and its error invites to repeat it only if that is safe."""
+
+import asyncio
+from collections.abc import AsyncIterator
+
+import pytest
+
+from dbgrains import PID, DbgrainsError, Grain, GrainError, State, oneway, readonly, reentrant
+from dbgrains.asgi import http_status
+from dbgrains.errors import NotHereError, Outcome, StorageUnavailableError
+from dbgrains.testing.simulation.simulation import Simulation, Stage
+
+
+class Account(Grain):
+    total = State(int, default=0)
+
+    async def add(self) -> None:
+        await self.total.save(self.total.value + 10)
+
+    @oneway
+    async def add_soon(self) -> None:
+        await self.add()
+
+    @readonly
+    async def balance(self) -> int:
+        return self.total.value
+
+    async def fail(self) -> None:
+        raise StorageUnavailableError("away")
+
+    async def add_and_fail(self) -> None:
+        await self.add()
+        await self.context.grain(Account, "other").fail()
+
+    async def call_and_fail(self, method: str) -> None:
+        await getattr(self.context.grain(Account, "a"), method)()
+        await self.fail()
+
+    async def on_receive(self, message):
+        await asyncio.gather(self.add())
+        if message == "fail":
+            await self.fail()
+        system = self.context.system
+        system.root.request(PID(system.address, "gone"), message, self.context.sender.pid())
+
+
+class Desk(Grain):
+    def __init__(self) -> None:
+        self.woken = asyncio.Event()
+        self.numbers = []
+
+    async def wait(self) -> None:
+        await self.woken.wait()
+
+    async def on_receive(self, _):
+        return await self.woken.wait()
+
+    @reentrant
+    async def wake(self) -> None:
+        self.woken.set()
+
+    async def put(self, number: int, takes_s: float = 0.0) -> None:
+        self.numbers.append(number)
+        await asyncio.sleep(takes_s)
+
+    @reentrant
+    async def put_beside(self, number: int) -> None:
+        await self.put(number, 0.05)
+
+    async def begun(self) -> list[int]:
+        return self.numbers
+
+    async def each(self) -> AsyncIterator[int]:
+        for number in self.numbers:
+            yield number
+
+
+def as_client(seed, program, *, members="a", desk=Desk):
+    async def story(simulation):
+        await simulation.open_database()
+        for name in members:
+            await simulation.add_member(name)
+        client = await simulation.add_client("client")
+        await client.process.run(program(client.cluster, simulation))
+
+    Simulation(Stage(kinds=lambda _: [Account, desk]), seed=seed).run(story)
+
+
+@pytest.mark.parametrize(
+    "call",
+    [
+        lambda shop: shop.grain(Account, "a", idempotency_key="k").add_and_fail(),
+        lambda shop: shop.grain(Account, "front", idempotency_key="k").call_and_fail("add_and_fail"),
+        lambda shop: shop.grain(Account, "front", idempotency_key="k").call_and_fail("add"),
+        lambda shop: shop.grain(Account, "front", idempotency_key="k").call_and_fail("add_soon"),
+        lambda shop: shop.request("a", "account", "fail", idempotency_key="k"),
+    ],
+)
+def test_a_call_that_has_done_a_part_of_its_work_is_not_run_again_with_its_key(seed, call):
+    async def program(shop, _):
+        for _attempt in range(2):
+            with pytest.raises(GrainError) as raised:
+                await call(shop)
+            assert (raised.value.retryable, http_status(raised.value)) == (False, 500)
+
+        assert await shop.grain(Account, "a").balance() == 10
+
+    as_client(seed, program)
+
+
+@pytest.mark.parametrize("method", ["balance", "fail"])
+def test_a_call_whose_own_calls_have_changed_nothing_may_be_repeated(seed, method):
+    async def program(shop, _):
+        with pytest.raises(GrainError) as raised:
+            await shop.grain(Account, "front").call_and_fail(method)
+
+        assert (raised.value.retryable, http_status(raised.value)) == (True, 503)
+
+    as_client(seed, program)
+
+
+@pytest.mark.parametrize("key", [None, "k"])
+def test_a_request_that_is_passed_to_a_dead_actor_by_the_pid_of_its_sender_runs_once(seed, key):
+    async def program(shop, _):
+        with pytest.raises(NotHereError) as raised:
+            await shop.request("a", "account", "pass on", idempotency_key=key)
+
+        assert raised.value.outcome is Outcome.RAN
+        assert await shop.grain(Account, "a").balance() == 10
+
+    as_client(seed, program)
+
+
+def test_a_call_is_not_sent_again_into_an_activation_whose_key_has_expired(seed):
+    async def program(shop, simulation):
+        await shop.grain(Desk, "d").begun()
+        loop = asyncio.get_running_loop()
+        loop.call_later(0.1, simulation.network.cut, "client", "a")
+        loop.call_later(65, simulation.network.heal, "client", "a")
+
+        with pytest.raises(DbgrainsError) as raised:
+            await shop.grain(Desk, "d", timeout=120, idempotency_key="k").put(1, 0.2)
+
+        assert raised.value.outcome is Outcome.MAY_HAVE_RUN
+        assert await shop.grain(Desk, "d").begun() == [1]
+
+    as_client(seed, program)
+
+
+@pytest.mark.parametrize("is_active", [False, True])
+@pytest.mark.parametrize("in_method", [False, True])
+def test_a_reentrant_call_wakes_a_turn_that_arrived_together_with_it(seed, is_active, in_method):
+    async def program(shop, _):
+        desk = shop.grain(Desk, "d")
+        if is_active:
+            await desk.begun()
+
+        answers = await asyncio.gather(desk.wait() if in_method else shop.request("d", "desk", "wait"), desk.wake())
+
+        assert answers == [None if in_method else True, None]
+
+    as_client(seed, program)
+
+
+@pytest.mark.parametrize("first_takes_s", [0.0, 0.3])
+def test_reentrant_calls_begin_in_the_order_in_which_they_were_made(seed, first_takes_s):
+    async def program(shop, _):
+        desk = shop.grain(Desk, "d")
+        await desk.begun()
+
+        burst = asyncio.gather(desk.put(0, first_takes_s), *map(desk.put_beside, range(1, 900)))
+        await shop.grain(Desk, "other").begun()
+        await asyncio.gather(burst, desk.put_beside(900))
+
+        assert await desk.begun() == list(range(901))
+
+    as_client(seed, program)
+
+
+def test_a_stream_works_in_a_kind_with_a_turn_timeout(seed):
+    async def program(shop, _):
+        await shop.grain(Desk, "d").put(1)
+
+        assert [number async for number in shop.grain(Desk, "d").each()] == [1]
+
+    as_client(seed, program, desk=Desk.kind(turn_timeout_s=5))
+
+
+@pytest.mark.parametrize("offset", range(7))
+def test_relayed_calls_keep_their_order_while_the_relay_connects_again(seed, offset):
+    async def program(shop, simulation):
+        desk = shop.grain(Desk, "d", timeout=20)
+        await desk.begun()
+        home = simulation.owner("d", "desk").name
+        simulation.network.reject("client", home)
+        await shop.grain(Desk, "d", timeout=20, idempotency_key="finds the relay").begun()
+
+        await simulation.sleep(0.5)
+        simulation.network.break_streams(home)
+        await simulation.sleep(offset * 0.001)
+        calls = []
+        for number in range(200):
+            calls.append(asyncio.create_task(desk.put(number)))
+            await simulation.sleep(0.0002)
+        errors = await asyncio.gather(*calls, return_exceptions=True)
+
+        answered = [number for number, error in enumerate(errors) if error is None]
+        assert len(answered) > 100
+        assert [number for number in await desk.begun() if number in answered] == answered
+
+    as_client(seed + offset, program, members="abc")
