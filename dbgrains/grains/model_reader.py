@@ -28,6 +28,7 @@ from dbgrains.grains.pydantic_models import (
     written_by_pydantic,
 )
 from dbgrains.grains.schema_walk import READERS, SchemaReader
+from dbgrains.grains.stand_ins import for_msgspec
 from dbgrains.remote.type_parts import field_types, fields_schema, schemas_in
 
 _schema_reader: Final = lru_cache(maxsize=1024)(SchemaReader)
@@ -101,10 +102,17 @@ class ModelReader:
     def _restore_dataclass(self, value: Any, plain: Mapping[str, Any]) -> None:
         cls = value.__class__
         for name in plain.keys() & _unread_fields(cls):
-            with suppress(Exception):  # a type that pydantic can't read; `read_back` warns of it
-                object.__setattr__(value, name, field_reader(cls, name)(plain[name]))
+            with suppress(Exception):  # a type that neither library reads; `read_back` warns of it
+                object.__setattr__(value, name, self._field_of(cls, name, plain[name]))
         for name in plain.keys() & cls.__dataclass_fields__.keys():
             self.restore(getattr(value, name, None), plain[name], in_dataclasses=True)
+
+    def _field_of(self, cls: Any, name: str, plain: Any) -> Any:
+        try:
+            read = field_reader(cls, name)
+        except (TypeError, RuntimeError):  # pydantic doesn't know the type
+            return msgspec.convert(plain, for_msgspec(field_types(cls)[name]), dec_hook=self._load, str_keys=True)
+        return read(without_notes(plain))
 
     def _restore_defaults(self, model: Any, defaults: Mapping[str, Any]) -> None:
         """Take only those that differ: a default that is read again may lose its class."""

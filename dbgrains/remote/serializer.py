@@ -29,7 +29,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import suppress
 from functools import lru_cache, partial
 from importlib import import_module
-from typing import TYPE_CHECKING, Any, Final, Literal, Protocol, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Literal, Protocol, TypeAlias, TypeVar, cast
 
 import msgspec
 from google.protobuf import descriptor_pool, message_factory
@@ -173,7 +173,7 @@ class Serializers:
                 f"its own: register({cls.__name__}, name=...)"
             )
         if encode is None or decode is None:
-            encode, decode = _codec_of(cls, serializer_id)
+            encode, decode = _codec_of(cast("Any", cls), serializer_id)
             if is_of_application:
                 read_back = partial(_read_back, serializer_id)
                 encode = watching(partial(_encode_readable, wire, encode, decode), Check(cls, read_back, read_back))
@@ -408,7 +408,7 @@ def _ordered_dict(is_json: bool, cls: Any, plain: Any) -> Any:
     return OrderedDict(msgspec.convert(plain, kind, dec_hook=partial(_ordered_dict, is_json), str_keys=is_json))
 
 
-def _read_back(serializer_id: int, part: object) -> object:
+def _read_back(serializer_id: int, part: Any) -> object:
     """A message, or an object within one, as a receiver gets it."""
     encode, decode = _codec_of(part.__class__, serializer_id)
     return decode(encode(part))

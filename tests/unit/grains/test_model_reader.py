@@ -1,0 +1,113 @@
+"""A model arrives with its defaults, and its own code sees only its fields."""
+
+import datetime
+from collections import Counter
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any, Literal, TypeVar
+
+import msgspec
+import pytest
+from pydantic import AliasPath, AwareDatetime, BaseModel, Field, PositiveInt, create_model, field_validator
+
+from dbgrains.grains.annotation_codec import AnnotationCodec
+from tests.unit.grains.nested_types import seen
+from tests.unit.grains.test_nested_types import as_message, as_result
+
+T = TypeVar("T")
+
+WAYS = pytest.mark.parametrize("way", [as_result, as_message])
+
+
+class Policy(BaseModel):
+    attempts: int = 1
+
+
+class Exponential(Policy):
+    factor: int = 2
+
+
+class OwnConstructor(BaseModel):
+    first: int
+    second: int = 2
+
+    def __init__(self, first):
+        super().__init__(first=first)
+
+
+class Numbers(BaseModel):
+    policy: Policy
+
+    @field_validator("policy", mode="before")
+    @classmethod
+    def as_numbers(cls, given):
+        return {name: int(text) for name, text in given.items()}
+
+
+class InMilliseconds(BaseModel, ser_json_temporal="milliseconds"):
+    at: AwareDatetime
+
+
+class Index(dict[str, T]):
+    pass
+
+
+class Partial(msgspec.Struct):
+    policy: Policy
+    note: Any = msgspec.UNSET
+
+
+@WAYS
+@pytest.mark.parametrize(
+    ("annotation", "default"),
+    [
+        (Policy, Exponential()),
+        (str | Path, Path("a")),
+        (Sequence[str], ("a",)),
+        (Any, Policy()),
+        (BaseModel | None, None),
+        (Literal["a"], None),
+    ],
+)
+def test_a_default_that_both_sides_have_stays_as_it_is(way, annotation, default):
+    settings = create_model("Settings", item=(annotation, default))
+
+    assert seen(way(settings, settings())) == seen(settings())
+
+
+@WAYS
+@pytest.mark.parametrize("model", [OwnConstructor(1), Numbers(policy={}), InMilliseconds(at="1970-03-01T00:00:00Z")])
+def test_code_and_settings_of_a_model_do_not_change_it_on_its_way(way, model):
+    assert seen(way(type(model), model)) == seen(model)
+
+
+@pytest.mark.parametrize(
+    ("annotation", "value"),
+    [
+        (tuple[dict[tuple, int], Policy], ({(1, 2): 3}, Policy())),
+        (Partial, Partial(Policy())),
+        (Index[datetime.date], Index(a=datetime.date(2026, 1, 2))),
+        (Counter[PositiveInt], Counter({1: 5})),
+    ],
+)
+def test_a_value_beside_a_model_or_with_a_constraint_arrives_as_it_was(annotation, value):
+    assert seen(as_result(annotation, value)) == seen(value)
+
+
+def test_a_bytearray_in_a_message_arrives_with_its_bytes():
+    blob = create_model("Blob", data=(bytes, ...))
+
+    assert as_message(blob, blob.model_construct(data=bytearray(b"abcd"))).data == b"abcd"
+
+
+def test_sending_a_field_with_an_alias_path_leaves_the_model_as_it_is():
+    class Nested(BaseModel):
+        meta: dict[str, int]
+        count: int = Field(validation_alias=AliasPath("meta", "count"))
+
+    model = Nested(meta={"count": 1})
+    model.count = 2
+
+    AnnotationCodec(Nested).pack(model)
+
+    assert model.meta == {"count": 1}

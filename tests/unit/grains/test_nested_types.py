@@ -1,0 +1,70 @@
+"""Whatever types stand around a value, it arrives as it was sent, or its sender is told."""
+
+import random
+
+import pytest
+from structlog.testing import capture_logs
+
+from dbgrains import DbgrainsError
+from dbgrains.grains.annotation_codec import AnnotationCodec
+from dbgrains.remote import read_back
+from dbgrains.remote.serializer import Serializers
+from tests.unit.grains.nested_types import LAYERS, LEAVES, built, seen
+
+
+def as_result(annotation, value):
+    codec = AnnotationCodec(annotation)
+    return codec.decode(codec.pack(value))
+
+
+def as_message(_, value):
+    serializers = Serializers()
+    serializers.register(type(value))
+    wire, payload = serializers.encode(value)
+    return serializers.decoder(wire)(payload)
+
+
+def outcome(way, *names):
+    if (made := built(*names)) is None or (way is as_message and made[0] is not type(made[1])):
+        return "no such type"
+    read_back._warned.clear()
+    with capture_logs() as logs:
+        try:
+            came = way(*made)
+        except (TypeError, ValueError, DbgrainsError):
+            return "refused"
+    if seen(came, offsets=way is as_result) == seen(made[1], offsets=way is as_result):
+        return "warned for nothing" if logs else "same"
+    return "warned" if logs else "changed"
+
+
+@pytest.mark.parametrize("way", [as_result, as_message])
+@pytest.mark.slow
+def test_no_value_of_a_random_type_is_changed_in_silence(seed, way):
+    draw, count = random.Random(seed), 300
+    shapes = [(draw.choice(list(LEAVES)), *draw.choices(list(LAYERS), k=draw.randint(1, 3))) for _ in range(count)]
+
+    outcomes = {shape: outcome(way, *shape) for shape in shapes}
+
+    assert {shape: one for shape, one in outcomes.items() if one in ("changed", "warned for nothing")} == {}
+    assert list(outcomes.values()).count("same") > count * (0.6 if way is as_result else 0.1)
+
+
+@pytest.mark.parametrize(
+    "shape",
+    [
+        "date page_in_generic_dataclass",
+        "patch page_in_generic_dataclass model",
+        "date inherited_dataclass model",
+        "own_text inherited_dataclass model",
+        "payment new_type model",
+        "payment own_list",
+        "positive ordered",
+        "reordered deque",
+        "reordered beside_enum_of_floats model",
+        "moment deque typed_dict",
+        "text private_attrs deque",
+    ],
+)
+def test_a_value_arrives_as_it_was_also_where_msgspec_or_pydantic_does_not_look(shape):
+    assert outcome(as_result, *shape.split()) == "same"
