@@ -25,7 +25,7 @@ from dbgrains.errors import StateFencedError
 from dbgrains.grains.atomic_step import ATOMIC_STEP, AtomicStep
 from dbgrains.grains.context import GrainBase
 from dbgrains.grains.state_store import ReminderWrite, StateTransaction
-from dbgrains.grains.turns import CURRENT_TURN, MessageTurn, Turn
+from dbgrains.grains.turns import CURRENT_TURN, MessageTurn, Turn, running_turn
 from dbgrains.pubsub.messages import TopicMessage
 from dbgrains.reminders.calls import was_called_later
 from dbgrains.state.changes import Changes
@@ -230,6 +230,7 @@ def atomic(what: Any) -> Any:
         async with AtomicBlock(self) as block:
             context = self.context
             if what.__name__ == "on_receive" and (message := TopicMessage.of(context)) is not None:
+                running_turn(context)  # gives the turn its own headers now, and not between two calls that are counted
                 if not await block.note_message(message, context.headers):
                     return None
             elif was_called_later(context, what.__name__):
