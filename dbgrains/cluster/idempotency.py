@@ -22,6 +22,7 @@ from array import array
 from collections import OrderedDict, deque
 from collections.abc import Callable, MutableMapping, Sequence
 from enum import Enum
+from functools import partial
 from hashlib import sha256
 from math import inf
 from typing import Any, Final, cast
@@ -38,6 +39,7 @@ from dbgrains.grains.annotation_codec import dump
 from dbgrains.grains.exact_values import exact
 from dbgrains.grains.idempotency_key import KEY_CHARACTERS_MAX, check_key
 from dbgrains.remote.private_fields import field_names
+from dbgrains.remote.serializer import Serializers
 
 DIGEST_HEADER: Final = "dbgrains-idempotency-digest"
 """Header with a digest of messages that are no calls of methods, to tell those with the same key apart."""
@@ -356,47 +358,58 @@ def key_of_caller(names: Sequence[str], method: str, key: str) -> str:
     return f"{method}@{own}"
 
 
-def digest_of(messages: Sequence[Any]) -> str | None:
+def digest_of(messages: Sequence[Any], serializers: Serializers | None = None) -> str | None:
     """Digest of messages, equal for equal ones in all processes. None if one of them can't be compared."""
+
+    def comparable(message: Any) -> Any:
+        if serializers is None or not serializers.has_own_codec(message.__class__):
+            return _comparable(message, is_all_data=False, is_message=True)
+        try:
+            return _comparable(message, is_all_data=True)
+        except Exception:  # noqa: BLE001  as below; the bytes are second, because equal messages may have other ones
+            return serializers.encode(message)
+
     try:
-        return sha256(_encoded([_comparable(message, is_message=True) for message in messages])).hexdigest()
+        return sha256(_encoded(list(map(comparable, messages)))).hexdigest()
     except Exception:  # noqa: BLE001  it contains itself, or code of its class raises
         return None
 
 
-def _comparable(value: Any, *, is_message: bool = False) -> Any:
+def _comparable(value: Any, *, is_all_data: bool, is_message: bool = False) -> Any:
     """The names of the classes in `value` and their content, as lists of single values.
 
     Of an object that is no data, such as an event or a connection in a message, only the class counts.
+    `is_all_data`: a codec of the application sends the message, so there is no such object in it.
     """
     cls: Any = type(value)
     content: Any
     if value is None or cls in (str, int, float, bool, bytes):
         return value
+    part = partial(_comparable, is_all_data=is_all_data)
     if isinstance(value, complex | range):
         content = repr(value)
     elif cls in FIXED:  # msgpack writes most of these as text
         content = value
     elif isinstance(value, OrderedDict):
-        content = [_comparable(item) for item in value.items()]
+        content = [part(item) for item in value.items()]
     elif isinstance(value, dict | set | frozenset):
-        content = sorted(_encoded(_comparable(item)) for item in (value.items() if isinstance(value, dict) else value))
+        content = sorted(_encoded(part(item)) for item in (value.items() if isinstance(value, dict) else value))
     elif isinstance(value, list | tuple | deque | array):
-        content = [_comparable(item) for item in value]
+        content = [part(item) for item in value]
     elif isinstance(value, Enum):
-        content = _comparable(value.value)
+        content = part(value.value)
     elif isinstance(value, bytearray | memoryview):
         content = bytes(value)
     elif hasattr(value, "SerializeToString"):
         content = value.SerializeToString(deterministic=True)
     elif names := field_names(value):
-        content = [_comparable(getattr(value, name)) for name in names]
+        content = [part(getattr(value, name)) for name in names]
     else:
         try:
-            content = _comparable(dump(value))
+            content = part(dump(value))
         except TypeError:
-            is_data = is_message or cls.__eq__ is not object.__eq__
-            content = _comparable(value.__getstate__()) if is_data else None
+            is_data = is_message or is_all_data or cls.__eq__ is not object.__eq__
+            content = part(value.__getstate__()) if is_data else None
     return [cls.__name__, content]
 
 

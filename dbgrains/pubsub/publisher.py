@@ -269,7 +269,11 @@ class Publisher:
         request, headers = self._requests.send_request, with_key(None, idempotency_key)
         if not wait_delivered:  # a grain need not wait for a topic that is away, and its caller may have given up
             request = getattr(self._requests, "tell" if directly else "request_apart", request)
-        if directly and idempotency_key is not None and (digest := digest_of(content.messages(self.serializers))):
+        if (
+            directly
+            and idempotency_key is not None
+            and (digest := digest_of(content.messages(self.serializers), self.serializers))
+        ):
             headers = with_header(headers, DIGEST_HEADER, digest)
         if only_asks:
             headers = with_header(headers, ONLY_ASKS_HEADER, "1")

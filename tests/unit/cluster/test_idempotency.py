@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import pickle
 from array import array
 from collections import OrderedDict
 from collections.abc import Callable
@@ -28,6 +29,7 @@ from dbgrains.errors import (
     OverloadedError,
 )
 from dbgrains.grains.idempotency_key import KEY_CHARACTERS_MAX, check_key
+from dbgrains.remote.serializer import Serializers
 
 
 class Caller(ReplyTo):
@@ -297,6 +299,15 @@ class Login(pydantic.BaseModel):
 )
 def test_messages_have_the_same_digest_only_if_they_are_equal(make):
     assert digest_of([make(0)]) == digest_of([make(0)]) != digest_of([make(1)])
+
+
+def test_messages_with_a_codec_differ_also_by_the_plain_objects_in_them():
+    serializers = Serializers()
+    serializers.register(Pay, encode=pickle.dumps, decode=pickle.loads)
+
+    first, same, other = (digest_of([Pay(Plain(number))], serializers) for number in (0, 0, 1))
+
+    assert first == same != other
 
 
 def test_the_order_within_dicts_and_sets_does_not_change_a_digest():
