@@ -8,6 +8,7 @@ subscriber is behind. What follows a delivery that was not handled completely:
     the subscriber failed, at most once     the failure is reported, and the reader goes on behind it
     its grain has moved                     the grain is searched for
     its process can't be reached            the reader waits for it: the messages are kept
+    its database is away, at least once     the same
     its actor has ended                     the actor is unsubscribed; likewise one whose process is gone for good
 
 The position of an at-most-once subscriber is stored before the messages are handed over, so that they can't come twice.
@@ -31,11 +32,12 @@ from dbgrains.errors import (
     MessageError,
     Outcome,
     RequestTimeoutError,
+    StorageUnavailableError,
     UnknownMessageTypeError,
 )
 from dbgrains.pubsub.backlog import TOPIC_ENDED, BatchSlice, FailureReports, PublishedBatch
 from dbgrains.pubsub.messages import Content, KeptBatch, PartialDelivery, describe
-from dbgrains.pubsub.redelivery import NOT_BEGUN, came_too_late
+from dbgrains.pubsub.redelivery import NOT_BEGUN, came_too_late, lacks_database
 from dbgrains.pubsub.rules import LOSSES_MAX, Position, Retry, after_failure
 from dbgrains.pubsub.searches import LONG_S
 from dbgrains.pubsub.subscribers import CLIENT_PREFIX, LOCAL
@@ -262,7 +264,9 @@ class Reader:
             partial = await self._topic.deliver(self, first, content, place, self._call_chain)
         except DbgrainsError as error:
             return await self._not_delivered(first, content, error)
-        self._refusals, self._away_since = 0, None
+        self._away_since = None
+        if partial is None or partial.position or not lacks_database(partial):
+            self._refusals = 0
         if partial is not None:
             return await self._partly_handled(first, content, partial)
         if place[0].startswith(CLIENT_PREFIX):
@@ -345,7 +349,7 @@ class Reader:
         self._failures.report_failure(self, part, count, "RequestCancelledError", TOPIC_ENDED)
 
     def _refused(self, error: DbgrainsError) -> float:
-        """Wait for the log, or for a subscriber that can't be found or reached. Its messages are kept."""
+        """Wait for a database, or for a subscriber that can't be found or reached. Its messages are kept."""
         self._refusals += 1
         if not isinstance(self.subscription.subscriber, PID):
             self.place = None
@@ -412,6 +416,9 @@ class Reader:
         if not self.ordered or came_too_late(partial):
             self._take_back()
             return self._config.retry_min_s
+        if lacks_database(partial):
+            self._runtime.statistics.redelivered += 1
+            return self._refused(StorageUnavailableError(partial.text))
         return await self._failed(
             rest, content, partial.error_type, partial.text, ran=partial.ran, is_lost=partial.gone
         )

@@ -69,8 +69,13 @@ NOT_BEGUN: Final = (OverloadedError.__name__, QueueTimeoutError.__name__, *UNREA
 
 
 def came_too_late(partial: PartialDelivery) -> bool:
-    """True if the subscriber had ended before the message came, or lacks its database. The message was no cause."""
-    return partial.gone and partial.error_type in (NotHereError.__name__, StorageUnavailableError.__name__)
+    """True if the subscriber had ended before the message came. The message was no cause."""
+    return partial.gone and partial.error_type == NotHereError.__name__
+
+
+def lacks_database(partial: PartialDelivery) -> bool:
+    """True if the subscriber's start or turn has failed because a database is away. The message was no cause."""
+    return partial.error_type == StorageUnavailableError.__name__
 
 
 class Redelivery:
@@ -198,7 +203,7 @@ class Redelivery:
             return
         self._subscribers.hold_back(subscriber)
         if partial.position:
-            subscriber.attempts = subscriber.losses = 0
+            subscriber.attempts = subscriber.losses = subscriber.refusals = 0
         if partial.gone and isinstance(subscriber.subscription.subscriber, PID):
             self._backlog.all_lost(subscriber, rest, partial.error_type, partial.text)
             self._fan_out.remove_gone(subscriber, partial.text, has_ended=True)
@@ -214,7 +219,7 @@ class Redelivery:
                 ran=partial.ran,
                 is_late=is_late,
                 is_lost=partial.gone,
-                is_unsent=came_too_late(partial),
+                is_unsent=came_too_late(partial) or lacks_database(partial),
             )
             self._hold_all(subscriber, rest[1:])
         else:
@@ -236,7 +241,7 @@ class Redelivery:
 
         `ran`: the subscriber itself failed on it. `is_late`: the subscriber is there, and did not finish it in time.
         `is_lost`: the subscriber's process was lost, or its grain has moved, which is no failure of the subscriber.
-        `is_unsent`: it could not leave for a grain, or did not meet it, and waits until it does.
+        `is_unsent`: it could not leave for a grain, did not meet it, or found its database away. It waits for that.
         """
         config = self._config
         self._failing.add(subscriber)

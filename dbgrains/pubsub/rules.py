@@ -8,7 +8,7 @@ After a delivery that an at-least-once subscriber has not handled:
     the subscriber can't be reached, no attempts left         GiveUp on the rest of the batch
     the message could not leave for a grain that was found    Retry, and nothing is counted
     the grain had ended when the message came                 Retry, and nothing is counted
-    the grain could not start without its database            Retry, and nothing is counted
+    the subscriber's start or turn lacked a database          Retry, and nothing is counted
     the message was lost with its process or connection       Retry, and no attempt is counted
     that has happened `LOSSES_MAX` times in a row             GiveUp on the one message that may be the cause
 

@@ -106,7 +106,7 @@ class Subscriber:
         self.losses = 0
         """Times in a row that the message at that position was lost on the way."""
         self.refusals = 0
-        """Times in a row that it could not leave for the process of the grain."""
+        """Times in a row that it could not leave for the process of the grain, or found its database away."""
         self.reached_at = 0
         """Number of the first message of the latest delivery that may have come to it."""
         self.is_failed = False

@@ -285,3 +285,36 @@ def test_grains_whose_starts_wait_for_their_database_in_vain_get_their_messages_
         Simulation(stage).run(story)
 
     assert got == {"at_most_once": [0, 1, 2, 3, 4], "at_least_once": [0, 1, 2, 3, 4]}
+
+
+@pytest.mark.parametrize("topic", ["news", "kept"])
+@pytest.mark.parametrize("saver", ["the subscriber", "a grain that it calls"])
+def test_turns_that_fail_while_a_database_is_away_use_up_no_attempts(topic: str, saver: str):
+    store, tried, saved = AwayStore(), list[int](), list[int]()
+
+    class Saver(Grain):
+        async def on_receive(self, number: int) -> None:
+            await (self if saver == "the subscriber" else self.context.grain(Saver, "bob")).save(number)
+
+        async def save(self, number: int) -> None:
+            tried.append(number)
+            await store.open("any")
+            saved.append(number)
+
+    async def story(sim: Simulation) -> None:
+        await sim.open_database()
+        member = await sim.add_member("a")
+        run, cluster = member.process.run, member.cluster
+        await run(cluster.subscribe(topic, cluster.grain(Saver, "ada"), guarantee="at_least_once"))
+        store.is_away = True
+        await run(cluster.publisher().publish_batch(topic, range(10)))
+        await sim.sleep(60)
+        store.is_away = False
+        await sim.until(lambda: 9 in saved, 10)
+
+    keep = {"kept": timedelta(days=1)}
+    with quiet():
+        Simulation(Stage(kinds=lambda _: [Saver], extensions=lambda _: [Topics(keep=keep)])).run(story)
+
+    assert saved == list(range(10))
+    assert tried.count(0) < 30  # the pauses grow
