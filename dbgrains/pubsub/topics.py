@@ -38,7 +38,14 @@ from dbgrains.config import (
     check_settings,
     described,
 )
-from dbgrains.errors import ConfigError, DbgrainsError, NoMemberForKindError, OverloadedError
+from dbgrains.errors import (
+    ConfigError,
+    DbgrainsError,
+    NoMemberForKindError,
+    Outcome,
+    OverloadedError,
+    RequestTimeoutError,
+)
 from dbgrains.grains.idempotency_key import with_key
 from dbgrains.grains.kind import ClusterKind
 from dbgrains.logger import get_logger
@@ -203,6 +210,12 @@ UNSUBSCRIBE_TIMEOUT_S: Final = 1.0
 UNSUBSCRIBED_AT_ONCE: Final = 1_000
 """Requests that are under way at a time while a process leaves."""
 
+STORE_WAIT_S: Final = 0.5
+"""Time in which the store may tell a starting grain that it is subscribed already."""
+
+TOPIC_WAIT_S: Final = 0.1
+"""Time that such a grain then waits for its topic."""
+
 LEAVING_SHARE: Final = 0.2
 """Share of `ClusterConfig.shutdown_timeout_s` in which a process that leaves lets its producers publish and its actors
 finish. Somewhat less than the cluster gives an extension. Producers may use half of it."""
@@ -249,6 +262,8 @@ class Topics:
         self._unsubscribing: dict[tuple[str, object], object] = {}
         """A mark of each `unsubscribe` that is under way, or the task that repeats a cancelled one. By topic and
         subscriber, until a later change replaces it."""
+        self._subscribing: dict[tuple[str, object], asyncio.Task[DbgrainsError | None]] = {}
+        """Requests of starting grains that their topics have not answered, by topic and grain. Later changes wait."""
         self._member_id = ""
         self._refresh_at = 0.0
         self._refresher: asyncio.Task[None] | None = None
@@ -435,12 +450,53 @@ class Topics:
                 who = await self._subscribe_own(requests, topic, who, guarantee, own, left_s, place)
         elif on_gap is None:
             timeout_s = await wait_for_host(who, runtime.cluster, timeout_s)
-            await self._change(requests, topic, _subscribing(TopicSubscription(who, guarantee), place), timeout_s)
+            change = _subscribing(TopicSubscription(who, guarantee), place)
+            if _is_starting(requests, who):
+                await self._subscribe_starting(requests, topic, change, timeout_s)
+            else:
+                timeout_s = await _wait_for_earlier(self._subscribing.get((topic, who)), topic, timeout_s)
+                await self._change(requests, topic, change, timeout_s)
         else:
             raise ConfigError(
                 f"on_gap: {who} is not an actor of this process; listen to TopicGap on its own event stream"
             )
         return who
+
+    async def _subscribe_starting(
+        self, requests: Any, topic: str, change: ChangeSubscription, timeout_s: float
+    ) -> None:
+        """Subscribe a grain during its start. Returns before a slow topic answers if the store has the subscription.
+
+        A topic that ends takes no requests while it waits for its subscribers, so each would wait for the other. The
+        request still goes on: after a write without an answer, the store may know more than the topic.
+        """
+        runtime, name = self._attached(), (topic, change.subscription.subscriber)
+        earlier, loop = self._subscribing.get(name), asyncio.get_running_loop()
+        until, goes_on = loop.time() + timeout_s, asyncio.Event()
+
+        async def ask() -> DbgrainsError | None:
+            try:
+                with suppress(DbgrainsError, TimeoutError):  # first, or it could find what this request is writing
+                    async with asyncio.timeout(min(STORE_WAIT_S, timeout_s / 2)):
+                        if not await self._find_missing(topic, [change.subscription]):
+                            loop.call_later(TOPIC_WAIT_S, goes_on.set)
+                left_s = await _wait_for_earlier(earlier, topic, max(LEFT_MIN_S, until - loop.time()))
+                await self._change(requests, topic, change, left_s)
+            except DbgrainsError as error:
+                if goes_on.is_set():
+                    about = {"topic": topic, "text": str(error)}
+                    runtime.summary.warning("subscriptions not renewed", about, member=self._member_id)
+                return error
+            finally:
+                if self._subscribing.get(name) is request:
+                    del self._subscribing[name]
+            return None
+
+        request = self._subscribing[name] = runtime.run(ask(), "subscribe")
+        request.add_done_callback(lambda _: goes_on.set())
+        await goes_on.wait()
+        if request.done() and (failure := request.result()) is not None:
+            raise failure
 
     async def _subscribe_own(
         self,
@@ -549,6 +605,7 @@ class Topics:
                 changed = await self._change(requests, topic, change, left_s)
                 own.forget()
         else:
+            timeout_s = await _wait_for_earlier(self._subscribing.get((topic, who)), topic, timeout_s)
             changed = await self._change(requests, topic, ChangeSubscription(subscription, remove=True), timeout_s)
         return changed.changed
 
@@ -798,6 +855,27 @@ class Topics:
 
     def __repr__(self) -> str:
         return f"Topics({self._store!r})"
+
+
+def _is_starting(requests: Any, subscriber: PID | ClusterIdentity) -> bool:
+    """True if the subscriber is the grain that asks, and its start has not ended."""
+    cell = requests.context if isinstance(requests, GrainRequests) else None
+    return cell is not None and cell.cluster_identity == subscriber and cell.hosted.is_activating(cell.identity)
+
+
+async def _wait_for_earlier(request: asyncio.Task[Any] | None, topic: str, timeout_s: float) -> float:
+    """Wait for an earlier request, which could undo the next change. Returns what is left of the time."""
+    if request is None:
+        return timeout_s
+    loop = asyncio.get_running_loop()
+    until = loop.time() + timeout_s
+    await asyncio.wait((request,), timeout=timeout_s)
+    if not request.done():
+        raise RequestTimeoutError(
+            f"topic {topic!r} did not answer this grain's last subscribe in {timeout_s:g} s; nothing was changed",
+            outcome=Outcome.NOT_STARTED,
+        )
+    return max(LEFT_MIN_S, until - loop.time())
 
 
 def _subscribing(subscription: TopicSubscription, start: str) -> ChangeSubscription:

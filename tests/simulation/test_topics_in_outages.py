@@ -24,6 +24,7 @@ from dbgrains import (
     TopicsConfig,
 )
 from dbgrains.pubsub.messages import TOPIC_KIND
+from dbgrains.pubsub.subscription import TopicSubscription
 from dbgrains.testing.simulation.simulation import Simulation, Stage
 from dbgrains.testing.simulation.storm import quiet
 from tests.daily import daily
@@ -123,6 +124,46 @@ class AwayStore(MemorySubscriberStore):
         if self.is_away:
             raise StorageUnavailableError("the database is away")
         return await super().open(topic)
+
+
+@pytest.mark.parametrize("is_stored", [False, True])
+def test_a_starting_grain_whose_subscription_only_the_store_knows_becomes_known_to_its_topic(is_stored: bool):
+    got = list[int]()
+
+    class SlowStore(MemorySubscriberStore):
+        async def change(self, *arguments: Any) -> Any:
+            changed = await super().change(*arguments)
+            await asyncio.sleep(0.5)
+            return changed
+
+    class Listener(Grain):
+        async def on_started(self) -> None:
+            await self.context.cluster.subscribe("news", self)
+
+        async def on_receive(self, number: int) -> None:
+            got.append(number)
+
+        async def publish(self, number: int) -> None:
+            await self.context.cluster.publisher().publish("news", number)
+
+    async def story(sim: Simulation) -> None:
+        await sim.open_database()
+        member = await sim.add_member("a")
+        run, cluster = member.process.run, member.cluster
+        if is_stored:  # as by a write whose answer was lost
+            epoch = (await run(cluster.publisher().publish("news", 0))).epoch
+            await store.change("news", epoch, [TopicSubscription(ClusterIdentity("listener", "ada"))], [])
+            await run(cluster.get("ada", "listener"))
+            await sim.sleep(1)
+        await run(cluster.grain(Listener, "ada").publish(1))
+        await sim.sleep(5)
+
+    store = SlowStore()
+    stage = Stage(kinds=lambda _: [Listener], extensions=lambda _: [Topics(store)], config=ClusterConfig())
+    with quiet():
+        Simulation(stage).run(story)
+
+    assert got == [1]
 
 
 def test_a_kept_topic_whose_member_is_lost_goes_on_without_a_publish_however_long_its_store_was_away():

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from dbgrains import BatchingProducerConfig, ClusterConfig, ClusterIdentity, Grain, TopicMessage, Topics
+from dbgrains import BatchingProducerConfig, ClusterConfig, ClusterIdentity, Grain, RemoteConfig, TopicMessage, Topics
 from dbgrains.errors import DeliveryFailedError
 from dbgrains.pubsub.messages import TOPIC_KIND
 from dbgrains.pubsub.subscription import Guarantee
@@ -223,3 +223,78 @@ def test_numbers_go_on_without_a_gap_when_the_topic_of_a_subscriber_that_is_behi
 
     assert numbers == list(range(1, COUNT + 2))
     assert scene.user_home.cluster.pubsub.statistics().gaps == 0
+
+
+@pytest.mark.parametrize("seed", range(2))
+@pytest.mark.parametrize("guarantee", ["at_most_once", "at_least_once"])
+@pytest.mark.parametrize("unsubscribes", [False, True])
+def test_a_grain_that_subscribes_in_each_start_gets_the_messages_of_a_topic_that_leaves(
+    seed: int, guarantee: Guarantee, unsubscribes: bool
+):
+    got = list[int]()
+
+    class User(Grain):
+        async def on_started(self) -> None:
+            await asyncio.sleep(1.2)  # the topic is in its last turn by then
+            await self.context.cluster.subscribe("news", self, guarantee=guarantee)
+
+        async def on_receive(self, number: int) -> None:
+            got.append(number)
+            if unsubscribes and number == 3:
+                await self.context.cluster.unsubscribe("news", self)
+
+    async def story(sim: Simulation) -> None:
+        await sim.open_database()
+        for name in "abcd":
+            await sim.add_member(name)
+        client = await sim.add_client("client")
+        run, cluster = client.process.run, client.cluster
+        await run(cluster.subscribe("news", cluster.grain(User, "x"), guarantee=guarantee))
+        await run(cluster.publisher().publish_batch("news", [1, 2, 3]))
+        home: Any = sim.owner("news", TOPIC_KIND)
+        await home.leave()
+        await sim.sleep(10)
+        await run(cluster.publisher().publish("news", 4, wait_for="delivered"))
+
+    stage = Stage(kinds=lambda _: [User], extensions=lambda _: [Topics()], config=ClusterConfig(), links=RemoteConfig())
+    Simulation(stage, seed=seed).run(story)
+
+    assert got == ([1, 2, 3] if unsubscribes else [1, 2, 3, 4])
+
+
+@pytest.mark.parametrize(
+    ("first", "then"), [("at_most_once", None), ("at_most_once", "at_least_once"), ("at_least_once", "at_most_once")]
+)
+def test_a_late_subscribe_of_a_starting_grain_undoes_none_of_its_later_changes(
+    first: Guarantee, then: Guarantee | None, monkeypatch: pytest.MonkeyPatch
+):
+    change, delays_s, seen = Topics._change, [0.0, 1.0, 0.0], list[list[str]]()
+
+    async def change_late(*arguments: Any) -> Any:
+        await asyncio.sleep(delays_s.pop(0))
+        return await change(*arguments)
+
+    def note_guarantees(cluster: Any) -> None:
+        seen.append([one.subscription.guarantee for one in cluster.pubsub.busiest(1)[0].by_key.values()])
+
+    class User(Grain):
+        async def on_started(self) -> None:
+            cluster = self.context.cluster
+            await cluster.subscribe("news", self, guarantee=first)
+            note_guarantees(cluster)
+            await (cluster.subscribe("news", self, guarantee=then) if then else cluster.unsubscribe("news", self))
+
+        async def on_receive(self, number: int) -> None: ...
+
+    async def story(sim: Simulation) -> None:
+        await sim.open_database()
+        member = await sim.add_member("a")
+        await member.process.run(member.cluster.subscribe("news", ClusterIdentity("user", "ada")))
+        await member.process.run(member.cluster.get("ada", "user"))
+        await sim.sleep(5)
+        note_guarantees(member.cluster)
+
+    monkeypatch.setattr(Topics, "_change", change_late)
+    Simulation(Stage(kinds=lambda _: [User], extensions=lambda _: [Topics()], config=ClusterConfig())).run(story)
+
+    assert seen == [[first], [then] if then else []]
