@@ -222,10 +222,11 @@ class KeptTopic:
             if not (batches := await self._log.read(self.topic, after, READ_BYTES)):
                 break
             for batch in batches:
-                if isinstance(batch.data, bytes) and batch.last.sequence > self.sequence - count:
-                    size_bytes += len(batch.data)
+                if batch.last.sequence > self.sequence - count:
+                    is_encoded = isinstance(batch.data, bytes)
+                    size_bytes += len(batch.data) if is_encoded else 0
                     first = batch.last.sequence - batch.count + 1
-                    for key in read_stored_keys(batch.data):
+                    for key in read_stored_keys(batch.data) if is_encoded else batch.keys:
                         position = Position(batch.last.epoch, first + key.offset)
                         self._note_key(key.digest, position, key.length, batch.at_ms)
             after = batches[-1].last
@@ -335,9 +336,10 @@ class KeptTopic:
                 content = Content.joined([held.publish.content for held in taken])
                 at_ms = max(self._at_ms, int(self._runtime.system.clock.wall() * 1000))
                 last = Position(self.kept_epoch, self.sequence + len(content))
-                serializers = self._runtime.serializers
-                data = content if serializers is None else stored(content, _keys_of(taken), serializers)
-                batch = StoredBatch(last, len(content), at_ms, data)
+                if (serializers := self._runtime.serializers) is None:
+                    batch = StoredBatch(last, len(content), at_ms, content, _keys_of(taken))
+                else:
+                    batch = StoredBatch(last, len(content), at_ms, stored(content, _keys_of(taken), serializers))
                 try:
                     changed = await self._append(batch)
                 except DbgrainsError as error:

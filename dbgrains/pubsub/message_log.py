@@ -20,6 +20,7 @@ from dataclasses import dataclass, field
 from enum import Enum
 from typing import Any, NamedTuple, Protocol, runtime_checkable
 
+from dbgrains.pubsub.messages import PublishKey
 from dbgrains.pubsub.rules import Position
 
 
@@ -47,6 +48,9 @@ class StoredBatch:
 
     data: Any
     """The messages, encoded: bytes. A process that opens no port encodes nothing, and has its own form of them."""
+
+    keys: Sequence[PublishKey] = ()
+    """The idempotency keys of messages that are not encoded. Those of others are a part of `data`."""
 
 
 class LogSummary(NamedTuple):

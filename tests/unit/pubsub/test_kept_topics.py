@@ -1130,3 +1130,15 @@ async def test_who_is_being_stored_while_the_topic_ends_gets_what_is_kept(monkey
 
         await until(lambda: collector.messages)
         assert collector.messages == [Number(0)]
+
+
+async def test_a_key_outlasts_the_activation_of_its_topic_in_a_cluster_without_connections():
+    async with keeping() as cluster:
+        publish = cluster.publisher().publish
+        await publish("kept", Number(1), idempotency_key="one")
+        await end_topic(cluster)
+
+        again = await publish("kept", Number(1), idempotency_key="one")
+        other = await publish("kept", Number(2), idempotency_key="two")
+
+        assert (again.sequence, other.sequence) == (1, 2)
