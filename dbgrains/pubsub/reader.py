@@ -409,10 +409,10 @@ class Reader:
         rest, content = first + partial.position, content.part(partial.position, len(content))
         if partial.gone:
             self._note_gone(partial.text)
-            if self._removed:
-                return 0.0
         elif partial.ran or partial.error_type not in NOT_BEGUN:
             self.unsure_until = max(self.unsure_until, rest)
+        if self._removed:
+            return 0.0
         if not self.ordered or came_too_late(partial):
             self._take_back()
             return self._config.retry_min_s

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from dbgrains import Cluster, ClusterIdentity, Grain, Props, SingleNodeIdentityLookup, TopicGap, Topics
+from dbgrains import Cluster, ClusterIdentity, Grain, Props, SingleNodeIdentityLookup, TopicGap, TopicMessage, Topics
 from dbgrains.config import ClusterConfig, RemoteConfig, TopicsConfig
 from dbgrains.errors import (
     AccessDeniedError,
@@ -834,6 +834,15 @@ def new_subscription_waits(cluster: Cluster) -> bool:
     return any(delivery.is_first for queue in cluster.pubsub._runtime.delivery.busy for delivery, _ in queue._queue)
 
 
+@pytest.fixture(params=[False, True])
+def delivery_goes_on(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> bool:
+    """True if an unsubscribe ends no delivery, as when the topic doesn't know the process of the subscriber."""
+    if request.param:
+        monkeypatch.setattr("dbgrains.pubsub.subscriber_queue.SubscriberQueue.hand_back", lambda _: None)
+    return bool(request.param)
+
+
+@pytest.mark.usefixtures("delivery_goes_on")
 async def test_a_grain_that_subscribes_anew_gets_the_old_messages_also_if_an_earlier_delivery_still_waits_for_it():
     got, go = list[int](), asyncio.Event()
 
@@ -859,6 +868,7 @@ async def test_a_grain_that_subscribes_anew_gets_the_old_messages_also_if_an_ear
         assert got[-3:] == [0, 1, 2]
 
 
+@pytest.mark.usefixtures("delivery_goes_on")
 async def test_an_actor_that_subscribes_anew_gets_the_old_messages_also_if_an_earlier_delivery_still_waits_for_it():
     got, go = list[int](), asyncio.Event()
 
@@ -884,6 +894,7 @@ async def test_an_actor_that_subscribes_anew_gets_the_old_messages_also_if_an_ea
         assert got[-3:] == [0, 1, 2]
 
 
+@pytest.mark.usefixtures("delivery_goes_on")
 async def test_a_grain_that_subscribes_anew_gets_the_old_messages_also_if_its_queue_has_no_room_for_them():
     got, go = list[int](), asyncio.Event()
 
@@ -911,7 +922,7 @@ async def test_a_grain_that_subscribes_anew_gets_the_old_messages_also_if_its_qu
 
 
 async def test_a_grain_that_subscribes_anew_gets_the_old_messages_also_if_another_grain_publishes_meanwhile(
-    monkeypatch: pytest.MonkeyPatch,
+    monkeypatch: pytest.MonkeyPatch, delivery_goes_on: bool
 ):
     monkeypatch.setattr("dbgrains.pubsub.reader.DELIVERY_COUNT_MAX", 1)
     got, go = list[int](), asyncio.Event()
@@ -935,7 +946,8 @@ async def test_a_grain_that_subscribes_anew_gets_the_old_messages_also_if_anothe
         await cluster.subscribe("kept", slow, guarantee="at_least_once", start="first")
         await until(lambda: new_subscription_waits(cluster))
         publishing = asyncio.ensure_future(cluster.grain(Slow, "bob").publish(4))
-        await until(lambda: len(runtime.fan_outs["kept"]._under_way) == 4)  # two of them look for a cycle
+        count = 4 if delivery_goes_on else 2  # half of them look for a cycle
+        await until(lambda: len(runtime.fan_outs["kept"]._under_way) == count)
 
         go.set()
         await publishing
@@ -1142,3 +1154,44 @@ async def test_a_key_outlasts_the_activation_of_its_topic_in_a_cluster_without_c
         other = await publish("kept", Number(2), idempotency_key="two")
 
         assert (again.sequence, other.sequence) == (1, 2)
+
+
+@pytest.mark.parametrize("guarantee", ["at_most_once", "at_least_once"])
+@pytest.mark.parametrize("is_grain", [False, True])
+def test_a_subscriber_that_leaves_and_comes_back_at_its_position_gets_nothing_twice(guarantee: Any, is_grain: bool):
+    got = list[int]()
+
+    async def handle(context: Any, cluster: Any, subscriber: Any) -> None:
+        origin = TopicMessage.of(context)
+        assert origin is not None
+        await asyncio.sleep(0.005)
+        got.append(origin.sequence)
+        if len(got) == 20:
+            await cluster.unsubscribe("kept", subscriber)
+            await cluster.subscribe("kept", subscriber, guarantee=guarantee, start=origin.position)
+
+    class Resuming(Grain):
+        async def on_receive(self, number: int) -> None:
+            await handle(self.context, self.context.cluster, self)
+
+    async def story(sim: Simulation) -> int:
+        await sim.open_database()
+        members = [await sim.add_member(name) for name in "abc"]
+        run, cluster = members[0].process.run, members[0].cluster
+
+        async def function(context: Any) -> None:
+            await handle(context, cluster, function)
+
+        await run(
+            cluster.subscribe("kept", cluster.grain(Resuming, "ada") if is_grain else function, guarantee=guarantee)
+        )
+        await run(cluster.publisher().publish_batch("kept", range(200)))
+        await sim.sleep(10)
+        return sum(member.cluster.pubsub.statistics().failed for member in members)
+
+    config = TopicsConfig(deliveries_max=1)
+    failed = Simulation(Stage(kinds=lambda _: [Resuming], extensions=lambda _: [Topics(None, config, keep=KEEP)])).run(
+        story
+    )
+
+    assert (got, failed) == (list(range(1, 201)), 0)
