@@ -359,3 +359,36 @@ def test_turns_that_fail_while_a_database_is_away_use_up_no_attempts(topic: str,
 
     assert saved == list(range(10))
     assert tried.count(0) < 30  # the pauses grow
+
+
+@pytest.mark.parametrize("topic", ["news", "kept"])
+def test_after_a_long_restart_of_the_database_each_message_is_handled_or_a_dead_letter(topic: str):
+    store, got, letters = MemorySubscriberStore(), set[int](), set[int]()
+
+    class Slow(Grain):
+        async def on_receive(self, number: int) -> None:
+            await asyncio.sleep(0.1)
+            got.add(number)
+
+    async def collect(context: Any) -> None:
+        letters.add(context.message.message)
+
+    async def story(sim: Simulation) -> None:
+        await sim.open_database()
+        member = await sim.add_member("a")
+        run, cluster = member.process.run, member.cluster
+        await run(cluster.subscribe("dead-letters", collect))
+        await run(cluster.subscribe(topic, cluster.grain(Slow, "ada"), guarantee="at_least_once"))
+        await run(cluster.publisher().publish_batch(topic, range(100)))
+        await sim.until(lambda: got)
+        sim.primary.stall()
+        await sim.sleep(2 * LEASE.ttl_s)
+        sim.primary.restart()
+        sim.primary.resume()
+        await sim.until(lambda: len(got | letters) == 100, 60)
+
+    keep = {"kept": timedelta(days=1)}
+    with quiet():
+        Simulation(Stage(kinds=lambda _: [Slow], extensions=lambda _: [Topics(store, keep=keep)])).run(story)
+
+    assert bool(letters) == (topic == "news")
