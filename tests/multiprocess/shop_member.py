@@ -90,12 +90,12 @@ def shop(
     port: int = 0,
     client: bool = False,
     config: dict[str, Any] | None = None,
-    keep: dict[str, Any] | None = None,
+    topics: dict[str, Any] | None = None,
     **remote: Any,
 ) -> Cluster:
     """The cluster object of each process. No member is blocked for being slow: these tests are not about that.
 
-    `config`, `keep` and `remote`: settings that a released version need not have.
+    `config`, `topics` and `remote`: settings that a released version need not have.
     """
     return Cluster(
         name="shop",
@@ -105,7 +105,7 @@ def shop(
         remote=RemoteConfig(port=port, keepalive_timeout_s=20.0, **remote),
         config=replace(ClusterConfig.for_wan(), node_name=node, **(config or {})),
         messages=[Sale],
-        extensions=[Topics() if client else Topics(RedisSubscriberStore(redis_url), **(keep or {}))],
+        extensions=[Topics() if client else Topics(RedisSubscriberStore(redis_url), **(topics or {}))],
         client=client,
     )
 
@@ -120,19 +120,22 @@ def main() -> int:
     parser.add_argument("--transport")
     parser.add_argument("--keeps", action="store_true", help="keep the messages of the topic")
     parser.add_argument("--certificate", help="files of a certificate, without .cert.pem")
+    parser.add_argument("--subscriber-timeout", type=float)
     options = parser.parse_args()
     remote: dict[str, Any] = {"transport": options.transport} if options.transport else {}
     if options.certificate:
         files = (f"{options.certificate}.{what}.pem" for what in ("cert", "key", "ca"))
         remote["tls"] = TlsConfig(**dict(zip(("certificate_path", "key_path", "ca_path"), files, strict=True)))
 
-    keep = {"keep": {SALES: timedelta(hours=1)}} if options.keeps else None
+    topics: dict[str, Any] = {"keep": {SALES: timedelta(hours=1)}} if options.keeps else {}
+    if options.subscriber_timeout:
+        topics["config"] = dbgrains.TopicsConfig(subscriber_timeout_s=options.subscriber_timeout)
 
     async def until(cluster: Cluster) -> None:
         announce(member_id=cluster.system.id, package=dbgrains.__file__)
         await parent_gone()
 
-    return run(shop(options.redis, node=options.node, port=options.port, keep=keep, **remote), until=until)
+    return run(shop(options.redis, node=options.node, port=options.port, topics=topics, **remote), until=until)
 
 
 if __name__ == "__main__":

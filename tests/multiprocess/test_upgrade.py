@@ -35,6 +35,7 @@ from tests.multiprocess.post_member import Carrier, Sorter, post
 from tests.multiprocess.shop_member import SALES, Ledger, Sale, Stall, Stock, shop
 from tests.multiprocess.stored_work import Invoice, invoices
 from tests.released.packages import VERSIONS, environment_of, unpack
+from tests.unit.pubsub.scene import SlowCollector
 from tests.waiting import until
 
 pytestmark = pytest.mark.multiprocess
@@ -315,3 +316,22 @@ async def test_states_that_a_released_version_has_saved_are_opened_whole_and_the
 
         assert opened == [True] * count
         assert await found_by_the_released_version(redis.url) == [True] * count
+
+
+@pytest.mark.timeout(120)
+async def test_a_subscriber_that_hangs_keeps_the_messages_of_a_topic_on_a_released_member(tmp_path):
+    old, slow = environment_of(unpack("e41f445", tmp_path)), SlowCollector()
+    sales = [Sale("stall", number) for number in range(101)]
+    async with (
+        EmbeddedRedis() as redis,
+        await start("old", free_port(), redis, old, "--subscriber-timeout", "0.5"),
+        shop(redis.url, client=True) as client,
+    ):
+        await client.subscribe(SALES, slow, timeout=60)
+
+        hung = await client.publisher().publish_batch(SALES, sales[:-1], wait_for="delivered")
+        slow.go.set()
+        later = await client.publisher().publish(SALES, sales[-1], wait_for="delivered")
+
+    assert [failure.error_type for failure in hung.failures] == ["RequestTimeoutError"]
+    assert (slow.messages, later.failed) == (sales, 0)
