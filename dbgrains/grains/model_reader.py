@@ -78,7 +78,7 @@ class ModelReader:
             for inner, plain_inner in zip(value, plain, strict=False):
                 self.restore(inner, plain_inner, in_dataclasses)
         elif getattr(value, "__pydantic_root_model__", False):
-            self.restore(value.root, plain, in_dataclasses)
+            self.restore(vars(value)["root"], plain, in_dataclasses)
         elif isinstance(plain, dict):
             if getattr(value, "__pydantic_fields_set__", None) is not None:
                 self._restore_model(value, plain, in_dataclasses)

@@ -227,7 +227,7 @@ def _parts(sent: Any, read: Any, owner: type, field: str) -> list[tuple[Any, Any
     if isinstance(sent, (*_ROWS, *_SETS, dict)):
         if len(sent) != len(read) or (field == "model_fields_set" and sent != read):
             return None
-        if isinstance(sent, OrderedDict) and isinstance(read, dict) and _is_reordered(sent, read):
+        if _is_reordered(sent, read):
             return None
         own = [(vars(sent), getattr(read, "__dict__", {}))] if getattr(sent, "__dict__", None) else []
         if isinstance(sent, _SETS):
@@ -255,8 +255,8 @@ def _parts(sent: Any, read: Any, owner: type, field: str) -> list[tuple[Any, Any
         return [] if repr(sent) == repr(read) else None
 
 
-def _is_reordered(sent: dict[Any, Any], read: dict[Any, Any]) -> bool:
-    return sent.keys() == read.keys() and list(sent) != list(read)
+def _is_reordered(sent: Any, read: Any) -> bool:
+    return isinstance(sent, OrderedDict) and sent.keys() == read.keys() and list(sent) != list(read)
 
 
 def _is_expected(sent: Any, read: Any, owner: type, field: str) -> bool:
