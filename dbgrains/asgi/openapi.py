@@ -13,11 +13,12 @@ from typing import Any, Final
 import msgspec
 from google.protobuf.descriptor import FieldDescriptor
 
-from dbgrains.grains.annotations import SCALARS, is_grain_class, is_model, knows_pydantic, name_of
+from dbgrains.grains.annotations import SCALARS, is_grain_class, is_model, knows_pydantic, meaning, name_of
 from dbgrains.grains.codec import TypedValue
 from dbgrains.grains.generated import is_repeated, request_class, response_class
 from dbgrains.grains.json_method import JsonMethod, TypedJson, to_json
 from dbgrains.grains.stand_ins import for_msgspec
+from dbgrains.remote.type_parts import fields_of
 
 ROOT: Final = "#/components/schemas/"
 
@@ -156,6 +157,8 @@ class Schemas:
             }  # fmt: skip
         if isinstance(cls, type) and issubclass(cls, SCALARS):
             return msgspec.json.schema(next(base for base in SCALARS if issubclass(cls, base)))
+        if fields_of(named := meaning(cls)):  # a class that has a stand-in
+            return {"type": "array" if hasattr(named, "_fields") else "object", "title": name_of(cls)}
         if knows_pydantic(cls):
             from pydantic import TypeAdapter
 

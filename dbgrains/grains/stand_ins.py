@@ -155,7 +155,9 @@ def _find_object_stand_in(annotation: Any) -> Any:
     config = getattr(cls, "__struct_config__", None)
     if (config is not None and (config.array_like or config.tag)) or not fields_of(cls):
         return None
-    if not (_loses_arguments(annotation) or any(map(_is_odd, types_in(cls)))):
+    # The arguments of a generic class get stand-ins of their own.
+    own = cls[(Any,) * len(typing.get_args(annotation))] if typing.get_args(annotation) else cls
+    if not (_loses_arguments(annotation) or any(map(_is_odd, types_in(own)))):
         return None
     return _read_by(_ObjectReader(annotation), annotation)
 
@@ -175,18 +177,29 @@ def _is_odd(annotation: Any) -> bool:
 
 
 def _loses_arguments(annotation: Any) -> bool:
-    """True for `Box[Item]`, or a subclass of it, with a field `Page[T]`: msgspec gives no arguments to models."""
+    """True for `Box[Item]`, or a subclass of it, with a field `list[Page[T]]`: msgspec would read plain values there.
+
+    It gives the argument only to a model that is the whole type of a field, and has the type variable as its own.
+    """
     cls = typing.get_origin(annotation) or annotation
     if not (isinstance(cls, type) and typing.Generic in cls.__mro__ and (fields := fields_of(annotation))):
         return False
-    declared = typing.get_type_hints(cls).values()
-    return _open_models(fields.values()) != _open_models(declared)
+    return any(
+        _typed_models(fields[name]) - _typed_models(declared)
+        for name, declared in typing.get_type_hints(cls, include_extras=True).items()
+        if not (isinstance(declared, type) and getattr(declared, "__parameters__", ()))
+    )
 
 
-def _open_models(annotations: Iterable[Any]) -> set[type]:
-    """The generic models with type variables among the parts of `annotations`."""
-    classes = (part for one in annotations for part in _parts_of(one) if isinstance(part, type))
-    return {cls for cls in classes if getattr(cls, "__pydantic_generic_metadata__", {}).get("parameters")}
+def _typed_models(annotation: Any) -> set[type]:
+    """The generic models among the parts of `annotation` whose arguments are more than plain values."""
+    classes = (part for part in _parts_of(annotation) if isinstance(part, type))
+    return {
+        cls
+        for cls in classes
+        for argument in getattr(cls, "__pydantic_generic_metadata__", {}).get("args", ())
+        if not (argument in (Any, dict, list) or _is_json(argument))
+    }
 
 
 def _parts_of(annotation: Any) -> Iterator[Any]:

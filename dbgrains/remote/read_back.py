@@ -199,7 +199,9 @@ def changes(sent: Any, read: Any, *, by_names: bool = False) -> Iterator[Change]
         if hasattr(cls, "cluster_identity") and hasattr(read, "cluster_identity") and not _names_of(sent):
             continue  # a reference to a grain
         if by_names and cls is not type(read) and (shared := _shared_fields(sent, read)):
-            if getattr(read, "__pydantic_generic_metadata__", {}).get("parameters"):
+            if getattr(read, "__pydantic_generic_metadata__", {}).get("parameters") and any(
+                changes(vars(sent), vars(read))
+            ):
                 yield Change(*pair)  # `Page[Item]` is read as `Page`, with plain values
             rest += [(getattr(sent, n, None), getattr(read, n, None), type(read), n, outer or n) for n in shared]
             continue

@@ -206,4 +206,5 @@ def seen(value, *, offsets=True):
         return cls, value, offsets and value.utcoffset()
     else:
         return cls, value, repr(value)
-    return cls, [seen(part, offsets=offsets) for part in parts]
+    origin = getattr(cls, "__pydantic_generic_metadata__", {}).get("origin")  # `==` takes `Page[int]` for `Page`
+    return origin or cls, [seen(part, offsets=offsets) for part in parts]

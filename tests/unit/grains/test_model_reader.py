@@ -1,10 +1,11 @@
 """A model arrives with its defaults, and its own code sees only its fields."""
 
+import dataclasses
 import datetime
 from collections import Counter
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any, Literal, TypeVar
+from typing import Any, Generic, Literal, TypeVar
 
 import msgspec
 import pytest
@@ -111,3 +112,24 @@ def test_sending_a_field_with_an_alias_path_leaves_the_model_as_it_is():
     AnnotationCodec(Nested).pack(model)
 
     assert model.meta == {"count": 1}
+
+
+class Page(BaseModel, Generic[T]):
+    item: T
+
+
+@dataclasses.dataclass
+class Box(Generic[T]):
+    page: Page[T]
+
+
+@dataclasses.dataclass
+class Book(Generic[T]):
+    pages: list[Page[T]]
+
+
+def test_a_generic_class_that_msgspec_reads_right_may_stand_in_a_union():
+    box, book = Box(Page[Policy](item=Policy())), Book([Page[int](item=1)])
+
+    assert as_result(Box[Policy] | str, box) == box
+    assert as_result(Book[int] | str, book) == book
