@@ -73,7 +73,7 @@ def with_replaced(cls: type, replace: Callable[[Any], Any], value: Any, *, in_mo
         if isinstance(part, cls):
             return replace(part)
         if isinstance(part, dict):
-            return {key: replaced(item) for key, item in part.items()}
+            return {replaced(key): replaced(item) for key, item in part.items()}
         if isinstance(part, deque):
             return deque(map(replaced, part), part.maxlen)
         if isinstance(part, list | tuple):

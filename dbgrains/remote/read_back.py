@@ -16,7 +16,7 @@ import enum
 import types
 import typing
 from collections import OrderedDict, deque
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import cached_property, lru_cache
 from itertools import islice
@@ -42,7 +42,7 @@ SIZE_MAX: Final = 1_000
 
 _PLAIN: Final = frozenset({type(None), bool, int, float, str, bytes, list, tuple, set, frozenset, dict})
 
-_OPEN: Final = (Any, object, dict, list, tuple, set, frozenset, deque)
+_OPEN: Final = (Any, object, dict, list, tuple, set, frozenset, deque, Mapping, Sequence)
 
 _ROWS: Final = (list, tuple, deque)
 
@@ -113,12 +113,16 @@ class Check:
         return cls
 
     def _check_parts(self, value: Any) -> None:
-        rest = deque([value])
+        """Try one object of each class, since each takes time. A generic one doesn't know its arguments."""
+        rest, tried = deque([value]), set[type]()
         for _ in range(PARTS_MAX):
             if not rest:
                 return
             part = rest.popleft()
-            if type(part) not in _PLAIN and _is_small(part):
+            if (cls := type(part)) in tried:
+                continue
+            if cls not in _PLAIN and not getattr(cls, "__parameters__", ()) and _is_small(part):
+                tried.add(cls)
                 with suppress(Exception):
                     warn_of(changes(part, self._read_part(part), by_names=True))
                     continue
@@ -160,7 +164,13 @@ def _is_small(value: Any) -> bool:
 def _within(value: Any) -> Iterator[Any]:
     if isinstance(value, (*_ROWS, *_SETS, dict)):
         return iter(value.values() if isinstance(value, dict) else value)
-    return (getattr(value, name, None) for name in _names_of(value))
+    return (_field(value, name) for name in _names_of(value))
+
+
+def _field(value: Any, name: str) -> Any:
+    """Not by `getattr` where that is possible: a deprecated field of a model would warn."""
+    own = getattr(value, "__dict__", {})
+    return own[name] if name in own else getattr(value, name, None)
 
 
 def _names_of(value: Any) -> Collection[str]:
@@ -203,7 +213,7 @@ def changes(sent: Any, read: Any, *, by_names: bool = False) -> Iterator[Change]
                 changes(vars(sent), vars(read))
             ):
                 yield Change(*pair)  # `Page[Item]` is read as `Page`, with plain values
-            rest += [(getattr(sent, n, None), getattr(read, n, None), type(read), n, outer or n) for n in shared]
+            rest += [(_field(sent, n), _field(read, n), type(read), n, outer or n) for n in shared]
             continue
         if cls is not type(read):
             is_expected = _is_expected(sent, read, owner, field)
@@ -212,7 +222,7 @@ def changes(sent: Any, read: Any, *, by_names: bool = False) -> Iterator[Change]
             if not (is_expected and is_alike):
                 continue
         if names := _names_of(read):
-            rest += [(getattr(sent, n, None), getattr(read, n, None), cls, n, outer or n) for n in names]
+            rest += [(_field(sent, n), _field(read, n), cls, n, outer or n) for n in names]
         elif (parts := _parts(sent, read, owner, field)) is None:
             yield Change(*pair)
         else:
@@ -269,6 +279,8 @@ def _is_expected(sent: Any, read: Any, owner: type, field: str) -> bool:
             return _is_open(owner, field)
         return bool(sent == read) or (isinstance(sent, _ROWS + _SETS) and isinstance(read, _ROWS + _SETS))
     if isinstance(sent, enum.Enum) and getattr(owner, "model_config", {}).get("use_enum_values") and sent.value == read:
+        return True
+    if (other is bytes and isinstance(sent, bytearray | memoryview)) or (cls is deque and other is list):
         return True
     if sent is None or read is None:
         return False

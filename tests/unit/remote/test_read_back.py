@@ -184,3 +184,14 @@ def test_a_message_is_read_back_with_its_own_codec(logs):
     serializers.encode(measured(math.inf))
 
     assert [one["fields"] for one in logs] == [["value"]]
+
+
+def test_only_one_of_the_objects_in_a_large_value_is_read_back():
+    made = []
+    line = msgspec.defstruct("Line", [("count", int)], namespace={"__post_init__": lambda _: made.append(1)})
+    lines = [line(1)] * 2000
+    made.clear()
+
+    as_result_or_state(list[line])(lines)
+
+    assert made == [1]
