@@ -362,12 +362,12 @@ def digest_of(messages: Sequence[Any], serializers: Serializers | None = None) -
     """Digest of messages, equal for equal ones in all processes. None if one of them can't be compared."""
 
     def comparable(message: Any) -> Any:
-        if serializers is None or not serializers.has_own_codec(message.__class__):
-            return _comparable(message, is_all_data=False, is_message=True)
-        try:
-            return _comparable(message, is_all_data=True)
-        except Exception:  # noqa: BLE001  as below; the bytes are second, because equal messages may have other ones
-            return serializers.encode(message)
+        unknown: list[object] = []
+        content = _comparable(message, unknown, is_message=True)
+        if unknown and serializers is not None and serializers.has_own_codec(message.__class__):
+            encoded = serializers.encode(message)  # only the codec knows which data these objects have
+            return encoded if encoded == serializers.encode(message) else content
+        return content
 
     try:
         return sha256(_encoded(list(map(comparable, messages)))).hexdigest()
@@ -375,17 +375,17 @@ def digest_of(messages: Sequence[Any], serializers: Serializers | None = None) -
         return None
 
 
-def _comparable(value: Any, *, is_all_data: bool, is_message: bool = False) -> Any:
+def _comparable(value: Any, unknown: list[object], *, is_message: bool = False) -> Any:
     """The names of the classes in `value` and their content, as lists of single values.
 
     Of an object that is no data, such as an event or a connection in a message, only the class counts.
-    `is_all_data`: a codec of the application sends the message, so there is no such object in it.
+    Such objects are added to `unknown`.
     """
     cls: Any = type(value)
     content: Any
     if value is None or cls in (str, int, float, bool, bytes):
         return value
-    part = partial(_comparable, is_all_data=is_all_data)
+    part = partial(_comparable, unknown=unknown)
     if isinstance(value, complex | range):
         content = repr(value)
     elif cls in FIXED:  # msgpack writes most of these as text
@@ -408,8 +408,10 @@ def _comparable(value: Any, *, is_all_data: bool, is_message: bool = False) -> A
         try:
             content = part(dump(value))
         except TypeError:
-            is_data = is_message or is_all_data or cls.__eq__ is not object.__eq__
+            is_data = is_message or cls.__eq__ is not object.__eq__
             content = part(value.__getstate__()) if is_data else None
+            if not is_data:
+                unknown.append(value)
     return [cls.__name__, content]
 
 
