@@ -8,6 +8,7 @@ import pytest
 from dbgrains import PID, DbgrainsError, Grain, GrainError, State, oneway, readonly, reentrant
 from dbgrains.asgi import http_status
 from dbgrains.errors import NotHereError, Outcome, StorageUnavailableError
+from dbgrains.grains.idempotency_key import IDEMPOTENCY_HEADER
 from dbgrains.testing.simulation.simulation import Simulation, Stage
 
 
@@ -52,9 +53,6 @@ class Desk(Grain):
     async def wait(self) -> None:
         await self.woken.wait()
 
-    async def on_receive(self, _):
-        return await self.woken.wait()
-
     @reentrant
     async def wake(self) -> None:
         self.woken.set()
@@ -66,6 +64,11 @@ class Desk(Grain):
     @reentrant
     async def put_beside(self, number: int) -> None:
         await self.put(number, 0.05)
+
+    @reentrant
+    async def own_key(self) -> str:
+        await self.woken.wait()
+        return self.context.headers[IDEMPOTENCY_HEADER]
 
     async def begun(self) -> list[int]:
         return self.numbers
@@ -148,16 +151,15 @@ def test_a_call_is_not_sent_again_into_an_activation_whose_key_has_expired(seed)
 
 
 @pytest.mark.parametrize("is_active", [False, True])
-@pytest.mark.parametrize("in_method", [False, True])
-def test_a_reentrant_call_wakes_a_turn_that_arrived_together_with_it(seed, is_active, in_method):
+def test_a_reentrant_call_wakes_a_turn_that_arrived_together_with_it(seed, is_active):
     async def program(shop, _):
         desk = shop.grain(Desk, "d")
         if is_active:
             await desk.begun()
 
-        answers = await asyncio.gather(desk.wait() if in_method else shop.request("d", "desk", "wait"), desk.wake())
+        answers = await asyncio.gather(desk.wait(), desk.wake())
 
-        assert answers == [None if in_method else True, None]
+        assert answers == [None, None]
 
     as_client(seed, program)
 
@@ -209,3 +211,14 @@ def test_relayed_calls_keep_their_order_while_the_relay_connects_again(seed, off
         assert [number for number in await desk.begun() if number in answered] == answered
 
     as_client(seed + offset, program, members="abc")
+
+
+def test_a_reentrant_method_sees_the_headers_of_its_own_call(seed):
+    async def program(shop, _):
+        ann, bob = (shop.grain(Desk, "d", idempotency_key=name) for name in ("ann", "bob"))
+
+        key, *_ = await asyncio.gather(ann.own_key(), bob.put(1, 0.2), bob.wake())
+
+        assert key.endswith("ann")
+
+    as_client(seed, program)
