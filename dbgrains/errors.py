@@ -301,8 +301,8 @@ class ActorFailedError(RequestError):
     def follow(self, original: BaseException) -> Self:
         """Take over what `original`, if it is an error of this package, says about another attempt. Returns itself."""
         if not isinstance(original, DbgrainsError):
-            return self
-        if original.outcome is Outcome.MAY_HAVE_RUN or getattr(original, "may_have_written", False):
+            self.retryable = False  # whatever its name is
+        elif original.outcome is Outcome.MAY_HAVE_RUN or getattr(original, "may_have_written", False):
             self.leave_open()
         elif not original.retryable:
             self.retryable = False
@@ -356,7 +356,7 @@ class GrainError(ActorFailedError):
 
 
 class CallAbandonedError(GrainError):
-    """A `@cancellable` method was cancelled before it had saved anything, because its caller did not wait any more.
+    """A `@cancellable` method was cancelled before it had saved or sent anything, because its caller had gone.
 
     Only a later call with the same idempotency key may see it, and may run the method again.
     """

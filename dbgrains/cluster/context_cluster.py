@@ -10,6 +10,7 @@ package only knows the protocol `interfaces.PubSub`.
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Coroutine, Mapping, Sequence
+from contextlib import nullcontext
 from typing import TYPE_CHECKING, Any, overload
 
 from dbgrains.actor.gate import GatedHeaders
@@ -22,7 +23,7 @@ from dbgrains.grains.client import GrainCalls
 from dbgrains.grains.method import CallMessage
 from dbgrains.grains.one_way import TOLD_BY_HEADER
 from dbgrains.grains.streams import StreamOpened
-from dbgrains.grains.turns import begin_call, note_sent
+from dbgrains.grains.turns import SentApart, begin_call
 from dbgrains.sansio.identity import ClusterIdentity
 
 if TYPE_CHECKING:
@@ -195,9 +196,12 @@ class GrainRequests(Requests, TopicRequests, GrainCalls):
         if cell.gate is not None:
             cell.check_gate()
         turn = cell.current_turn()
-        if turn is None:
-            return await self._cluster.send_request(identity, kind, message, timeout, GatedHeaders.of(cell, headers))
         is_repeatable = isinstance(message, CallMessage) and message.method.repeatable
+        if turn is None:
+            with nullcontext() if is_repeatable else SentApart(cell):
+                return await self._cluster.send_request(
+                    identity, kind, message, timeout, GatedHeaders.of(cell, headers)
+                )
         with begin_call(turn, timeout, headers, (kind, identity, message), is_repeatable=is_repeatable) as call:
             if call.is_late:
                 raise await call.refusal(f"{kind}/{identity}")
@@ -214,15 +218,15 @@ class GrainRequests(Requests, TopicRequests, GrainCalls):
         None: the receiver is away or full, and the request goes on by itself (see `store_and_forward`).
         """
         own = self._headers_apart(headers)
-        note_sent(self._cell)
-        here = self._activator.find(kind, identity)
-        if here is not None and not here.is_full:
-            return await self._cluster.send_request(identity, kind, message, timeout, own)
-        own[TOLD_BY_HEADER] = mark_of(self._cell)
-        timeout_s = self._activator.config.request_timeout_s if timeout is None else timeout
-        told = OnewayCall(self._cell, (kind, identity), message, self.system.loop.time(), timeout_s)
-        call = self._cluster.send_request(identity, kind, message, timeout, own)
-        return await self._activator.one_way_calls.send(told, call)
+        with SentApart(self._cell):
+            here = self._activator.find(kind, identity)
+            if here is not None and not here.is_full:
+                return await self._cluster.send_request(identity, kind, message, timeout, own)
+            own[TOLD_BY_HEADER] = mark_of(self._cell)
+            timeout_s = self._activator.config.request_timeout_s if timeout is None else timeout
+            told = OnewayCall(self._cell, (kind, identity), message, self.system.loop.time(), timeout_s)
+            call = self._cluster.send_request(identity, kind, message, timeout, own)
+            return await self._activator.one_way_calls.send(told, call)
 
     def request_apart(
         self, identity: str, kind: str, message: object, timeout: float | None = None, headers: Headers | None = None

@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from typing import TYPE_CHECKING, Any, Final
 
 from dbgrains.errors import CallAbandonedError, GrainError
-from dbgrains.grains.turns import CURRENT_TURN, Turn
+from dbgrains.grains.turns import CURRENT_TURN, Turn, has_effects
 
 if TYPE_CHECKING:
     from dbgrains.grains.actor import MethodHandler
@@ -60,7 +60,7 @@ def _ending_early(handler: MethodHandler, turn_timeout_s: float | None) -> Calla
                 return await invoke(grain, call)
         except TimeoutError:
             if watch.has_gone:
-                error = GrainError if turn.has_saved else CallAbandonedError
+                error = GrainError if has_effects(turn) else CallAbandonedError
                 raise error(f"{name} was cancelled: its caller doesn't wait any more") from None
             if limit.expired():
                 raise _took_too_long(turn_timeout_s) from None

@@ -29,6 +29,7 @@ from dbgrains.errors import (
     Outcome,
     OverloadedError,
     SerializationError,
+    StorageUnavailableError,
     UnknownMessageTypeError,
 )
 from dbgrains.grains.kind import ClusterKind
@@ -171,7 +172,14 @@ class Reminders:
         grain, plan = holder or call.grain, plan_of(call).as_text()
         await self.check_room(grain)
         number = self.new_number()
-        await self.store.set(grain, number, plan, progress.as_text(), due_us=due_us, delay_us=delay_us, keep=False)
+        try:
+            await self.store.set(grain, number, plan, progress.as_text(), due_us=due_us, delay_us=delay_us, keep=False)
+        except StorageUnavailableError as error:
+            if not error.was_sent:
+                raise
+            unsure = error.again()  # other operations may have got the same object
+            unsure.outcome = Outcome.MAY_HAVE_RUN
+            raise unsure from error.__cause__
         self.was_set(grain)
 
     async def _ask_to_store(self, question: StoreCall) -> None:

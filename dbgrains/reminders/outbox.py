@@ -23,7 +23,7 @@ from dbgrains.grains.codec import TypedArguments
 from dbgrains.grains.context import GrainBase
 from dbgrains.grains.method import CallMessage
 from dbgrains.grains.state_store import ReminderWrite
-from dbgrains.grains.turns import note_sent
+from dbgrains.grains.turns import SentApart
 from dbgrains.reminders.calls import CallId, calling_outbox, names_of_parameters
 from dbgrains.reminders.rules import Plan, Progress, StoredCall
 from dbgrains.reminders.times import checked_delay, checked_moment
@@ -139,8 +139,8 @@ class GrainOutbox(Outbox):
         grain = key_form(context.kind, context.identity)
         step = step_of(context)
         if step is None:
-            await reminders.store_call(call, due_us, delay_us, holder=grain)
-            note_sent(context)
+            with SentApart(context):
+                await reminders.store_call(call, due_us, delay_us, holder=grain)
             return
         if not step.keeps(reminders.store):
             raise ConfigError(

@@ -146,6 +146,7 @@ def decode_failure(failure: Failure) -> DbgrainsError:
         error.leave_open()
     elif error.outcome is not outcome:
         error.outcome = outcome
+        error.retryable = error.retryable and outcome is not Outcome.RAN  # a turn has passed it on
     return error
 
 

@@ -5,9 +5,21 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from dbgrains import PID, DbgrainsError, Grain, GrainError, State, oneway, readonly, reentrant
+from dbgrains import (
+    PID,
+    ClusterKind,
+    DbgrainsError,
+    Grain,
+    GrainError,
+    Props,
+    State,
+    cancellable,
+    oneway,
+    readonly,
+    reentrant,
+)
 from dbgrains.asgi import http_status
-from dbgrains.errors import NotHereError, Outcome, StorageUnavailableError
+from dbgrains.errors import ActorFailedError, NotHereError, Outcome, StorageUnavailableError
 from dbgrains.grains.idempotency_key import IDEMPOTENCY_HEADER
 from dbgrains.testing.simulation.simulation import Simulation, Stage
 
@@ -32,6 +44,14 @@ class Account(Grain):
     async def add_and_fail(self) -> None:
         await self.add()
         await self.context.grain(Account, "other").fail()
+
+    @cancellable
+    async def pay_and_think(self) -> None:
+        await self.context.grain(Account, "a").add()
+        await asyncio.Event().wait()
+
+    async def fail_like_a_library(self) -> None:
+        raise type("OverloadedError", (Exception,), {})
 
     async def call_and_fail(self, method: str) -> None:
         await getattr(self.context.grain(Account, "a"), method)()
@@ -78,6 +98,15 @@ class Desk(Grain):
             yield number
 
 
+async def pay_and_fail(context):
+    if context.message == "pay":
+        await context.grain(Account, "a").add()
+        raise StorageUnavailableError("away")
+
+
+PAYER = ClusterKind("payer", Props.from_function(pay_and_fail))
+
+
 def as_client(seed, program, *, members="a", desk=Desk):
     async def story(simulation):
         await simulation.open_database()
@@ -86,7 +115,7 @@ def as_client(seed, program, *, members="a", desk=Desk):
         client = await simulation.add_client("client")
         await client.process.run(program(client.cluster, simulation))
 
-    Simulation(Stage(kinds=lambda _: [Account, desk]), seed=seed).run(story)
+    Simulation(Stage(kinds=lambda _: [Account, PAYER, desk]), seed=seed).run(story)
 
 
 @pytest.mark.parametrize(
@@ -96,13 +125,14 @@ def as_client(seed, program, *, members="a", desk=Desk):
         lambda shop: shop.grain(Account, "front", idempotency_key="k").call_and_fail("add_and_fail"),
         lambda shop: shop.grain(Account, "front", idempotency_key="k").call_and_fail("add"),
         lambda shop: shop.grain(Account, "front", idempotency_key="k").call_and_fail("add_soon"),
+        lambda shop: shop.request("p", "payer", "pay", idempotency_key="k"),
         lambda shop: shop.request("a", "account", "fail", idempotency_key="k"),
     ],
 )
 def test_a_call_that_has_done_a_part_of_its_work_is_not_run_again_with_its_key(seed, call):
     async def program(shop, _):
         for _attempt in range(2):
-            with pytest.raises(GrainError) as raised:
+            with pytest.raises(ActorFailedError) as raised:
                 await call(shop)
             assert (raised.value.retryable, http_status(raised.value)) == (False, 500)
 
@@ -220,5 +250,27 @@ def test_a_reentrant_method_sees_the_headers_of_its_own_call(seed):
         key, *_ = await asyncio.gather(ann.own_key(), bob.put(1, 0.2), bob.wake())
 
         assert key.endswith("ann")
+
+    as_client(seed, program)
+
+
+def test_a_cancelled_method_that_has_paid_is_not_run_again_with_its_key(seed):
+    async def program(shop, simulation):
+        for _ in range(2):
+            with pytest.raises(DbgrainsError):
+                await shop.grain(Account, "front", timeout=2, idempotency_key="k").pay_and_think()
+            await simulation.sleep(2)
+
+        assert await shop.grain(Account, "a").balance() == 10
+
+    as_client(seed, program)
+
+
+def test_the_name_of_a_foreign_error_does_not_make_it_retryable(seed):
+    async def program(shop, _):
+        with pytest.raises(GrainError) as raised:
+            await shop.grain(Account, "a").fail_like_a_library()
+
+        assert not raised.value.retryable
 
     as_client(seed, program)

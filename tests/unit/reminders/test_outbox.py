@@ -12,7 +12,15 @@ from typing import Any
 import pytest
 
 from dbgrains.cluster.cluster import Cluster
-from dbgrains.errors import ConfigError, GrainError, OverloadedError, ReminderOutdatedError, SerializationError
+from dbgrains.errors import (
+    ConfigError,
+    GrainError,
+    Outcome,
+    OverloadedError,
+    ReminderOutdatedError,
+    SerializationError,
+    StorageUnavailableError,
+)
 from dbgrains.grains.grain import Grain, oneway, reentrant
 from dbgrains.reminders import extension
 from dbgrains.reminders.calls import headers_for
@@ -465,3 +473,19 @@ async def test_a_stored_call_may_have_references_to_grains_of_the_right_kind():
         assert sorted(SEEN) == [("ada", "bob", []), ("bob", "ada", ["bob"])]
         with pytest.raises(SerializationError, match="of kind 'friend', got one of kind 'account'"):
             await cluster.outbox.call(ada.ask, cluster.grain(Account, "eve"))  # type: ignore[arg-type]
+
+
+@pytest.mark.parametrize(("was_sent", "outcome"), [(True, Outcome.MAY_HAVE_RUN), (False, Outcome.NOT_STARTED)])
+async def test_a_call_whose_store_gives_no_answer_may_have_been_stored(monkeypatch, was_sent, outcome):
+    async def fail(*_, **__):
+        error = StorageUnavailableError("no answer")
+        error.was_sent = was_sent
+        raise error
+
+    async with Cluster("bank", kinds=[Account]) as cluster:
+        monkeypatch.setattr(type(cluster.reminders.store), "set", fail)
+
+        with pytest.raises(StorageUnavailableError) as raised:
+            await cluster.outbox.call(cluster.grain(Account, "ann").receive_money, 1)
+
+    assert raised.value.outcome is outcome
