@@ -13,9 +13,9 @@ from contextlib import AbstractContextManager, aclosing, nullcontext
 from functools import partial, reduce
 from typing import TYPE_CHECKING, Any, Protocol, TypeAlias, runtime_checkable
 
+from dbgrains.actor.mailbox import NO_HEADERS
 from dbgrains.actor.process import Headers
 from dbgrains.grains.actor import MethodHandler
-from dbgrains.grains.turns import CURRENT_TURN, Turn
 
 if TYPE_CHECKING:
     from dbgrains.grains.cell import TypedCell
@@ -101,9 +101,9 @@ def _wrap(
 def _around_method(invoke: Callable[[Any, Any], Any], around: Around, is_for_all: bool) -> Callable[[Any, Any], Any]:
     def run(grain: Any, call: Any) -> Any:
         context = grain.context
-        headers = context._headers if context._running_turns is None else _headers_of(context)
+        headers = context._headers if context._running_turns is None else context.headers
         if headers or is_for_all:
-            surroundings = around(context, headers or _NO_HEADERS)
+            surroundings = around(context, headers or NO_HEADERS)
             if surroundings is not None:
                 return _within(surroundings, invoke, grain, call)
         return invoke(grain, call)
@@ -120,7 +120,7 @@ async def _within(
 
 def _around_stream(invoke: Callable[[Any, Any], Any], around: Around) -> Callable[[Any, Any], Any]:
     async def run(context: TypedCell, items: Any) -> AsyncIterator[Any]:
-        with around(context, _headers_of(context)) or nullcontext():
+        with around(context, context.headers) or nullcontext():
             async with aclosing(items):
                 async for item in items:
                     yield item
@@ -136,7 +136,7 @@ def _around_later(invoke: Callable[[Any, Any], Any], around: Around) -> Callable
 
         async def run(**answers: Any) -> None:
             context = grain.context
-            with around(context, _headers_of(context)) or nullcontext():
+            with around(context, context.headers) or nullcontext():
                 result = begin(**answers)
                 if inspect.isawaitable(result):
                     await result
@@ -144,13 +144,3 @@ def _around_later(invoke: Callable[[Any, Any], Any], around: Around) -> Callable
         return run
 
     return bind
-
-
-_NO_HEADERS: Headers = {}
-
-
-def _headers_of(context: TypedCell) -> Headers:
-    """The headers of the call whose method runs now. The cell itself knows only those of its mailbox's turn."""
-    turn = CURRENT_TURN.get()
-    headers = turn.headers if type(turn) is Turn and turn.cell is context else context._headers
-    return _NO_HEADERS if headers is None else headers
