@@ -187,7 +187,7 @@ def _loses_arguments(annotation: Any) -> bool:
     return any(
         _typed_models(fields[name]) - _typed_models(declared)
         for name, declared in typing.get_type_hints(cls, include_extras=True).items()
-        if not (isinstance(declared, type) and getattr(declared, "__parameters__", ()))
+        if not (isinstance(declared, type) and getattr(declared, "__parameters__", None))
     )
 
 
