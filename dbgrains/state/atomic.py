@@ -19,16 +19,16 @@ from functools import wraps
 from types import TracebackType
 from typing import Any, Final, Self, TypeVar, overload
 
-from dbgrains.actor.process import Headers
 from dbgrains.config import described
 from dbgrains.errors import StateFencedError
 from dbgrains.grains.atomic_step import ATOMIC_STEP, AtomicStep
 from dbgrains.grains.context import GrainBase
 from dbgrains.grains.state_store import ReminderWrite, StateTransaction
-from dbgrains.grains.turns import CURRENT_TURN, MessageTurn, Turn, running_turn
+from dbgrains.grains.turns import CURRENT_TURN, MessageTurn, Turn
 from dbgrains.pubsub.messages import TopicMessage
 from dbgrains.reminders.calls import was_called_later
 from dbgrains.state.changes import Changes
+from dbgrains.state.message_notes import MessageCall
 from dbgrains.state.session import session_of
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -63,6 +63,8 @@ class AtomicBlock:
         self._connecting = asyncio.Lock()
         """Held by the part that uses the connection: parts of a transaction can't overlap."""
         self._notes_message = False
+        self._message_calls: list[MessageCall] = []
+        """The calls of `on_receive` that take effect with this block."""
 
     def add(self, changes: Changes) -> None:
         step = next(self._open_steps())
@@ -93,12 +95,15 @@ class AtomicBlock:
                 yield step
             step = step._outer
 
-    async def note_message(self, message: TopicMessage, headers: Headers) -> bool:
+    async def note_message(self, message: TopicMessage, arguments: object) -> bool:
         """Note that this block handles a message of a topic, unless an outer one does. False: it was handled before."""
         if any(step._notes_message for step in self._open_steps()):
             return True
         self._notes_message = True
-        return await self._session.messages.begin(message, headers)
+        call = self._session.messages.count_call(arguments)
+        for step in self._open_steps():
+            step._message_calls.append(call)
+        return await self._session.messages.begin(message, call.number, is_inner=self._outer is not None)
 
     # --- for reminders ------------------------------------------------------------------------------------
 
@@ -163,6 +168,7 @@ class AtomicBlock:
             )
         self._outer = self._session.step
         self._changes = Changes()
+        self._message_calls = []
         self._transaction = None
         self._is_open = True
         self._before = ATOMIC_STEP.set(self)
@@ -185,13 +191,19 @@ class AtomicBlock:
             elif error is None and self._changes.size:
                 await self._session.write(self._changes)
         except BaseException as failed:
-            self._session.restore_after(failed, self._changes.saves)
+            self._failed(failed)
             raise
         finally:
             if isinstance(self._turn, Turn):
                 self._turn.open_steps -= 1
         if error is not None:
-            self._session.restore_after(error, self._changes.saves)
+            self._failed(error)
+
+    def _failed(self, error: BaseException) -> None:
+        saves = self._changes.saves
+        self._session.messages.note_failed(self._message_calls)
+        comes_again = any(step._message_calls for step in (self, *self._open_steps()))
+        self._session.restore_after(error, saves, comes_again=comes_again and bool(saves))
 
     async def _end_part(self, *, commits: bool) -> None:
         """Hand the changes to the outer block, or drop them."""
@@ -220,7 +232,8 @@ def atomic(what: Any) -> Any:
     method saves counts once, however often the call comes: then ReminderOutdatedError is raised before the method runs.
 
     An `@atomic` `on_receive` notes in the same way which messages of a topic it has handled. One that comes again does
-    nothing. If a subclass calls it several times for one message, each of these calls counts once.
+    nothing. If a subclass calls it several times for one message, each of these calls counts once. A call with the
+    arguments of one that has failed in this turn is another attempt of that one.
     """
     if not inspect.iscoroutinefunction(what):
         return AtomicBlock(what)
@@ -230,10 +243,9 @@ def atomic(what: Any) -> Any:
         async with AtomicBlock(self) as block:
             context = self.context
             if what.__name__ == "on_receive" and (message := TopicMessage.of(context)) is not None:
-                running_turn(context)  # gives the turn its own headers now, and not between two calls that are counted
-                if not await block.note_message(message, context.headers):
+                if not await block.note_message(message, (args, kwargs)):
                     return None
-            elif was_called_later(context, what.__name__):
+            elif isinstance(context.current_turn(), Turn) and was_called_later(context, what.__name__):
                 await context.system.cluster.reminders.of(context).acknowledge()
             return await what(self, *args, **kwargs)
 

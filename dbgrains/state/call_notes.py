@@ -64,6 +64,7 @@ class CallNotes:
 
         StateConflictError when the database doesn't know that any more: the grain starts again with what is stored.
         """
+        await self._session.settle_note(_name_of(call))
         if _name_of(call) not in self._notes:
             return False
         await self._session.check_stored(_name_of(call))
@@ -85,6 +86,7 @@ class CallNotes:
             raise ConfigError(f"{text}: this call has a step of that name already; give each one its own")
         names.add(name)
         note = f"{_name_of(call)} {encoded(name)}"
+        await self._session.settle_note(note)
         if (kept := self._notes.get(note)) is not None:
             if kept[:1] == _NO_RESULT:
                 raise GrainError(kept[1:].decode(), code="step_without_result")

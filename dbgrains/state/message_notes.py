@@ -6,6 +6,7 @@ The value `@topic <topic>` has these words, in which a position is `<epoch>-<num
                                 several epochs may have others in it, because numbers can begin again
     ..<position>                up to here it is not known any more which ones were
     <position>*<calls>          the message that was noted last, and the calls of the method that are done for it
+    !<call>                     one of these calls that has failed, and is not done. Earlier versions ignore it
     <position>                  the end of the runs in one epoch. Earlier versions read and write only these
 
 The note takes effect in one step with what the method saves. So each message counts once, however often it comes. One
@@ -14,12 +15,14 @@ between two runs was never handled, and counts when it comes: the grain may subs
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from itertools import pairwise
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
+from dbgrains.actor.turn import PassedOnReply
+from dbgrains.grains.turns import running_turn
 from dbgrains.logger import get_logger
 from dbgrains.pubsub.rules import Position
 from dbgrains.sansio.identity import encoded
@@ -54,9 +57,13 @@ class Note:
     calls: int = 1
     """Calls of the method that are done for the message at `last`."""
 
+    failed: frozenset[int] = frozenset()
+    """The exceptions: calls that have failed before a later one was done."""
+
     @classmethod
     def of(cls, value: bytes) -> Note:
         runs, ends, unknown_until, last, calls = [], [NOWHERE], NOWHERE, NOWHERE, 1
+        failed: set[int] = set()
         for word in value.decode(errors="replace").split():
             with suppress(ValueError):
                 if word.startswith(".."):
@@ -64,25 +71,28 @@ class Note:
                 elif ".." in word:
                     first, end = word.split("..")
                     runs.append((Position.of(first), Position.of(end)))
+                elif word.startswith("!"):
+                    failed.add(int(word[1:]))
                 elif "*" in word:
                     position, count = word.split("*")
                     last, calls = Position.of(position), int(count)
                 else:
                     ends.append(Position.of(word))
-        return cls(tuple(runs), unknown_until, last, calls) if runs else cls((), max(ends))
+        return cls(tuple(runs), unknown_until, last, calls, frozenset(failed)) if runs else cls((), max(ends))
 
     def __bytes__(self) -> bytes:
         words = [f"{first}..{end}" for first, end in self.runs]
         if self.unknown_until != NOWHERE:
             words.append(f"..{self.unknown_until}")
         words.append(f"{self.last}*{self.calls}")
+        words += [f"!{call}" for call in sorted(self.failed)]
         words += {end.epoch: str(end) for _, end in self.runs}.values()
         return " ".join(words).encode()
 
     def has(self, position: Position, call: int) -> bool:
         """True if this call of the method for a message is known to be done."""
         if position == self.last:
-            return call <= self.calls
+            return call <= self.calls and call not in self.failed
         return any(first <= position <= end and first.epoch == end.epoch for first, end in self.runs)
 
     def unsure_until(self, position: Position) -> Position | None:
@@ -93,10 +103,10 @@ class Note:
             return self.unknown_until
         return next((end for first, end in self.runs if first <= position <= end and first.epoch != end.epoch), None)
 
-    def with_done(self, position: Position, call: int) -> Note:
-        """This note, with one more call."""
+    def with_done(self, position: Position, call: int, failed: frozenset[int] = frozenset()) -> Note:
+        """This note, with one more call. `failed` are all calls for this message that are still to be repeated."""
         if position == self.last:
-            return Note(self.runs, self.unknown_until, position, max(call, self.calls))
+            return Note(self.runs, self.unknown_until, position, max(call, self.calls), failed)
         runs: list[tuple[Position, Position]] = []
         for first, end in sorted(self.runs if self.has(position, 1) else (*self.runs, (position, position))):
             if runs and first.sequence == runs[-1][1].sequence + 1 and first.epoch == runs[-1][0].epoch:
@@ -109,7 +119,20 @@ class Note:
                     runs[place : place + 2] = [(first, end)]
                     break
         unknown_until = max(self.unknown_until, runs.pop(0)[1]) if len(runs) > RUNS_MAX else self.unknown_until
-        return Note(tuple(runs), unknown_until, position, call)
+        return Note(tuple(runs), unknown_until, position, call, failed)
+
+
+class MessageCall(NamedTuple):
+    """One call of the method for a message."""
+
+    number: int
+    arguments: object
+
+
+def _are_equal(one: object, other: object) -> bool:
+    with suppress(Exception):  # arrays, for example, can't say
+        return one == other
+    return False
 
 
 class MessageNotes:
@@ -123,18 +146,46 @@ class MessageNotes:
         self._call = 0
         """Calls of the method so far in the turn with these headers. A subclass may make several. Turns of
         `on_receive` never run beside each other, so one count is enough."""
+        self._delivered_with: Headers | None = None
+        """The first headers of that turn. Subscribers that forward one delivery share them: the count goes on."""
+        self._failed: dict[int, MessageCall] = {}
+        """The calls of that turn that have failed, by their numbers."""
+        self._has_failed = False
+        """Stays true in that turn when they are attempted again."""
+        self._has_warned_of_forward = False
         self._warned_at: tuple[str, int] | None = None
         """Topic and number of the last message that was skipped without being known. One line is logged for a run."""
 
-    async def begin(self, message: TopicMessage, headers: Headers) -> bool:
+    def count_call(self, arguments: object) -> MessageCall:
+        """Number a call of the method. Another attempt of a failed call gets the number of that one."""
+        context = self._session.context
+        if context.headers is not self._headers:
+            if context.headers is not self._delivered_with:
+                self._call, self._delivered_with = 0, context.headers
+            self._failed, self._has_failed = {}, False
+            running_turn(context)  # gives the turn its own headers now, and not between two calls that are counted
+            self._headers = context.headers
+        for call in self._failed.values():
+            if _are_equal(call.arguments, arguments):
+                return self._failed.pop(call.number)
+        self._call += 1
+        return MessageCall(self._call, arguments)
+
+    def note_failed(self, calls: Iterable[MessageCall]) -> None:
+        for call in calls:
+            self._failed[call.number], self._has_failed = call, True
+
+    async def begin(self, message: TopicMessage, call: int, *, is_inner: bool) -> bool:
         """Note, in the atomic step that the running code is in, that a message is handled. False: it was before.
 
-        `headers` are those of the turn. StateConflictError when the database doesn't know the note any more: the grain
-        starts again with what is stored.
+        `is_inner`: the step has begun before this call. StateConflictError when the database doesn't know the note any
+        more: the grain starts again with what is stored.
         """
-        self._call = call = self._call + 1 if headers is self._headers else 1
-        self._headers = headers
         name, position = PREFIX + encoded(message.topic), Position(message.epoch, message.sequence)
+        await self._session.settle_note(name, has_begun=is_inner)
+        if self._has_failed and not is_inner:  # or this call would save what a failed one has changed in place
+            for value in self._session.values:
+                value.restore()
         known = self._notes.get(name, Note())
         is_done = known.has(position, call)
         unsure_until = None if is_done else known.unsure_until(position)
@@ -142,8 +193,13 @@ class MessageNotes:
             await self._session.check_stored(name)
             if unsure_until is not None and call == 1:
                 self._warn(message, unsure_until)
+            elif is_done:
+                self._warn_if_forwarded(message)
             return False
-        values: dict[str, bytes | None] = {name: bytes(known.with_done(position, call))}
+        failed = frozenset(one for one in self._failed if not known.has(position, one))
+        if position == known.last:
+            failed |= {one for one in known.failed if one > self._call}
+        values: dict[str, bytes | None] = {name: bytes(known.with_done(position, call, failed))}
         if name not in self._notes and len(self._notes) >= TOPICS_MAX:
             values[next(iter(self._notes))] = None
 
@@ -151,10 +207,19 @@ class MessageNotes:
             for one, value in values.items():
                 note = self._notes.pop(one, known)  # another turn may have changed it meanwhile
                 if value is not None:
-                    self._notes[one] = note.with_done(position, call)
+                    self._notes[one] = note.with_done(position, call, failed)
 
         await self._session.save(Changes(values=values, saved=saved))
         return True
+
+    def _warn_if_forwarded(self, message: TopicMessage) -> None:
+        """Warn once: the note can't tell a redelivery from the copy of another subscriber."""
+        if not self._has_warned_of_forward and isinstance(self._session.context._sender, PassedOnReply):
+            self._has_warned_of_forward = True
+            log.warning(
+                "topic messages skipped", grain=self._session.what, topic=message.topic, first=message.position,
+                reason="a forwarded message was handled before. To count it for each subscriber, call a method",
+            )  # fmt: skip
 
     def _warn(self, message: TopicMessage, until: Position) -> None:
         if self._warned_at != (message.topic, message.sequence - 1):

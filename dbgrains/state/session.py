@@ -178,6 +178,16 @@ class StateSession:
             async with self._lock:
                 await self._settle()
 
+    async def settle_note(self, name: str, *, has_begun: bool = False) -> None:
+        """Settle a write that may change this note, before the note is read.
+
+        `has_begun`: the running step may have read states already. It is refused if they change now.
+        """
+        if self._unanswered is not None and name in self._unanswered.write.values:
+            async with self._lock:
+                self._check_may_write()
+                await (self._settle_before(None) if has_begun else self._settle())
+
     async def write(self, changes: Changes) -> None:
         async with self._lock:
             with around_step(self.context, "save state"):
@@ -251,15 +261,18 @@ class StateSession:
             on_first_save, self.on_first_save = self.on_first_save, None
             await on_first_save()
 
-    def restore_after(self, error: BaseException, saves: Iterable[ValueSave[Any]]) -> None:
+    def restore_after(
+        self, error: BaseException, saves: Iterable[ValueSave[Any]], *, comes_again: bool = False
+    ) -> None:
         """Before the next turn, show what is stored: `saves` have failed with `error`.
 
         Outside of methods they keep their changes if the write had no answer. A timer may save what several calls have
-        changed. It must find all of that again when it tries the next time.
+        changed. It must find all of that again when it tries the next time. Not so with `comes_again`: the changes are
+        those of a message, which makes them again when it is redelivered.
         """
         turn = CURRENT_TURN.get()
         method = turn if isinstance(turn, Turn) and turn.cell is self.context and not turn.is_over else None
-        if method is None and isinstance(error, StorageUnavailableError | asyncio.CancelledError):
+        if method is None and not comes_again and isinstance(error, StorageUnavailableError | asyncio.CancelledError):
             return
         others_run = method is not None and (method.mode is TurnMode.FREE or bool(method.owner.interleaved))
         for save in saves:

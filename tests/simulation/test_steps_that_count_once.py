@@ -1,0 +1,145 @@
+"""An `@atomic` step that comes again after a failure counts once."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine
+from contextlib import suppress
+from datetime import timedelta
+from typing import Any
+
+import pytest
+
+from dbgrains import Cluster, ClusterConfig, Grain, State, StateMap, StorageUnavailableError, Topics, atomic
+from dbgrains.reminders.calls import CallId
+from dbgrains.state.session import session_of
+from dbgrains.testing.simulation.simulation import Simulation, Stage
+
+
+def play(work: Callable[[Cluster], Coroutine[Any, Any, Any]], kind: type[Ledger]) -> tuple[str, int]:
+    """Returns what the grain "x" has stored a minute after `work`."""
+
+    async def story(sim: Simulation) -> tuple[str, int]:
+        await sim.open_database()
+        member = await sim.add_member("a")
+        await member.process.run(work(member.cluster))
+        await sim.sleep(60)
+        return await member.process.run(member.cluster.grain(kind, "x").read())
+
+    keep = {"kept": timedelta(days=1)}
+    stage = Stage(kinds=lambda _: [kind], extensions=lambda _: [Topics(keep=keep)], config=ClusterConfig())
+    return Simulation(stage).run(story)
+
+
+class Ledger(Grain):
+    seen = State(list[str], default=[])
+    counts = StateMap(str, int)
+
+    @atomic
+    async def on_receive(self, text: str) -> None:
+        await self.add(text)
+
+    @atomic
+    async def add(self, text: str) -> None:
+        await self.counts.put("all", await self.counts.get("all", 0) + 1)
+        self.seen.value.append(text)
+        await self.seen.save()
+
+    async def read(self) -> tuple[str, int]:
+        return "".join(self.seen.value), await self.counts.get("all", 0)
+
+    async def fail_writes(self, count: int, arrives: bool) -> None:
+        session = session_of(self)
+        assert session is not None
+        store: Any = session.store
+        write, left = store.write, [None] * count
+
+        async def failing(context: Any, *arguments: Any) -> Any:
+            if not left or context is not self.context:
+                return await write(context, *arguments)
+            left.pop()
+            if arrives:
+                await write(context, *arguments)
+            raise StorageUnavailableError("no answer")
+
+        store.write = failing
+
+
+def publish_in_outage(kind: type[Ledger], text: str, count: int, arrives: bool) -> tuple[str, int]:
+    async def work(cluster: Cluster) -> None:
+        await cluster.subscribe("kept", cluster.grain(kind, "x"), guarantee="at_least_once")
+        await cluster.grain(kind, "x").fail_writes(count, arrives)
+        await cluster.publisher().publish("kept", text)
+
+    return play(work, kind)
+
+
+@pytest.mark.parametrize("count", [1, 30])
+@pytest.mark.parametrize("arrives", [False, True])
+def test_a_message_whose_writes_have_no_answer_counts_once(count: int, arrives: bool):
+    assert publish_in_outage(Ledger, "a", count, arrives) == ("a", 1)
+
+
+@pytest.mark.parametrize("arrives", [False, True])
+def test_parts_within_one_step_whose_write_has_no_answer_count_once(arrives: bool):
+    class Together(Ledger):
+        async def on_receive(self, text: str) -> None:
+            async with atomic(self):
+                for part in text:
+                    await super().on_receive(part)
+
+    assert publish_in_outage(Together, "abc", 12, arrives) == ("abc", 3)
+
+
+@pytest.mark.parametrize("arrives", [False, True])
+@pytest.mark.parametrize("retries", [False, True])
+def test_a_part_that_failed_before_others_were_done_counts_once(arrives: bool, retries: bool):
+    errors = [ValueError("the message comes again")] * 2
+
+    class Parts(Ledger):
+        async def on_receive(self, text: str) -> None:
+            for part in text:
+                for _ in range(1 + retries):
+                    with suppress(StorageUnavailableError):
+                        await super().on_receive(part)
+                        break
+            self.context.deactivate()  # the note is read again
+            if errors:
+                raise errors.pop()
+
+    assert publish_in_outage(Parts, "abc", 1, arrives) == ("abc" if arrives or retries else "bca", 3)
+
+
+@pytest.mark.parametrize("arrives", [False, True])
+def test_the_note_of_a_call_whose_write_has_no_answer_says_what_is_stored(arrives: bool):
+    found = list[bool]()
+
+    class Called(Ledger):
+        async def note(self) -> None:
+            session, call = session_of(self), CallId("other/y", "1")
+            assert session is not None
+            await self.fail_writes(1, arrives)
+            with suppress(StorageUnavailableError):
+                await session.calls.note_done(call)
+            found.append(await session.calls.is_done(call))
+
+    play(lambda cluster: cluster.grain(Called, "x").note(), Called)
+
+    assert found == [arrives]
+
+
+@pytest.mark.parametrize(("topic", "count"), [("news", 2), ("kept", 1)])
+def test_a_message_that_two_subscribers_forward_is_not_skipped_in_silence(
+    topic: str, count: int, caplog: pytest.LogCaptureFixture
+):
+    async def work(cluster: Cluster) -> None:
+        pid = await cluster.get("x", "ledger")
+        for _ in range(2):
+
+            async def forward(context: Any) -> None:
+                context.forward(pid)
+
+            await cluster.subscribe(topic, forward)
+        await cluster.publisher().publish(topic, "a")
+
+    assert play(work, Ledger) == ("a" * count, count)
+    assert caplog.text.count("topic messages skipped") == 2 - count
