@@ -213,8 +213,11 @@ UNSUBSCRIBED_AT_ONCE: Final = 1_000
 STORE_WAIT_S: Final = 0.5
 """Time in which the store may tell a starting grain that it is subscribed already."""
 
+STORE_PAUSE_S: Final = 1.0
+"""Time for which no starting grain asks a store that did not tell: one with many topics would wait for each."""
+
 TOPIC_WAIT_S: Final = 0.1
-"""Time that such a grain then waits for its topic."""
+"""Time that a grain which is subscribed already waits for its topic."""
 
 LEAVING_SHARE: Final = 0.2
 """Share of `ClusterConfig.shutdown_timeout_s` in which a process that leaves lets its producers publish and its actors
@@ -264,6 +267,7 @@ class Topics:
         subscriber, until a later change replaces it."""
         self._subscribing: dict[tuple[str, object], asyncio.Task[DbgrainsError | None]] = {}
         """Requests of starting grains that their topics have not answered, by topic and grain. Later changes wait."""
+        self._asks_store_at = 0.0
         self._member_id = ""
         self._refresh_at = 0.0
         self._refresher: asyncio.Task[None] | None = None
@@ -476,10 +480,9 @@ class Topics:
 
         async def ask() -> DbgrainsError | None:
             try:
-                with suppress(DbgrainsError, TimeoutError):  # first, or it could find what this request is writing
-                    async with asyncio.timeout(min(STORE_WAIT_S, timeout_s / 2)):
-                        if not await self._find_missing(topic, [change.subscription]):
-                            loop.call_later(TOPIC_WAIT_S, goes_on.set)
+                # First, or it could find what this request is writing, before the topic delivers to the grain.
+                if await self._is_stored(topic, change.subscription, min(STORE_WAIT_S, timeout_s / 2)):
+                    loop.call_later(TOPIC_WAIT_S, goes_on.set)
                 left_s = await _wait_for_earlier(earlier, topic, max(LEFT_MIN_S, until - loop.time()))
                 await self._change(requests, topic, change, left_s)
             except DbgrainsError as error:
@@ -497,6 +500,18 @@ class Topics:
         await goes_on.wait()
         if request.done() and (failure := request.result()) is not None:
             raise failure
+
+    async def _is_stored(self, topic: str, subscription: TopicSubscription, timeout_s: float) -> bool:
+        """True if the store says in time that it has the subscription. One that has just failed to is not asked."""
+        now = self._attached().system.now
+        if now() < self._asks_store_at:
+            return False
+        try:
+            async with asyncio.timeout(timeout_s):
+                return not await self._find_missing(topic, [subscription])
+        except (DbgrainsError, TimeoutError):
+            self._asks_store_at = now() + STORE_PAUSE_S
+            return False
 
     async def _subscribe_own(
         self,
@@ -604,9 +619,12 @@ class Topics:
                 change = ChangeSubscription(own.subscription or subscription, remove=True)
                 changed = await self._change(requests, topic, change, left_s)
                 own.forget()
+                runtime.delivery.forget(topic, who.id)  # now: the next change may be waiting already
         else:
             timeout_s = await _wait_for_earlier(self._subscribing.get((topic, who)), topic, timeout_s)
             changed = await self._change(requests, topic, ChangeSubscription(subscription, remove=True), timeout_s)
+            if not isinstance(who, PID) and not changed.position:  # the topic's notice may come late, or never
+                runtime.delivery.forget(topic, subscription.local_id)
         return changed.changed
 
     def messages(
