@@ -422,6 +422,8 @@ class DeliveryFailure:
 
     error_type: str
     text: str
+    overdue: int = 0
+    """Messages among these that still wait for an at-most-once subscriber that hangs."""
 
 
 @dataclass(frozen=True, slots=True)

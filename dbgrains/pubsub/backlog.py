@@ -101,7 +101,7 @@ class FailureReports:
         """Tell the publisher, the log and the event stream that `count` messages were not handled. `overdue` of them
         still wait for the subscriber, and so are not counted as failed."""
         self._runtime.statistics.failed += count - overdue
-        part.batch.failed_for(DeliveryFailure(subscriber.key, part.sequence, count, error_type, text))
+        part.batch.failed_for(DeliveryFailure(subscriber.key, part.sequence, count, error_type, text, overdue))
         self.publish_failure(subscriber, error_type, text)
         about = {
             "topic": self.topic, "epoch": self.epoch, "subscriber": subscriber.key, "sequence": part.sequence,

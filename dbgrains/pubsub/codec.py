@@ -103,6 +103,7 @@ class _Codec:
                     subscriber=one.subscriber,
                     sequence=one.sequence,
                     count=one.count,
+                    overdue=one.overdue,
                     error_type=cut_text(one.error_type, TEXT_CHARACTERS_MAX),
                     text=cut_text(one.text, TEXT_CHARACTERS_MAX),
                 )
@@ -115,7 +116,7 @@ class _Codec:
     def read_published(self, data: bytes) -> m.Published:
         wire = pb.Published.FromString(data)
         failures = tuple(
-            m.DeliveryFailure(one.subscriber, one.sequence, one.count, one.error_type, one.text)
+            m.DeliveryFailure(one.subscriber, one.sequence, one.count, one.error_type, one.text, one.overdue)
             for one in wire.failures
         )
         return m.Published(

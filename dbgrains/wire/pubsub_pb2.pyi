@@ -80,18 +80,20 @@ class Published(_message.Message):
     def __init__(self, epoch: _Optional[int] = ..., sequence: _Optional[int] = ..., accepted: _Optional[int] = ..., subscribers: _Optional[int] = ..., failures: _Optional[_Iterable[_Union[DeliveryFailure, _Mapping]]] = ..., failed: _Optional[int] = ..., is_only_accepted: bool = ...) -> None: ...
 
 class DeliveryFailure(_message.Message):
-    __slots__ = ("subscriber", "sequence", "count", "error_type", "text")
+    __slots__ = ("subscriber", "sequence", "count", "error_type", "text", "overdue")
     SUBSCRIBER_FIELD_NUMBER: _ClassVar[int]
     SEQUENCE_FIELD_NUMBER: _ClassVar[int]
     COUNT_FIELD_NUMBER: _ClassVar[int]
     ERROR_TYPE_FIELD_NUMBER: _ClassVar[int]
     TEXT_FIELD_NUMBER: _ClassVar[int]
+    OVERDUE_FIELD_NUMBER: _ClassVar[int]
     subscriber: str
     sequence: int
     count: int
     error_type: str
     text: str
-    def __init__(self, subscriber: _Optional[str] = ..., sequence: _Optional[int] = ..., count: _Optional[int] = ..., error_type: _Optional[str] = ..., text: _Optional[str] = ...) -> None: ...
+    overdue: int
+    def __init__(self, subscriber: _Optional[str] = ..., sequence: _Optional[int] = ..., count: _Optional[int] = ..., error_type: _Optional[str] = ..., text: _Optional[str] = ..., overdue: _Optional[int] = ...) -> None: ...
 
 class Subscription(_message.Message):
     __slots__ = ("pid", "grain", "at_least_once")
