@@ -30,6 +30,7 @@ from dbgrains.grains.codec import TypedArguments
 from dbgrains.grains.context import ForgetGrain
 from dbgrains.grains.idempotency_key import with_key
 from dbgrains.grains.interleaving import TurnMode
+from dbgrains.grains.turns import Turn
 from dbgrains.reminders.messages import REMINDERS_ID, CallReminded
 from dbgrains.reminders.schedule import from_us
 from dbgrains.sansio.identity import ClusterIdentity, encoded, from_key_form
@@ -203,7 +204,7 @@ def calling_outbox(context: Any) -> CallId | None:
 def was_called_later(context: Any, attribute: str) -> bool:
     """True if the running method has this name, and a reminder or an outbox has called it."""
     turn, method = context.current_turn(), context.hosted.kind.contract.methods.get(attribute)
-    if turn is None or method is None or turn.method != method.name:
+    if not isinstance(turn, Turn) or method is None or turn.method != method.name:
         return False
     return not (turn.headers or {}).keys().isdisjoint((OUTBOX_HEADER, REMINDER_HEADER))
 

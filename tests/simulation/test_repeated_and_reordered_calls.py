@@ -59,10 +59,12 @@ class Account(Grain):
 
     async def on_receive(self, message):
         await asyncio.gather(self.add())
+        if message == "forward":
+            return self.context.forward(await self.context.cluster.get("p", "payer"))
         if message == "fail":
             await self.fail()
         system = self.context.system
-        system.root.request(PID(system.address, "gone"), message, self.context.sender.pid())
+        return system.root.request(PID(system.address, "gone"), message, self.context.sender.pid())
 
 
 class Desk(Grain):
@@ -90,6 +92,10 @@ class Desk(Grain):
         await self.woken.wait()
         return self.context.headers[IDEMPOTENCY_HEADER]
 
+    async def close(self) -> None:
+        self.context.deactivate()
+        await self.put(0, 0.1)
+
     async def begun(self) -> list[int]:
         return self.numbers
 
@@ -101,6 +107,9 @@ class Desk(Grain):
 async def pay_and_fail(context):
     if context.message == "pay":
         await context.grain(Account, "a").add()
+    if context.message == "pay later":
+        context.reenter_after(context.grain(Account, "a").add(), lambda _: Account.fail(None))
+    elif isinstance(context.message, str):
         raise StorageUnavailableError("away")
 
 
@@ -126,6 +135,8 @@ def as_client(seed, program, *, members="a", desk=Desk):
         lambda shop: shop.grain(Account, "front", idempotency_key="k").call_and_fail("add"),
         lambda shop: shop.grain(Account, "front", idempotency_key="k").call_and_fail("add_soon"),
         lambda shop: shop.request("p", "payer", "pay", idempotency_key="k"),
+        lambda shop: shop.request("p", "payer", "pay later", idempotency_key="k"),
+        lambda shop: shop.request("a", "account", "forward", idempotency_key="k"),
         lambda shop: shop.request("a", "account", "fail", idempotency_key="k"),
     ],
 )
@@ -272,5 +283,16 @@ def test_the_name_of_a_foreign_error_does_not_make_it_retryable(seed):
             await shop.grain(Account, "a").fail_like_a_library()
 
         assert not raised.value.retryable
+
+    as_client(seed, program)
+
+
+def test_a_reentrant_call_behind_a_deactivate_runs_in_the_next_activation(seed):
+    async def program(shop, _):
+        desk = shop.grain(Desk, "d")
+
+        await asyncio.gather(desk.close(), desk.put_beside(1))
+
+        assert await desk.begun() == [1]
 
     as_client(seed, program)
