@@ -5,7 +5,6 @@
 | a union of models with a discriminator, `EmailStr` and the like | pydantic |
 | an enum whose values are neither all text nor all ints | the plain forms of its members |
 | a dataclass, NamedTuple, TypedDict, Struct or attrs class with a field of such a type, or with `Self` | its fields |
-| such a class that is generic, and has a generic model in a field | its fields |
 | a generic alias that msgspec would take for another type | as the type that it names |
 | any JSON: `JsonValue`, or a union that names itself | as `Any` |
 
@@ -18,7 +17,7 @@ import dataclasses
 import enum
 import types
 import typing
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from functools import cached_property, lru_cache
 from importlib import import_module
@@ -37,7 +36,7 @@ from dbgrains.grains.annotations import (
     knows_pydantic,
     name_of,
 )
-from dbgrains.remote.type_parts import fields_of, named_by, types_in, with_parts
+from dbgrains.remote.type_parts import fields_of, named_by, with_parts
 
 _JSON: Final = (str, int, float, bool, types.NoneType)
 
@@ -50,7 +49,7 @@ _bytes_of: Final = msgspec.msgpack.Encoder(enc_hook=repr).encode
 
 def for_msgspec(annotation: Any) -> Any:
     """`annotation` with a `StandIn` for each type that msgspec doesn't take."""
-    own = _stand_in(annotation) or _object_stand_in(annotation)
+    own = _stand_in(annotation)
     return changed(annotation, for_msgspec) if own is None else own
 
 
@@ -68,7 +67,7 @@ def with_self(annotation: Any, cls: type) -> Any:
 
 
 def _stand_in(annotation: Any) -> Any:
-    """The type that takes the place of `annotation` as a whole, whatever its fields are; None for most types."""
+    """The type that takes the place of `annotation` as a whole; None when msgspec takes it."""
     if isinstance(annotation, type) and not typing.get_args(annotation):
         return _stand_in_of_class(annotation)
     origin, arguments = typing.get_origin(annotation), typing.get_args(annotation)
@@ -108,7 +107,7 @@ def is_read_here(annotation: Any) -> bool:
 
 @lru_cache(maxsize=4096)
 def _is_read_here(cls: Any) -> bool:
-    if getattr(for_msgspec(cls), "reader", None) is not None or issubclass(cls, msgspec.Struct):
+    if getattr(_stand_in_of_class(cls), "reader", None) is not None or issubclass(cls, msgspec.Struct):
         return True
     if dataclasses.is_dataclass(cls):  # one of pydantic's, which is sent by the names of its fields
         return any(field.validation_alias for field in getattr(cls, "__pydantic_fields__", {}).values())
@@ -138,28 +137,10 @@ def _stand_in_of_class(cls: Any) -> Any:
         return _read_by_pydantic(cls)
     if issubclass(cls, enum.Enum):
         return None if _is_plain_enum(cls) else _read_by(_EnumReader(cls), cls)
-    return None
-
-
-def _object_stand_in(annotation: Any) -> Any:
-    """The stand-in for a class with fields, if it needs one."""
-    try:
-        return _find_object_stand_in(annotation)
-    except TypeError:  # Annotated[...] with something that has no hash
-        return None
-
-
-@lru_cache(maxsize=4096)
-def _find_object_stand_in(annotation: Any) -> Any:
-    cls = typing.get_origin(annotation) or annotation
     config = getattr(cls, "__struct_config__", None)
-    if (config is not None and (config.array_like or config.tag)) or not fields_of(cls):
+    if (config is not None and (config.array_like or config.tag)) or not _has_odd_field(cls):
         return None
-    # The arguments of a generic class get stand-ins of their own.
-    own = cls[(Any,) * len(typing.get_args(annotation))] if typing.get_args(annotation) else cls
-    if not (_loses_arguments(annotation) or any(map(_is_odd, types_in(own)))):
-        return None
-    return _read_by(_ObjectReader(annotation), annotation)
+    return _read_by(_ObjectReader(cls), cls)
 
 
 def _read_by(reader: _EnumReader | _ObjectReader, cls: Any) -> type:
@@ -171,35 +152,22 @@ def _is_plain_enum(cls: type[enum.Enum]) -> bool:
     return issubclass(cls, enum.Flag) or len(kinds) == 0 or kinds in ({str}, {int})
 
 
-def _is_odd(annotation: Any) -> bool:
-    """True if msgspec would refuse or misread this type within a field."""
-    return annotation is typing.Self or _stand_in(annotation) is not None or _loses_arguments(annotation)
-
-
-def _loses_arguments(annotation: Any) -> bool:
-    """True for `Box[Item]`, or a subclass of it, with a field `list[Page[T]]`: msgspec would read plain values there.
-
-    It gives the argument only to a model that is the whole type of a field, and has the type variable as its own.
-    """
-    cls = typing.get_origin(annotation) or annotation
-    if not (isinstance(cls, type) and typing.Generic in cls.__mro__ and (fields := fields_of(annotation))):
-        return False
-    return any(
-        _typed_models(fields[name]) - _typed_models(declared)
-        for name, declared in typing.get_type_hints(cls, include_extras=True).items()
-        if not (isinstance(declared, type) and getattr(declared, "__parameters__", None))
-    )
-
-
-def _typed_models(annotation: Any) -> set[type]:
-    """The generic models among the parts of `annotation` whose arguments are more than plain values."""
-    classes = (part for part in _parts_of(annotation) if isinstance(part, type))
-    return {
-        cls
-        for cls in classes
-        for argument in getattr(cls, "__pydantic_generic_metadata__", {}).get("args", ())
-        if not (argument in (Any, dict, list) or _is_json(argument))
-    }
+def _has_odd_field(cls: Any) -> bool:
+    """True if msgspec doesn't take the type of a field, of `cls` or of a class within it."""
+    todo, seen = [cls], {cls}
+    while todo:
+        for field in fields_of(todo.pop()).values():
+            for part in _parts_of(field):
+                if not isinstance(part, type) or typing.get_args(part):
+                    if part is typing.Self or _stand_in(part) is not None:
+                        return True
+                elif part not in seen:
+                    seen.add(part)
+                    if fields_of(part):
+                        todo.append(part)
+                    elif _stand_in_of_class(part) is not None:
+                        return True
+    return False
 
 
 def _parts_of(annotation: Any) -> Iterator[Any]:
@@ -253,17 +221,13 @@ class _EnumReader:
 class _ObjectReader:
     """Makes an object of its fields."""
 
-    def __init__(self, annotation: Any) -> None:
-        self._annotation = annotation
-        self._cls: Any = typing.get_origin(annotation) or annotation
+    def __init__(self, cls: Any) -> None:
+        self._cls = cls
 
     @property
     def parts(self) -> tuple[Any, ...]:
-        return tuple(self._types_of(_own_fields(self._cls)).values())
-
-    def _types_of(self, names: Iterable[str]) -> Mapping[str, Any]:
-        fields = fields_of(self._annotation)
-        return {name: for_msgspec(with_self(_unqualified(fields[name]), self._annotation)) for name in names}
+        fields = _own_fields(self._cls).values()
+        return tuple(for_msgspec(with_self(_unqualified(field), self._cls)) for field in fields)
 
     def read(self, plain: Any, load: Callable[[Any, Any], Any]) -> Any:
         """The object. ValueError when `plain` does not fit."""
@@ -290,7 +254,8 @@ class _ObjectReader:
             return {}
         if any(isinstance(hint, dataclasses.InitVar) for hint in fields_of(cls).values()):
             return {}
-        return self._types_of(field.name for field in dataclasses.fields(cls) if not field.init)
+        late = [field.name for field in dataclasses.fields(cls) if not field.init]
+        return {name: for_msgspec(with_self(_unqualified(fields_of(cls)[name]), cls)) for name in late}
 
     @cached_property
     def twin(self) -> Any:

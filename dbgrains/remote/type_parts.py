@@ -10,7 +10,7 @@ import inspect
 import types
 import typing
 from collections import OrderedDict, deque
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, Final
 
 import msgspec
@@ -151,18 +151,27 @@ def named_by(annotation: Any) -> Any:
     if not all(isinstance(one, typing.TypeVar) for one in alias.__type_params__):
         return None
     given = dict(zip(alias.__type_params__, typing.get_args(annotation), strict=False))
-    return with_arguments(alias.__value__, given)
+    return _filled(alias.__value__, given) if given else alias.__value__
 
 
 def with_arguments(annotation: Any, given: dict[Any, Any]) -> Any:
+    """`annotation` with the `given` types in the place of its type variables, as msgspec puts them.
+
+    A model `Page[T]` stays open. Its content is read as plain values, so its writer must hide secrets.
+    """
+    if isinstance(annotation, typing.TypeVar):
+        return given.get(annotation, annotation)
+    variables = getattr(annotation, "__parameters__", ()) if given and typing.get_origin(annotation) else ()
+    return annotation[tuple(given.get(one, one) for one in variables)] if variables else annotation
+
+
+def _filled(annotation: Any, given: dict[Any, Any]) -> Any:
     """`annotation` with the `given` types for its type variables, also in `Page[T]` of a model, unlike `typing`."""
-    if not given:
-        return annotation
     if isinstance(annotation, typing.TypeVar):
         return given.get(annotation, annotation)
     if variables := getattr(annotation, "__pydantic_generic_metadata__", {}).get("parameters"):
         return annotation[tuple(given.get(one, one) for one in variables)]
-    return with_parts(annotation, lambda part: with_arguments(part, given))
+    return with_parts(annotation, lambda part: _filled(part, given))
 
 
 def with_parts(annotation: Any, change: Callable[[Any], Any]) -> Any:
@@ -197,13 +206,15 @@ def _is_endless(annotation: Any, within: tuple[Any, ...] = ()) -> bool:
 
 def arguments_of(annotation: Any) -> tuple[Any, ...]:
     """The type arguments of a collection, or of the one that its class inherits, as in `class Tags(list[str])`."""
-    origin, arguments = typing.get_origin(annotation) or annotation, typing.get_args(annotation)
-    for base in getattr(origin, "__orig_bases__", ()):
-        if isinstance(cls := typing.get_origin(base) or base, type) and issubclass(cls, Collection):
-            variables = getattr(origin, "__parameters__", ()) or getattr(base, "__parameters__", ())
-            if inherited := arguments_of(with_arguments(base, dict(zip(variables, arguments, strict=False)))):
-                return inherited
-    return arguments
+    arguments = typing.get_args(annotation)
+    if arguments:
+        return arguments
+    for cls in getattr(annotation, "__mro__", ()):
+        for base in vars(cls).get("__orig_bases__", ()):
+            arguments = typing.get_args(base)
+            if arguments and not any(isinstance(argument, typing.TypeVar) for argument in arguments):
+                return arguments
+    return ()
 
 
 def holds_ordered_dicts(annotation: Any) -> bool:

@@ -1,7 +1,6 @@
 """A model arrives with its defaults, and its own code sees only its fields."""
 
 import dataclasses
-import datetime
 from collections import Counter
 from collections.abc import Sequence
 from pathlib import Path
@@ -9,9 +8,21 @@ from typing import Any, Generic, Literal, TypeVar
 
 import msgspec
 import pytest
-from pydantic import AliasPath, AwareDatetime, BaseModel, Field, PositiveInt, create_model, field_validator
+from pydantic import (
+    AliasPath,
+    AwareDatetime,
+    BaseModel,
+    ConfigDict,
+    Field,
+    PositiveInt,
+    SecretStr,
+    create_model,
+    field_validator,
+)
 
 from dbgrains.grains.annotation_codec import AnnotationCodec
+from dbgrains.grains.exact_values import as_shown
+from dbgrains.grains.json_method import to_json
 from tests.unit.grains.nested_types import seen
 from tests.unit.grains.test_nested_types import as_message, as_result
 
@@ -45,12 +56,9 @@ class Numbers(BaseModel):
         return {name: int(text) for name, text in given.items()}
 
 
-class InMilliseconds(BaseModel, ser_json_temporal="milliseconds"):
+class InMilliseconds(BaseModel):
+    model_config = ConfigDict(ser_json_temporal="milliseconds")
     at: AwareDatetime
-
-
-class Index(dict[str, T]):
-    pass
 
 
 class Partial(msgspec.Struct):
@@ -87,7 +95,6 @@ def test_code_and_settings_of_a_model_do_not_change_it_on_its_way(way, model):
     [
         (tuple[dict[tuple, int], Policy], ({(1, 2): 3}, Policy())),
         (Partial, Partial(Policy())),
-        (Index[datetime.date], Index(a=datetime.date(2026, 1, 2))),
         (Counter[PositiveInt], Counter({1: 5})),
     ],
 )
@@ -133,3 +140,12 @@ def test_a_generic_class_that_msgspec_reads_right_may_stand_in_a_union():
 
     assert as_result(Box[Policy] | str, box) == box
     assert as_result(Book[int] | str, book) == book
+
+
+def test_web_clients_see_no_secret_in_a_model_whose_argument_gets_lost():
+    login = create_model("Login", password=(SecretStr, ...))
+    codec = AnnotationCodec(Book[login], hides=True)
+
+    payload = codec.pack(Book([Page[login](item=login(password="s3"))]))
+
+    assert to_json(as_shown(codec.decode, payload)) == b'{"pages":[{"item":{"password":"**********"}}]}'

@@ -53,8 +53,6 @@ def test_no_value_of_a_random_type_is_changed_in_silence(seed, way):
 @pytest.mark.parametrize(
     "shape",
     [
-        "date page_in_generic_dataclass",
-        "patch page_in_generic_dataclass model",
         "date inherited_dataclass model",
         "own_text inherited_dataclass model",
         "payment new_type model",
