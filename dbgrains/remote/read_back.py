@@ -26,7 +26,7 @@ from weakref import WeakSet
 from dbgrains.actor.message_copy import FIXED
 from dbgrains.logger import get_logger
 from dbgrains.remote.private_fields import field_names
-from dbgrains.remote.type_parts import classes_in, field_types, is_typed_dict
+from dbgrains.remote.type_parts import classes_in, field_types, fields_of, is_typed_dict, named_by
 
 FIRST_VALUES: Final = 20
 """Values of one annotation that are all tried."""
@@ -306,12 +306,20 @@ def _open_by(cls: Any, field: str) -> Literal["", "any", "union"]:
             rest = [field_types(cls).get(field, Any)]
         except (NameError, TypeError):
             return "any"
+    opened: set[type] = set()
     while rest:
         one = rest.pop()
+        if (named := named_by(one)) is not None:
+            rest.append(named)
+            continue
+        if is_typed_dict(one):
+            rest += () if one in opened else fields_of(one).values()
+            opened.add(one)
+            continue
         origin, arguments = typing.get_origin(one), typing.get_args(one)
         if origin in (typing.Union, types.UnionType) and len(arguments) > 1 + (types.NoneType in arguments):
             has_union = has_union or any(text in arguments for text in (str, bytes, float))
-        elif one in _OPEN or is_typed_dict(one) or not (arguments or isinstance(one, type) or one is ...):
+        elif one in _OPEN or not (arguments or isinstance(one, type) or one is ...):
             return "any"
         if origin is not typing.Literal:
             rest += arguments[:1] if origin is typing.Annotated else arguments

@@ -15,6 +15,7 @@ import msgspec
 import pytest
 from pydantic import BaseModel, Field
 from structlog.testing import capture_logs
+from typing_extensions import TypedDict
 
 from dbgrains.grains.annotation_codec import AnnotationCodec
 from dbgrains.grains.codec import Parameter, TypedArguments
@@ -131,7 +132,15 @@ class NamedLimit(Limit):
 
 
 class Code(BaseModel):
-    text: Decimal | str
+    text: str | Decimal
+
+
+class Price(TypedDict):
+    amount: str | Decimal
+
+
+class Offer(BaseModel):
+    price: Price
 
 
 class Place(NamedTuple):
@@ -152,6 +161,7 @@ class Swapped(NamedTuple):
         (Swapped, Place(1.0, 2.0), ["lat", "lon"]),
         (deque[Comment], deque([Comment("&")]), ["text"]),
         (list[Comment], [Comment("&")] * 2000, ["text"]),
+        (Offer, Offer(price={"amount": Decimal(7)}), ["price"]),
         (Code, Code(text=Decimal(7)), ["text"]),
     ],
 )
