@@ -2,6 +2,7 @@
 
 import random
 
+import msgspec
 import pytest
 from structlog.testing import capture_logs
 
@@ -10,6 +11,8 @@ from dbgrains.grains.annotation_codec import AnnotationCodec
 from dbgrains.remote import read_back
 from dbgrains.remote.serializer import Serializers
 from tests.unit.grains.nested_types import LAYERS, LEAVES, built, seen
+
+pytestmark = pytest.mark.skipif(msgspec.__version__.startswith("0.18."), reason="it takes fewer enums and keys")
 
 
 def as_result(annotation, value):
