@@ -43,7 +43,7 @@ from dbgrains.errors import (
     WrongLoopError,
 )
 from dbgrains.logger import get_logger
-from dbgrains.pubsub.messages import FAILURES_MAX, size_of_headers
+from dbgrains.pubsub.messages import size_of_headers
 from dbgrains.pubsub.publisher import MESSAGE_OVERHEAD_BYTES, object_of
 from dbgrains.pubsub.rules import PublishingErrorDecision, RetryBatch, after_error, batch_length
 from dbgrains.sansio.identity import check_topic
@@ -74,7 +74,7 @@ class ProducerBatch:
         self.key = draw_key()
         self._draw_key = draw_key
         self._attempts: dict[int, list[Produced]] = {}
-        """The messages that were sent, by their number. They only become fewer, so a number stands for one list."""
+        """The messages that were sent with this key, by their number."""
         self._is_under_way = False
         self._unsure: DbgrainsError | None = None
         """Outcome of the first attempt that the topic may have taken."""
@@ -100,6 +100,7 @@ class ProducerBatch:
                 self._unsure = error
             if error.outcome is Outcome.RAN:  # with the same key the topic would only repeat its answer
                 self.key = self._draw_key()
+                self._attempts.clear()
         self.forget_cancelled()
 
     def forget_cancelled(self) -> None:
@@ -301,11 +302,6 @@ CLOSE_GRACE_S: Final = 5.0
 """Time that a closing producer waits without progress, in addition to the time of one attempt."""
 
 log = get_logger(__name__)
-
-
-def _still_arrives(result: PublishResult) -> bool:
-    """True if all messages that were not handled are only overdue. To publish them again would double them."""
-    return len(result.failures) < FAILURES_MAX and all(one.overdue == one.count for one in result.failures)
 
 
 class BatchingProducer:
@@ -615,14 +611,6 @@ class BatchingProducer:
     async def _after(self, error: Exception, retries: int, batch: ProducerBatch) -> float | None:
         """Seconds to wait before the batch is published again after an error; None when it is not."""
         decision = await self._decide(error, retries, batch.items)
-        if (
-            decision.action is BatchAction.RETRY
-            and isinstance(error, DeliveryFailedError)
-            and _still_arrives(error.result)
-        ):
-            batch.published(error.result)
-            self._note_progress()
-            return None
         step = after_error(decision, left=len(batch.items), left_s=self._gives_up_at - self._loop.time())
         if isinstance(step, RetryBatch):
             return step.after_s

@@ -10,13 +10,11 @@ from typing import Any
 import pytest
 
 from dbgrains import (
-    BatchingProducerConfig,
     Cluster,
     ClusterConfig,
     Grain,
     MemorySubscriberStore,
     Props,
-    PublishingErrorDecision,
     TopicMessage,
     Topics,
 )
@@ -115,27 +113,14 @@ def test_a_starting_grain_waits_for_a_silent_store_once_and_not_for_each_topic()
     assert play(work, Listener, store=Silent()) < 1
 
 
-@pytest.mark.parametrize("seed", range(2))
 @pytest.mark.parametrize("topic", ["news", "kept"])
-@pytest.mark.parametrize("fails", [False, True])
-def test_a_producer_publishes_a_batch_again_only_if_more_than_being_overdue_is_wrong(
-    seed: int, topic: str, fails: bool
-):
-    got = list[int]()
-
+def test_a_publisher_learns_how_many_messages_are_only_overdue(seed: int, topic: str):
     async def handler(context: Any) -> None:
-        got.append(context.message)
-        if fails and len(got) == 1:
-            raise ValueError("lost")
-        await asyncio.sleep(12 if len(got) == 2 else 0)
+        await asyncio.sleep(12 if context.message == 1 else 0)
 
-    async def work(cluster: Cluster) -> list[int]:
+    async def work(cluster: Cluster) -> list[tuple[int, int]]:
         await cluster.subscribe(topic, handler)
-        config = BatchingProducerConfig(
-            wait_for="delivered", on_error=lambda *_: PublishingErrorDecision.retry_batch_after(0.5)
-        )
-        async with cluster.batching_producer(topic, config) as producer:
-            return await asyncio.gather(*map(producer.produce, range(3)))
+        result = await cluster.publisher().publish_batch(topic, [0, 1, 2], wait_for="delivered")
+        return [(one.count, one.overdue) for one in result.failures]
 
-    assert play(work, seed=seed) == ([4, 5, 6] if fails else [1, 2, 3])
-    assert got == [0, 1, 2] * (1 + fails)
+    assert play(work, seed=seed) == [(2, 2)]
