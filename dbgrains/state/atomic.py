@@ -62,7 +62,7 @@ class AtomicBlock:
         """The part of the outer block's transaction that belongs to this one."""
         self._connecting = asyncio.Lock()
         """Held by the part that uses the connection: parts of a transaction can't overlap."""
-        self._notes_message = False
+        self._notes_message = self._has_lock = False
         self._message_calls: list[MessageCall] = []
         """The calls of `on_receive` that take effect with this block."""
 
@@ -101,6 +101,9 @@ class AtomicBlock:
             return True
         self._notes_message = True
         call = self._session.messages.count_call(arguments)
+        if self._outer is None:
+            await self._session.messages.one_at_a_time.acquire()
+            self._has_lock = True
         for step in self._open_steps():
             step._message_calls.append(call)
         return await self._session.messages.begin(message, call.number, is_inner=self._outer is not None)
@@ -194,6 +197,8 @@ class AtomicBlock:
             self._failed(failed)
             raise
         finally:
+            if self._has_lock:
+                self._session.messages.one_at_a_time.release()
             if isinstance(self._turn, Turn):
                 self._turn.open_steps -= 1
         if error is not None:
@@ -204,6 +209,9 @@ class AtomicBlock:
         self._session.messages.note_failed(self._message_calls)
         comes_again = any(step._message_calls for step in (self, *self._open_steps()))
         self._session.restore_after(error, saves, comes_again=comes_again and bool(saves))
+        if comes_again and self._outer is None:  # now, or the next call in this turn would save these changes
+            for value in self._session.values:
+                value.restore()
 
     async def _end_part(self, *, commits: bool) -> None:
         """Hand the changes to the outer block, or drop them."""

@@ -15,6 +15,7 @@ between two runs was never handled, and counts when it comes: the grain may subs
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
@@ -150,9 +151,9 @@ class MessageNotes:
         """The first headers of that turn. Subscribers that forward one delivery share them: the count goes on."""
         self._failed: dict[int, MessageCall] = {}
         """The calls of that turn that have failed, by their numbers."""
-        self._has_failed = False
-        """Stays true in that turn when they are attempted again."""
         self._has_warned_of_forward = False
+        self.one_at_a_time = asyncio.Lock()
+        """Held by a step that notes a message: its note is made when it begins, and must still be true when written."""
         self._warned_at: tuple[str, int] | None = None
         """Topic and number of the last message that was skipped without being known. One line is logged for a run."""
 
@@ -162,7 +163,7 @@ class MessageNotes:
         if context.headers is not self._headers:
             if context.headers is not self._delivered_with:
                 self._call, self._delivered_with = 0, context.headers
-            self._failed, self._has_failed = {}, False
+            self._failed = {}
             running_turn(context)  # gives the turn its own headers now, and not between two calls that are counted
             self._headers = context.headers
         for call in self._failed.values():
@@ -173,7 +174,7 @@ class MessageNotes:
 
     def note_failed(self, calls: Iterable[MessageCall]) -> None:
         for call in calls:
-            self._failed[call.number], self._has_failed = call, True
+            self._failed[call.number] = call
 
     async def begin(self, message: TopicMessage, call: int, *, is_inner: bool) -> bool:
         """Note, in the atomic step that the running code is in, that a message is handled. False: it was before.
@@ -183,9 +184,6 @@ class MessageNotes:
         """
         name, position = PREFIX + encoded(message.topic), Position(message.epoch, message.sequence)
         await self._session.settle_note(name, has_begun=is_inner)
-        if self._has_failed and not is_inner:  # or this call would save what a failed one has changed in place
-            for value in self._session.values:
-                value.restore()
         known = self._notes.get(name, Note())
         is_done = known.has(position, call)
         unsure_until = None if is_done else known.unsure_until(position)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from datetime import timedelta
@@ -143,3 +144,28 @@ def test_a_message_that_two_subscribers_forward_is_not_skipped_in_silence(
 
     assert play(work, Ledger) == ("a" * count, count)
     assert caplog.text.count("topic messages skipped") == 2 - count
+
+
+def test_parts_that_run_beside_each_other_count_once():
+    class Beside(Ledger):
+        async def on_receive(self, text: str) -> None:
+            await asyncio.gather(*map(super().on_receive, text), return_exceptions=True)
+            if len(self.seen.value) < len(text):
+                raise ValueError("the message comes again")
+
+    seen, count = publish_in_outage(Beside, "abc", 1, arrives=False)
+
+    assert (sorted(seen), count) == (["a", "b", "c"], 3)
+
+
+def test_a_step_around_all_parts_can_be_attempted_again():
+    class Again(Ledger):
+        async def on_receive(self, text: str) -> None:
+            for _ in range(2):
+                with suppress(StorageUnavailableError):
+                    async with atomic(self):
+                        for part in text:
+                            await super().on_receive(part)
+                    return
+
+    assert publish_in_outage(Again, "abc", 1, arrives=False) == ("abc", 3)
