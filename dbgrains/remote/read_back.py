@@ -306,7 +306,7 @@ def _open_by(cls: Any, field: str) -> Literal["", "any", "union"]:
             rest = [field_types(cls).get(field, Any)]
         except (NameError, TypeError):
             return "any"
-    opened: set[type] = set()
+    opened: set[Any] = set()
     while rest:
         one = rest.pop()
         if (named := named_by(one)) is not None:
