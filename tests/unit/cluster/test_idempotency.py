@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import pickle
 from array import array
 from collections import OrderedDict
 from collections.abc import Callable
@@ -12,6 +11,7 @@ from decimal import Decimal
 from uuid import UUID
 
 import attrs
+import msgspec
 import pydantic
 import pytest
 
@@ -303,7 +303,7 @@ def test_messages_have_the_same_digest_only_if_they_are_equal(make):
 
 def test_messages_with_a_codec_differ_also_by_the_plain_objects_in_them():
     serializers = Serializers()
-    serializers.register(Pay, encode=pickle.dumps, decode=pickle.loads)
+    serializers.register(Pay, encode=msgspec.json.Encoder(enc_hook=vars).encode, decode=msgspec.json.decode)
 
     first, same, other = (digest_of([Pay(Plain(number))], serializers) for number in (0, 0, 1))
 
