@@ -101,11 +101,11 @@ class AtomicBlock:
             return True
         self._notes_message = True
         call = self._session.messages.count_call(arguments)
+        for step in self._open_steps():
+            step._message_calls.append(call)
         if self._outer is None:
             await self._session.messages.one_at_a_time.acquire()
             self._has_lock = True
-        for step in self._open_steps():
-            step._message_calls.append(call)
         return await self._session.messages.begin(message, call.number, is_inner=self._outer is not None)
 
     # --- for reminders ------------------------------------------------------------------------------------
@@ -186,6 +186,8 @@ class AtomicBlock:
         self._is_open = False
         assert self._before is not None
         ATOMIC_STEP.reset(self._before)
+        if self._outer is None and len(self._changes.handled) > 1:
+            self._session.messages.complete(self._changes)
         try:
             if self._outer is not None:
                 await self._end_part(commits=error is None)

@@ -13,6 +13,7 @@ import msgspec
 
 from dbgrains.grains.state_index import IndexWrite
 from dbgrains.grains.state_store import MapWrite, ReminderWrite, Write
+from dbgrains.pubsub.rules import Position
 from dbgrains.reminders.rules import Plan
 from dbgrains.storage.value_in_memory import ValueSave
 
@@ -39,7 +40,7 @@ class ListChange:
 class Changes:
     """Changes that take effect together. Of two for the same value or entry the later one counts."""
 
-    __slots__ = ("_saved", "forgets", "index", "lists", "maps", "reminders", "saves", "size", "values")
+    __slots__ = ("_saved", "forgets", "handled", "index", "lists", "maps", "reminders", "saves", "size", "values")
 
     def __init__(
         self,
@@ -61,6 +62,8 @@ class Changes:
         self.reminders = dict(reminders or {})
         self.index = dict(index or {})
         self.saves = list(saves)
+        self.handled: list[tuple[str, Position, int]] = []
+        """The calls of `on_receive` that these changes note: name of the note, message, and number of the call."""
         self._saved = [] if saved is None else [saved]
         self.size = (
             len(self.values)
@@ -94,6 +97,7 @@ class Changes:
                 reminder if before is None or before.before is None else replace(reminder, before=before.before)
             )
         self.saves += later.saves
+        self.handled += later.handled
         self._saved += later._saved
         self.size += later.size
 

@@ -59,7 +59,7 @@ class Note:
     """Calls of the method that are done for the message at `last`."""
 
     failed: frozenset[int] = frozenset()
-    """The exceptions: calls that have failed before a later one was done."""
+    """The exceptions: calls that were not done when a later one was."""
 
     @classmethod
     def of(cls, value: bytes) -> Note:
@@ -104,8 +104,10 @@ class Note:
             return self.unknown_until
         return next((end for first, end in self.runs if first <= position <= end and first.epoch != end.epoch), None)
 
-    def with_done(self, position: Position, call: int, failed: frozenset[int] = frozenset()) -> Note:
-        """This note, with one more call. `failed` are all calls for this message that are still to be repeated."""
+    def with_done(self, position: Position, call: int) -> Note:
+        """This note, with one more call. Those that it passes over are still to be done."""
+        calls, failed = (self.calls, self.failed) if position == self.last else (0, frozenset())
+        failed = failed.union(range(calls + 1, call)) - {call}
         if position == self.last:
             return Note(self.runs, self.unknown_until, position, max(call, self.calls), failed)
         runs: list[tuple[Position, Position]] = []
@@ -194,10 +196,7 @@ class MessageNotes:
             elif is_done:
                 self._warn_if_forwarded(message)
             return False
-        failed = frozenset(one for one in self._failed if not known.has(position, one))
-        if position == known.last:
-            failed |= {one for one in known.failed if one > self._call}
-        values: dict[str, bytes | None] = {name: bytes(known.with_done(position, call, failed))}
+        values: dict[str, bytes | None] = {name: bytes(known.with_done(position, call))}
         if name not in self._notes and len(self._notes) >= TOPICS_MAX:
             values[next(iter(self._notes))] = None
 
@@ -205,10 +204,19 @@ class MessageNotes:
             for one, value in values.items():
                 note = self._notes.pop(one, known)  # another turn may have changed it meanwhile
                 if value is not None:
-                    self._notes[one] = note.with_done(position, call, failed)
+                    self._notes[one] = note.with_done(position, call)
 
-        await self._session.save(Changes(values=values, saved=saved))
+        changes = Changes(values=values, saved=saved)
+        changes.handled.append((name, position, call))
+        await self._session.save(changes)
         return True
+
+    def complete(self, changes: Changes) -> None:
+        """Let the notes of a step have all of its calls."""
+        notes: dict[str, Note] = {}
+        for name, position, call in changes.handled:
+            notes[name] = notes.get(name, self._notes.get(name, Note())).with_done(position, call)
+        changes.values.update({name: bytes(note) for name, note in notes.items() if name in changes.values})
 
     def _warn_if_forwarded(self, message: TopicMessage) -> None:
         """Warn once: the note can't tell a redelivery from the copy of another subscriber."""

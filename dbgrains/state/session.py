@@ -332,15 +332,17 @@ class StateSession:
         """Settle the last write. Refuse `changes` if it has taken effect, and they would undo a half of it.
 
         None stands for those of a transaction: what they will be is unknown, and worked out from what was before.
-        `repeats`: they are those of the last write.
+        `repeats`: they are those of the last write. All others are refused too if the states had gone back before that
+        write: the running turn may have read them.
         """
         lost = self._unanswered
+        is_stale = lost is not None and any(one.is_replaced for one in lost.changes.saves)
         has_arrived = await self._settle()
         if (
             has_arrived
             and lost is not None
             and not repeats
-            and (changes is None or leaves_a_half(lost.write, changes.write(self.index)))
+            and (changes is None or is_stale or leaves_a_half(lost.write, changes.write(self.index)))
         ):
             raise StorageUnavailableError(
                 f"states of {self.what}: an earlier write, which had no answer, has taken effect, and this one might "

@@ -96,6 +96,11 @@ class ValueSave(Generic[T]):
         """True if what is written is the present value, which others may see and save as well."""
         return self._given is UNCHANGED
 
+    @property
+    def is_replaced(self) -> bool:
+        """True if the value in memory was replaced since: by another save, or by what was stored before."""
+        return self._of._shown != self._shown
+
     def show_instead(self, value: T) -> None:
         self._given = value
 
@@ -105,7 +110,7 @@ class ValueSave(Generic[T]):
         of._stored = self.payload
         if self._given is not UNCHANGED:
             of._replace(self._given)
-        elif of._shown != self._shown:  # another save has replaced what was written here
+        elif self.is_replaced:
             of._replace(of._decoded(self.payload))
         if self._number >= of._failed:
             of._failed = 0

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from datetime import timedelta
 from typing import Any
 
 import pytest
 
-from dbgrains import Cluster, ClusterConfig, Grain, State, StateMap, StorageUnavailableError, Topics, atomic
+from dbgrains import Cluster, ClusterConfig, Grain, GrainError, State, StateMap, StorageUnavailableError, Topics, atomic
 from dbgrains.reminders.calls import CallId
 from dbgrains.state.session import session_of
 from dbgrains.testing.simulation.simulation import Simulation, Stage
@@ -169,3 +169,50 @@ def test_a_step_around_all_parts_can_be_attempted_again():
                     return
 
     assert publish_in_outage(Again, "abc", 1, arrives=False) == ("abc", 3)
+
+
+@pytest.mark.parametrize("is_one_step", [False, True])
+def test_parts_that_are_done_in_another_order_count_once(is_one_step: bool):
+    errors = {"a": ValueError("this part is attempted again"), "abc": ValueError("the message comes again")}
+
+    class Late(Ledger):
+        async def add(self, text: str) -> None:
+            await asyncio.sleep(0)
+            if text in errors:
+                raise errors.pop(text)
+            await super().add(text)
+
+        async def _attempt(self, part: str) -> None:
+            with suppress(ValueError):
+                return await super().on_receive(part)
+            return await super().on_receive(part)
+
+        async def on_receive(self, text: str) -> None:
+            async with atomic(self) if is_one_step else nullcontext():
+                await asyncio.gather(*map(self._attempt, text))
+            self.context.deactivate()  # the note is read again
+            if text in errors:
+                raise errors.pop(text)
+
+    assert sorted(publish_in_outage(Late, "abc", 0, arrives=False)[0]) == ["a", "b", "c"]
+
+
+def test_a_method_that_began_before_a_lost_write_was_found_does_not_undo_it():
+    class TwoSaves(Ledger):
+        note = State(int, default=0)
+
+        async def add_after_note(self, text: str) -> None:
+            seen = [*self.seen.value, text]
+            vars(session_of(self).store).pop("write", None)  # the store is back
+            await self.note.save(1)
+            await self.seen.save(seen)
+
+    async def work(cluster: Cluster) -> None:
+        grain = cluster.grain(TwoSaves, "x")
+        await grain.fail_writes(1000, arrives=True)
+        for call in (grain.add("a"), grain.add_after_note("b")):
+            with pytest.raises(GrainError):
+                await call
+        await grain.add_after_note("b")
+
+    assert play(work, TwoSaves) == ("ab", 1)
