@@ -18,7 +18,7 @@ from typing import Any, Final
 import msgspec
 
 from dbgrains.grains.context import GrainBase
-from dbgrains.remote.type_parts import parts_of
+from dbgrains.remote.type_parts import is_json_value, parts_of
 
 TEXTS: Final = (
     PurePath, Fraction, IPv4Address, IPv6Address, IPv4Network, IPv6Network, IPv4Interface, IPv6Interface,
@@ -80,10 +80,6 @@ class StandIn(type):
     def __dbgrains_parts__(cls) -> tuple[Any, ...]:
         """The types within the values, for `type_parts`."""
         return () if cls.reader is None else tuple(cls.reader.parts)
-
-
-def is_json_value(annotation: Any) -> bool:
-    return getattr(annotation, "__name__", "") == "JsonValue" and annotation.__module__ == "pydantic.types"
 
 
 def meaning(annotation: Any) -> Any:

@@ -16,11 +16,12 @@ from typing import Any, Final
 
 from msgspec import inspect
 
-from dbgrains.grains.annotations import StandIn, is_json_value, knows_pydantic, meaning, name_of
+from dbgrains.grains.annotations import StandIn, knows_pydantic, meaning, name_of
 from dbgrains.grains.stand_ins import with_self
 from dbgrains.remote.type_parts import (
     arguments_of,
     fields_of,
+    is_json_value,
     is_open,
     is_typed_dict,
     named_by,

@@ -23,6 +23,7 @@ from dbgrains.grains.pydantic_models import (
     NOT_SET,
     field_adapter,
     field_reader,
+    has_plain_form,
     is_alike,
     keys_of,
     written_by_pydantic,
@@ -179,7 +180,9 @@ def _unread_fields(cls: Any) -> Collection[str]:
     if not getattr(cls, "__parameters__", ()):
         with suppress(NameError, TypeError):
             declared = typing.get_type_hints(cls, include_extras=True)
-            names |= {name for name, hint in field_types(cls).items() if hint != declared[name]}
+            names |= {
+                name for name, hint in field_types(cls).items() if hint != declared[name] and has_plain_form(hint)
+            }
     return names
 
 

@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import inspect
 import typing
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Generator, Iterable, Mapping
 from contextlib import suppress
 from functools import lru_cache, partial
 from typing import Any, Final, NamedTuple, Protocol
@@ -416,13 +416,14 @@ class _Form:
         self.written = {
             name
             for name, field in cls.model_fields.items()
-            if not _has_plain_form(typing.Annotated[(field.annotation, *field.metadata, None)])
+            if not has_plain_form(typing.Annotated[(field.annotation, *field.metadata, None)])
             or (name in serialized and ({name, "*"} & read or _is_marked(_marks_in(field), _READERS)))
         }
         """Fields that only pydantic can write: of a type that nothing else knows, or with a serializer of their own
         and a validator that reads what it writes."""
         hiding = {name for name in self.written if name in serialized or _may_hide(cls.model_fields[name].annotation)}
-        inexact = {name for name in self.written if _may_be_inexact(cls, name)}
+        has_own_json = any(key.startswith("ser_json_") for key in cls.model_config)  # it may not read what it writes
+        inexact = self.written - self.open.keys() if has_own_json else set()
         self.doubtful = frozenset(() if self.is_root else hiding | inexact)
         self.alone = {
             name
@@ -436,7 +437,7 @@ class _Form:
             name
             for name in self.serialized
             if not ({name, "*"} & decorated or _is_marked(cls.model_fields[name].metadata, _SERIALIZERS))
-            and _has_plain_form(cls.model_fields[name].annotation)
+            and has_plain_form(cls.model_fields[name].annotation)
         }
         """Fields of which only parts have a serializer. It is not used where the value can't be read back."""
         if self.writes_itself:
@@ -552,14 +553,7 @@ def _may_hide(annotation: Any) -> bool:
     )
 
 
-def _may_be_inexact(cls: Any, name: str) -> bool:
-    """True if pydantic's JSON may change a field: by a setting of the model, or with null for NaN."""
-    has_settings = any(key.startswith(("ser_json_", "json_encoders")) for key in cls.model_config)
-    annotation = cls.model_fields[name].annotation
-    return has_settings or has_open_places(annotation) or (annotation is not float and float in types_in(annotation))
-
-
-def _has_plain_form(annotation: Any) -> bool:
+def has_plain_form(annotation: Any) -> bool:
     """True if values of `annotation` can be sent as they are, and validated once more."""
     origin, arguments = typing.get_origin(annotation), typing.get_args(annotation)
     if isinstance(annotation, typing.TypeVar) or annotation is ... or origin is typing.Literal:
@@ -570,7 +564,9 @@ def _has_plain_form(annotation: Any) -> bool:
         inner, *metadata = arguments
         # Others have a form of their own for what is outside, as `Base64Bytes` and `Json` have.
         own = [one for one in metadata if knows_pydantic(type(one)) and type(one).__name__ not in _FUNCTIONS]
-        return not own and _has_plain_form(inner)
+        return not own and has_plain_form(inner)
+    if origin in (Iterable, Generator):  # pydantic would use it up; the plain way refuses it
+        return True
     if origin is Callable:
         return False
-    return all(map(_has_plain_form, arguments)) if arguments else can_be_encoded(annotation) or is_read_here(annotation)
+    return all(map(has_plain_form, arguments)) if arguments else can_be_encoded(annotation) or is_read_here(annotation)

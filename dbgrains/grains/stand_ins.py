@@ -31,12 +31,11 @@ from dbgrains.grains.annotations import (
     SCALARS,
     TEXTS,
     StandIn,
-    is_json_value,
     is_only_annotation,
     knows_pydantic,
     name_of,
 )
-from dbgrains.remote.type_parts import fields_of, named_by, with_parts
+from dbgrains.remote.type_parts import fields_of, is_json_value, named_by, with_parts
 
 _JSON: Final = (str, int, float, bool, types.NoneType)
 

@@ -43,6 +43,8 @@ def _types_behind(annotation: Any, in_models: bool) -> Sequence[Any]:
     origin = typing.get_origin(annotation) or annotation
     if isinstance(origin, typing.TypeVar):
         return [origin.__bound__] if origin.__bound__ else []
+    if is_json_value(origin):  # it names itself as text
+        return []
     if not isinstance(origin, type):
         try:
             return [named_by(annotation) or origin.__value__]
@@ -135,6 +137,10 @@ def field_types(cls: Any) -> dict[str, Any]:
         known |= names
         hints |= {name: with_arguments(hints[name], own) for name in names}
     return hints
+
+
+def is_json_value(annotation: Any) -> bool:
+    return getattr(annotation, "__name__", "") == "JsonValue" and annotation.__module__ == "pydantic.types"
 
 
 def named_by(annotation: Any) -> Any:

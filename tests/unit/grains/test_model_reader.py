@@ -2,7 +2,7 @@
 
 import dataclasses
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Any, Generic, Literal, TypeVar
 
@@ -14,6 +14,7 @@ from pydantic import (
     BaseModel,
     ConfigDict,
     Field,
+    JsonValue,
     PositiveInt,
     SecretStr,
     create_model,
@@ -149,3 +150,17 @@ def test_web_clients_see_no_secret_in_a_model_whose_argument_gets_lost():
     payload = codec.pack(Book([Page[login](item=login(password="s3"))]))
 
     assert to_json(as_shown(codec.decode, payload)) == b'{"pages":[{"item":{"password":"**********"}}]}'
+
+
+def test_a_field_that_sending_would_use_up_is_refused():
+    times = create_model("Times", all=(Iterable[AwareDatetime], ...))
+
+    with pytest.raises(ValueError, match="cannot be encoded"):
+        as_result(times, times(all=["2026-01-02T00:00:00Z"]))
+
+
+def test_a_subclass_is_written_for_its_base_also_beside_a_json_value():
+    base = create_model("Base", count=(int, 1), data=(JsonValue, None))
+    aliased = create_model("Aliased", __base__=base, count=(int, Field(1, alias="Count")))
+
+    assert as_result(base, aliased(Count=5)).count == 5
