@@ -79,10 +79,12 @@ def http_status(error: DbgrainsError) -> int:
         raised = error.raised
         outcome = Outcome.MAY_HAVE_RUN if error.outcome is Outcome.MAY_HAVE_RUN or raised is None else raised.outcome
         status = HTTPStatus.INTERNAL_SERVER_ERROR if raised is None else _status_of(raised, outcome)
-        if status is HTTPStatus.SERVICE_UNAVAILABLE and error.outcome is Outcome.RAN and not error.retryable:
-            return HTTPStatus.INTERNAL_SERVER_ERROR  # the method has done a part of its work, and proxies repeat a 503
-        return status if status in _PASSING else HTTPStatus.INTERNAL_SERVER_ERROR
-    return _status_of(type(error), error.outcome)
+        status = status if status in _PASSING else HTTPStatus.INTERNAL_SERVER_ERROR
+    else:
+        status = _status_of(type(error), error.outcome)
+    if status is HTTPStatus.SERVICE_UNAVAILABLE and error.outcome is Outcome.RAN and not error.retryable:
+        return HTTPStatus.INTERNAL_SERVER_ERROR  # the grain has done a part of its work, and proxies repeat a 503
+    return status
 
 
 def http_headers(error: DbgrainsError) -> dict[str, str]:

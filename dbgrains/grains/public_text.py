@@ -41,7 +41,7 @@ def public_text(error: DbgrainsError) -> str:
     if isinstance(error, MessageTooLargeError) and error.outcome is not Outcome.RAN:
         return "the arguments are too large"
     for cls, text in _TEXTS:
-        if isinstance(error, cls):
+        if isinstance(error, cls) and error.outcome is not Outcome.RAN:
             return text
     if error.retryable:
         return "something that this call needs does not answer at the moment"

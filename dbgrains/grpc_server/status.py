@@ -70,7 +70,7 @@ def code_of(error: DbgrainsError) -> grpc.StatusCode:
     if isinstance(error, ActorFailedError):
         return grpc.StatusCode.ABORTED if error.retryable else grpc.StatusCode.UNKNOWN
     for cls, code in _CODES:
-        if isinstance(error, cls):
+        if isinstance(error, cls) and not (code is grpc.StatusCode.UNAVAILABLE and error.outcome is Outcome.RAN):
             return code
     if isinstance(error, MessageError) and error.outcome is Outcome.NOT_STARTED:
         return grpc.StatusCode.INVALID_ARGUMENT

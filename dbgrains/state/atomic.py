@@ -24,7 +24,7 @@ from dbgrains.errors import StateFencedError
 from dbgrains.grains.atomic_step import ATOMIC_STEP, AtomicStep
 from dbgrains.grains.context import GrainBase
 from dbgrains.grains.state_store import ReminderWrite, StateTransaction
-from dbgrains.grains.turns import CURRENT_TURN, MessageTurn, Turn
+from dbgrains.grains.turns import CURRENT_TURN, MessageTurn, Turn, saving
 from dbgrains.pubsub.messages import TopicMessage
 from dbgrains.reminders.calls import was_called_later
 from dbgrains.state.changes import Changes
@@ -192,7 +192,8 @@ class AtomicBlock:
             if self._outer is not None:
                 await self._end_part(commits=error is None)
             elif self._transaction is not None:
-                await self._session.finish(self._transaction, None if error is not None else self._changes)
+                with saving(self._session.context):
+                    await self._session.finish(self._transaction, None if error is not None else self._changes)
             elif error is None and self._changes.size:
                 await self._session.write(self._changes)
         except BaseException as failed:

@@ -48,7 +48,7 @@ from dbgrains.grains.state_store import (
     TransactionalStore,
     Write,
 )
-from dbgrains.grains.turns import CURRENT_TURN, Turn, note_saved
+from dbgrains.grains.turns import CURRENT_TURN, Turn, note_saved, saving
 from dbgrains.logger import get_logger
 from dbgrains.sansio.identity import encoded
 from dbgrains.state.call_notes import CallNotes
@@ -189,12 +189,13 @@ class StateSession:
                 await (self._settle_before(None) if has_begun else self._settle())
 
     async def write(self, changes: Changes) -> None:
-        async with self._lock:
-            with around_step(self.context, "save state"):
-                await self._write(changes)
-            changes.saved()
-            note_saved(self.context)
-            await self._note_first_save()
+        with saving(self.context):
+            async with self._lock:
+                with around_step(self.context, "save state"):
+                    await self._write(changes)
+                changes.saved()
+                note_saved(self.context)
+                await self._note_first_save()
 
     async def check_stored(self, name: str) -> None:
         """Raise StateConflictError, and begin again with what is stored, when that has no value of this name."""

@@ -53,6 +53,13 @@ class Account(Grain):
     async def fail_like_a_library(self) -> None:
         raise type("OverloadedError", (Exception,), {})
 
+    async def fail_while_saving(self) -> None:
+        await asyncio.gather(self.add(), self.fail())
+
+    async def fail_while_paying(self) -> None:
+        self.context.reenter_after(self.context.grain(Account, "a").add(), lambda _: None)
+        await self.fail()
+
     async def call_and_fail(self, method: str) -> None:
         await getattr(self.context.grain(Account, "a"), method)()
         await self.fail()
@@ -134,6 +141,8 @@ def as_client(seed, program, *, members="a", desk=Desk):
         lambda shop: shop.grain(Account, "front", idempotency_key="k").call_and_fail("add_and_fail"),
         lambda shop: shop.grain(Account, "front", idempotency_key="k").call_and_fail("add"),
         lambda shop: shop.grain(Account, "front", idempotency_key="k").call_and_fail("add_soon"),
+        lambda shop: shop.grain(Account, "a", idempotency_key="k").fail_while_saving(),
+        lambda shop: shop.grain(Account, "front", idempotency_key="k").fail_while_paying(),
         lambda shop: shop.request("p", "payer", "pay", idempotency_key="k"),
         lambda shop: shop.request("p", "payer", "pay later", idempotency_key="k"),
         lambda shop: shop.request("a", "account", "forward", idempotency_key="k"),
@@ -141,11 +150,12 @@ def as_client(seed, program, *, members="a", desk=Desk):
     ],
 )
 def test_a_call_that_has_done_a_part_of_its_work_is_not_run_again_with_its_key(seed, call):
-    async def program(shop, _):
+    async def program(shop, simulation):
         for _attempt in range(2):
             with pytest.raises(ActorFailedError) as raised:
                 await call(shop)
             assert (raised.value.retryable, http_status(raised.value)) == (False, 500)
+            await simulation.sleep(1)
 
         assert await shop.grain(Account, "a").balance() == 10
 
