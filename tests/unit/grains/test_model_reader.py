@@ -160,7 +160,8 @@ def test_a_field_that_sending_would_use_up_is_refused():
 
 
 def test_a_subclass_is_written_for_its_base_also_beside_a_json_value():
-    base = create_model("Base", count=(int, 1), data=(JsonValue, None))
+    base = create_model("Base", count=(int, 1))
+    outer = create_model("Outer", item=(base, ...), data=(JsonValue, None))
     aliased = create_model("Aliased", __base__=base, count=(int, Field(1, alias="Count")))
 
-    assert as_result(base, aliased(Count=5)).count == 5
+    assert as_result(outer, outer(item=aliased(Count=5))).item.count == 5
