@@ -192,7 +192,8 @@ def serialized_fields(cls: Any) -> frozenset[str]:
 def models_in(annotation: Any) -> set[Any]:
     """The classes of models that `annotation` names, at any depth; none if a name in it was not looked up."""
     found = list(types_in(annotation, in_models=True))
-    if any(isinstance(one, str | typing.ForwardRef) for one in found):
+    is_complete = all(getattr(one, "__pydantic_complete__", True) for one in found)  # an alias may name itself
+    if not is_complete and any(isinstance(one, str | typing.ForwardRef) for one in found):
         return set()
     return {one for one in found if isinstance(one, type) and is_model(one) and one.__base__ is not object}
 

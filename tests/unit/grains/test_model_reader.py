@@ -20,6 +20,7 @@ from pydantic import (
     create_model,
     field_validator,
 )
+from typing_extensions import TypeAliasType
 
 from dbgrains.grains.annotation_codec import AnnotationCodec
 from dbgrains.grains.exact_values import as_shown
@@ -159,9 +160,13 @@ def test_a_field_that_sending_would_use_up_is_refused():
         as_result(times, times(all=["2026-01-02T00:00:00Z"]))
 
 
-def test_a_subclass_is_written_for_its_base_also_beside_a_json_value():
+OwnJson = TypeAliasType("OwnJson", "list[OwnJson] | None")
+
+
+@pytest.mark.parametrize("any_json", [JsonValue, OwnJson])
+def test_a_subclass_is_written_for_its_base_also_beside_a_json_value(any_json):
     base = create_model("Base", count=(int, 1))
-    outer = create_model("Outer", item=(base, ...), data=(JsonValue, None))
+    outer = create_model("Outer", item=(base, ...), data=(any_json, None))
     aliased = create_model("Aliased", __base__=base, count=(int, Field(1, alias="Count")))
 
     assert as_result(outer, outer(item=aliased(Count=5))).item.count == 5
