@@ -310,6 +310,10 @@ class ActorFailedError(RequestError):
             self.retry_after_s = wait_s
         return self
 
+    def forbid_retry(self) -> None:
+        """Say that a part of the work was done, which another attempt would do again."""
+        self.retryable, self.retry_after_s = False, 0.0
+
     def leave_open(self) -> None:
         """Say that the work may have been done, so that no caller does it twice without a decision."""
         self.outcome = Outcome.MAY_HAVE_RUN

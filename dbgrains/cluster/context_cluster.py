@@ -10,7 +10,6 @@ package only knows the protocol `interfaces.PubSub`.
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Coroutine, Mapping, Sequence
-from contextlib import nullcontext
 from typing import TYPE_CHECKING, Any, overload
 
 from dbgrains.actor.gate import GatedHeaders
@@ -20,10 +19,11 @@ from dbgrains.cluster.interfaces import PubSub
 from dbgrains.cluster.request import Requests
 from dbgrains.cluster.store_and_forward import OnewayCall, mark_of
 from dbgrains.grains.client import GrainCalls
+from dbgrains.grains.effects import Operation
 from dbgrains.grains.method import CallMessage
 from dbgrains.grains.one_way import TOLD_BY_HEADER
 from dbgrains.grains.streams import StreamOpened
-from dbgrains.grains.turns import SentApart, begin_call
+from dbgrains.grains.turns import begin_call, running_turn
 from dbgrains.sansio.identity import ClusterIdentity
 
 if TYPE_CHECKING:
@@ -198,7 +198,7 @@ class GrainRequests(Requests, TopicRequests, GrainCalls):
         turn = cell.current_turn()
         is_repeatable = isinstance(message, CallMessage) and message.method.repeatable
         if turn is None:
-            with nullcontext() if is_repeatable else SentApart(cell):
+            with Operation(running_turn(cell), is_repeatable=is_repeatable):
                 return await self._cluster.send_request(
                     identity, kind, message, timeout, GatedHeaders.of(cell, headers)
                 )
@@ -218,7 +218,7 @@ class GrainRequests(Requests, TopicRequests, GrainCalls):
         None: the receiver is away or full, and the request goes on by itself (see `store_and_forward`).
         """
         own = self._headers_apart(headers)
-        with SentApart(self._cell):
+        with Operation(running_turn(self._cell)):
             here = self._activator.find(kind, identity)
             if here is not None and not here.is_full:
                 return await self._cluster.send_request(identity, kind, message, timeout, own)

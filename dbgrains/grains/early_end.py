@@ -14,7 +14,8 @@ from collections.abc import Awaitable, Callable, Mapping
 from typing import TYPE_CHECKING, Any, Final
 
 from dbgrains.errors import CallAbandonedError, GrainError
-from dbgrains.grains.turns import CURRENT_TURN, Turn, has_effects
+from dbgrains.grains.effects import has_effects
+from dbgrains.grains.turns import CURRENT_TURN, Turn
 
 if TYPE_CHECKING:
     from dbgrains.grains.actor import MethodHandler

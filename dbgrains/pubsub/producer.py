@@ -42,6 +42,8 @@ from dbgrains.errors import (
     TopicOverloadedError,
     WrongLoopError,
 )
+from dbgrains.grains.effects import Operation, note_effect
+from dbgrains.grains.turns import running_turn
 from dbgrains.logger import get_logger
 from dbgrains.pubsub.messages import size_of_headers
 from dbgrains.pubsub.publisher import MESSAGE_OVERHEAD_BYTES, object_of
@@ -363,6 +365,8 @@ class BatchingProducer:
     def _put(self, produced: Produced) -> None:
         """Queue a message, and start a sender unless one runs."""
         self._queue.put(produced)
+        if (context := self._publisher.grain_context) is not None:
+            note_effect(running_turn(context))
         if self._sender is None or self._sender.done():
             name, context = f"dbgrains producer {self.topic}", self._context.copy()
             self._sender = self._loop.create_task(self._send(), name=name, context=context)
@@ -394,7 +398,8 @@ class BatchingProducer:
         if produced.done():
             return produced
         if is_full:
-            await self._queue.put_in_line(produced)
+            with Operation(running_turn(self._publisher.grain_context)):
+                await self._queue.put_in_line(produced)
         else:
             self._put(produced)
         return produced

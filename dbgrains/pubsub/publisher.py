@@ -93,6 +93,8 @@ class Publisher:
         self.serializers = serializers
         self._runtime = runtime
         self._requests = requests
+        self.grain_context: Any = getattr(requests, "context", None)
+        """The activation in whose name it publishes; None outside of grains."""
         self._config = config
         self._bytes_max = sys.maxsize if serializers is None else int(serializers.message_bytes_max * BATCH_SHARE)
         """Bytes that one publish may have."""

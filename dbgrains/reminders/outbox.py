@@ -21,9 +21,10 @@ from dbgrains.grains.atomic_step import step_of
 from dbgrains.grains.client import GrainReference, own_reference, recorded_call
 from dbgrains.grains.codec import TypedArguments
 from dbgrains.grains.context import GrainBase
+from dbgrains.grains.effects import Operation
 from dbgrains.grains.method import CallMessage
 from dbgrains.grains.state_store import ReminderWrite
-from dbgrains.grains.turns import SentApart
+from dbgrains.grains.turns import running_turn
 from dbgrains.reminders.calls import CallId, calling_outbox, names_of_parameters
 from dbgrains.reminders.rules import Plan, Progress, StoredCall
 from dbgrains.reminders.times import checked_delay, checked_moment
@@ -139,7 +140,7 @@ class GrainOutbox(Outbox):
         grain = key_form(context.kind, context.identity)
         step = step_of(context)
         if step is None:
-            with SentApart(context):
+            with Operation(running_turn(context)):
                 await reminders.store_call(call, due_us, delay_us, holder=grain)
             return
         if not step.keeps(reminders.store):

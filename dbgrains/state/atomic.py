@@ -23,8 +23,9 @@ from dbgrains.config import described
 from dbgrains.errors import StateFencedError
 from dbgrains.grains.atomic_step import ATOMIC_STEP, AtomicStep
 from dbgrains.grains.context import GrainBase
+from dbgrains.grains.effects import Operation
 from dbgrains.grains.state_store import ReminderWrite, StateTransaction
-from dbgrains.grains.turns import CURRENT_TURN, MessageTurn, Turn, saving
+from dbgrains.grains.turns import CURRENT_TURN, MessageTurn, Turn, running_turn
 from dbgrains.pubsub.messages import TopicMessage
 from dbgrains.reminders.calls import was_called_later
 from dbgrains.state.changes import Changes
@@ -192,7 +193,7 @@ class AtomicBlock:
             if self._outer is not None:
                 await self._end_part(commits=error is None)
             elif self._transaction is not None:
-                with saving(self._session.context):
+                with Operation(running_turn(self._session.context), is_repeatable=error is not None):
                     await self._session.finish(self._transaction, None if error is not None else self._changes)
             elif error is None and self._changes.size:
                 await self._session.write(self._changes)

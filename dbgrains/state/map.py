@@ -20,7 +20,9 @@ from typing import Any, Final, Generic, TypeVar, Unpack, overload
 
 from dbgrains.errors import ConfigError
 from dbgrains.grains.context import StateSeen
+from dbgrains.grains.effects import Operation
 from dbgrains.grains.state_store import KeyRange, MapWrite, StoredValues, is_last_page
+from dbgrains.grains.turns import running_turn
 from dbgrains.state.changes import Changes
 from dbgrains.state.codec import StateOptions, TypeHistory, Upgrade, VersionedCodec
 from dbgrains.state.declaration import Declaration
@@ -78,7 +80,8 @@ class SavedMap(Generic[K, V]):
         step = self._session.step
         rest = list(wanted)
         while rest:
-            payloads = await self._session.store.read(self._session.context, self._name, rest[:_PAGE])
+            with self._reading():
+                payloads = await self._session.store.read(self._session.context, self._name, rest[:_PAGE])
             for data, stored in zip(rest, payloads, strict=False):
                 payload = stored if step is None else step.pending(self._name, data, stored)
                 if payload is not None:
@@ -127,9 +130,10 @@ class SavedMap(Generic[K, V]):
         """
         key_range = self._range(first, until)
         while True:
-            page = await self._session.store.scan(
-                self._session.context, self._name, key_range, _PAGE, backwards=backwards
-            )
+            with self._reading():
+                page = await self._session.store.scan(
+                    self._session.context, self._name, key_range, _PAGE, backwards=backwards
+                )
             for data, payload in page:
                 yield self._keys.decode(data), self._decode(data, payload)
             if is_last_page(page, _PAGE):
@@ -139,7 +143,11 @@ class SavedMap(Generic[K, V]):
 
     async def count(self, first: K | None = None, until: K | None = None) -> int:
         """The number of entries, or of those from key `first` to before key `until`."""
-        return await self._session.store.count(self._session.context, self._name, self._range(first, until))
+        with self._reading():
+            return await self._session.store.count(self._session.context, self._name, self._range(first, until))
+
+    def _reading(self) -> Operation:
+        return Operation(running_turn(self._session.context), is_repeatable=True)
 
     def _decode(self, key: bytes, payload: bytes) -> V:
         value: V = self._values.decode(payload)

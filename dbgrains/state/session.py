@@ -35,6 +35,7 @@ from dbgrains.errors import (
     StorageUnavailableError,
 )
 from dbgrains.grains.atomic_step import step_of
+from dbgrains.grains.effects import Operation, note_effect
 from dbgrains.grains.interleaving import TurnMode
 from dbgrains.grains.state_index import IndexWrite
 from dbgrains.grains.state_store import (
@@ -48,7 +49,7 @@ from dbgrains.grains.state_store import (
     TransactionalStore,
     Write,
 )
-from dbgrains.grains.turns import CURRENT_TURN, Turn, note_saved, saving
+from dbgrains.grains.turns import method_turn, running_turn
 from dbgrains.logger import get_logger
 from dbgrains.sansio.identity import encoded
 from dbgrains.state.call_notes import CallNotes
@@ -189,12 +190,11 @@ class StateSession:
                 await (self._settle_before(None) if has_begun else self._settle())
 
     async def write(self, changes: Changes) -> None:
-        with saving(self.context):
+        with Operation(running_turn(self.context)):
             async with self._lock:
                 with around_step(self.context, "save state"):
                     await self._write(changes)
                 changes.saved()
-                note_saved(self.context)
                 await self._note_first_save()
 
     async def check_stored(self, name: str) -> None:
@@ -251,7 +251,6 @@ class StateSession:
                 raise
             self._written(reply)
             changes.saved()
-            note_saved(self.context)
             await self._note_first_save()
         finally:
             self._lock.release()
@@ -271,15 +270,14 @@ class StateSession:
         changed. It must find all of that again when it tries the next time. Not so with `comes_again`: the changes are
         those of a message, which makes them again when it is redelivered.
         """
-        turn = CURRENT_TURN.get()
-        method = turn if isinstance(turn, Turn) and turn.cell is self.context and not turn.is_over else None
+        method = method_turn(self.context)
         if method is None and not comes_again and isinstance(error, StorageUnavailableError | asyncio.CancelledError):
             return
         others_run = method is not None and (method.mode is TurnMode.FREE or bool(method.owner.interleaved))
         for save in saves:
             save.failed()
             if others_run and save.is_in_place:  # the others may save this change with theirs
-                note_saved(self.context)
+                note_effect(method)
                 if isinstance(error, StorageUnavailableError):
                     error.may_have_written = True
         with suppress(StoppedError):
@@ -320,7 +318,7 @@ class StateSession:
             error.may_have_written = error.was_sent
             if not error.was_sent:
                 return
-        note_saved(self.context)  # perhaps: so no later error of this turn invites to repeat its call
+        note_effect(running_turn(self.context))  # it may have been written
 
     def _check_may_write(self) -> None:
         if self._ended is not None:

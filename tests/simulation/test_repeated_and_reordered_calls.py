@@ -13,6 +13,7 @@ from dbgrains import (
     GrainError,
     Props,
     State,
+    Topics,
     cancellable,
     oneway,
     readonly,
@@ -56,6 +57,24 @@ class Account(Grain):
     async def fail_while_saving(self) -> None:
         await asyncio.gather(self.add(), self.fail())
 
+    async def fail_before_a_task_saves(self) -> None:
+        async def add_later():
+            await asyncio.sleep(0.5)
+            await self.add()
+
+        await asyncio.gather(add_later(), self.context.grain(Account, "other").fail())
+
+    async def send_and_fail(self, how: str) -> None:
+        if how == "produce":
+            self.context.cluster.batching_producer("payments").produce("add")
+        elif waiting := getattr(self.context, how)(await self.context.cluster.get("a", "account"), "add"):
+            await waiting
+        await self.fail()
+
+    @readonly
+    async def read_all(self) -> None:
+        await asyncio.gather(*(self.context.grain(Account, name).fail() for name in "xy"))
+
     async def fail_while_paying(self) -> None:
         self.context.reenter_after(self.context.grain(Account, "a").add(), lambda _: None)
         await self.fail()
@@ -65,7 +84,11 @@ class Account(Grain):
         await self.fail()
 
     async def on_receive(self, message):
+        if message == "gather":
+            return await self.fail_before_a_task_saves()
         await asyncio.gather(self.add())
+        if message == "add":
+            return None
         if message == "forward":
             return self.context.forward(await self.context.cluster.get("p", "payer"))
         if message == "fail":
@@ -131,7 +154,7 @@ def as_client(seed, program, *, members="a", desk=Desk):
         client = await simulation.add_client("client")
         await client.process.run(program(client.cluster, simulation))
 
-    Simulation(Stage(kinds=lambda _: [Account, PAYER, desk]), seed=seed).run(story)
+    Simulation(Stage(kinds=lambda _: [Account, PAYER, desk], extensions=lambda _: [Topics()]), seed=seed).run(story)
 
 
 @pytest.mark.parametrize(
@@ -143,6 +166,11 @@ def as_client(seed, program, *, members="a", desk=Desk):
         lambda shop: shop.grain(Account, "front", idempotency_key="k").call_and_fail("add_soon"),
         lambda shop: shop.grain(Account, "a", idempotency_key="k").fail_while_saving(),
         lambda shop: shop.grain(Account, "front", idempotency_key="k").fail_while_paying(),
+        lambda shop: shop.grain(Account, "a", idempotency_key="k").fail_before_a_task_saves(),
+        lambda shop: shop.grain(Account, "front", idempotency_key="k").send_and_fail("send"),
+        lambda shop: shop.grain(Account, "front", idempotency_key="k").send_and_fail("send_wait"),
+        lambda shop: shop.grain(Account, "front", idempotency_key="k").send_and_fail("produce"),
+        lambda shop: shop.request("a", "account", "gather", idempotency_key="k"),
         lambda shop: shop.request("p", "payer", "pay", idempotency_key="k"),
         lambda shop: shop.request("p", "payer", "pay later", idempotency_key="k"),
         lambda shop: shop.request("a", "account", "forward", idempotency_key="k"),
@@ -151,6 +179,7 @@ def as_client(seed, program, *, members="a", desk=Desk):
 )
 def test_a_call_that_has_done_a_part_of_its_work_is_not_run_again_with_its_key(seed, call):
     async def program(shop, simulation):
+        await shop.subscribe("payments", shop.grain(Account, "a"))
         for _attempt in range(2):
             with pytest.raises(ActorFailedError) as raised:
                 await call(shop)
@@ -162,7 +191,7 @@ def test_a_call_that_has_done_a_part_of_its_work_is_not_run_again_with_its_key(s
     as_client(seed, program)
 
 
-@pytest.mark.parametrize("method", ["balance", "fail"])
+@pytest.mark.parametrize("method", ["balance", "fail", "read_all"])
 def test_a_call_whose_own_calls_have_changed_nothing_may_be_repeated(seed, method):
     async def program(shop, _):
         with pytest.raises(GrainError) as raised:

@@ -49,6 +49,7 @@ class Publishing:
 
     delivery_timeout_s = 5.0
     propagation = None
+    grain_context = None
 
     def __init__(self) -> None:
         self.attempts: list[list[Any]] = []

@@ -1,0 +1,64 @@
+"""Effects of a turn: what a second run of its call would do again, such as saves, messages and calls of other grains.
+
+The error of a turn is `retryable` only if the turn has no effects. docs/errors.md lists them for users.
+
+An effect counts from its beginning, because the turn may fail meanwhile in another task. It is taken back if it fails
+without a change. A failure in a task other than the turn's own counts too: the other tasks of an `asyncio.gather` go on
+after an error, and may have effects when the caller has been answered.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Protocol
+
+from dbgrains.actor.process import has_changed_nothing
+
+
+class CountsEffects(Protocol):
+    effects: int
+    failed_in: object
+    """The task in which the last operation of the turn has failed; None before."""
+
+
+def has_effects(turn: CountsEffects | None) -> bool:
+    """Ask in the turn's own task."""
+    return turn is not None and (turn.effects > 0 or _has_failed_elsewhere(turn))
+
+
+def note_effect(turn: CountsEffects | None) -> None:
+    if turn is not None:
+        turn.effects += 1
+
+
+def note_failure(turn: CountsEffects | None, error: BaseException, *, was_counted: bool) -> None:
+    """Note that an operation of the turn has failed. `was_counted`: it began as an effect, and was no read."""
+    if turn is None or isinstance(error, asyncio.CancelledError):
+        return
+    if was_counted and has_changed_nothing(error):
+        turn.effects -= 1
+    if _has_failed_elsewhere(turn):  # one of the two tasks is not the turn's own
+        turn.effects += 1
+    turn.failed_in = asyncio.current_task()
+
+
+def _has_failed_elsewhere(turn: CountsEffects) -> bool:
+    return turn.failed_in is not None and turn.failed_in is not asyncio.current_task()
+
+
+class Operation:
+    """Counts the body of a `with` as an effect of `turn`, unless it `is_repeatable`, and notes its failure."""
+
+    __slots__ = ("_is_repeatable", "_turn")
+
+    def __init__(self, turn: CountsEffects | None, *, is_repeatable: bool = False) -> None:
+        self._turn = turn
+        self._is_repeatable = is_repeatable
+
+    def __enter__(self) -> None:
+        if not self._is_repeatable:
+            note_effect(self._turn)
+
+    def __exit__(self, _: object, error: BaseException | None, __: object) -> None:
+        if error is not None:
+            note_failure(self._turn, error, was_counted=not self._is_repeatable)
