@@ -28,7 +28,7 @@ class AtomicStep(Protocol):
         """The transaction that the block has begun for the application's own data; None before."""
 
     def belongs_to(self, context: Any) -> bool:
-        """True if the block is open, and writes the states of the activation with this context."""
+        """True if the block takes the writes of the activation with this context. One that has raised refuses them."""
 
     def keeps(self, reminders: Any) -> bool:
         """True if the reminders in this ReminderStore can be written with the states."""

@@ -20,7 +20,7 @@ from types import TracebackType
 from typing import Any, Final, Self, TypeVar, overload
 
 from dbgrains.config import described
-from dbgrains.errors import StateFencedError
+from dbgrains.errors import StateError, StateFencedError
 from dbgrains.grains.atomic_step import ATOMIC_STEP, AtomicStep
 from dbgrains.grains.context import GrainBase
 from dbgrains.grains.effects import Operation
@@ -54,7 +54,7 @@ class AtomicBlock:
             )
         self._session = session
         self._changes = Changes()
-        self._is_open = False
+        self._is_open = self._has_raised = False
         self._before: Token[AtomicStep | None] | None = None
         self._turn: Turn | MessageTurn | None = None
         self._outer: AtomicBlock | None = None
@@ -68,6 +68,7 @@ class AtomicBlock:
         """The calls of `on_receive` that take effect with this block."""
 
     def add(self, changes: Changes) -> None:
+        self._check_not_failed()
         step = next(self._open_steps())
         if any(one._changes.forgets for one in step._open_steps()):
             raise StateFencedError(
@@ -89,12 +90,27 @@ class AtomicBlock:
         return stored
 
     def _open_steps(self) -> Iterator[AtomicBlock]:
-        """This block and those around it, without those that have ended: a task may outlast its block."""
+        """A task may outlast its block, so some may have ended."""
+        return (step for step in self._steps() if step._is_open)
+
+    def _steps(self) -> Iterator[AtomicBlock]:
+        """This block and those around it."""
         step: AtomicBlock | None = self
         while step is not None:
-            if step._is_open:
-                yield step
+            yield step
             step = step._outer
+
+    def _check_not_failed(self) -> None:
+        """Refuse a task of a block that has raised, such as one of a `gather`: it would save a half of the step."""
+        if any(step._has_raised for step in self._steps()):
+            context = self._session.context
+            context.system.summary.warning(  # usually nobody awaits the task any more
+                "save of a failed atomic step refused", {"identity": context.identity}, kind=context.kind
+            )
+            raise StateError(
+                f"states of {self._session.what}: this task was started in an atomic step that has failed; nothing "
+                "written. Start a task that is to outlast the step before or after it"
+            )
 
     async def note_message(self, message: TopicMessage, arguments: object) -> bool:
         """Note that this block handles a message of a topic, unless an outer one does. False: it was handled before."""
@@ -125,8 +141,8 @@ class AtomicBlock:
         return next((step._transaction for step in self._open_steps() if step._transaction is not None), None)
 
     def belongs_to(self, context: Any) -> bool:
-        """True if the block is open, and writes the states of the activation with this context."""
-        return self._session.context is context and any(self._open_steps())
+        """True if the block takes the writes of the activation with this context, or refuses them."""
+        return self._session.context is context and any(one._is_open or one._has_raised for one in self._steps())
 
     def keeps(self, reminders: Any) -> bool:
         """True if the reminders in this ReminderStore can be written with the states."""
@@ -170,11 +186,13 @@ class AtomicBlock:
             raise RuntimeError(
                 f"states of {self._session.what}: this atomic step is open already; write atomic(self) for each block"
             )
-        self._outer = self._session.step
+        if (outer := self._session.step) is not None:
+            outer._check_not_failed()
+        self._outer = outer
         self._changes = Changes()
         self._message_calls = []
         self._transaction = None
-        self._is_open = True
+        self._is_open, self._has_raised = True, False
         self._before = ATOMIC_STEP.set(self)
         self._turn = CURRENT_TURN.get()
         if isinstance(self._turn, Turn):
@@ -184,7 +202,7 @@ class AtomicBlock:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        self._is_open = False
+        self._is_open, self._has_raised = False, isinstance(error, Exception)
         assert self._before is not None
         ATOMIC_STEP.reset(self._before)
         if self._outer is None and len(self._changes.handled) > 1:

@@ -3,7 +3,8 @@
     no answer    The write may have taken effect, or may do so later. So before the next save an empty write raises the
                  version, and the unanswered one can't take effect any more. If it has, the states show it from then on,
                  as after any save. A save that repeats the unanswered write needs no empty write: the store knows it by
-                 its id. One that would undo a half of it is refused.
+                 its id. One that would undo a half of it is refused, and so are all saves of a later turn that has read
+                 the values from before it.
     conflict     The record has another version than this activation knows, because the database lost data or another
                  program wrote it. The call fails, and the grain starts again with what is stored. Calls that wait go on
                  with the new object.
@@ -23,6 +24,7 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Final, cast
 from urllib.parse import unquote
 
+from dbgrains.actor.messages import Stopping
 from dbgrains.actor.propagation import around_step
 from dbgrains.errors import (
     ConfigError,
@@ -49,7 +51,7 @@ from dbgrains.grains.state_store import (
     TransactionalStore,
     Write,
 )
-from dbgrains.grains.turns import method_turn, running_turn
+from dbgrains.grains.turns import MessageTurn, Turn, mailbox_turn, method_turn, running_turn
 from dbgrains.logger import get_logger
 from dbgrains.sansio.identity import encoded
 from dbgrains.state.call_notes import CallNotes
@@ -79,6 +81,11 @@ class UnansweredWrite:
     write: Write
     changes: Changes
 
+    @property
+    def is_hidden(self) -> bool:
+        """True if its values have gone back to what was stored before it, so that later turns have read those."""
+        return any(save.is_replaced for save in self.changes.saves)
+
 
 class StateSession:
     """The states of one activation."""
@@ -96,6 +103,10 @@ class StateSession:
         """The last write, if its outcome is unknown."""
         self._barrier: Write | None = None
         """The empty write that settles `_unanswered`, once it was sent."""
+        self._corrections = 0
+        """Number of times that the values were corrected, because a hidden write had taken effect."""
+        self._outdated_turns: tuple[Turn | MessageTurn, ...] = ()
+        """Turns that began before such a correction."""
         self._ended: StateError | None = None
         """The reason why nothing can be saved any more."""
         self._is_asking = False
@@ -151,7 +162,11 @@ class StateSession:
         async with self._lock:
             with suppress(StateError):
                 await self._settle()
-            return await self.open()
+            stored = await self.open()
+            self._outdated_turns = tuple(
+                turn for turn in self._outdated_turns if turn is not running_turn(self.context)
+            )
+            return stored
 
     async def save(self, changes: Changes) -> None:
         """Save changes: at once, or with the atomic step that the running code is in."""
@@ -176,8 +191,11 @@ class StateSession:
     async def settle_reminder(self, name: str) -> None:
         """Settle a write that may change this reminder, so that it undoes nothing that follows by another way."""
         if name in self.unanswered_reminders:
+            corrections = self._corrections
             async with self._lock:
                 await self._settle()
+            if corrections != self._corrections:
+                self._note_outdated_turns()
 
     async def settle_note(self, name: str, *, has_begun: bool = False) -> None:
         """Settle a write that may change this note, before the note is read.
@@ -190,8 +208,11 @@ class StateSession:
                 await (self._settle_before(None) if has_begun else self._settle())
 
     async def write(self, changes: Changes) -> None:
+        corrections = self._corrections
         with Operation(running_turn(self.context)):
             async with self._lock:
+                if corrections != self._corrections:
+                    raise self._refuse_outdated()
                 with around_step(self.context, "save state"):
                     await self._write(changes)
                 changes.saved()
@@ -210,8 +231,11 @@ class StateSession:
             raise ConfigError(
                 f"states of {self.what}: {self.store!r} has no connection for other data; expected PostgresStateStore"
             )
+        corrections = self._corrections
         await self._lock.acquire()
         try:
+            if corrections != self._corrections:
+                raise self._refuse_outdated()
             self._check_may_write()
             await self._settle_before(None)
             transaction = await self.store.begin(self.context)
@@ -326,31 +350,57 @@ class StateSession:
         gate = self.context.gate
         if gate is not None and not gate.is_open:
             raise StateFencedError(f"states of {self.what}: this activation's lease is not running; nothing written")
+        if any(not turn.is_over and turn is running_turn(self.context) for turn in self._outdated_turns):
+            raise StateConflictError(
+                f"states of {self.what}: this turn has read them before an earlier write, which had no answer, was "
+                "found to have taken effect. Nothing written; the next turn sees what is stored, and can save"
+            )
 
     async def _settle_before(self, changes: Changes | None, *, repeats: bool = False) -> bool:
-        """Settle the last write. Refuse `changes` if it has taken effect, and they would undo a half of it.
+        """Settle the last write, and return whether it has taken effect. Refuse `changes` if they might undo it.
 
-        None stands for those of a transaction: what they will be is unknown, and worked out from what was before.
-        `repeats`: they are those of the last write. All others are refused too if the states had gone back before that
-        write: the running turn may have read them.
+        `changes` is None for a step whose changes are not known yet. `repeats`: they equal those of the last write.
         """
         lost = self._unanswered
-        is_stale = lost is not None and any(one.is_replaced for one in lost.changes.saves)
-        has_arrived = await self._settle()
-        if (
-            has_arrived
-            and lost is not None
-            and not repeats
-            and (changes is None or is_stale or leaves_a_half(lost.write, changes.write(self.index)))
-        ):
-            raise StorageUnavailableError(
-                f"states of {self.what}: an earlier write, which had no answer, has taken effect, and this one might "
-                "undo a part of it. Nothing of this one was written. The states show what is stored now: begin this "
-                "step again with them"
-            )
-        return has_arrived
+        if lost is None:
+            return False
+        was_hidden = lost.is_hidden
+        if not await self._settle(is_repeat=repeats):
+            return False
+        if repeats:
+            return True
+        if was_hidden and not (changes is not None and self._is_last_chance(changes, lost)):
+            raise self._refuse_outdated()
+        if changes is None or leaves_a_half(lost.write, changes.write(self.index)):
+            raise self._would_undo("begin this step again with them")
+        return True
 
-    async def _settle(self) -> bool:
+    def _is_last_chance(self, changes: Changes, lost: UnansweredWrite) -> bool:
+        """True if the grain is stopping, so that no turn can repeat `changes`, and `lost` has other values."""
+        shared = changes.values.keys() & lost.write.values.keys()
+        return isinstance(self.context.message, Stopping) and all(name.startswith("@") for name in shared)
+
+    def _would_undo(self, advice: str) -> StorageUnavailableError:
+        return StorageUnavailableError(
+            f"states of {self.what}: an earlier write, which had no answer, has taken effect, and this one might "
+            f"undo a part of it. Nothing of this one was written. The states show what is stored now: {advice}"
+        )
+
+    def _refuse_outdated(self) -> StorageUnavailableError:
+        self._note_outdated_turns()
+        return self._would_undo("repeat the call")
+
+    def _note_outdated_turns(self) -> None:
+        """Let the running turn and that of the mailbox save no more: they have read values that were not stored."""
+        self._outdated_turns += tuple(filter(None, (running_turn(self.context), mailbox_turn(self.context))))
+        with suppress(StoppedError):
+            self.context.run_next(self._forget_ended_turns)
+
+    async def _forget_ended_turns(self) -> None:
+        """Otherwise callbacks of `reenter_after`, which go on with the turn of their message, could never save."""
+        self._outdated_turns = tuple(turn for turn in self._outdated_turns if not turn.is_over)
+
+    async def _settle(self, *, is_repeat: bool = False) -> bool:
         """Find out whether the last write has taken effect, and make sure that it doesn't any more if not."""
         lost = self._unanswered
         if lost is None:
@@ -370,6 +420,7 @@ class StateSession:
             raise self._end(reply)
         self._written(reply)
         if has_arrived:
+            self._corrections += lost.is_hidden and not is_repeat
             lost.changes.saved()
         await self._note_first_save()
         return has_arrived

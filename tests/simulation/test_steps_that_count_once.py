@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from dbgrains import Cluster, ClusterConfig, Grain, GrainError, State, StateMap, StorageUnavailableError, Topics, atomic
+from dbgrains.errors import StateConflictError
 from dbgrains.reminders.calls import CallId
 from dbgrains.state.session import session_of
 from dbgrains.testing.simulation.simulation import Simulation, Stage
@@ -216,3 +217,91 @@ def test_a_method_that_began_before_a_lost_write_was_found_does_not_undo_it():
         await grain.add_after_note("b")
 
     assert play(work, TwoSaves) == ("ab", 1)
+
+
+def store_is_back(grain):
+    vars(session_of(grain).store).pop("write", None)
+
+
+async def lose_a_write(grain):
+    await grain.fail_writes(1000, arrives=True)
+    with pytest.raises(GrainError):
+        await grain.add("a")
+
+
+@pytest.mark.parametrize("at_once", [False, True])
+def test_a_turn_with_outdated_values_does_not_undo_a_lost_write_by_saving_again(at_once):
+    errors = []
+
+    class Stubborn(Ledger):
+        async def save_twice(self) -> None:
+            seen = [*self.seen.value, "b"]
+            store_is_back(self)
+            for count in [2] if at_once else [1, 1]:
+                errors.extend(
+                    await asyncio.gather(*(self.seen.save(seen) for _ in range(count)), return_exceptions=True)
+                )
+
+    async def work(cluster):
+        grain = cluster.grain(Stubborn, "x")
+        await lose_a_write(grain)
+        await grain.save_twice()
+        await grain.add("c")
+
+    assert play(work, Stubborn) == ("ac", 2)
+    assert list(map(type, errors)) == [
+        StorageUnavailableError,
+        StorageUnavailableError if at_once else StateConflictError,
+    ]
+
+
+def test_a_grain_that_stops_after_a_lost_write_saves_its_other_states():
+    class Stops(Ledger):
+        last = State(str, default="")
+
+        async def close(self) -> None:
+            self.context.deactivate()
+
+        async def on_stopping(self) -> None:
+            store_is_back(self)
+            await self.last.save("z")
+
+        async def read(self) -> tuple[str, int]:
+            return self.last.value, len(self.seen.value)
+
+    async def work(cluster):
+        await lose_a_write(cluster.grain(Stops, "x"))
+        await cluster.grain(Stops, "x").close()
+
+    assert play(work, Stops) == ("z", 1)
+
+
+@pytest.mark.parametrize("late_s", [0.001, 2])
+@pytest.mark.parametrize("has_own_step", [False, True])
+def test_a_task_that_outlasts_its_failed_step_saves_nothing(late_s, has_own_step, caplog):
+    errors = [ValueError("the message comes again")]
+
+    class Gathers(Ledger):
+        async def _check(self):
+            if errors:
+                raise errors.pop()
+
+        async def _count(self, text):
+            async with atomic(self) if has_own_step else nullcontext():
+                await asyncio.sleep(late_s)
+                await self.counts.put("all", await self.counts.get("all", 0) + 1)
+                await self.seen.save([*self.seen.value, text])
+
+        async def add(self, text: str) -> None:
+            await asyncio.gather(self._count(text), self._check())
+
+    assert publish_in_outage(Gathers, "a", 0, arrives=False) == ("a", 1)
+    assert "save of a failed atomic step refused" in caplog.text
+
+
+def test_a_task_that_outlasts_a_step_which_succeeded_saves_by_itself():
+    class Starts(Ledger):
+        async def add(self, text: str) -> None:
+            self.task = asyncio.create_task(super().add(text))
+
+    assert publish_in_outage(Starts, "a", 0, arrives=False) == ("a", 1)
