@@ -30,7 +30,7 @@ from dbgrains.grains.pydantic_models import (
 )
 from dbgrains.grains.schema_walk import READERS, SchemaReader
 from dbgrains.grains.stand_ins import for_msgspec
-from dbgrains.remote.type_parts import field_types, fields_schema, schemas_in
+from dbgrains.remote.type_parts import completed, field_types, fields_schema, schemas_in
 
 _schema_reader: Final = lru_cache(maxsize=1024)(SchemaReader)
 
@@ -87,7 +87,7 @@ class ModelReader:
                 self._restore_dataclass(value, plain)
 
     def _restore_model(self, model: Any, plain: Mapping[Any, Any], in_dataclasses: bool) -> None:
-        if is_row(model.__class__):
+        if is_row(completed(model.__class__)):
             _restore_row(model, plain)
         if NOT_SET in plain:
             model.__pydantic_fields_set__.difference_update(plain[NOT_SET])

@@ -38,9 +38,11 @@ from dbgrains.grains.schema_walk import SchemaWriter, put
 from dbgrains.grains.stand_ins import is_read_here
 from dbgrains.remote.private_fields import with_dicts_in_order
 from dbgrains.remote.type_parts import (
+    completed,
     fields_of,
     fields_schema,
     holds_ordered_dicts,
+    schemas_in,
     types_in,
 )
 
@@ -192,10 +194,14 @@ def serialized_fields(cls: Any) -> frozenset[str]:
 def models_in(annotation: Any) -> set[Any]:
     """The classes of models that `annotation` names, at any depth; none if a name in it was not looked up."""
     found = list(types_in(annotation, in_models=True))
-    is_complete = all(getattr(one, "__pydantic_complete__", True) for one in found)  # an alias may name itself
-    if not is_complete and any(isinstance(one, str | typing.ForwardRef) for one in found):
-        return set()
-    return {one for one in found if isinstance(one, type) and is_model(one) and one.__base__ is not object}
+    models: set[Any] = {one for one in found if isinstance(one, type) and is_model(one) and one.__base__ is not object}
+    if any(isinstance(one, str | typing.ForwardRef) for one in found):
+        if not all(one.__pydantic_complete__ for one in models):
+            return set()
+        # Only pydantic has looked up the text of an alias or a bound.
+        schemas = schemas_in([one.__pydantic_core_schema__ for one in models], ends=("computed-field",))
+        models |= {one["cls"] for one in schemas if one["type"] == "model" and one["cls"].__base__ is not object}
+    return models
 
 
 def wide_models(annotation: Any) -> frozenset[Any]:
@@ -470,7 +476,7 @@ class _Form:
 
 @lru_cache(maxsize=1024)
 def _form_of(cls: Any, base: Base | None = None, wide: frozenset[Any] = frozenset()) -> _Form:
-    return _Form(cls, base, wide)
+    return _Form(completed(cls), base, wide)
 
 
 @lru_cache(maxsize=1024)

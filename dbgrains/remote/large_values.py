@@ -116,6 +116,8 @@ def _collection(annotation: Any) -> Collection | None:
     if annotation in (list, tuple, dict):
         return Collection(annotation, Any)
     cls, arguments = typing.get_origin(annotation), typing.get_args(annotation)
+    if cls in (list, dict, set, frozenset) and not arguments:  # `typing.Dict`
+        return _collection(cls)
     if cls is dict:
         return Collection(dict, arguments[1], arguments[0])
     if cls in (list, set, frozenset) or (cls is tuple and arguments[-1:] == (...,)):

@@ -11,6 +11,7 @@ import types
 import typing
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from typing import Any, Final
 
 import msgspec
@@ -53,8 +54,19 @@ def _types_behind(annotation: Any, in_models: bool) -> Sequence[Any]:
     if hasattr(origin, "__dbgrains_parts__"):
         return [annotation.stands_for or annotation.of]
     if in_models and hasattr(origin, "model_fields"):
-        return [field.annotation for field in annotation.model_fields.values()]
+        return [field.annotation for field in completed(annotation).model_fields.values()]
     return [*fields_of(annotation).values(), *arguments_of(origin)]
+
+
+def completed(cls: Any) -> Any:
+    """The class of a model, with the types and aliases of those fields that name a class that was defined after it.
+
+    Pydantic looks them up when the class is first used by itself, and not when it is used within another model.
+    """
+    if not getattr(cls, "__pydantic_complete__", True) and cls.__base__ is not object:
+        with suppress(Exception):  # pydantic raises it again when the class is used
+            cls.model_rebuild(_parent_namespace_depth=0)
+    return cls
 
 
 def classes_in(annotation: Any) -> Iterator[type]:

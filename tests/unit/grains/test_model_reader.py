@@ -1,6 +1,7 @@
 """A model arrives with its defaults, and its own code sees only its fields."""
 
 import dataclasses
+import typing
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from pathlib import Path
@@ -170,3 +171,48 @@ def test_a_subclass_is_written_for_its_base_also_beside_a_json_value(any_json):
     aliased = create_model("Aliased", __base__=base, count=(int, Field(1, alias="Count")))
 
     assert as_result(outer, outer(item=aliased(Count=5))).item.count == 5
+
+
+class AliasedPolicy(Policy):
+    attempts: int = Field(1, alias="Attempts")
+
+
+Policies = TypeAliasType("Policies", "list[Policies] | AliasedPolicy")
+
+
+@WAYS
+def test_a_subclass_that_only_the_text_of_an_alias_names_is_written_for_itself(way):
+    outer = create_model("Outer", usual=(Policy, ...), others=(Policies, ...))
+    sent = outer(usual=Policy(), others=[AliasedPolicy(Attempts=5)])
+
+    assert way(outer, sent) == sent
+
+
+@pytest.fixture
+def job(monkeypatch):
+    """A model with one in it that names a class that is defined later."""
+
+    class Source(BaseModel, alias_generator=str.upper):
+        login: "LateLogin | None" = None  # noqa: F821
+
+    login = create_model("LateLogin", password=(SecretStr, ...), port=(int, 22))
+    monkeypatch.setitem(globals(), "LateLogin", login)
+    return create_model("Job", __module__=__name__, source=(Source, ...))
+
+
+@WAYS
+def test_a_model_within_another_may_name_a_class_that_is_defined_later(way, job):
+    sent = job(source={"LOGIN": {"password": "open sesame"}})
+
+    assert way(job, sent).model_dump(exclude_unset=True) == sent.model_dump(exclude_unset=True)
+
+
+def test_a_receiver_that_has_never_made_such_a_model_takes_the_defaults_of_the_sender(job):
+    payload = msgspec.msgpack.encode({"source": {"LOGIN": {"password": "", "__pydantic_defaults__": {"port": 23}}}})
+
+    assert AnnotationCodec(job).decode(payload).source.login.port == 23
+
+
+@pytest.mark.parametrize(("name", "value"), [("Dict", {"a": 1}), ("List", [1]), ("Set", {1})])
+def test_a_collection_of_typing_needs_no_arguments(name, value):
+    assert as_result(getattr(typing, name), value) == value
