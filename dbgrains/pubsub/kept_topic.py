@@ -584,6 +584,8 @@ class KeptTopic:
             known.change(subscription)
             return
         after = start or self._in_log(self._positions.get(key, BEFORE_ALL))
+        if start is None and self._positions.get(key) == BEFORE_ALL:  # it has lost what has expired since
+            after = BEFORE_ALL
         self.by_key[key] = reader = Reader(self, subscription, after, self._runtime)
         reader.is_new = start is not None or NEW + key in self._positions
         reader.failed_at = self._positions.get(FAILED + key, BEFORE_ALL).sequence

@@ -86,6 +86,8 @@ class Reader:
         self.timeouts = 0
         self.unsure_until = 0
         """The number of the last message that was handed over without a certain end."""
+        self._singly_until = 0
+        """The number of the last message that was lost on the way twice. One of those may end the process."""
         self._refusals = 0
         """Attempts in a row to find or reach it."""
         self._away_since: float | None = None
@@ -278,7 +280,7 @@ class Reader:
     def _count_at_once(self) -> int:
         """Messages in the next delivery, at most."""
         if self.ordered:
-            return 1 if self.attempts or self.losses else DELIVERY_COUNT_MAX
+            return 1 if self.attempts or self.losses or self.position < self._singly_until else DELIVERY_COUNT_MAX
         return min(self._stored, self._end_of_publish) - self.position
 
     @property
@@ -379,6 +381,7 @@ class Reader:
         if error.outcome is Outcome.NOT_STARTED:
             self._take_back()
             return self._refused(error)
+        self._singly_until = max(self._singly_until, min(self.unsure_until, first + len(content) - 1))
         self.unsure_until = max(self.unsure_until, first + len(content) - 1)
         if not self.ordered:
             self._refused(error)

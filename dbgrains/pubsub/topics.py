@@ -240,7 +240,8 @@ class Topics:
     none: for clients, and members that only take part.
 
     `keep` names the topics that keep their messages, and for how long. A name may end with a star, which stands for any
-    characters; the longest one that fits a topic counts. All members that host topics need the same.
+    characters; a topic's own name counts, or else the longest one that fits. All members that host topics need the
+    same.
     """
 
     def __init__(
@@ -361,11 +362,12 @@ class Topics:
 
     async def _deliver_all(self, until: float) -> None:
         """Let grains get what topics have accepted, before those of this process end. Topics that keep their messages
-        go on later."""
+        go on later, unless these end with this process."""
         runtime, loop = self._attached(), asyncio.get_running_loop()
+        log_ends = runtime.cluster.provider is None and isinstance(self._store, MemorySubscriberStore)
         while loop.time() < until and (
             runtime.delivery.busy
-            or not all(one.is_quiet for one in runtime.fan_outs.values() if isinstance(one, FanOut))
+            or not all(one.is_quiet for one in runtime.fan_outs.values() if log_ends or isinstance(one, FanOut))
         ):
             await asyncio.sleep(DRAIN_POLL_S)
 
@@ -798,7 +800,7 @@ class Topics:
 
     def _keep_s(self, topic: str) -> float | None:
         fitting = [name for name in self._keep if name == topic or (name[-1:] == "*" and topic.startswith(name[:-1]))]
-        return self._keep[max(fitting, key=len)] if fitting else None
+        return self._keep[max(fitting, key=lambda name: (name == topic, len(name)))] if fitting else None
 
     def _begin_lost(self) -> None:
         """Let topics begin again whose members were lost: they have messages for their subscribers.

@@ -26,10 +26,12 @@ from dbgrains.errors import (
     StorageUnavailableError,
 )
 from dbgrains.pubsub.kept_topic import OLD_READERS_MAX, SAVE_S
-from dbgrains.pubsub.message_log import Changed
-from dbgrains.pubsub.messages import TOPIC_KIND, KeptMessages, ReadKept
+from dbgrains.pubsub.message_log import Changed, StoredBatch
+from dbgrains.pubsub.messages import TOPIC_KIND, Content, KeptMessages, ReadKept
 from dbgrains.pubsub.replay import replay
+from dbgrains.pubsub.rules import LOSSES_MAX, Position
 from dbgrains.pubsub.subscriber_store import MemorySubscriberStore
+from dbgrains.pubsub.subscription import TopicSubscription
 from dbgrains.testing.cluster_fixture import MemorySite, Parts, cluster_of
 from dbgrains.testing.simulation.simulation import Simulation, Stage, simulated_links
 from tests.simulation.told import logged
@@ -1195,3 +1197,76 @@ def test_a_subscriber_that_leaves_and_comes_back_at_its_position_gets_nothing_tw
     )
 
     assert (got, failed) == (list(range(1, 201)), 0)
+
+
+def test_the_name_of_a_topic_counts_before_a_pattern_of_the_same_length():
+    topics = Topics(keep={"room/*": timedelta(minutes=1), "room/1": timedelta(hours=1)})
+
+    assert (topics._keep_s("room/1"), topics._keep_s("room/2")) == (3600, 60)
+
+
+@pytest.mark.parametrize("was_subscribed", [False, True])
+async def test_a_start_counts_beside_another_change_of_the_subscription(was_subscribed: bool):
+    inbox: dict[str, list[Any]] = {}
+    ada = ClusterIdentity("user", "ada")
+    async with keeping(kinds=[user_kind(inbox)]) as cluster:
+        await cluster.publisher().publish("kept", Number(1))
+        if was_subscribed:
+            await cluster.subscribe("kept", ada)
+            await asyncio.gather(cluster.unsubscribe("kept", ada), cluster.subscribe("kept", ada, start="first"))
+        else:
+            await asyncio.gather(cluster.subscribe("kept", ada, start="first"), cluster.subscribe("kept", ada))
+
+        await cluster.publisher().publish("kept", Number(2), wait_for="delivered")
+
+        assert [message for message, _ in inbox["ada"]] == [Number(1), Number(2)]
+
+
+async def test_a_grain_gets_what_is_kept_in_memory_before_the_only_process_ends():
+    inbox: dict[str, list[Any]] = {}
+    async with Cluster("kept", kinds=[user_kind(inbox)], extensions=[Topics(keep=KEEP)]) as cluster:
+        await cluster.subscribe("kept", ClusterIdentity("user", "ada"))
+        await cluster.publisher().publish("kept", Number(1))
+
+    assert [message for message, _ in inbox.get("ada", ())] == [Number(1)]
+
+
+async def test_what_has_expired_before_the_first_delivery_is_reported_by_the_next_activation():
+    store, ada = MemorySubscriberStore(), TopicSubscription(ClusterIdentity("user", "ada"), "at_least_once")
+    await store.start("kept")
+    epoch = (await store.open("kept")).epoch
+    await store.change("kept", epoch, [ada], [])
+    await store.log.move("kept", epoch, {ada.key: Position(0, 0)}, 60)
+    await store.log.append("kept", epoch, StoredBatch(Position(epoch, 3), 1, 1, Content([Number(3)], None)), 60)
+
+    async with keeping(store, kinds=[user_kind({})]) as cluster:
+        await cluster.publisher().publish("kept", Number(4), wait_for="delivered")
+
+        assert cluster.pubsub.statistics().failed == 2
+
+
+def test_a_message_that_ends_its_process_does_not_do_so_for_each_message_before_it():
+    got, kinds = list[int](), list[Any]()
+
+    class Fragile(Grain):
+        async def on_receive(self, number: int) -> None:
+            got.append(number)
+            if number == 20:
+                await asyncio.Event().wait()
+
+    async def story(sim: Simulation) -> None:
+        await sim.open_database()
+        host = await sim.add_member("host")
+        run, cluster = host.process.run, host.cluster
+        await run(cluster.subscribe("kept", cluster.grain(Fragile, "ada"), guarantee="at_least_once"))
+        await run(cluster.publisher().publish_batch("kept", range(22)))
+        kinds.append(Fragile)
+        while 21 not in got:
+            crashes = got.count(20)
+            member = await sim.add_member(f"member{crashes}")
+            await sim.until(lambda crashes=crashes: got.count(20) > crashes or 21 in got, 100)
+            member.crash(power=False)
+
+    Simulation(Stage(kinds=lambda _: list(kinds), extensions=lambda _: [Topics(keep=KEEP)])).run(story)
+
+    assert got.count(20) <= LOSSES_MAX + 2
