@@ -48,9 +48,9 @@ class ClusterThread:
         """True if no more calls should begin: the cluster leaves, has left or could not join."""
         self._joined: Future[None] = Future()
         self._closing = asyncio.Event()
-        self._has_left = False
+        self.has_left = False
         self._lock = threading.RLock()
-        """Held to give work to the event loop, and to set `_has_left`. A `__del__` may need it while it is held."""
+        """Held to give work to the event loop, and to set `has_left`. A `__del__` may need it while it is held."""
         self._at_exit: Finalize[None] | None = None
         self._loop: asyncio.AbstractEventLoop
         self._thread: threading.Thread
@@ -110,14 +110,14 @@ class ClusterThread:
         """Run a coroutine without waiting for it. None if it is too late for that. May be called anywhere."""
         if self.process == os.getpid():  # after a fork, a thread that is gone may hold the lock
             with self._lock:
-                if not self._has_left:
+                if not self.has_left:
                     return asyncio.run_coroutine_threadsafe(work, self._loop)
         work.close()
         return None
 
     def check_open(self) -> None:
         """Raise ClusterNotRunningError if the event loop ends or has ended: it closes streams that are being read."""
-        if self._has_left:
+        if self.has_left:
             raise self._closed()
 
     def _check_thread(self) -> None:
@@ -169,7 +169,7 @@ class ClusterThread:
                     runner.run(serve())
                 finally:
                     with self._lock:
-                        self.is_over = self._has_left = True
+                        self.is_over = self.has_left = True
                     runner.run(asyncio.sleep(0))  # work that came last becomes tasks, which the runner cancels
         except BaseException as error:
             if self._joined.done():
@@ -269,6 +269,9 @@ class SyncCluster:
                     f"cluster {thread.cluster.name!r} runs in the process from which this one was forked, and has no "
                     "other members; add redis='redis://localhost:6379', so that processes share their grains"
                 )
+            if thread.is_over and not thread.has_left and thread.cluster.provider is None:
+                # The next cluster would not know the grains that still stop in this one, and start them a second time.
+                raise ClusterNotRunningError(f"cluster {thread.cluster.name!r} is leaving; call again when it has left")
             if is_inherited or thread.is_over:
                 thread = self._thread = ClusterThread(self._make_another(is_inherited))
             if starts and thread.process is None:

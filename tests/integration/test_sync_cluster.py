@@ -546,3 +546,28 @@ def test_work_that_comes_while_the_event_loop_is_closed_is_refused_and_never_lef
 
     assert [getcoroutinestate(work) for work in (call, cleanup)] == [CORO_CLOSED, CORO_CLOSED]
     assert refused.value.outcome is Outcome.NOT_STARTED
+
+
+def test_a_cluster_of_one_process_does_not_start_a_grain_that_is_still_stopping():
+    stops, may_end = threading.Event(), threading.Event()
+
+    class Slow(Grain):
+        async def ping(self) -> str:
+            return "here"
+
+        async def on_stopping(self) -> None:
+            stops.set()
+            await asyncio.to_thread(may_end.wait, 10)
+
+    with SyncCluster("shop", kinds=[Slow]) as cluster, ThreadPoolExecutor() as pool:
+        grain = cluster.grain(Slow, "a")
+        grain.ping()
+        closing = pool.submit(cluster.close)
+        assert stops.wait(10)
+
+        with pytest.raises(ClusterNotRunningError, match="is leaving"):
+            grain.ping()
+
+        may_end.set()
+        closing.result()
+        assert grain.ping() == "here"
