@@ -414,7 +414,8 @@ async def drain(
         if running and activator.stopping.room > 0:
             await asyncio.sleep(0)
         elif not activator.is_quiet:
-            await activator.progress(left_s if cancelled else min(left_s, max(0.0, cancel_at - now())))
+            wait_s = left_s if cancelled else min(left_s, cancel_at - now())
+            await activator.progress(max(wait_s, ANSWERS_POLL_MIN_S))  # a clock may not show a shorter time
         elif activator.has_calls_left:
             await asyncio.sleep(min(left_s, ANSWERS_POLL_MIN_S))
     stuck = await _cut_off_all(activator, reason, cut_off_until)
