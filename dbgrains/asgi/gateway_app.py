@@ -13,6 +13,7 @@ import asyncio
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import cached_property
+from hashlib import sha256
 from http import HTTPStatus
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
@@ -28,7 +29,7 @@ from dbgrains.asgi.openapi import describe
 from dbgrains.asgi.protocols import Receive, Scope, Send, is_http
 from dbgrains.asgi.refusal import Refused
 from dbgrains.cluster.cluster import Cluster
-from dbgrains.cluster.idempotency import key_of_caller
+from dbgrains.cluster.idempotency import DIGEST_HEADER, key_of_caller
 from dbgrains.config import (
     REQUEST_TIMEOUT_S_MAX,
     Action,
@@ -246,7 +247,7 @@ class Gateway:
                     await _send_events(call.stream(message), request, send)
                     return None
                 key = _key_of(request, method.method, names)
-                answer = await while_connected(request, call.answer(message, key))
+                answer = await while_connected(request, call.answer(message, key, arguments))
             await _send_answer(answer, send)
             return None
 
@@ -323,9 +324,9 @@ class _Call:
             text = f"{self._method.method.full_name}: too many large arguments are being read"
             raise OverloadedError(text, retry_after_s=1.0) from None
 
-    async def answer(self, message: CallMessage, key: str | None) -> bytes:
+    async def answer(self, message: CallMessage, key: str | None, body: bytes) -> bytes:
         method = self._method.method
-        headers = with_key(None, key)
+        headers = None if key is None else with_key({DIGEST_HEADER: sha256(body).hexdigest()}, key)
         reply = await self.requests.send_request(self._identity, method.kind, message, self._timeout_s, headers)
         return await write_answer(self._method, as_shown(in_name_of, self.requests, method.value, reply))
 

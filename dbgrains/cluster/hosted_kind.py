@@ -405,7 +405,8 @@ def deliver(item: Queued, cell: GrainCell, config: ClusterConfig) -> None:
                 partial(Future, cell.system),
                 cell.system.copy_to_travel,
             )
-        digest = message.digest() if isinstance(message, CallMessage) else headers.get(DIGEST_HEADER)
+        as_sent = headers.get(DIGEST_HEADER)
+        digest = message.digest(as_sent) if isinstance(message, CallMessage) else as_sent
         queued_count = len(cell.box or ()) + cell.in_line
         sender = cache.enter(key, sender, deadline, digest, queued_count, _unsure_since(headers, deadline))
         if sender is None:

@@ -25,7 +25,7 @@ from enum import Enum
 from functools import partial
 from hashlib import sha256
 from math import inf
-from typing import Any, Final, cast
+from typing import Any, Final, TypeAlias, cast
 from weakref import WeakValueDictionary
 
 import msgspec
@@ -42,12 +42,15 @@ from dbgrains.remote.private_fields import field_names
 from dbgrains.remote.serializer import Serializers
 
 DIGEST_HEADER: Final = "dbgrains-idempotency-digest"
-"""Header with a digest of messages that are no calls of methods, to tell those with the same key apart."""
+"""Header with a digest of messages, or of the body of a web request, to tell those with the same key apart."""
 
 ANSWERS_BYTES_MAX: Final = 8 * 1024 * 1024
 """Size of the answers that an activation remembers. Of older ones it knows only that the call has run."""
 
 WHILE_RUNNING: Final = "dbgrains-while-running "
+
+Digest: TypeAlias = tuple[bytes, bytes | str] | str | None
+"""Two for a call of a method, of which one must match: see `CallMessage.digest`. None matches each."""
 
 
 class IdempotencyCache:
@@ -90,7 +93,7 @@ class IdempotencyCache:
         key: str,
         sender: ReplyTo,
         deadline: float | None = None,
-        digest: bytes | str | None = None,
+        digest: Digest = None,
         queued_count: int = 0,
         unsure_since: float = inf,
     ) -> ReplyTo | None:
@@ -109,7 +112,7 @@ class IdempotencyCache:
         self._forget_old()
         run = self._running.get(key) or self._ended.get(key) or self._overdue.get(key)
         if run is not None:
-            if None not in (digest, run.digest) and digest != run.digest:
+            if _differ(digest, run.digest):
                 sender.fail(_used_otherwise())
             else:
                 run.join(sender, deadline)
@@ -203,7 +206,7 @@ class _Run(ReplyTo):
     )  # fmt: skip
 
     def __init__(
-        self, book: IdempotencyCache, key: str, sender: ReplyTo, deadline: float | None, digest: bytes | str | None
+        self, book: IdempotencyCache, key: str, sender: ReplyTo, deadline: float | None, digest: Digest
     ) -> None:
         self.key = key
         self.digest = digest
@@ -330,10 +333,16 @@ class _Run(ReplyTo):
         return [sender for sender, _ in waiting]
 
 
+def _differ(one: Digest, other: Digest) -> bool:
+    if isinstance(one, tuple) and isinstance(other, tuple):
+        return set(one).isdisjoint(other)
+    return None not in (one, other) and one != other
+
+
 def _used_otherwise() -> GrainError:
     error = GrainError(
-        "this idempotency key belongs to a call with other arguments, or to other messages; nothing was started. Use a "
-        "new key for each call",
+        "this idempotency key belongs to a call with other arguments, or to other messages; nothing was started now, "
+        "but that call may have run. Repeat a call with exactly its arguments, and use a new key only for a new call",
         code="idempotency_key_reused",
     )
     error.outcome = Outcome.REJECTED

@@ -36,8 +36,10 @@ from dbgrains.cluster.unread_calls import refused_by
 from dbgrains.errors import (
     ActivationFailedError,
     DbgrainsError,
+    GrainError,
     IdentityRefusedError,
     MovedError,
+    Outcome,
     StorageUnavailableError,
 )
 from dbgrains.grains.cell import GrainCell
@@ -393,8 +395,15 @@ class AdmissionRequests:
             if inspect.isawaitable(allowed):
                 async with asyncio.timeout(timeout_s):
                     allowed = await allowed
-        except DbgrainsError:
-            raise
+        except DbgrainsError as error:
+            if error.outcome in (Outcome.NOT_STARTED, Outcome.REJECTED):
+                raise
+            # Its outcome is that of a call which `can_spawn` has made. Those that wait here have not run.
+            if isinstance(error, GrainError):
+                refusal = error.again()
+                refusal.outcome = Outcome.NOT_STARTED if error.retryable else Outcome.REJECTED
+                raise refusal from error
+            raise _activation_failed(hosted, identity, error) from error
         except Exception as error:
             what = (
                 f"did not answer within {timeout_s:g} s"

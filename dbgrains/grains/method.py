@@ -47,11 +47,15 @@ class CallMessage:
     __slots__ = ()
     method: GrainMethod
 
-    def digest(self) -> bytes | None:
-        """Digest of the arguments, to tell calls with one idempotency key apart. None if they can't be encoded."""
+    def digest(self, as_sent: str | None = None) -> tuple[bytes, bytes | str] | None:
+        """Digests of the arguments, to tell calls with one idempotency key apart. None if they can't be encoded.
+
+        One is of their values. The other is of what the caller has sent: reading that may draw a new id each time.
+        """
         arguments = self.method.arguments
         try:
-            return sha256(arguments.in_order(self.method.payload_of(self))).digest()
+            payload = self.method.payload_of(self)
+            return sha256(arguments.in_order(payload)).digest(), as_sent or sha256(payload).digest()
         except MessageError:
             return None  # the caller is told by the turn
 

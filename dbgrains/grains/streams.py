@@ -318,6 +318,8 @@ class StreamReader:
         try:
             return self._unpack(self._payloads.popleft())
         except Exception as error:  # noqa: BLE001 - it is for the reader, whatever it is
+            if isinstance(error, SerializationError):
+                error.outcome = Outcome.RAN
             self._payloads.clear()
             self._fail(error)
 

@@ -29,6 +29,7 @@ from dbgrains import (
     Props,
     SerializationError,
     SingleNodeIdentityLookup,
+    reentrant,
 )
 from dbgrains.cluster.cluster import ClusterState
 from dbgrains.testing.cluster_fixture import MemorySite, cluster_of
@@ -458,3 +459,40 @@ async def test_what_a_decorator_does_before_the_method_happens_once(world: str):
             await grain.put([])
 
         assert await grain.count() == 2
+
+
+@pytest.mark.parametrize("world", ["alone", "client"])
+@pytest.mark.parametrize("by_sender", [False, True])
+async def test_a_reentrant_method_that_answers_early_answers_its_own_caller(world: str, by_sender: bool):
+    has_begun, has_answered = asyncio.Event(), asyncio.Event()
+
+    class Desk(Grain):
+        @reentrant
+        async def early(self) -> str:
+            await has_begun.wait()
+            context: Any = self.context
+            (context.sender.reply if by_sender else context.respond)("for ann")
+            has_answered.set()
+            return "too late"
+
+        async def plain(self) -> str:
+            has_begun.set()
+            await has_answered.wait()
+            return "for bob"
+
+    async with caller_in(world, [Desk]) as caller:
+        desk = caller.grain(Desk, "a")
+
+        assert list(await asyncio.gather(desk.early(), desk.plain())) == ["for ann", "for bob"]
+
+
+async def test_a_stream_with_an_item_that_its_reader_refuses_has_run():
+    class Numbers(Grain):
+        async def all(self) -> AsyncIterator[int]:
+            yield "one"  # type: ignore[misc]
+
+    async with caller_in("alone", [Numbers]) as caller:
+        with pytest.raises(SerializationError) as refused:
+            await anext(caller.grain(Numbers, "a").all())
+
+    assert refused.value.outcome is Outcome.RAN

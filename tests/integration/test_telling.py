@@ -6,9 +6,10 @@ import asyncio
 from dataclasses import dataclass
 from typing import Any, ClassVar
 
+import pytest
 from structlog.testing import capture_logs
 
-from dbgrains import Cluster, DeadLetter, Grain, oneway
+from dbgrains import Cluster, DeadLetter, Grain, GrainError, RequestTimeoutError, oneway
 from dbgrains.pubsub.messages import TOPIC_KIND
 from dbgrains.testing.cluster_fixture import ClusterFixture, cluster_of
 from tests.waiting import until
@@ -233,3 +234,32 @@ async def test_a_one_way_call_that_was_accepted_and_cannot_be_read_in_its_turn_i
             await cluster.members[0].grain(Usher, "1").begin_show()
 
             await until(lambda: "the show has begun" in str(logs))
+
+
+@pytest.mark.parametrize("error", [RequestTimeoutError("no answer"), GrainError("no register")])
+async def test_accepted_one_way_calls_run_although_a_call_of_can_spawn_has_failed_once(error: Exception):
+    errors, may_close, notes = list[Exception](), asyncio.Event(), list[int]()
+
+    def is_known(_: str) -> bool:
+        if errors:
+            raise errors.pop()
+        return True
+
+    class Account(Grain):
+        @oneway
+        async def close(self) -> None:
+            await may_close.wait()
+            errors.append(error)
+            self.context.deactivate()
+
+        @oneway
+        async def note(self, number: int) -> None:
+            notes.append(number)
+
+    async with Cluster("shop", kinds=[Account.kind(can_spawn=is_known)]) as cluster:
+        account = cluster.grain(Account, "a")
+        await asyncio.gather(account.close(), account.note(1), account.note(2))
+
+        may_close.set()
+
+        await until(lambda: notes == [1, 2])

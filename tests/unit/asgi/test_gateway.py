@@ -5,9 +5,10 @@ from __future__ import annotations
 import asyncio
 import json
 import threading
+import uuid
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import date
 from typing import Any, ClassVar
 from urllib.parse import quote
@@ -711,3 +712,25 @@ def test_a_gateway_without_kinds_is_refused():
     for kinds in ([], Shop, [str], ["shop"]):
         with pytest.raises(ConfigError):
             gateway(kinds=kinds)  # type: ignore[arg-type]
+
+
+@dataclass
+class Booking:
+    seat: int
+    id: uuid.UUID = field(default_factory=uuid.uuid4)
+
+
+async def test_the_same_body_with_one_idempotency_key_is_the_same_call_although_its_defaults_are_drawn_anew():
+    class Hall(Grain):
+        async def book(self, booking: Booking) -> uuid.UUID:
+            return booking.id
+
+    async with Cluster("shop", kinds=[Hall]) as cluster:
+        transport = httpx.ASGITransport(gateway(cluster, kinds=[Hall]))
+        async with httpx.AsyncClient(transport=transport, base_url="http://shop") as client:
+            first, again, other = [
+                await client.post("/hall/x/book", json={"booking": {"seat": seat}}, headers={"idempotency-key": "k"})
+                for seat in (1, 1, 2)
+            ]
+
+    assert (again.status_code, again.json(), other.status_code) == (200, first.json(), 422)
