@@ -270,6 +270,8 @@ class SyncCluster:
                     "other members; add redis='redis://localhost:6379', so that processes share their grains"
                 )
             if thread.is_over and not thread.has_left and thread.cluster.provider is None:
+                if not starts:
+                    return thread
                 # The next cluster would not know the grains that still stop in this one, and start them a second time.
                 raise ClusterNotRunningError(f"cluster {thread.cluster.name!r} is leaving; call again when it has left")
             if is_inherited or thread.is_over:

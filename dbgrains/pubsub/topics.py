@@ -370,6 +370,13 @@ class Topics:
             or not all(one.is_quiet for one in runtime.fan_outs.values() if log_ends or isinstance(one, FanOut))
         ):
             await asyncio.sleep(DRAIN_POLL_S)
+        for one in runtime.fan_outs.values():
+            if log_ends and not isinstance(one, FanOut) and one.is_behind:
+                runtime.summary.warning(
+                    "cluster stops before subscribers have handled messages that are kept only in memory",
+                    {"topic": one.topic, "count_max": one.pending_count},
+                    member=self._member_id,
+                )
 
     async def _leave(self, waiting: Iterator[tuple[str, TopicSubscription]], until: float) -> None:
         """Unsubscribe one actor after the other. Topics find out by themselves about those for which time is short."""

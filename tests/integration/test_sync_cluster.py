@@ -567,6 +567,7 @@ def test_a_cluster_of_one_process_does_not_start_a_grain_that_is_still_stopping(
 
         with pytest.raises(ClusterNotRunningError, match="is leaving"):
             grain.ping()
+        assert cluster.cluster.name == "shop"  # its last turns may look at it
 
         may_end.set()
         closing.result()

@@ -11,6 +11,7 @@ from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import pytest
+from structlog.testing import capture_logs
 
 from dbgrains import Cluster, ClusterIdentity, Grain, Props, SingleNodeIdentityLookup, TopicGap, TopicMessage, Topics
 from dbgrains.config import ClusterConfig, RemoteConfig, TopicsConfig
@@ -1270,3 +1271,21 @@ def test_a_message_that_ends_its_process_does_not_do_so_for_each_message_before_
     Simulation(Stage(kinds=lambda _: list(kinds), extensions=lambda _: [Topics(keep=KEEP)])).run(story)
 
     assert got.count(20) <= LOSSES_MAX + 2
+
+
+@pytest.mark.parametrize("is_grain", [False, True])
+async def test_the_only_process_warns_of_kept_messages_for_which_it_has_no_time(is_grain: bool):
+    async def slow(_: object) -> None:
+        await asyncio.sleep(0.05)
+
+    class Slow(Grain):
+        async def on_receive(self, number: int) -> None:
+            await slow(number)
+
+    config = ClusterConfig(shutdown_timeout_s=1)
+    with capture_logs() as logs:
+        async with Cluster("kept", kinds=[Slow], extensions=[Topics(keep=KEEP)], config=config) as cluster:
+            await cluster.subscribe("kept", cluster.grain(Slow, "a") if is_grain else slow, guarantee="at_least_once")
+            await cluster.publisher().publish_batch("kept", range(100))
+
+    assert "kept only in memory" in str(logs)
