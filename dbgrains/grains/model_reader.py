@@ -44,7 +44,7 @@ class ModelReader:
 
     def from_plain(self, cls: Any, plain: Any) -> Any:
         """The model that `plain_model` was given. ValueError when `plain` does not fit; it shows no values."""
-        if (reader := _schema_reader(cls, self._load)).is_needed:
+        if (reader := _schema_reader(completed(cls), self._load)).is_needed:
             plain = reader.prepared(plain)
         try:
             # Not strict, whatever the model says: dates arrive as text.
@@ -56,7 +56,7 @@ class ModelReader:
 
     def from_json(self, cls: Any, payload: bytes) -> Any:
         """The model that `model_as_json` was given."""
-        if _schema_reader(cls, self._load).is_needed:
+        if _schema_reader(completed(cls), self._load).is_needed:
             return self.from_plain(cls, json.loads(payload))
         has_notes = NOT_SET.encode() in payload or DEFAULTS.encode() in payload
         plain = json.loads(payload) if has_notes or _has_unread_fields(cls) else None
@@ -87,13 +87,14 @@ class ModelReader:
                 self._restore_dataclass(value, plain)
 
     def _restore_model(self, model: Any, plain: Mapping[Any, Any], in_dataclasses: bool) -> None:
-        if is_row(completed(model.__class__)):
+        fields = keys_of(model.__class__)  # first, because it completes the class
+        if is_row(model.__class__):
             _restore_row(model, plain)
         if NOT_SET in plain:
             model.__pydantic_fields_set__.difference_update(plain[NOT_SET])
         if DEFAULTS in plain:
             self._restore_defaults(model, plain[DEFAULTS])
-        for name, keys in keys_of(model.__class__):
+        for name, keys in fields:
             inner = plain.get(keys[0])
             if inner.__class__ in (dict, list) and len(keys) == 1:
                 self.restore(model.__dict__.get(name), inner, in_dataclasses)

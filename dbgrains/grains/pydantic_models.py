@@ -38,9 +38,11 @@ from dbgrains.grains.schema_walk import SchemaWriter, put
 from dbgrains.grains.stand_ins import is_read_here
 from dbgrains.remote.private_fields import with_dicts_in_order
 from dbgrains.remote.type_parts import (
+    classes_in,
     completed,
     fields_of,
     fields_schema,
+    has_fields,
     holds_ordered_dicts,
     schemas_in,
     types_in,
@@ -482,7 +484,7 @@ def _form_of(cls: Any, base: Base | None = None, wide: frozenset[Any] = frozense
 @lru_cache(maxsize=1024)
 def keys_of(cls: Any) -> list[tuple[str, tuple[str | int, ...]]]:
     """Name of each field, and the keys under which the class reads it: several when it reads a value within another."""
-    return _keys(cls, by_name=False) if _has_name_as_alias(cls) else _usual_keys(cls)
+    return _keys(cls, by_name=False) if _has_name_as_alias(completed(cls)) else _usual_keys(cls)
 
 
 @lru_cache(maxsize=1024)
@@ -554,9 +556,8 @@ def _is_marked(metadata: Iterable[Any], names: Collection[str]) -> bool:
 
 def _may_hide(annotation: Any) -> bool:
     """True if `annotation` has secrets, or classes with fields, of which pydantic may not write all."""
-    return any(
-        hasattr(one, "get_secret_value") or hasattr(one, "__value__") or is_model(one) or fields_of(one)
-        for one in types_in(annotation)
+    return any(map(has_fields, classes_in(annotation))) or any(
+        hasattr(one, "get_secret_value") or hasattr(one, "__value__") or is_model(one) for one in types_in(annotation)
     )
 
 

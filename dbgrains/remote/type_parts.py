@@ -26,6 +26,7 @@ def types_in(annotation: Any, *, in_models: bool = False) -> Iterator[Any]:
     `in_models`: also the fields of pydantic models.
     """
     todo, opened = deque([annotation]), dict[Any, list[Any]]()
+    completes = in_models
     while todo:
         one = todo.popleft()
         yield one
@@ -36,6 +37,8 @@ def types_in(annotation: Any, *, in_models: bool = False) -> Iterator[Any]:
             forms = opened.setdefault(origin, [])
             if len(forms) < FORMS_MAX and one not in forms:
                 forms.append(one)
+                if completes and hasattr(origin, "model_fields") and not is_complete(completed(origin)):
+                    completes = False  # the models within it would fail for the same name, and each attempt is slow
                 todo += _types_behind(one, in_models)
 
 
@@ -54,7 +57,7 @@ def _types_behind(annotation: Any, in_models: bool) -> Sequence[Any]:
     if hasattr(origin, "__dbgrains_parts__"):
         return [annotation.stands_for or annotation.of]
     if in_models and hasattr(origin, "model_fields"):
-        return [field.annotation for field in completed(annotation).model_fields.values()]
+        return [field.annotation for field in annotation.model_fields.values()]
     return [*fields_of(annotation).values(), *arguments_of(origin)]
 
 
@@ -63,10 +66,25 @@ def completed(cls: Any) -> Any:
 
     Pydantic looks them up when the class is first used by itself, and not when it is used within another model.
     """
-    if not getattr(cls, "__pydantic_complete__", True) and cls.__base__ is not object:
+    if not is_complete(cls):
         with suppress(Exception):  # pydantic raises it again when the class is used
             cls.model_rebuild(_parent_namespace_depth=0)
     return cls
+
+
+def is_complete(cls: Any) -> bool:
+    """False for the class of a model in which pydantic has not looked up all names."""
+    return getattr(cls, "__pydantic_complete__", True) or getattr(cls, "__base__", object) is object
+
+
+def _complete_dataclass(cls: Any) -> None:
+    """`completed` for a dataclass of pydantic's, and for such bases of a plain one."""
+    for one in cls.__mro__:
+        if "__pydantic_fields_complete__" in vars(one) and not one.__pydantic_fields_complete__():
+            from pydantic.dataclasses import rebuild_dataclass
+
+            with suppress(Exception):  # pydantic raises it again when the class is used
+                rebuild_dataclass(one, _parent_namespace_depth=0)
 
 
 def classes_in(annotation: Any) -> Iterator[type]:
@@ -107,10 +125,11 @@ def fields_of(annotation: Any) -> Mapping[str, Any]:
     Those of `Box[Item]` have `Item` in the place of the type variable.
     """
     cls: Any = typing.get_origin(annotation) or annotation
-    if not isinstance(cls, type) or hasattr(cls, "model_fields") or not _has_fields(cls):
+    if not isinstance(cls, type) or hasattr(cls, "model_fields") or not has_fields(cls):
         return {}
     try:
         hints = field_types(cls)
+        _complete_dataclass(cls)
         for name, field in getattr(cls, "__pydantic_fields__", {}).items():
             if field.metadata:  # a dataclass of pydantic's, with `count: int = Field(ge=1)`
                 hints[name] = typing.Annotated[(field.annotation, *field.metadata)]
@@ -120,7 +139,8 @@ def fields_of(annotation: Any) -> Mapping[str, Any]:
         return {}
 
 
-def _has_fields(cls: type) -> bool:
+def has_fields(cls: type) -> bool:
+    """True also if `fields_of` finds none, because a name in them is not defined."""
     return (
         dataclasses.is_dataclass(cls)
         or hasattr(cls, "__struct_fields__")

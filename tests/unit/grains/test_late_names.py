@@ -1,0 +1,98 @@
+"""Classes that name one that is defined later, or imported only under `TYPE_CHECKING`."""
+
+import dataclasses
+import enum
+from typing import Annotated
+from unittest.mock import Mock
+
+import msgspec
+import pydantic
+import pytest
+from pydantic import BaseModel, Field, JsonValue, SecretStr, create_model
+
+from dbgrains.actor.pid import LOCAL_ADDRESS, PID
+from dbgrains.grains.annotation_codec import AnnotationCodec
+from dbgrains.remote.serializer import Serializers
+from tests.unit.grains.test_nested_types import as_message, as_result
+
+# ruff: noqa: F821
+
+
+def test_the_models_within_one_that_lacks_a_name_are_not_built_in_vain():
+    inner = create_model("Inner", late=("Late | None", None))
+    outer = create_model("Outer", inner=(inner, ...))
+    inner.model_rebuild = Mock()
+
+    AnnotationCodec(outer)
+
+    inner.model_rebuild.assert_not_called()
+
+
+def test_a_model_that_cannot_be_completed_is_not_tried_for_each_value():
+    line = create_model("Line", order=("Order | None", None))
+    codec = AnnotationCodec(create_model("Order", lines=(list[line], ...)))
+    line.model_rebuild = Mock()
+
+    codec.decode(msgspec.msgpack.encode({"lines": [{}] * 10}))
+
+    assert line.model_rebuild.call_count <= 1
+
+
+@pytest.mark.parametrize("way", [as_result, as_message])
+def test_a_dataclass_with_a_name_that_only_pydantic_finds_keeps_its_secret(way):
+    @dataclasses.dataclass
+    class Login:
+        password: SecretStr
+        job: "Job | None" = None
+
+    class Job(BaseModel):
+        login: Login
+
+    sent = Job(login=Login(SecretStr("open sesame")))
+
+    assert way(Job, sent) == sent
+
+
+def test_a_dataclass_of_pydantic_may_constrain_a_later_class(monkeypatch):
+    @pydantic.dataclasses.dataclass
+    class Order:
+        lines: "list[Late]" = Field(min_length=1)
+
+    monkeypatch.setitem(globals(), "Late", int)
+
+    assert AnnotationCodec(Order).decode(msgspec.msgpack.encode({"lines": [1]})).lines == [1]
+
+
+def test_the_first_dataclass_that_a_receiver_makes_has_its_aliased_field(monkeypatch):
+    @pydantic.dataclasses.dataclass
+    class Order:
+        count: "Annotated[Late, Field(alias='Count')]" = 0
+        more: JsonValue = None
+
+    monkeypatch.setitem(globals(), "Late", int)
+
+    assert AnnotationCodec(Order).decode(msgspec.msgpack.encode({"count": 5})).count == 5
+
+
+def test_a_pid_gets_its_address_in_a_class_that_is_defined_after_the_message_is_registered(monkeypatch):
+    class Ask(BaseModel):
+        reply: "Late"
+
+    serializers = Serializers()
+    serializers.identity.address = "here:1"
+    serializers.register(Ask)
+    monkeypatch.setitem(globals(), "Late", create_model("Late", pid=(PID, ...)))
+
+    wire, payload = serializers.encode(Ask(reply={"pid": PID(LOCAL_ADDRESS, "a")}))
+
+    assert serializers.decoder(wire)(payload).reply.pid.address == "here:1"
+
+
+def test_a_receiver_reads_a_model_that_lacked_a_name_when_its_codec_was_made(monkeypatch):
+    class Size(enum.Enum):
+        SMALL = (1, 2)
+
+    codec = AnnotationCodec(create_model("Order", __module__=__name__, size=("Late", ...)))
+    monkeypatch.setitem(globals(), "Late", Size)
+
+    assert codec.decode(msgspec.msgpack.encode({"size": [1, 2]})).size is Size.SMALL
