@@ -55,6 +55,8 @@ class AtomicBlock:
         self._session = session
         self._changes = Changes()
         self._is_open = self._has_raised = False
+        self._corrections: int | None = None
+        """`StateSession.corrections` when the block saved its first value."""
         self._before: Token[AtomicStep | None] | None = None
         self._turn: Turn | MessageTurn | None = None
         self._outer: AtomicBlock | None = None
@@ -78,6 +80,9 @@ class AtomicBlock:
         if sum(one._changes.size for one in step._open_steps()) + changes.size > CHANGES_MAX:
             raise ValueError(f"states of {self._session.what}: more than {CHANGES_MAX:,} changes in one atomic step")
         step._changes.add(changes)
+        for one in step._open_steps():
+            if changes.saves and one._corrections is None:
+                one._corrections = self._session.corrections
 
     def pending(self, name: str, key: bytes, stored: bytes | None) -> bytes | None:
         """The value that an entry of a map will have after this step. `stored` is the one that it has now."""
@@ -169,7 +174,7 @@ class AtomicBlock:
         if self._outer is None:
             async with self._connecting:
                 if self._transaction is None:
-                    self._transaction = await self._session.begin()
+                    self._transaction = await self._session.begin(self._corrections)
         elif self._transaction is None:
             transaction = await self._outer._begun()
             await self._outer._connecting.acquire()
@@ -191,7 +196,7 @@ class AtomicBlock:
         self._outer = outer
         self._changes = Changes()
         self._message_calls = []
-        self._transaction = None
+        self._transaction = self._corrections = None
         self._is_open, self._has_raised = True, False
         self._before = ATOMIC_STEP.set(self)
         self._turn = CURRENT_TURN.get()
@@ -202,7 +207,7 @@ class AtomicBlock:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        self._is_open, self._has_raised = False, isinstance(error, Exception)
+        self._is_open, self._has_raised = False, error is not None
         assert self._before is not None
         ATOMIC_STEP.reset(self._before)
         if self._outer is None and len(self._changes.handled) > 1:
@@ -214,7 +219,7 @@ class AtomicBlock:
                 with Operation(running_turn(self._session.context), is_repeatable=error is not None):
                     await self._session.finish(self._transaction, None if error is not None else self._changes)
             elif error is None and self._changes.size:
-                await self._session.write(self._changes)
+                await self._session.write(self._changes, self._corrections)
         except BaseException as failed:
             self._failed(failed)
             raise

@@ -113,6 +113,7 @@ class Changes:
 
     def write(self, index: IndexWrite | None) -> Write:
         """The write of these changes, on top of what the states know to be stored. `index` is what the indexes lack."""
+        self._drop_overtaken()
         maps = {name: MapWrite(change.entries, clears=change.clears) for name, change in self.maps.items()}
         maps |= {name: change.of.written(change) for name, change in self.lists.items()}
         if self.forgets:
@@ -120,6 +121,26 @@ class Changes:
         elif index is not None and self.index:
             index = IndexWrite(index.versions, {**index.values, **self.index})
         return Write(self.values, maps, self.reminders, forgets=self.forgets, index=index)
+
+    def _drop_overtaken(self) -> None:
+        """Leave out a value that was changed in place if a later save has its change too.
+
+        A save fixes its bytes at once, but blocks that run beside each other end in any order.
+        """
+        newest: dict[str, ValueSave[Any]] = {}
+        saves, self.saves = self.saves, []
+        for save in saves:
+            if not save.is_in_place or save.number >= newest.get(save.place, save).number:
+                newest[save.place] = save
+                self.saves.append(save)
+        for place, save in newest.items():
+            if save.is_overtaken:
+                del self.values[place]
+                self.saves = [one for one in self.saves if one.place != place]
+                self.index = {name: key for name, key in self.index.items() if name not in save.index}
+            else:
+                self.values[place] = save.payload
+                self.index.update(save.index)
 
     def saved(self) -> None:
         """Let the states show the changes: they have taken effect."""

@@ -80,10 +80,13 @@ log = get_logger(__name__)
 class UnansweredWrite:
     write: Write
     changes: Changes
+    turn: Turn | MessageTurn | None
 
     @property
     def is_hidden(self) -> bool:
-        """True if its values have gone back to what was stored before it, so that later turns have read those."""
+        """True if later turns may have read what was stored before it."""
+        if self.write.maps and self.turn is not None and self.turn.is_over:
+            return True
         return any(save.is_replaced for save in self.changes.saves)
 
 
@@ -103,8 +106,10 @@ class StateSession:
         """The last write, if its outcome is unknown."""
         self._barrier: Write | None = None
         """The empty write that settles `_unanswered`, once it was sent."""
-        self._corrections = 0
+        self.corrections = 0
         """Number of times that the values were corrected, because a hidden write had taken effect."""
+        self._corrected: Write | None = None
+        """The last of these writes."""
         self._outdated_turns: tuple[Turn | MessageTurn, ...] = ()
         """Turns that began before such a correction."""
         self._ended: StateError | None = None
@@ -191,10 +196,10 @@ class StateSession:
     async def settle_reminder(self, name: str) -> None:
         """Settle a write that may change this reminder, so that it undoes nothing that follows by another way."""
         if name in self.unanswered_reminders:
-            corrections = self._corrections
+            corrections = self.corrections
             async with self._lock:
                 await self._settle()
-            if corrections != self._corrections:
+            if corrections != self.corrections:
                 self._note_outdated_turns()
 
     async def settle_note(self, name: str, *, has_begun: bool = False) -> None:
@@ -207,11 +212,12 @@ class StateSession:
                 self._check_may_write()
                 await (self._settle_before(None) if has_begun else self._settle())
 
-    async def write(self, changes: Changes) -> None:
-        corrections = self._corrections
+    async def write(self, changes: Changes, corrections: int | None = None) -> None:
+        """`corrections`: their number when `changes` were worked out, if that was earlier."""
+        corrections = self.corrections if corrections is None else corrections
         with Operation(running_turn(self.context)):
             async with self._lock:
-                if corrections != self._corrections:
+                if corrections != self.corrections and not self._is_last_chance(changes):
                     raise self._refuse_outdated()
                 with around_step(self.context, "save state"):
                     await self._write(changes)
@@ -225,16 +231,16 @@ class StateSession:
         if name not in stored.values:
             raise self._end(SaveReply(SaveCode.CONFLICT, version=stored.version))
 
-    async def begin(self) -> StateTransaction:
+    async def begin(self, corrections: int | None = None) -> StateTransaction:
         """Begin a transaction for the application's own data and for states. Until `finish` nothing else is saved."""
         if not isinstance(self.store, TransactionalStore):
             raise ConfigError(
                 f"states of {self.what}: {self.store!r} has no connection for other data; expected PostgresStateStore"
             )
-        corrections = self._corrections
+        corrections = self.corrections if corrections is None else corrections
         await self._lock.acquire()
         try:
-            if corrections != self._corrections:
+            if corrections != self.corrections:
                 raise self._refuse_outdated()
             self._check_may_write()
             await self._settle_before(None)
@@ -296,6 +302,8 @@ class StateSession:
         """
         method = method_turn(self.context)
         if method is None and not comes_again and isinstance(error, StorageUnavailableError | asyncio.CancelledError):
+            if any(save.is_in_place for save in saves):  # the next save stores the change
+                note_effect(running_turn(self.context))
             return
         others_run = method is not None and (method.mode is TurnMode.FREE or bool(method.owner.interleaved))
         for save in saves:
@@ -310,7 +318,7 @@ class StateSession:
     # --- writing ------------------------------------------------------------------------------------------
 
     async def _write(self, changes: Changes) -> None:
-        self._check_may_write()
+        self._check_may_write(changes)
         write = changes.write(self.index)
         lost = self._unanswered
         repeated = lost if lost is not None and is_repeated(lost.write, write) else None
@@ -337,20 +345,21 @@ class StateSession:
             self.index = IndexWrite(self.index.versions)
 
     def _note_unanswered(self, write: Write, changes: Changes, error: BaseException) -> None:
-        self._unanswered = UnansweredWrite(write, changes)
+        self._unanswered = UnansweredWrite(write, changes, running_turn(self.context))
         if isinstance(error, StorageUnavailableError):
             error.may_have_written = error.was_sent
             if not error.was_sent:
                 return
         note_effect(running_turn(self.context))  # it may have been written
 
-    def _check_may_write(self) -> None:
+    def _check_may_write(self, changes: Changes | None = None) -> None:
         if self._ended is not None:
             raise self._ended.again()
         gate = self.context.gate
         if gate is not None and not gate.is_open:
             raise StateFencedError(f"states of {self.what}: this activation's lease is not running; nothing written")
-        if any(not turn.is_over and turn is running_turn(self.context) for turn in self._outdated_turns):
+        is_outdated = any(not turn.is_over and turn is running_turn(self.context) for turn in self._outdated_turns)
+        if is_outdated and not self._is_last_chance(changes):
             raise StateConflictError(
                 f"states of {self.what}: this turn has read them before an earlier write, which had no answer, was "
                 "found to have taken effect. Nothing written; the next turn sees what is stored, and can save"
@@ -369,15 +378,19 @@ class StateSession:
             return False
         if repeats:
             return True
-        if was_hidden and not (changes is not None and self._is_last_chance(changes, lost)):
-            raise self._refuse_outdated()
+        if was_hidden:
+            if not self._is_last_chance(changes):
+                raise self._refuse_outdated()
+            self._note_outdated_turns()
         if changes is None or leaves_a_half(lost.write, changes.write(self.index)):
             raise self._would_undo("begin this step again with them")
         return True
 
-    def _is_last_chance(self, changes: Changes, lost: UnansweredWrite) -> bool:
-        """True if the grain is stopping, so that no turn can repeat `changes`, and `lost` has other values."""
-        shared = changes.values.keys() & lost.write.values.keys()
+    def _is_last_chance(self, changes: Changes | None) -> bool:
+        """True if the grain is stopping, so that no turn can repeat `changes`, and they change no corrected value."""
+        if changes is None or self._corrected is None:
+            return False
+        shared = changes.values.keys() & self._corrected.values.keys()
         return isinstance(self.context.message, Stopping) and all(name.startswith("@") for name in shared)
 
     def _would_undo(self, advice: str) -> StorageUnavailableError:
@@ -420,7 +433,9 @@ class StateSession:
             raise self._end(reply)
         self._written(reply)
         if has_arrived:
-            self._corrections += lost.is_hidden and not is_repeat
+            if lost.is_hidden and not is_repeat:
+                self.corrections += 1
+                self._corrected = lost.write
             lost.changes.saved()
         await self._note_first_save()
         return has_arrived

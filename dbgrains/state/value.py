@@ -99,6 +99,7 @@ class SavedValue(ValueInMemory[T]):
             self._notes = {}
 
         index = {} if self._index is None else {self._index.name: indexed}
+        save.place, save.index = self._place, index
         changes = Changes(values={self._place: save.payload, **self._notes}, index=index, saves=[save], saved=saved)
         await self._session.save(changes)
 

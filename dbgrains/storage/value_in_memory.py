@@ -39,6 +39,8 @@ class ValueInMemory(Generic[T]):
         """Number of saves that were asked for."""
         self._failed = 0
         """The last save that failed, by its number, if `value` may have changes that it should have stored; else 0."""
+        self._saved = 0
+        """The last save that has taken effect, by its number."""
         self._shown = 0
         """Number of times that `value` was replaced here, and not by the grain."""
         self._has_unknown_fields: bool | None = None
@@ -79,17 +81,26 @@ class ValueInMemory(Generic[T]):
 class ValueSave(Generic[T]):
     """One save of a value, from the moment at which it is asked for."""
 
-    __slots__ = ("_given", "_number", "_of", "_shown", "payload")
+    __slots__ = ("_given", "_of", "_shown", "index", "number", "payload", "place")
 
     def __init__(self, of: ValueInMemory[T], given: T = UNCHANGED) -> None:
         """`given` is the value to show afterwards, unless it is the present one that is saved."""
         of._begun += 1
         self._of = of
         self._given = given
-        self._number = of._begun
+        self.number = of._begun
         self._shown = of._shown
         self.payload: bytes | None = None
         """The bytes that are written; None removes what is stored."""
+        self.place = ""
+        """Name under which they are stored."""
+        self.index: dict[str, bytes | None] = {}
+        """The entry of its index, by the name of that, if it has one."""
+
+    @property
+    def is_overtaken(self) -> bool:
+        """True if a later save, which has seen this change, was written while this one waited for its step."""
+        return self.is_in_place and self.number < self._of._saved
 
     @property
     def is_in_place(self) -> bool:
@@ -107,14 +118,14 @@ class ValueSave(Generic[T]):
     def saved(self) -> None:
         """Called when the write has taken effect."""
         of = self._of
-        of._stored = self.payload
+        of._stored, of._saved = self.payload, self.number
         if self._given is not UNCHANGED:
             of._replace(self._given)
         elif self.is_replaced:
             of._replace(of._decoded(self.payload))
-        if self._number >= of._failed:
+        if self.number >= of._failed:
             of._failed = 0
 
     def failed(self) -> None:
         """Called when the write was refused, or has no answer."""
-        self._of._failed = max(self._of._failed, self._number)
+        self._of._failed = max(self._of._failed, self.number)

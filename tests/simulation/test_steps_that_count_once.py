@@ -10,8 +10,20 @@ from typing import Any
 
 import pytest
 
-from dbgrains import Cluster, ClusterConfig, Grain, GrainError, State, StateMap, StorageUnavailableError, Topics, atomic
-from dbgrains.errors import StateConflictError
+from dbgrains import (
+    Cluster,
+    ClusterConfig,
+    Grain,
+    GrainError,
+    State,
+    StateList,
+    StateMap,
+    StorageUnavailableError,
+    Topics,
+    atomic,
+    reentrant,
+)
+from dbgrains.errors import StateConflictError, StateError
 from dbgrains.reminders.calls import CallId
 from dbgrains.state.session import session_of
 from dbgrains.testing.simulation.simulation import Simulation, Stage
@@ -48,6 +60,9 @@ class Ledger(Grain):
 
     async def read(self) -> tuple[str, int]:
         return "".join(self.seen.value), await self.counts.get("all", 0)
+
+    async def close(self) -> None:
+        self.context.deactivate()
 
     async def fail_writes(self, count: int, arrives: bool) -> None:
         session = session_of(self)
@@ -255,25 +270,25 @@ def test_a_turn_with_outdated_values_does_not_undo_a_lost_write_by_saving_again(
     ]
 
 
-def test_a_grain_that_stops_after_a_lost_write_saves_its_other_states():
+@pytest.mark.parametrize("order", [1, -1])
+def test_a_grain_that_stops_after_a_lost_write_saves_its_other_states_only(order):
     class Stops(Ledger):
-        last = State(str, default="")
-
-        async def close(self) -> None:
-            self.context.deactivate()
+        last = State(int, default=0)
 
         async def on_stopping(self) -> None:
             store_is_back(self)
-            await self.last.save("z")
+            for state, value in [(self.last, 7), (self.seen, ["b"])][::order]:
+                with suppress(StorageUnavailableError, StateConflictError):
+                    await state.save(value)
 
         async def read(self) -> tuple[str, int]:
-            return self.last.value, len(self.seen.value)
+            return "".join(self.seen.value), self.last.value
 
     async def work(cluster):
         await lose_a_write(cluster.grain(Stops, "x"))
         await cluster.grain(Stops, "x").close()
 
-    assert play(work, Stops) == ("z", 1)
+    assert play(work, Stops) == ("a", 7)
 
 
 @pytest.mark.parametrize("late_s", [0.001, 2])
@@ -305,3 +320,111 @@ def test_a_task_that_outlasts_a_step_which_succeeded_saves_by_itself():
             self.task = asyncio.create_task(super().add(text))
 
     assert publish_in_outage(Starts, "a", 0, arrives=False) == ("a", 1)
+
+
+def test_a_task_of_a_cancelled_step_saves_nothing():
+    pauses = [0, 3]
+
+    class Impatient(Ledger):
+        async def on_receive(self, text: str) -> None:
+            async with asyncio.timeout(1):
+                await super().on_receive(text)
+
+        async def _add_later(self, text):
+            await asyncio.sleep(pauses.pop())
+            with suppress(StateError):
+                await super().add(text)
+
+        async def add(self, text: str) -> None:
+            await asyncio.shield(self._add_later(text))
+
+    assert publish_in_outage(Impatient, "a", 0, arrives=False) == ("a", 1)
+
+
+@pytest.mark.parametrize("are_parts", [False, True])
+def test_a_slow_step_does_not_undo_what_later_ones_have_counted(are_parts):
+    class Hits(Ledger):
+        hits = State(int, default=0, index=True)
+
+        @reentrant
+        @atomic
+        async def hit(self, takes_s: float) -> None:
+            self.hits.value += 1
+            await self.hits.save()
+            await asyncio.sleep(takes_s)
+
+        @atomic
+        async def hit_in_parts(self) -> None:
+            await hit_three_times(self)
+
+        async def read(self) -> tuple[str, int]:
+            return "", self.hits.value
+
+    async def hit_three_times(grain):
+        await asyncio.gather(*map(grain.hit, (0.3, 0.2, 0.1)))
+
+    async def work(cluster):
+        grain = cluster.grain(Hits, "x")
+        await (grain.hit_in_parts() if are_parts else hit_three_times(grain))
+        await grain.close()
+        assert len([one async for one in cluster.find(Hits, Hits.hits == 3)]) == 1
+
+    assert play(work, Hits) == ("", 3)
+
+
+def test_a_request_whose_change_stays_in_memory_is_not_retryable():
+    async def refuse(*_):
+        error = StorageUnavailableError("no connection")
+        error.was_sent = False
+        raise error
+
+    class Keeps(Ledger):
+        async def on_receive(self, text: str) -> None:
+            session_of(self).store.write = refuse
+            await self.add(text)
+
+    async def work(cluster):
+        with pytest.raises(GrainError) as raised:
+            await cluster.request("x", "keeps", "a")
+        assert not raised.value.retryable
+
+    assert play(work, Keeps) == ("a", 0)
+
+
+def test_a_turn_that_has_missed_an_item_of_a_list_does_not_add_it_again():
+    class Journal(Ledger):
+        entries = StateList(tuple[str, float], maxlen=9)
+
+        async def add(self, text: str, ends_outage: bool = False) -> None:
+            if ends_outage:
+                store_is_back(self)
+            if text not in dict(self.entries):
+                await self.entries.append((text, asyncio.get_running_loop().time()))
+
+        async def read(self) -> tuple[str, int]:
+            return "", len(self.entries)
+
+    async def work(cluster):
+        await lose_a_write(cluster.grain(Journal, "x"))
+        with pytest.raises(GrainError, match="repeat the call"):
+            await cluster.grain(Journal, "x").add("a", ends_outage=True)
+
+    assert play(work, Journal) == ("", 1)
+
+
+def test_a_reentrant_step_does_not_undo_a_write_that_is_found_meanwhile():
+    class Slow(Ledger):
+        @reentrant
+        @atomic
+        async def add_slowly(self) -> None:
+            await self.add("b")
+            store_is_back(self)
+            await asyncio.sleep(1)
+
+    async def work(cluster):
+        await lose_a_write(cluster.grain(Slow, "x"))
+        await cluster.grain(Slow, "x").read()
+        with pytest.raises(GrainError, match="repeat the call"):
+            await cluster.grain(Slow, "x").add_slowly()
+
+    assert play(work, Slow) == ("a", 1)
