@@ -31,6 +31,7 @@ from dbgrains.reminders.calls import was_called_later
 from dbgrains.state.changes import Changes
 from dbgrains.state.message_notes import MessageCall
 from dbgrains.state.session import session_of
+from dbgrains.storage.value_in_memory import ValueSave
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -195,6 +196,7 @@ class AtomicBlock:
             outer._check_not_failed()
         self._outer = outer
         self._changes = Changes()
+        self._session.open_changes[self._changes] = None
         self._message_calls = []
         self._transaction = self._corrections = None
         self._is_open, self._has_raised = True, False
@@ -212,6 +214,7 @@ class AtomicBlock:
         ATOMIC_STEP.reset(self._before)
         if self._outer is None and len(self._changes.handled) > 1:
             self._session.messages.complete(self._changes)
+        saves = list(self._changes.saves)  # the write drops those that another has stored
         try:
             if self._outer is not None:
                 await self._end_part(commits=error is None)
@@ -221,24 +224,23 @@ class AtomicBlock:
             elif error is None and self._changes.size:
                 await self._session.write(self._changes, self._corrections)
         except BaseException as failed:
-            self._failed(failed)
+            error = failed
             raise
         finally:
+            self._session.open_changes.pop(self._changes, None)
             if self._has_lock:
                 self._session.messages.one_at_a_time.release()
             if isinstance(self._turn, Turn):
                 self._turn.open_steps -= 1
-        if error is not None:
-            self._failed(error)
+            if error is not None:
+                self._failed(error, saves)
 
-    def _failed(self, error: BaseException) -> None:
-        saves = self._changes.saves
+    def _failed(self, error: BaseException, saves: list[ValueSave[Any]]) -> None:
         self._session.messages.note_failed(self._message_calls)
         comes_again = any(step._message_calls for step in (self, *self._open_steps()))
         self._session.restore_after(error, saves, comes_again=comes_again and bool(saves))
         if comes_again and self._outer is None:  # now, or the next call in this turn would save these changes
-            for value in self._session.values:
-                value.restore()
+            self._session.restore_values()
 
     async def _end_part(self, *, commits: bool) -> None:
         """Hand the changes to the outer block, or drop them."""

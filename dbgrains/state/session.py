@@ -81,6 +81,7 @@ class UnansweredWrite:
     write: Write
     changes: Changes
     turn: Turn | MessageTurn | None
+    """None if the grain keeps the changes, to save them again in any later turn."""
 
     @property
     def is_hidden(self) -> bool:
@@ -100,6 +101,8 @@ class StateSession:
         self.context = context
         self.store = store
         self.values: list[ValueInMemory[Any]] = []
+        self.open_changes: dict[Changes, None] = {}
+        """The changes of the atomic blocks that have not ended."""
         self._lock = asyncio.Lock()
         self.version = 0
         self._unanswered: UnansweredWrite | None = None
@@ -315,6 +318,10 @@ class StateSession:
         with suppress(StoppedError):
             self.context.run_next(self._restore)
 
+    def restore_values(self) -> None:
+        for value in self.values:
+            value.restore(save for changes in self.open_changes for save in changes.saves)
+
     # --- writing ------------------------------------------------------------------------------------------
 
     async def _write(self, changes: Changes) -> None:
@@ -345,7 +352,8 @@ class StateSession:
             self.index = IndexWrite(self.index.versions)
 
     def _note_unanswered(self, write: Write, changes: Changes, error: BaseException) -> None:
-        self._unanswered = UnansweredWrite(write, changes, running_turn(self.context))
+        turn = running_turn(self.context) if changes.handled else method_turn(self.context)
+        self._unanswered = UnansweredWrite(write, changes, turn)
         if isinstance(error, StorageUnavailableError):
             error.may_have_written = error.was_sent
             if not error.was_sent:
@@ -391,6 +399,7 @@ class StateSession:
         if changes is None or self._corrected is None:
             return False
         shared = changes.values.keys() & self._corrected.values.keys()
+        shared |= changes.lists.keys() & self._corrected.maps.keys()
         return isinstance(self.context.message, Stopping) and all(name.startswith("@") for name in shared)
 
     def _would_undo(self, advice: str) -> StorageUnavailableError:
@@ -509,8 +518,7 @@ class StateSession:
         """Let the states show what is stored, as far as that is known. False if the last write is not settled."""
         async with self._lock:
             is_known = await self._find_out(wait_s)
-            for value in self.values:
-                value.restore()
+            self.restore_values()
         return is_known
 
     async def _find_out(self, wait_s: float) -> bool:

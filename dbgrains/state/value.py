@@ -70,6 +70,7 @@ class SavedValue(ValueInMemory[T]):
         """
         written: Any = self.value if value is UNCHANGED else value
         save = ValueSave(self, UNCHANGED if written is self.value else written)
+        save.is_assignment = value is self.value and not _may_change(value)
         if written is None and self._default() is None:
             await self._write(save, None)
             return

@@ -13,6 +13,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Any, Final, Generic, Protocol, TypeVar
 
 T = TypeVar("T")
@@ -56,14 +57,23 @@ class ValueInMemory(Generic[T]):
         self._has_unknown_fields = None
         self._failed = 0
 
-    def restore(self) -> None:
+    def restore(self, waiting: Iterable[ValueSave[Any]] = ()) -> None:
         """Show what is stored, if the last save has failed.
 
         After an earlier one a call beside it may be writing the value with all changes. The next calls must go on from
-        that one, or they would undo it.
+        that one, or they would undo it. So the changes of `waiting`, the saves of open steps, stay too.
         """
-        if self._failed and self._failed == self._begun:
-            self.show(self._stored)
+        if not self._failed or self._failed != self._begun:
+            return
+        own = [save for save in waiting if save._of is self and save.is_in_place]
+        kept = [save for save in own if not save.is_replaced and save.number > self._saved]
+        self.show(self._stored)
+        if kept:
+            newest = max(kept, key=lambda save: save.number)
+            self.value = self._decoded(newest.payload)
+            newest.number = self._begun  # the last save now: if it fails too, the value goes back again
+            for save in kept:
+                save._shown = self._shown
 
     def _complete(self, payload: bytes, codec: StoredCodec) -> bytes:
         """`payload`, which is to be written, with the fields that this version doesn't know."""
@@ -81,7 +91,7 @@ class ValueInMemory(Generic[T]):
 class ValueSave(Generic[T]):
     """One save of a value, from the moment at which it is asked for."""
 
-    __slots__ = ("_given", "_of", "_shown", "index", "number", "payload", "place")
+    __slots__ = ("_given", "_of", "_shown", "index", "is_assignment", "number", "payload", "place")
 
     def __init__(self, of: ValueInMemory[T], given: T = UNCHANGED) -> None:
         """`given` is the value to show afterwards, unless it is the present one that is saved."""
@@ -92,6 +102,8 @@ class ValueSave(Generic[T]):
         self._shown = of._shown
         self.payload: bytes | None = None
         """The bytes that are written; None removes what is stored."""
+        self.is_assignment = False
+        """True for `save(0)` of a value that is 0 already: the same object, but not a change in place."""
         self.place = ""
         """Name under which they are stored."""
         self.index: dict[str, bytes | None] = {}
@@ -100,7 +112,7 @@ class ValueSave(Generic[T]):
     @property
     def is_overtaken(self) -> bool:
         """True if a later save, which has seen this change, was written while this one waited for its step."""
-        return self.is_in_place and self.number < self._of._saved
+        return self.is_in_place and not self.is_assignment and self.number < self._of._saved
 
     @property
     def is_in_place(self) -> bool:

@@ -428,3 +428,128 @@ def test_a_reentrant_step_does_not_undo_a_write_that_is_found_meanwhile():
             await cluster.grain(Slow, "x").add_slowly()
 
     assert play(work, Slow) == ("a", 1)
+
+
+class Busy(Ledger):
+    @reentrant
+    @atomic
+    async def add_slowly(self, text: str, *, after_s: float = 0, takes_s: float = 0, fails: bool = False) -> None:
+        await asyncio.sleep(after_s)
+        self.seen.value.append(text)
+        await self.seen.save()
+        await asyncio.sleep(takes_s)
+        await self.counts.put("all", await self.counts.get("all", 0) + 1)
+        if fails:
+            raise GrainError("declined")
+
+
+@pytest.mark.parametrize("last_takes_s", [0, 1])
+def test_a_step_that_fails_leaves_the_change_of_an_open_one(last_takes_s):
+    async def work(cluster):
+        grain = cluster.grain(Busy, "x")
+        await asyncio.gather(
+            grain.add_slowly("a", takes_s=1),
+            grain.add_slowly("b", after_s=0.2, fails=True),
+            grain.add_slowly("c", after_s=0.4, takes_s=last_takes_s),
+            return_exceptions=True,
+        )
+        await grain.close()
+
+    assert play(work, Busy) == ("ac", 2)
+
+
+def test_two_steps_that_fail_beside_each_other_leave_nothing():
+    async def work(cluster):
+        add = cluster.grain(Busy, "x").add_slowly
+        await asyncio.gather(add("a", takes_s=1, fails=True), add("b", after_s=0.2, fails=True), return_exceptions=True)
+
+    assert play(work, Busy) == ("", 0)
+
+
+def test_a_failed_step_whose_change_another_has_stored_is_not_retryable():
+    async def refuse(*_):
+        error = StorageUnavailableError("no connection")
+        error.was_sent = False
+        raise error
+
+    class Cut(Busy):
+        async def disconnect(self) -> None:
+            session_of(self).store.write = refuse
+
+    async def work(cluster):
+        grain = cluster.grain(Cut, "x")
+        slow = asyncio.ensure_future(grain.add_slowly("a", takes_s=1))
+        await grain.add_slowly("b", after_s=0.2)
+        await grain.disconnect()
+        with pytest.raises(GrainError) as raised:
+            await slow
+        assert not raised.value.retryable
+
+    assert play(work, Cut) == ("ab", 1)
+
+
+def test_a_slow_step_that_sets_a_state_to_its_present_value_is_stored_whole():
+    class Pair(Ledger):
+        level = State(int, default=0)
+
+        @reentrant
+        @atomic
+        async def set(self, text: str, level: int, takes_s: float) -> None:
+            await self.seen.save([text])
+            await self.level.save(level)
+            await asyncio.sleep(takes_s)
+
+        async def read(self) -> tuple[str, int]:
+            return self.seen.value[0], self.level.value
+
+    async def work(cluster):
+        grain = cluster.grain(Pair, "x")
+        await asyncio.gather(grain.set("a", 0, 1), grain.set("b", 1, 0.1))
+
+    assert play(work, Pair) == ("a", 0)
+
+
+def test_a_put_without_an_answer_does_not_cost_the_next_message():
+    class Puts(Ledger):
+        async def on_receive(self, text: str) -> None:
+            with suppress(StorageUnavailableError):
+                await self.counts.put(text, 1)
+
+    async def work(cluster):
+        await cluster.subscribe("news", cluster.grain(Puts, "x"))
+        await cluster.grain(Puts, "x").fail_writes(1, arrives=True)
+        for text in ("first", "all"):
+            await cluster.publisher().publish("news", text)
+            await asyncio.sleep(30)
+
+    assert play(work, Puts) == ("", 1)
+
+
+@pytest.mark.parametrize("flushes_again", [False, True])
+def test_a_flush_without_an_answer_does_not_cost_what_is_collected_later(flushes_again):
+    class Collects(Ledger):
+        async def add(self, text: str) -> None:
+            self.seen.value.append(text)
+
+        async def on_receive(self, attempts: int) -> int:
+            for _ in range(attempts):
+                with suppress(StorageUnavailableError, StateConflictError):
+                    async with atomic(self):
+                        await self.seen.save()
+                        await self.counts.put("all", len(self.seen.value))
+            return attempts
+
+        async def on_stopping(self) -> None:
+            await self.on_receive(1)
+
+    async def work(cluster):
+        grain = cluster.grain(Collects, "x")
+        await grain.add("a")
+        await grain.fail_writes(1, arrives=True)
+        await cluster.request("x", "collects", 1)
+        await grain.add("b")
+        if flushes_again:
+            await cluster.request("x", "collects", 2)
+        await grain.close()
+
+    assert play(work, Collects) == ("ab", 2)
