@@ -39,6 +39,7 @@ from dbgrains.grains.stand_ins import is_read_here
 from dbgrains.remote.private_fields import with_dicts_in_order
 from dbgrains.remote.type_parts import (
     classes_in,
+    complete_inner_models,
     completed,
     fields_of,
     fields_schema,
@@ -478,13 +479,15 @@ class _Form:
 
 @lru_cache(maxsize=1024)
 def _form_of(cls: Any, base: Base | None = None, wide: frozenset[Any] = frozenset()) -> _Form:
-    return _Form(completed(cls), base, wide)
+    complete_inner_models(completed(cls))
+    return _Form(cls, base, wide)
 
 
 @lru_cache(maxsize=1024)
 def keys_of(cls: Any) -> list[tuple[str, tuple[str | int, ...]]]:
     """Name of each field, and the keys under which the class reads it: several when it reads a value within another."""
-    return _keys(cls, by_name=False) if _has_name_as_alias(completed(cls)) else _usual_keys(cls)
+    complete_inner_models(completed(cls))
+    return _keys(cls, by_name=False) if _has_name_as_alias(cls) else _usual_keys(cls)
 
 
 @lru_cache(maxsize=1024)

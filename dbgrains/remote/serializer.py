@@ -50,7 +50,7 @@ from dbgrains.errors import (
 from dbgrains.logger import get_logger
 from dbgrains.remote.private_fields import has_private_fields, with_dicts_in_order, with_private_fields, with_replaced
 from dbgrains.remote.read_back import Check, watching
-from dbgrains.remote.type_parts import holds_ordered_dicts, is_complete, types_in
+from dbgrains.remote.type_parts import has_unknown_parts, holds_ordered_dicts, types_in
 
 if TYPE_CHECKING:
     from dbgrains.actor.system import ActorSystem
@@ -177,7 +177,7 @@ class Serializers:
             if is_of_application:
                 read_back = partial(_read_back, serializer_id)
                 encode = watching(partial(_encode_readable, wire, encode, decode), Check(cls, read_back, read_back))
-                if any(one is PID or not is_complete(one) for one in types_in(cls, in_models=True)):
+                if any(one is PID or has_unknown_parts(one) for one in types_in(cls, in_models=True)):
                     with_addresses = partial(with_replaced, PID, self.identity.outside, in_models=True)
                     encode = partial(_encode_prepared, with_addresses, encode)
         elif is_of_application:

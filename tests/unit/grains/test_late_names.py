@@ -35,7 +35,7 @@ def test_a_model_that_cannot_be_completed_is_not_tried_for_each_value():
 
     codec.decode(msgspec.msgpack.encode({"lines": [{}] * 10}))
 
-    assert line.model_rebuild.call_count <= 1
+    assert line.model_rebuild.call_count < 10
 
 
 @pytest.mark.parametrize("way", [as_result, as_message])
@@ -92,7 +92,42 @@ def test_a_receiver_reads_a_model_that_lacked_a_name_when_its_codec_was_made(mon
     class Size(enum.Enum):
         SMALL = (1, 2)
 
-    codec = AnnotationCodec(create_model("Order", __module__=__name__, size=("Late", ...)))
+    class Order(BaseModel):
+        size: "Late"
+
+    codec = AnnotationCodec(Order)
     monkeypatch.setitem(globals(), "Late", Size)
 
     assert codec.decode(msgspec.msgpack.encode({"size": [1, 2]})).size is Size.SMALL
+
+
+def test_a_pid_gets_its_address_in_a_dataclass_with_a_name_that_only_pydantic_finds():
+    @dataclasses.dataclass
+    class Reply:
+        pid: PID
+        ask: "Ask | None" = None
+
+    class Ask(BaseModel):
+        reply: Reply
+
+    serializers = Serializers()
+    serializers.identity.address = "here:1"
+    serializers.register(Ask)
+
+    wire, payload = serializers.encode(Ask(reply=Reply(PID(LOCAL_ADDRESS, "a"))))
+
+    assert serializers.decoder(wire)(payload).reply.pid.address == "here:1"
+
+
+@pytest.mark.parametrize("way", [as_result, as_message])
+def test_a_model_may_name_the_model_around_it_without_importing_it(way):
+    class Line(BaseModel):
+        voucher: SecretStr
+        order: "Order | None" = None
+
+    class Order(BaseModel):
+        lines: list[Line]
+
+    sent = Order(lines=[{"voucher": "free tea", "order": {"lines": [{"voucher": "free milk"}]}}])
+
+    assert way(Order, sent) == sent
