@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING, Final
 from dbgrains.actor.can_wait import Handling, handling_of
 from dbgrains.actor.gate import Gate
 from dbgrains.actor.log_summary import LogSummary
-from dbgrains.actor.messages import PoisonPill
+from dbgrains.actor.messages import PoisonPill, Stopping
 from dbgrains.actor.process import ReplyTo
 from dbgrains.actor.slices import Slices
 from dbgrains.actor.turn import step_to_end
@@ -455,6 +455,13 @@ def _cancel_turns(activator: Activator, reason: str) -> None:
     for cell in activator.cells():
         if cell.is_idle:
             continue
+        if isinstance(cell.message, Stopping):  # no caller gets the error
+            activator.system.summary.warning(
+                "on_stopping cancelled, because it took too long",
+                {"identity": cell.identity},
+                member=activator.system.id,
+                kind=cell.kind,
+            )
         cell.cancel_turn(
             RequestCancelledError(
                 f"member {activator.system.id} leaves ({reason}) and the turn of {cell.describe()} took too long",

@@ -77,11 +77,18 @@ class TopicRuntime:
         self.fan_outs: dict[str, FanOut | KeptTopic] = {}
         """The deliveries of the topics that are active in this process."""
         self.topics: dict[str, TopicActor] = {}
+        self.is_leaving = False
+        self.left_behind: set[str] = set()
+        """Kept topics whose subscribers were behind while this process left."""
         self.dead_letters: DeadLetterPublisher | None = None
         self._bytes_on_the_way: dict[tuple[str, str], int] = {}
         """Size of the deliveries to each process that it has not answered."""
         self._tasks = TaskSet(log.bind(cluster=cluster.name), "topic step failed")
         self.searches = Searches(self.system, self.slices, self._tasks)
+
+    def note_if_behind(self, fan_out: FanOut | KeptTopic) -> None:
+        if self.is_leaving and getattr(fan_out, "is_behind", False):
+            self.left_behind.add(fan_out.topic)
 
     def _subscription_ended(self, topic: str, local_id: str) -> None:
         """Forget how far a subscriber has come, and end the actor of a handler that is subscribed to nothing more."""

@@ -364,19 +364,20 @@ class Topics:
         """Let grains get what topics have accepted, before those of this process end. Topics that keep their messages
         go on later, unless these end with this process."""
         runtime, loop = self._attached(), asyncio.get_running_loop()
-        log_ends = runtime.cluster.provider is None and isinstance(self._store, MemorySubscriberStore)
+        log_ends = self._log_ends
         while loop.time() < until and (
             runtime.delivery.busy
             or not all(one.is_quiet for one in runtime.fan_outs.values() if log_ends or isinstance(one, FanOut))
         ):
             await asyncio.sleep(DRAIN_POLL_S)
-        for one in runtime.fan_outs.values():
-            if log_ends and not isinstance(one, FanOut) and one.is_behind:
-                runtime.summary.warning(
-                    "cluster stops before subscribers have handled messages that are kept only in memory",
-                    {"topic": one.topic, "count_max": one.pending_count},
-                    member=self._member_id,
-                )
+        runtime.is_leaving = True
+        for one in runtime.fan_outs.values():  # now as well, because actors are unsubscribed before their topics end
+            runtime.note_if_behind(one)
+
+    @property
+    def _log_ends(self) -> bool:
+        """True if the kept messages end with this process."""
+        return self._attached().cluster.provider is None and isinstance(self._store, MemorySubscriberStore)
 
     async def _leave(self, waiting: Iterator[tuple[str, TopicSubscription]], until: float) -> None:
         """Unsubscribe one actor after the other. Topics find out by themselves about those for which time is short."""
@@ -406,6 +407,13 @@ class Topics:
         """Close the store. The cluster calls this when it has left."""
         runtime = self._attached()
         await asyncio.gather(*(producer.aclose(0) for producer in list(self._producers)))  # if it never joined
+        if self._log_ends:
+            for topic in runtime.left_behind:
+                runtime.summary.warning(
+                    "cluster stops before subscribers have handled messages that are kept only in memory",
+                    {"topic": topic},
+                    member=self._member_id,
+                )
         await runtime.close()
         runtime.system.registry.remove(DELIVERY_ID)
         if self._is_host:

@@ -9,7 +9,7 @@ from typing import Any, ClassVar
 import pytest
 from structlog.testing import capture_logs
 
-from dbgrains import Cluster, DeadLetter, Grain, GrainError, RequestTimeoutError, oneway
+from dbgrains import Cluster, ClusterConfig, DeadLetter, Grain, GrainError, RequestTimeoutError, oneway
 from dbgrains.pubsub.messages import TOPIC_KIND
 from dbgrains.testing.cluster_fixture import ClusterFixture, cluster_of
 from tests.waiting import until
@@ -263,3 +263,17 @@ async def test_accepted_one_way_calls_run_although_a_call_of_can_spawn_has_faile
         may_close.set()
 
         await until(lambda: notes == [1, 2])
+
+
+async def test_an_on_stopping_that_is_cancelled_before_it_has_told_others_is_logged():
+    class Stuck(Grain):
+        async def open(self) -> None: ...
+
+        async def on_stopping(self) -> None:
+            await asyncio.Event().wait()
+
+    with capture_logs() as logs:
+        async with Cluster("shop", kinds=[Stuck], config=ClusterConfig(shutdown_timeout_s=1)) as cluster:
+            await cluster.grain(Stuck, "a").open()
+
+    assert "on_stopping cancelled" in str(logs)

@@ -1289,3 +1289,25 @@ async def test_the_only_process_warns_of_kept_messages_for_which_it_has_no_time(
             await cluster.publisher().publish_batch("kept", range(100))
 
     assert "kept only in memory" in str(logs)
+
+
+async def test_what_a_grain_publishes_at_the_end_of_the_only_process_is_not_lost_in_silence():
+    got: list[int] = []
+
+    class Ledger(Grain):
+        async def on_receive(self, number: int) -> None:
+            got.append(number)
+
+    class Till(Grain):
+        async def open(self) -> None: ...
+
+        async def on_stopping(self) -> None:
+            await self.context.cluster.publisher().publish("kept", 1, wait_for="accepted")
+
+    config = ClusterConfig(shutdown_timeout_s=1)
+    with capture_logs() as logs:
+        async with Cluster("kept", kinds=[Ledger, Till], extensions=[Topics(keep=KEEP)], config=config) as cluster:
+            await cluster.subscribe("kept", cluster.grain(Ledger, "a"), guarantee="at_least_once")
+            await cluster.grain(Till, "a").open()
+
+    assert got or "kept only in memory" in str(logs)
