@@ -32,7 +32,7 @@ from dbgrains.actor.turn import step_to_end
 from dbgrains.cluster.hosted_kind import PendingActivation, PendingPhase, cells_of, deliver, refuse
 from dbgrains.cluster.interfaces import BulkRelease
 from dbgrains.errors import ActivationFailedError, DbgrainsError, FencedError, Outcome, RequestCancelledError
-from dbgrains.grains.cell import GrainCell
+from dbgrains.grains.cell import OWN_KINDS, GrainCell
 from dbgrains.grains.context import GrainBase
 from dbgrains.logger import get_logger
 
@@ -455,7 +455,7 @@ def _cancel_turns(activator: Activator, reason: str) -> None:
     for cell in activator.cells():
         if cell.is_idle:
             continue
-        if isinstance(cell.message, Stopping):  # no caller gets the error
+        if isinstance(cell.message, Stopping) and not cell.kind.startswith(OWN_KINDS):  # no caller gets the error
             activator.system.summary.warning(
                 "on_stopping cancelled, because it took too long",
                 {"identity": cell.identity},

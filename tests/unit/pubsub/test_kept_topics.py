@@ -1311,3 +1311,18 @@ async def test_what_a_grain_publishes_at_the_end_of_the_only_process_is_not_lost
             await cluster.grain(Till, "a").open()
 
     assert got or "kept only in memory" in str(logs)
+
+
+async def test_a_topic_that_waits_for_a_subscriber_is_not_logged_as_a_slow_on_stopping():
+    class Stuck(Grain):
+        async def on_receive(self, number: int) -> None:
+            await asyncio.Event().wait()
+
+    config = ClusterConfig(shutdown_timeout_s=1)
+    with capture_logs() as logs:
+        async with Cluster("kept", kinds=[Stuck], extensions=[Topics(keep=KEEP)], config=config) as cluster:
+            await cluster.subscribe("kept", cluster.grain(Stuck, "a"), guarantee="at_least_once")
+            await cluster.publisher().publish("kept", 1)
+
+    assert "kept only in memory" in str(logs)
+    assert "on_stopping cancelled" not in str(logs)
