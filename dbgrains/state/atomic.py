@@ -96,7 +96,7 @@ class AtomicBlock:
         return stored
 
     def _open_steps(self) -> Iterator[AtomicBlock]:
-        """A task may outlast its block, so some may have ended."""
+        """The `_steps` that have not ended: a task may outlast its block."""
         return (step for step in self._steps() if step._is_open)
 
     def _steps(self) -> Iterator[AtomicBlock]:

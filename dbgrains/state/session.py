@@ -82,13 +82,15 @@ class UnansweredWrite:
     changes: Changes
     turn: Turn | MessageTurn | None
     """None if the grain keeps the changes, to save them again in any later turn."""
+    replacements: list[int]
+    """Number of times that each saved value had been replaced when the write failed."""
 
     @property
     def is_hidden(self) -> bool:
         """True if later turns may have read what was stored before it."""
         if self.write.maps and self.turn is not None and self.turn.is_over:
             return True
-        return any(save.is_replaced for save in self.changes.saves)
+        return self.replacements != [save.replacements for save in self.changes.saves]
 
 
 class StateSession:
@@ -353,7 +355,7 @@ class StateSession:
 
     def _note_unanswered(self, write: Write, changes: Changes, error: BaseException) -> None:
         turn = running_turn(self.context) if changes.handled else method_turn(self.context)
-        self._unanswered = UnansweredWrite(write, changes, turn)
+        self._unanswered = UnansweredWrite(write, changes, turn, [save.replacements for save in changes.saves])
         if isinstance(error, StorageUnavailableError):
             error.may_have_written = error.was_sent
             if not error.was_sent:

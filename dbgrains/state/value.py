@@ -69,8 +69,9 @@ class SavedValue(ValueInMemory[T]):
         After an error `self.value` stays as it is until the method ends, and is what is stored from the next call on.
         """
         written: Any = self.value if value is UNCHANGED else value
+        is_assignment = value is self.value is self._seen and not _may_change(value)
         save = ValueSave(self, UNCHANGED if written is self.value else written)
-        save.is_assignment = value is self.value and not _may_change(value)
+        save.is_assignment = is_assignment
         if written is None and self._default() is None:
             await self._write(save, None)
             return

@@ -38,6 +38,10 @@ class ValueInMemory(Generic[T]):
         self._stored: bytes | None = None
         self._begun = 0
         """Number of saves that were asked for."""
+        self._last = 0
+        """The last save, by its number, whose changes have not gone back."""
+        self._seen: T = UNCHANGED
+        """The object that `value` was at the last save, or was replaced with here. Any other is the grain's change."""
         self._failed = 0
         """The last save that failed, by its number, if `value` may have changes that it should have stored; else 0."""
         self._saved = 0
@@ -63,15 +67,15 @@ class ValueInMemory(Generic[T]):
         After an earlier one a call beside it may be writing the value with all changes. The next calls must go on from
         that one, or they would undo it. So the changes of `waiting`, the saves of open steps, stay too.
         """
-        if not self._failed or self._failed != self._begun:
+        if not self._failed or self._failed < self._last:
             return
         own = [save for save in waiting if save._of is self and save.is_in_place]
         kept = [save for save in own if not save.is_replaced and save.number > self._saved]
         self.show(self._stored)
         if kept:
             newest = max(kept, key=lambda save: save.number)
-            self.value = self._decoded(newest.payload)
-            newest.number = self._begun  # the last save now: if it fails too, the value goes back again
+            self.value = self._seen = self._decoded(newest.payload)
+            self._last = newest.number  # if it fails too, the value goes back again
             for save in kept:
                 save._shown = self._shown
 
@@ -84,7 +88,7 @@ class ValueInMemory(Generic[T]):
         return payload if complete is None else complete
 
     def _replace(self, value: T) -> None:
-        self.value = value
+        self.value = self._seen = value
         self._shown += 1
 
 
@@ -96,6 +100,7 @@ class ValueSave(Generic[T]):
     def __init__(self, of: ValueInMemory[T], given: T = UNCHANGED) -> None:
         """`given` is the value to show afterwards, unless it is the present one that is saved."""
         of._begun += 1
+        of._last, of._seen = of._begun, of.value
         self._of = of
         self._given = given
         self.number = of._begun
@@ -123,6 +128,11 @@ class ValueSave(Generic[T]):
     def is_replaced(self) -> bool:
         """True if the value in memory was replaced since: by another save, or by what was stored before."""
         return self._of._shown != self._shown
+
+    @property
+    def replacements(self) -> int:
+        """Number of times so far that the value in memory was replaced."""
+        return self._of._shown
 
     def show_instead(self, value: T) -> None:
         self._given = value

@@ -553,3 +553,69 @@ def test_a_flush_without_an_answer_does_not_cost_what_is_collected_later(flushes
         await grain.close()
 
     assert play(work, Collects) == ("ab", 2)
+
+
+def test_a_slow_step_that_passes_its_changed_number_to_save_undoes_no_later_count():
+    class Counts(Ledger):
+        total = State(int, default=0)
+
+        @reentrant
+        @atomic
+        async def count(self, takes_s: float) -> None:
+            self.total.value += 1
+            await self.total.save(self.total.value)
+            await asyncio.sleep(takes_s)
+
+        async def read(self) -> tuple[str, int]:
+            return "", self.total.value
+
+    async def work(cluster):
+        grain = cluster.grain(Counts, "x")
+        await asyncio.gather(grain.count(1), grain.count(0.1), grain.count(0.2))
+        await grain.close()
+
+    assert play(work, Counts) == ("", 3)
+
+
+def test_a_step_that_fails_leaves_the_order_of_the_open_ones():
+    class Copies(Busy):
+        @reentrant
+        @atomic
+        async def add_to_copy(self, text: str) -> None:
+            await asyncio.sleep(0.1)
+            await self.seen.save([*self.seen.value, text])
+            await asyncio.sleep(0.4)
+
+    async def work(cluster):
+        grain = cluster.grain(Copies, "x")
+        await asyncio.gather(
+            grain.add_slowly("a", takes_s=1),
+            grain.add_to_copy("b"),
+            grain.add_slowly("c", after_s=0.2, fails=True),
+            return_exceptions=True,
+        )
+        await grain.close()
+
+    assert play(work, Copies) == ("ab", 1)
+
+
+def test_a_method_may_save_after_two_of_its_own_writes_had_no_answer():
+    class Persistent(Ledger):
+        async def add(self, text: str) -> None:
+            store = session_of(self).store
+            write = store.write
+
+            async def lose_answer(context, version, change):
+                reply = await write(context, version, change)
+                if change.values:
+                    raise StorageUnavailableError("no answer")
+                return reply
+
+            store.write = lose_answer
+            for earlier in "ab":
+                with suppress(StorageUnavailableError):
+                    await self.seen.save([earlier])
+            store_is_back(self)
+            await self.seen.save([text])
+
+    assert play(lambda cluster: cluster.grain(Persistent, "x").add("c"), Persistent) == ("c", 0)
