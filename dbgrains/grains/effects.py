@@ -1,6 +1,7 @@
 """Effects of a turn: what a second run of its call would do again, such as saves, messages and calls of other grains.
 
-The error of a turn is `retryable` only if the turn has no effects. docs/errors.md lists them for users.
+The error of a turn is `retryable` only if the turn has no effects, or its method is `@readonly` or `@idempotent`.
+docs/errors.md lists the effects for users.
 
 An effect counts from its beginning, because the turn may fail meanwhile in another task. It is taken back if it fails
 without a change. A failure in a task other than the turn's own counts too: the other tasks of an `asyncio.gather` go on
@@ -22,7 +23,7 @@ class CountsEffects(Protocol):
 
 
 def has_effects(turn: CountsEffects | None) -> bool:
-    """Ask in the turn's own task."""
+    """True if a second run may do something twice. Call it in the task of the turn, not in one that it has started."""
     return turn is not None and (turn.effects > 0 or _has_failed_elsewhere(turn))
 
 

@@ -206,6 +206,11 @@ def was_called_later(context: Any, attribute: str) -> bool:
     turn, method = context.current_turn(), context.hosted.kind.contract.methods.get(attribute)
     if not isinstance(turn, Turn) or method is None or turn.method != method.name:
         return False
+    return is_of_later_call(turn)
+
+
+def is_of_later_call(turn: Turn) -> bool:
+    """True if a reminder or an outbox has made the call of this turn."""
     return not (turn.headers or {}).keys().isdisjoint((OUTBOX_HEADER, REMINDER_HEADER))
 
 

@@ -27,10 +27,11 @@ from dbgrains.grains.effects import Operation
 from dbgrains.grains.state_store import ReminderWrite, StateTransaction
 from dbgrains.grains.turns import CURRENT_TURN, MessageTurn, Turn, running_turn
 from dbgrains.pubsub.messages import TopicMessage
-from dbgrains.reminders.calls import was_called_later
+from dbgrains.reminders.calls import is_of_later_call, was_called_later
 from dbgrains.state.changes import Changes
 from dbgrains.state.message_notes import MessageCall
 from dbgrains.state.session import session_of
+from dbgrains.state.undo_log import UndoLog
 from dbgrains.storage.value_in_memory import ValueSave
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -66,6 +67,7 @@ class AtomicBlock:
         """The part of the outer block's transaction that belongs to this one."""
         self._connecting = asyncio.Lock()
         """Held by the part that uses the connection: parts of a transaction can't overlap."""
+        self._undo_log: UndoLog | None = None
         self._notes_message = self._has_lock = False
         self._message_calls: list[MessageCall] = []
         """The calls of `on_receive` that take effect with this block."""
@@ -129,7 +131,12 @@ class AtomicBlock:
         if self._outer is None:
             await self._session.messages.one_at_a_time.acquire()
             self._has_lock = True
+        self._begin_undo_log()
         return await self._session.messages.begin(message, call.number, is_inner=self._outer is not None)
+
+    def _begin_undo_log(self) -> None:
+        if self._session.undo_log is None:
+            self._undo_log = UndoLog(self._session)
 
     # --- for reminders ------------------------------------------------------------------------------------
 
@@ -204,6 +211,8 @@ class AtomicBlock:
         self._turn = CURRENT_TURN.get()
         if isinstance(self._turn, Turn):
             self._turn.open_steps += 1
+            if outer is None and not self._turn.is_over and is_of_later_call(self._turn):
+                self._begin_undo_log()
         return self
 
     async def __aexit__(
@@ -212,6 +221,9 @@ class AtomicBlock:
         self._is_open, self._has_raised = False, error is not None
         assert self._before is not None
         ATOMIC_STEP.reset(self._before)
+        if self._undo_log is not None:
+            self._undo_log.end(has_failed=error is not None)
+            self._undo_log = None
         if self._outer is None and len(self._changes.handled) > 1:
             self._session.messages.complete(self._changes)
         saves = list(self._changes.saves)  # the write drops those that another has stored
@@ -271,6 +283,8 @@ def atomic(what: Any) -> Any:
     An `@atomic` `on_receive` notes in the same way which messages of a topic it has handled. One that comes again does
     nothing. If a subclass calls it several times for one message, each of these calls counts once. A call with the
     arguments of one that has failed in this turn is another attempt of that one.
+
+    When such a method raises, its changes in place are taken back, because the call or the message comes again.
     """
     if not inspect.iscoroutinefunction(what):
         return AtomicBlock(what)

@@ -130,7 +130,7 @@ class Changes:
         newest: dict[str, ValueSave[Any]] = {}
         saves, self.saves = self.saves, []
         for save in saves:
-            if not save.is_in_place or save.is_assignment or save.number >= newest.get(save.place, save).number:
+            if not save.is_part_of(newest.get(save.place, save).number):
                 newest[save.place] = save
                 self.saves.append(save)
         for place, save in newest.items():

@@ -92,7 +92,7 @@ class RedisGrainState(SavedValue[T]):
         codec = VersionedCodec("RedisGrainState", type, TypeHistory(None, None), context, grain=identity)
         super().__init__(session, UNNAMED, codec, lambda: deepcopy(default), {})
         self._bytes_max = _BYTES_MAX
-        self.value = deepcopy(default)
+        self._value = deepcopy(default)
         session.values.append(self)
 
     @property

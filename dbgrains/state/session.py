@@ -61,6 +61,7 @@ from dbgrains.storage.value_in_memory import ValueInMemory, ValueSave
 
 if TYPE_CHECKING:
     from dbgrains.state.atomic import AtomicBlock
+    from dbgrains.state.undo_log import UndoLog
 
 WAIT_S: Final = 2.0
 """Time for which the next turn waits after a failed write, until the store says what it has."""
@@ -86,7 +87,7 @@ class UnansweredWrite:
     """Number of times that each saved value had been replaced when the write failed."""
 
     @property
-    def is_hidden(self) -> bool:
+    def may_be_missed(self) -> bool:
         """True if later turns may have read what was stored before it."""
         if self.write.maps and self.turn is not None and self.turn.is_over:
             return True
@@ -105,6 +106,7 @@ class StateSession:
         self.values: list[ValueInMemory[Any]] = []
         self.open_changes: dict[Changes, None] = {}
         """The changes of the atomic blocks that have not ended."""
+        self.undo_log: UndoLog | None = None
         self._lock = asyncio.Lock()
         self.version = 0
         self._unanswered: UnansweredWrite | None = None
@@ -112,7 +114,7 @@ class StateSession:
         self._barrier: Write | None = None
         """The empty write that settles `_unanswered`, once it was sent."""
         self.corrections = 0
-        """Number of times that the values were corrected, because a hidden write had taken effect."""
+        """Number of times that the values were corrected, because a write that turns had missed was found."""
         self._corrected: Write | None = None
         """The last of these writes."""
         self._outdated_turns: tuple[Turn | MessageTurn, ...] = ()
@@ -222,7 +224,7 @@ class StateSession:
         corrections = self.corrections if corrections is None else corrections
         with Operation(running_turn(self.context)):
             async with self._lock:
-                if corrections != self.corrections and not self._is_last_chance(changes):
+                if corrections != self.corrections and not self._is_safe_while_stopping(changes):
                     raise self._refuse_outdated()
                 with around_step(self.context, "save state"):
                     await self._write(changes)
@@ -369,7 +371,7 @@ class StateSession:
         if gate is not None and not gate.is_open:
             raise StateFencedError(f"states of {self.what}: this activation's lease is not running; nothing written")
         is_outdated = any(not turn.is_over and turn is running_turn(self.context) for turn in self._outdated_turns)
-        if is_outdated and not self._is_last_chance(changes):
+        if is_outdated and not self._is_safe_while_stopping(changes):
             raise StateConflictError(
                 f"states of {self.what}: this turn has read them before an earlier write, which had no answer, was "
                 "found to have taken effect. Nothing written; the next turn sees what is stored, and can save"
@@ -383,20 +385,20 @@ class StateSession:
         lost = self._unanswered
         if lost is None:
             return False
-        was_hidden = lost.is_hidden
+        may_be_missed = lost.may_be_missed
         if not await self._settle(is_repeat=repeats):
             return False
         if repeats:
             return True
-        if was_hidden:
-            if not self._is_last_chance(changes):
+        if may_be_missed:
+            if not self._is_safe_while_stopping(changes):
                 raise self._refuse_outdated()
             self._note_outdated_turns()
         if changes is None or leaves_a_half(lost.write, changes.write(self.index)):
             raise self._would_undo("begin this step again with them")
         return True
 
-    def _is_last_chance(self, changes: Changes | None) -> bool:
+    def _is_safe_while_stopping(self, changes: Changes | None) -> bool:
         """True if the grain is stopping, so that no turn can repeat `changes`, and they change no corrected value."""
         if changes is None or self._corrected is None:
             return False
@@ -444,7 +446,7 @@ class StateSession:
             raise self._end(reply)
         self._written(reply)
         if has_arrived:
-            if lost.is_hidden and not is_repeat:
+            if lost.may_be_missed and not is_repeat:
                 self.corrections += 1
                 self._corrected = lost.write
             lost.changes.saved()

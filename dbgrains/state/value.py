@@ -14,20 +14,24 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from copy import deepcopy
 from functools import cached_property
 from typing import Any, Final, Generic, NamedTuple, NoReturn, TypeVar, Unpack, overload
 
+from dbgrains.actor.message_copy import FIXED
 from dbgrains.config import check_flag
-from dbgrains.errors import ConfigError
+from dbgrains.errors import ConfigError, StateError
 from dbgrains.grains.context import StateSeen
 from dbgrains.grains.state_store import StoredValues
+from dbgrains.grains.turns import CURRENT_TURN, Turn, method_turn
 from dbgrains.state.changes import Changes
 from dbgrains.state.codec import TypeHistory, Upgrade, ValueOptions, VersionedCodec
 from dbgrains.state.declaration import Declaration, place_of
 from dbgrains.state.index import Condition, IndexCodec, compared
 from dbgrains.state.reader import StateReader
 from dbgrains.state.session import StateSession
+from dbgrains.state.undo_log import Snapshot
 from dbgrains.storage.value_in_memory import UNCHANGED, ValueInMemory, ValueSave
 
 T = TypeVar("T")
@@ -59,6 +63,51 @@ class SavedValue(ValueInMemory[T]):
         self._notes = notes
         self._index = index
 
+    @property
+    def value(self) -> T:
+        """The value that was loaded or saved last. It may be changed in place, and then saved."""
+        self._note_use()
+        return self._value
+
+    @value.setter
+    def value(self, value: T) -> None:
+        self._note_use()
+        self._value = value
+
+    def _note_use(self) -> None:
+        if self._session.undo_log is not None:
+            self._session.undo_log.note_use(self)
+        turn = CURRENT_TURN.get()
+        if type(turn) is Turn:
+            if turn.used_values is None:
+                turn.used_values = {}
+            turn.used_values[self] = self._rollbacks
+
+    def _check_not_gone_back(self) -> None:
+        """Refuse a method if the object that it has changed is not the value any more."""
+        turn = method_turn(self._session.context)
+        if turn is not None and turn.used_values and turn.used_values.get(self, self._rollbacks) != self._rollbacks:
+            raise StateError(
+                f"states of {self._session.what}: after a failure a value has gone back to what it was before, since "
+                f"{turn.method} used it. Its changes in place may be lost; nothing written. Read `value` again, and "
+                "await nothing between a change and its save"
+            )
+
+    def snapshot(self) -> Snapshot:
+        if type(self._value) not in FIXED:
+            with suppress(Exception):  # only `save` has to refuse a value
+                return Snapshot(self._codec.plain.pack(self._value), True, self._begun, self.replacements)
+        return Snapshot(self._value, False, self._begun, self.replacements)
+
+    def go_back_to(self, snapshot: Snapshot) -> bool:
+        """False if the value of that time can't be made again."""
+        try:
+            self._value = self._codec.plain.decode(snapshot.content) if snapshot.is_encoded else snapshot.content
+        except Exception:  # noqa: BLE001 - a validator of the class may raise anything
+            return False
+        self._rollbacks += 1
+        return True
+
     async def save(self, value: T = UNCHANGED) -> None:
         """Save `value`, or `self.value` with the changes that were made in place.
 
@@ -68,9 +117,11 @@ class SavedValue(ValueInMemory[T]):
 
         After an error `self.value` stays as it is until the method ends, and is what is stored from the next call on.
         """
+        if value is UNCHANGED:
+            self._check_not_gone_back()
         written: Any = self.value if value is UNCHANGED else value
-        is_assignment = value is self.value is self._seen and not _may_change(value)
-        save = ValueSave(self, UNCHANGED if written is self.value else written)
+        is_assignment = value is self._value is self._known_object and not _may_change(value)
+        save = ValueSave(self, UNCHANGED if written is self._value else written)
         save.is_assignment = is_assignment
         if written is None and self._default() is None:
             await self._write(save, None)
@@ -86,8 +137,8 @@ class SavedValue(ValueInMemory[T]):
             self._session.restore_after(error, [save])
             raise
         if self._is_shown_elsewhere(written):
-            if written is self.value:
-                self.value = copy
+            if written is self._value:
+                self._value = copy
             else:
                 save.show_instead(copy)
         await self._write(save, indexed)
@@ -107,7 +158,7 @@ class SavedValue(ValueInMemory[T]):
 
     def _is_shown_elsewhere(self, value: object) -> bool:
         """True if another state of the grain has this object, or an item of it: a change there must not show here."""
-        others = {id(other.value) for other in self._session.values if other is not self and _may_change(other.value)}
+        others = {id(other._value) for other in self._session.values if other is not self and _may_change(other._value)}
         if not others:
             return False
         items = value.values() if isinstance(value, dict) else value if isinstance(value, list | tuple) else ()
@@ -117,7 +168,7 @@ class SavedValue(ValueInMemory[T]):
         return self._default() if payload is None else self._codec.decode(payload)
 
     def __repr__(self) -> str:
-        return f"SavedValue({self.value!r:.80})"
+        return f"SavedValue({self._value!r:.80})"
 
 
 class SavedIndex(NamedTuple):

@@ -31,8 +31,7 @@ class StoredCodec(Protocol):
 class ValueInMemory(Generic[T]):
     """A value and the bytes that are stored of it. Subclasses say what the bytes mean."""
 
-    value: T
-    """The value that was loaded or saved last. It may be changed in place, and then saved."""
+    _value: T
 
     def __init__(self) -> None:
         self._stored: bytes | None = None
@@ -40,14 +39,16 @@ class ValueInMemory(Generic[T]):
         """Number of saves that were asked for."""
         self._last = 0
         """The last save, by its number, whose changes have not gone back."""
-        self._seen: T = UNCHANGED
+        self._known_object: T = UNCHANGED
         """The object that `value` was at the last save, or was replaced with here. Any other is the grain's change."""
         self._failed = 0
         """The last save that failed, by its number, if `value` may have changes that it should have stored; else 0."""
         self._saved = 0
         """The last save that has taken effect, by its number."""
-        self._shown = 0
+        self.replacements = 0
         """Number of times that `value` was replaced here, and not by the grain."""
+        self._rollbacks = 0
+        """Number of times that `value` went back after a failure, and lost its unsaved changes."""
         self._has_unknown_fields: bool | None = None
         """True if what is stored has fields that this version of its class doesn't know. None: not looked at yet."""
 
@@ -72,12 +73,13 @@ class ValueInMemory(Generic[T]):
         own = [save for save in waiting if save._of is self and save.is_in_place]
         kept = [save for save in own if not save.is_replaced and save.number > self._saved]
         self.show(self._stored)
+        self._rollbacks += 1
         if kept:
             newest = max(kept, key=lambda save: save.number)
-            self.value = self._seen = self._decoded(newest.payload)
+            self._value = self._known_object = self._decoded(newest.payload)
             self._last = newest.number  # if it fails too, the value goes back again
             for save in kept:
-                save._shown = self._shown
+                save._replacements_before = self.replacements
 
     def _complete(self, payload: bytes, codec: StoredCodec) -> bytes:
         """`payload`, which is to be written, with the fields that this version doesn't know."""
@@ -88,23 +90,23 @@ class ValueInMemory(Generic[T]):
         return payload if complete is None else complete
 
     def _replace(self, value: T) -> None:
-        self.value = self._seen = value
-        self._shown += 1
+        self._value = self._known_object = value
+        self.replacements += 1
 
 
 class ValueSave(Generic[T]):
     """One save of a value, from the moment at which it is asked for."""
 
-    __slots__ = ("_given", "_of", "_shown", "index", "is_assignment", "number", "payload", "place")
+    __slots__ = ("_given", "_of", "_replacements_before", "index", "is_assignment", "number", "payload", "place")
 
     def __init__(self, of: ValueInMemory[T], given: T = UNCHANGED) -> None:
         """`given` is the value to show afterwards, unless it is the present one that is saved."""
         of._begun += 1
-        of._last, of._seen = of._begun, of.value
+        of._last, of._known_object = of._begun, of._value
         self._of = of
         self._given = given
         self.number = of._begun
-        self._shown = of._shown
+        self._replacements_before = of.replacements
         self.payload: bytes | None = None
         """The bytes that are written; None removes what is stored."""
         self.is_assignment = False
@@ -112,12 +114,16 @@ class ValueSave(Generic[T]):
         self.place = ""
         """Name under which they are stored."""
         self.index: dict[str, bytes | None] = {}
-        """The entry of its index, by the name of that, if it has one."""
+        """Name of the index and key of the value in it. Empty if the state has no index."""
+
+    def is_part_of(self, number: int) -> bool:
+        """True if the save with this number has begun later, and has the change of this one too."""
+        return self.is_in_place and not self.is_assignment and self.number < number
 
     @property
     def is_overtaken(self) -> bool:
         """True if a later save, which has seen this change, was written while this one waited for its step."""
-        return self.is_in_place and not self.is_assignment and self.number < self._of._saved
+        return self.is_part_of(self._of._saved)
 
     @property
     def is_in_place(self) -> bool:
@@ -127,12 +133,12 @@ class ValueSave(Generic[T]):
     @property
     def is_replaced(self) -> bool:
         """True if the value in memory was replaced since: by another save, or by what was stored before."""
-        return self._of._shown != self._shown
+        return self._of.replacements != self._replacements_before
 
     @property
     def replacements(self) -> int:
         """Number of times so far that the value in memory was replaced."""
-        return self._of._shown
+        return self._of.replacements
 
     def show_instead(self, value: T) -> None:
         self._given = value

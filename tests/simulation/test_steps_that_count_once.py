@@ -81,6 +81,12 @@ class Ledger(Grain):
         store.write = failing
 
 
+async def refuse(*_):
+    error = StorageUnavailableError("no connection")
+    error.was_sent = False
+    raise error
+
+
 def publish_in_outage(kind: type[Ledger], text: str, count: int, arrives: bool) -> tuple[str, int]:
     async def work(cluster: Cluster) -> None:
         await cluster.subscribe("kept", cluster.grain(kind, "x"), guarantee="at_least_once")
@@ -373,11 +379,6 @@ def test_a_slow_step_does_not_undo_what_later_ones_have_counted(are_parts):
 
 
 def test_a_request_whose_change_stays_in_memory_is_not_retryable():
-    async def refuse(*_):
-        error = StorageUnavailableError("no connection")
-        error.was_sent = False
-        raise error
-
     class Keeps(Ledger):
         async def on_receive(self, text: str) -> None:
             session_of(self).store.write = refuse
@@ -467,11 +468,6 @@ def test_two_steps_that_fail_beside_each_other_leave_nothing():
 
 
 def test_a_failed_step_whose_change_another_has_stored_is_not_retryable():
-    async def refuse(*_):
-        error = StorageUnavailableError("no connection")
-        error.was_sent = False
-        raise error
-
     class Cut(Busy):
         async def disconnect(self) -> None:
             session_of(self).store.write = refuse
@@ -619,3 +615,95 @@ def test_a_method_may_save_after_two_of_its_own_writes_had_no_answer():
             await self.seen.save([text])
 
     assert play(lambda cluster: cluster.grain(Persistent, "x").add("c"), Persistent) == ("c", 0)
+
+
+class FailsFirst(Ledger):
+    number = State(int, default=0)
+    failures = 2
+
+    @atomic
+    async def add(self, text: str) -> None:
+        self.seen.value.append(text)
+        self.number.value += 1
+        await asyncio.sleep(1)
+        self.failures -= 1
+        if self.failures >= 0:
+            raise GrainError("not now")
+        await self.seen.save()
+        await self.number.save()
+
+    async def add_in_block(self) -> None:
+        async with atomic(self):
+            await self.add("a")
+            await self.reminders.acknowledge()
+
+    async def add_by(self, way: str, text: str) -> None:
+        if way == "reminder":
+            await self.reminders.set("add", self.add_in_block, after=timedelta(milliseconds=1))
+        elif way == "outbox":
+            await self.outbox.call(self.context.grain(type(self), "x").add, text)
+        else:
+            await self.context.cluster.subscribe("kept", self.context.grain(type(self), "x"), guarantee="at_least_once")
+            await self.context.cluster.publisher().publish("kept", text, wait_for="accepted")
+
+    @reentrant
+    async def collect(self, text: str) -> None:
+        self.seen.value.extend(text)
+
+    async def read(self) -> tuple[str, int]:
+        return "".join(self.seen.value), self.number.value
+
+
+@pytest.mark.parametrize("way", ["topic", "reminder", "outbox"])
+def test_a_step_that_raises_before_its_save_counts_once_and_keeps_earlier_unsaved_changes(way):
+    async def work(cluster):
+        await cluster.grain(FailsFirst, "x").collect("u")
+        await cluster.grain(FailsFirst, "x").add_by(way, "a")
+
+    assert play(work, FailsFirst) == ("ua", 1)
+
+
+@pytest.mark.parametrize(("beside", "seen"), [("", "a"), ("b", "aba")])
+def test_a_failed_step_is_undone_beside_a_reader_and_warned_of_beside_a_writer(beside, seen, caplog):
+    async def work(cluster):
+        await cluster.grain(FailsFirst, "x").add_by("outbox", "a")
+        await asyncio.sleep(0.7)
+        await cluster.grain(FailsFirst, "x").collect(beside)
+
+    assert play(work, FailsFirst) == (seen, 1)
+    assert ("may count twice" in caplog.text) == bool(beside)
+
+
+def test_a_failed_step_that_has_changed_nothing_leaves_the_object():
+    class Reads(FailsFirst):
+        async def on_started(self) -> None:
+            self.kept = self.seen.value
+
+        @atomic
+        async def add(self, text: str) -> None:
+            self.failures -= 1
+            if not self.seen.value and self.failures >= 0:
+                raise GrainError("not now")
+            self.kept.append(text)
+
+    assert play(lambda cluster: cluster.grain(Reads, "x").add_by("topic", "a"), Reads) == ("a", 0)
+
+
+def test_the_save_of_a_change_that_has_gone_back_meanwhile_is_an_error():
+    class Waits(Busy):
+        @reentrant
+        async def add_and_wait(self, text: str) -> None:
+            self.seen.value.append(text)
+            await asyncio.sleep(1)
+            await self.seen.save()
+
+    async def work(cluster):
+        grain = cluster.grain(Waits, "x")
+        waiting = asyncio.ensure_future(grain.add_and_wait("a"))
+        with pytest.raises(GrainError, match="declined"):
+            await grain.add_slowly("b", after_s=0.2, fails=True)
+        with pytest.raises(GrainError, match="has gone back"):
+            await waiting
+        await grain.add_and_wait("c")
+
+    assert play(work, Waits) == ("c", 0)
