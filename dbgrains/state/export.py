@@ -118,7 +118,8 @@ async def _parts(place: GrainPlace, name: str, program: Any) -> AsyncIterator[Ex
     """Read a grain; nothing if nothing is stored. All parts but the last one have `more`."""
     identity = from_key_form(name)
     reader = StateReader(identity, None, place.states)
-    stored, reminders = await asyncio.gather(place.states.look(reader), place.reminders.of_grain(name))
+    stored = await place.states.look(reader)  # before all else: the check at the end sees only steps after this one
+    reminders = await place.reminders.of_grain(name)
     if not stored.version and not reminders:
         return
     found = [ExportedReminder(one.name, one.due_us, one.plan, one.progress) for one in reminders]

@@ -192,6 +192,30 @@ async def test_a_grain_is_exported_as_it_was_at_one_moment(tmp_path: Path, valke
     assert (grain.values[""], len(grain.reminders)) == (b"\x03", 3)
 
 
+async def test_an_export_has_the_reminders_of_a_step_just_before_its_states_are_read(
+    tmp_path: Path, valkey: RedisServer
+):
+    name, path = f"before-{uuid.uuid4().hex[:8]}", tmp_path / "carts.jsonl"
+    async with in_redis(name, valkey.url) as cluster:
+        cart = cluster.grain(Cart, "ada")
+        await cart.sell()
+        place = redis_place(name, valkey.url)
+        look, left = place.states.look, [None]
+
+        async def sell_before(reader: object) -> object:
+            if left:
+                left.pop()
+                await place.reminders.of_grain("cart/ada")  # gives a read beside this one the time to end
+                await cart.sell()
+            return await look(reader)
+
+        place.states.look = sell_before
+        await exported(place, path, name)
+
+    (grain,) = read_export(path)
+    assert (grain.values[""], len(grain.reminders)) == (b"\x02", 2)
+
+
 async def test_an_export_has_maps_that_were_begun_after_it(tmp_path: Path, valkey: RedisServer):
     name, path = f"begun-{uuid.uuid4().hex[:8]}", tmp_path / "carts.jsonl"
     async with in_redis(name, valkey.url) as cluster:
