@@ -50,7 +50,7 @@ class ClusterThread:
         self._closing = asyncio.Event()
         self.has_left = False
         self._lock = threading.RLock()
-        """Held to give work to the event loop, and to set `has_left`. A `__del__` may need it while it is held."""
+        """Held to start the thread, to give it work, and to set `has_left`. A `__del__` may need it meanwhile."""
         self._at_exit: Finalize[None] | None = None
         self._loop: asyncio.AbstractEventLoop
         self._thread: threading.Thread
@@ -61,14 +61,15 @@ class ClusterThread:
         self._thread = threading.Thread(target=self._serve, name=f"cluster {self.cluster.name}", daemon=True)
         # Also called at the end of processes that multiprocessing has forked; `atexit` is not.
         self._at_exit = Finalize(None, self.close, exitpriority=10)
-        self.process = os.getpid()  # before the thread begins: Ctrl-C may come at any time
-        try:
-            self._thread.start()
-        except Exception:  # the process may have no more threads; the next call tries again
-            self.process = None
-            self._at_exit.cancel()
-            self._loop.close()
-            raise
+        with self._lock:
+            self.process = os.getpid()  # before the thread begins: Ctrl-C may come at any time
+            try:
+                self._thread.start()
+            except Exception:  # the process may have no more threads; the next call tries again
+                self.process = None
+                self._at_exit.cancel()
+                self._loop.close()
+                raise
 
     def wait_until_joined(self) -> None:
         """Wait for the attempt to join. All threads that wait for one that fails get its error."""
@@ -81,6 +82,9 @@ class ClusterThread:
         """Leave the cluster, and wait until that is done."""
         if self.process != os.getpid():
             return
+        with self._lock:  # a thread can't be joined before `start` has ended
+            if self.process != os.getpid():  # the start has failed
+                return
         self._check_thread()
         self.is_over = True
         with suppress(RuntimeError):  # the event loop has ended
