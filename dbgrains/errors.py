@@ -55,6 +55,8 @@ any other change. To find out only whether a retry is harmless, check `outcome i
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from copy import deepcopy
 from dataclasses import dataclass
 from enum import Enum
 from typing import Any, Self
@@ -357,6 +359,12 @@ class GrainError(ActorFailedError):
         self.code = code
         self.details: dict[str, Any] = dict(details or {})
         self.traceback = traceback
+
+    def again(self) -> Self:
+        new = super().again()
+        with suppress(Exception):  # a plain actor may give details that can't be copied
+            new.details = deepcopy(self.details)
+        return new
 
 
 class CallAbandonedError(GrainError):

@@ -9,6 +9,7 @@ that fires once waits until the owner may act again. A message is sent as it was
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Final, Protocol
 
 from dbgrains.actor.mailbox import Mailbox, Overflow
@@ -132,9 +133,10 @@ class Timer:
 class Timers:
     """Starts the timers of one owner, and ends them when the owner ends."""
 
-    __slots__ = ("_active", "_closed", "_owner")
+    __slots__ = ("_active", "_closed", "_on_start", "_owner")
 
-    def __init__(self, owner: TimerOwner) -> None:
+    def __init__(self, owner: TimerOwner, on_start: Callable[[], None] = lambda: None) -> None:
+        self._on_start = on_start
         self._owner = owner
         self._active: set[Timer] = set()
         self._closed = False
@@ -178,7 +180,9 @@ class Timers:
             raise ConfigError(f"delay_s: got {delay_s!r}; expected a number >= 0")
         if self._closed:
             raise StoppedError("no timer can be started: the actor that wants it has stopped or was restarted")
-        return Timer(self._active, self._owner, target, message, delay_s, interval_s, requests)
+        timer = Timer(self._active, self._owner, target, message, delay_s, interval_s, requests)
+        self._on_start()
+        return timer
 
     def __len__(self) -> int:
         return len(self._active)
