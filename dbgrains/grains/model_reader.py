@@ -13,7 +13,7 @@ from collections import deque
 from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from functools import lru_cache
-from typing import Any, Final
+from typing import Any
 
 import msgspec
 
@@ -30,9 +30,8 @@ from dbgrains.grains.pydantic_models import (
 )
 from dbgrains.grains.schema_walk import READERS, SchemaReader
 from dbgrains.grains.stand_ins import for_msgspec
-from dbgrains.remote.type_parts import completed, field_types, fields_schema, schemas_in
-
-_schema_reader: Final = lru_cache(maxsize=1024)(SchemaReader)
+from dbgrains.remote.late_names import completed
+from dbgrains.remote.type_parts import field_types, fields_schema, schemas_in
 
 
 class ModelReader:
@@ -44,7 +43,7 @@ class ModelReader:
 
     def from_plain(self, cls: Any, plain: Any) -> Any:
         """The model that `plain_model` was given. ValueError when `plain` does not fit; it shows no values."""
-        if (reader := _schema_reader(completed(cls), self._load)).is_needed:
+        if (reader := _schema_reader(cls, self._load)).is_needed:
             plain = reader.prepared(plain)
         try:
             # Not strict, whatever the model says: dates arrive as text.
@@ -56,7 +55,7 @@ class ModelReader:
 
     def from_json(self, cls: Any, payload: bytes) -> Any:
         """The model that `model_as_json` was given."""
-        if _schema_reader(completed(cls), self._load).is_needed:
+        if _schema_reader(cls, self._load).is_needed:
             return self.from_plain(cls, json.loads(payload))
         has_notes = NOT_SET.encode() in payload or DEFAULTS.encode() in payload
         plain = json.loads(payload) if has_notes or _has_unread_fields(cls) else None
@@ -139,6 +138,11 @@ class ModelReader:
             return self._bytes_of(value) == self._bytes_of(plain)
         except Exception:  # noqa: BLE001  whatever the code of a user's class raises
             return False
+
+
+@lru_cache(maxsize=1024)
+def _schema_reader(cls: Any, load: Callable[[Any, Any], Any]) -> SchemaReader:
+    return SchemaReader(completed(cls), load)
 
 
 def without_notes(plain: Any) -> Any:

@@ -17,7 +17,9 @@ model is there.
 from __future__ import annotations
 
 import inspect
+import sys
 import typing
+from collections import Counter
 from collections.abc import Callable, Collection, Generator, Iterable, Mapping
 from contextlib import suppress
 from functools import lru_cache, partial
@@ -36,11 +38,10 @@ from dbgrains.grains.described_types import (
 from dbgrains.grains.exact_values import exact
 from dbgrains.grains.schema_walk import SchemaWriter, put
 from dbgrains.grains.stand_ins import is_read_here
+from dbgrains.remote.late_names import completed, is_complete
 from dbgrains.remote.private_fields import with_dicts_in_order
 from dbgrains.remote.type_parts import (
     classes_in,
-    complete_inner_models,
-    completed,
     fields_of,
     fields_schema,
     has_fields,
@@ -199,7 +200,7 @@ def models_in(annotation: Any) -> set[Any]:
     found = list(types_in(annotation, in_models=True))
     models: set[Any] = {one for one in found if isinstance(one, type) and is_model(one) and one.__base__ is not object}
     if any(isinstance(one, str | typing.ForwardRef) for one in found):
-        if not all(one.__pydantic_complete__ for one in models):
+        if not all(map(is_complete, models)):
             return set()
         # Only pydantic has looked up the text of an alias or a bound.
         schemas = schemas_in([one.__pydantic_core_schema__ for one in models], ends=("computed-field",))
@@ -382,6 +383,7 @@ class _Form:
     """Plan by which the models of one class are turned into plain values."""
 
     def __init__(self, cls: Any, base: Base | None, wide: frozenset[Any]) -> None:
+        field_keys = keys_of(cls)  # first, because it completes the class
         decorators = cls.__pydantic_decorators__
         self.is_root = bool(getattr(cls, "__pydantic_root_model__", False))
         self.is_row = is_row(cls)
@@ -400,8 +402,7 @@ class _Form:
         self._sent: dict[str, bool] = {}
         sends_all = _has_name_as_alias(cls)  # a field that is left out would take the value of another
         self.fields = [
-            (name, keys, _NO_DEFAULT if sends_all else _default_of(cls.model_fields[name]))
-            for name, keys in keys_of(cls)
+            (name, keys, _NO_DEFAULT if sends_all else _default_of(cls.model_fields[name])) for name, keys in field_keys
         ]
         """Name, keys of the value in the plain form, and default of each field."""
         self.moments = {name for name, field in cls.model_fields.items() if holds_moments(field.annotation)}
@@ -479,15 +480,32 @@ class _Form:
 
 @lru_cache(maxsize=1024)
 def _form_of(cls: Any, base: Base | None = None, wide: frozenset[Any] = frozenset()) -> _Form:
-    complete_inner_models(completed(cls))
     return _Form(cls, base, wide)
 
 
 @lru_cache(maxsize=1024)
 def keys_of(cls: Any) -> list[tuple[str, tuple[str | int, ...]]]:
     """Name of each field, and the keys under which the class reads it: several when it reads a value within another."""
-    complete_inner_models(completed(cls))
+    _complete_with_inner_models(cls)
     return _keys(cls, by_name=False) if _has_name_as_alias(cls) else _usual_keys(cls)
+
+
+def _complete_with_inner_models(cls: Any) -> None:
+    """Complete a model, and the models in its fields.
+
+    Example: `Order` has a field with `Line`, and the module of `Line` imports `Order` only under `TYPE_CHECKING`.
+    Pydantic can't complete `Line` alone. So `Line` gets the classes that pydantic has found for `Order`.
+    """
+    if not getattr(completed(cls), "__pydantic_complete__", False):
+        return
+    for inner in {one for field in cls.model_fields.values() for one in classes_in(field.annotation)}:
+        if hasattr(inner, "model_fields") and not is_complete(completed(inner)):
+            classes = {
+                one["cls"] for one in schemas_in(cls.__pydantic_core_schema__) if isinstance(one.get("cls"), type)
+            }
+            module, counts = sys.modules.get(inner.__module__), Counter(one.__name__ for one in classes)
+            names = {one.__name__: one for one in classes if counts[one.__name__] == 1}
+            completed(inner, {**names, **getattr(module, "__dict__", {})})
 
 
 @lru_cache(maxsize=1024)

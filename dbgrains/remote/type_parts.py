@@ -7,15 +7,15 @@ from __future__ import annotations
 
 import dataclasses
 import inspect
-import sys
 import types
 import typing
-from collections import Counter, OrderedDict, deque
+from collections import OrderedDict, deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import suppress
 from typing import Any, Final
 
 import msgspec
+
+from dbgrains.remote.late_names import complete_dataclass, completed, is_complete
 
 FORMS_MAX: Final = 100
 """Forms of one generic class whose fields are looked at. `Nest[T]` with a field `Nest[list[T]]` has no last one."""
@@ -62,55 +62,12 @@ def _types_behind(annotation: Any, in_models: bool) -> Sequence[Any]:
     return [*fields_of(annotation).values(), *arguments_of(origin)]
 
 
-def completed(cls: Any, names: dict[str, Any] | None = None) -> Any:
-    """The class of a model, with the types and aliases of those fields that name a class that was defined after it.
-
-    Pydantic looks them up when the class is first used by itself, and not when it is used within another model.
-    """
-    if not is_complete(cls):
-        with suppress(Exception):  # pydantic raises it again when the class is used
-            cls.model_rebuild(_parent_namespace_depth=0, _types_namespace=names)
-    return cls
-
-
-def complete_inner_models(cls: Any) -> None:
-    """Complete the models in the fields of a model with the classes that pydantic has found for the outer one.
-
-    A line may import its order only under `TYPE_CHECKING`. Pydantic then knows that name only within an order.
-    """
-    if not getattr(cls, "__pydantic_complete__", False):
-        return
-    for inner in {one for field in cls.model_fields.values() for one in classes_in(field.annotation)}:
-        if hasattr(inner, "model_fields") and not is_complete(completed(inner)):
-            classes = {
-                one["cls"] for one in schemas_in(cls.__pydantic_core_schema__) if isinstance(one.get("cls"), type)
-            }
-            module, counts = sys.modules.get(inner.__module__), Counter(one.__name__ for one in classes)
-            names = {one.__name__: one for one in classes if counts[one.__name__] == 1}
-            completed(inner, {**names, **getattr(module, "__dict__", {})})
-
-
-def is_complete(cls: Any) -> bool:
-    """False for the class of a model in which pydantic has not looked up all names."""
-    return getattr(cls, "__pydantic_complete__", True) or getattr(cls, "__base__", object) is object
-
-
 def has_unknown_parts(annotation: Any) -> bool:
     """True for a class of which `types_in` may miss parts, because a name in its fields was not found."""
     cls = typing.get_origin(annotation) or annotation
     if isinstance(cls, type) and has_fields(cls):
         return not fields_of(cls) and any(map(inspect.get_annotations, cls.__mro__))
     return not is_complete(cls)
-
-
-def _complete_dataclass(cls: Any) -> None:
-    """`completed` for a dataclass of pydantic's, and for such bases of a plain one."""
-    for one in cls.__mro__:
-        if type(vars(one).get("__pydantic_validator__")).__name__ == "MockValSer":  # older versions have no other sign
-            from pydantic.dataclasses import rebuild_dataclass
-
-            with suppress(Exception):  # pydantic raises it again when the class is used
-                rebuild_dataclass(one, _parent_namespace_depth=0)
 
 
 def classes_in(annotation: Any) -> Iterator[type]:
@@ -155,7 +112,7 @@ def fields_of(annotation: Any) -> Mapping[str, Any]:
         return {}
     try:
         hints = field_types(cls)
-        _complete_dataclass(cls)
+        complete_dataclass(cls)
         for name, field in getattr(cls, "__pydantic_fields__", {}).items():
             if field.metadata:  # a dataclass of pydantic's, with `count: int = Field(ge=1)`
                 hints[name] = typing.Annotated[(field.annotation, *field.metadata)]
