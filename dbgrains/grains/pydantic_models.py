@@ -45,6 +45,7 @@ from dbgrains.remote.type_parts import (
     fields_of,
     fields_schema,
     has_fields,
+    has_unknown_parts,
     holds_ordered_dicts,
     schemas_in,
     types_in,
@@ -405,7 +406,7 @@ class _Form:
             (name, keys, _NO_DEFAULT if sends_all else _default_of(cls.model_fields[name])) for name, keys in field_keys
         ]
         """Name, keys of the value in the plain form, and default of each field."""
-        self.moments = {name for name, field in cls.model_fields.items() if holds_moments(field.annotation)}
+        self.moments = {name for name in cls.model_fields if _field_holds_moments(cls, name)}
         reader = base.cls if base is not None and base.reads else cls
         self.open = {
             name: one
@@ -533,6 +534,20 @@ def _keys(cls: Any, *, by_name: bool) -> list[tuple[str, tuple[str | int, ...]]]
             alias = next((one for one in choices if isinstance(one, str)), choices[0])
         found.append((name, tuple(getattr(alias, "path", (alias,)))))
     return found
+
+
+def _field_holds_moments(cls: Any, name: str) -> bool:
+    """`holds_moments` for a field. Pydantic's schema tells it if a class in it has names that only pydantic finds."""
+    annotation = cls.model_fields[name].annotation
+    if holds_moments(annotation):
+        return True
+    if not any(map(has_unknown_parts, types_in(annotation))):
+        return False
+    schema, named = fields_schema(cls)
+    parts = list(schemas_in(schema.get("fields", {}).get(name), named, in_models=False))
+    unions = [{one["type"] for one in schemas_in(part.get("choices"), ends=("model", "dataclass"))} for part in parts]
+    would_stay_text = any({"str", "datetime"} <= members for members in unions)
+    return any(part["type"] == "datetime" for part in parts) and not would_stay_text
 
 
 def _default_of(field: Any) -> Any:

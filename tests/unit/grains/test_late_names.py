@@ -2,6 +2,7 @@
 
 import dataclasses
 import enum
+from datetime import datetime
 from typing import Annotated
 from unittest.mock import Mock
 
@@ -9,10 +10,12 @@ import msgspec
 import pydantic
 import pytest
 from pydantic import BaseModel, Field, JsonValue, SecretStr, create_model
+from typing_extensions import TypedDict
 
 from dbgrains.actor.pid import LOCAL_ADDRESS, PID
 from dbgrains.grains.annotation_codec import AnnotationCodec
 from dbgrains.remote.serializer import Serializers
+from tests.unit.grains.nested_types import AT
 from tests.unit.grains.test_nested_types import as_message, as_result
 
 # ruff: noqa: F821
@@ -51,6 +54,37 @@ def test_a_dataclass_with_a_name_that_only_pydantic_finds_keeps_its_secret(way):
     sent = Job(login=Login(SecretStr("open sesame")))
 
     assert way(Job, sent) == sent
+
+
+def test_a_moment_keeps_its_offset_in_classes_with_a_name_that_only_pydantic_finds():
+    @dataclasses.dataclass
+    class Start:
+        at: datetime
+        job: "Job | None" = None
+
+    class End(TypedDict):
+        at: datetime
+        job: "Job | None"
+
+    class Job(BaseModel):
+        start: Start = Field(exclude=True)
+        end: End
+
+    came = as_result(Job, Job(start=Start(AT), end={"at": AT, "job": None}))
+
+    assert came.start.at.isoformat() == came.end["at"].isoformat() == AT.isoformat()
+
+
+def test_a_moment_beside_text_stays_a_moment_in_a_class_with_a_name_that_only_pydantic_finds():
+    @dataclasses.dataclass
+    class Start:
+        at: datetime | str
+        job: "Job | None" = None
+
+    class Job(BaseModel):
+        start: Start = Field(exclude=True)
+
+    assert as_result(Job, Job(start=Start(AT))).start.at == AT
 
 
 def test_a_dataclass_of_pydantic_may_constrain_a_later_class(monkeypatch):
