@@ -106,7 +106,7 @@ def checked_plain(model: Any, write: Write, read: Read, *, reader: Any = None, i
         if key not in chosen:
             chosen[key] = model, _BEGUN
             try:
-                best = _best_form(model, write, read) if doubtful_fields(cls) else None
+                best = _best_form(model, write, read, is_stored) if doubtful_fields(cls) else None
                 form = _plain_of(model, best, write, is_stored)
             finally:
                 del chosen[key]
@@ -115,10 +115,10 @@ def checked_plain(model: Any, write: Write, read: Read, *, reader: Any = None, i
             raise _CycleError(f"this {cls.__name__} contains itself")
         return chosen[key][1]
     if (short := _shortened(model)) is not model:
-        best = _outermost_form(short, write, read)
+        best = _outermost_form(short, write, read, is_stored)
         if best is not None and all(change.is_expected for change in best.found):
             return _plain_of(model, best._replace(plain=write(model, best.plainly)), write, is_stored)
-    best = _outermost_form(model, write, read)
+    best = _outermost_form(model, write, read, is_stored)
     found = [] if best is None else best.found
     if (classes := _classes_at_risk(cls)) is not None:
         for change in found:
@@ -210,10 +210,10 @@ def _shortened(model: Any) -> Any:
     return short
 
 
-def _outermost_form(model: Any, write: Write, read: Read) -> _Trial | None:
+def _outermost_form(model: Any, write: Write, read: Read, is_stored: bool) -> _Trial | None:
     token = _CHOSEN.set({})
     try:
-        return _best_form(model, write, read)
+        return _best_form(model, write, read, is_stored)
     except _CycleError:
         raise
     except RecursionError:  # too deep to be read back
@@ -222,10 +222,12 @@ def _outermost_form(model: Any, write: Write, read: Read) -> _Trial | None:
         _CHOSEN.reset(token)
 
 
-def _best_form(model: Any, write: Write, read: Read) -> _Trial | None:
+def _best_form(model: Any, write: Write, read: Read, is_stored: bool) -> _Trial | None:
     """The form with the fewest changes that leaves out the fewest serializers; None if no form can be read."""
     doubtful, plainly = doubtful_fields(model.__class__), frozenset[str]()
     best = trial = first = _tried(model, plainly, write, read)
+    if is_stored and first is not None and all(change.is_expected for change in first.found):
+        return first  # each stored form has the defaults, so no other one keeps more fields unset
     while trial is None or trial.wrong:
         more = doubtful - plainly if trial is None else doubtful.intersection(trial.wrong) - plainly
         if not (more := more or doubtful & {WHOLE} - plainly):

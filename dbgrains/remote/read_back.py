@@ -65,7 +65,7 @@ class Change(NamedTuple):
     outer_field: str
     """The field of the outermost object."""
     is_expected: bool = False
-    """True for another class that the annotation asks for, or leaves open: docs/grains.md, "What arrives"."""
+    """True for a change that gets no warning, such as another class that the annotation asks for or leaves open."""
 
 
 def may_change(annotation: Any) -> bool:
@@ -210,7 +210,7 @@ def changes(sent: Any, read: Any, *, by_names: bool = False) -> Iterator[Change]
             continue  # a reference to a grain
         if by_names and cls is not type(read) and (shared := _shared_fields(sent, read)):
             if getattr(read, "__pydantic_generic_metadata__", {}).get("parameters") and any(
-                changes(vars(sent), vars(read))
+                one.field != "model_fields_set" or not one.is_expected for one in changes(vars(sent), vars(read))
             ):
                 yield Change(*pair)  # `Page[Item]` is read as `Page`, with plain values
             rest += [(_field(sent, n), _field(read, n), type(read), n, outer or n) for n in shared]
@@ -222,11 +222,19 @@ def changes(sent: Any, read: Any, *, by_names: bool = False) -> Iterator[Change]
             if not (is_expected and is_alike):
                 continue
         if names := _names_of(read):
+            for name in () if "model_fields_set" in names else _newly_set(sent, read):
+                yield Change(set(), {name}, cls, "model_fields_set", outer, is_expected=True)
             rest += [(_field(sent, n), _field(read, n), cls, n, outer or n) for n in names]
         elif (parts := _parts(sent, read, owner, field)) is None:
             yield Change(*pair)
         else:
             rest += [(one, other, owner, field, outer) for one, other in parts]
+
+
+def _newly_set(sent: Any, read: Any) -> Collection[str]:
+    """Fields that only `read` has as set. A model that refuses or keeps unknown names can't always avoid that."""
+    before, after = (getattr(one, "__pydantic_fields_set__", None) for one in (sent, read))
+    return () if before is None or after is None else after - before
 
 
 def _shared_fields(sent: Any, read: Any) -> Collection[str]:

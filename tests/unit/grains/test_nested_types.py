@@ -1,16 +1,18 @@
 """Whatever types stand around a value, it arrives as it was sent, or its sender is told."""
 
 import random
+from typing import Literal
 
 import msgspec
 import pytest
+from pydantic import BaseModel
 from structlog.testing import capture_logs
 
 from dbgrains import DbgrainsError
 from dbgrains.grains.annotation_codec import AnnotationCodec
 from dbgrains.remote import read_back
 from dbgrains.remote.serializer import Serializers
-from tests.unit.grains.nested_types import LAYERS, LEAVES, built, seen
+from tests.unit.grains.nested_types import LAYERS, LEAVES, Alias, built, seen
 
 pytestmark = pytest.mark.skipif(msgspec.__version__.startswith("0.18."), reason="it takes fewer enums and keys")
 
@@ -69,3 +71,21 @@ def test_no_value_of_a_random_type_is_changed_in_silence(seed, way):
 )
 def test_a_value_arrives_as_it_was_also_where_msgspec_or_pydantic_does_not_look(shape):
     assert outcome(as_result, *shape.split()) == "same"
+
+
+@pytest.mark.parametrize("way", [as_result, as_message])
+@pytest.mark.parametrize("extra", ["forbid", "allow"])
+def test_a_partial_update_within_a_type_alias_gets_no_fields_that_were_not_set(way, extra):
+    class Patch(BaseModel, extra=extra):
+        kind: Literal["patch"] = "patch"
+        name: str | None = None
+        email: str | None = None
+
+    class Update(BaseModel):
+        patches: Alias("Patches", list[Patch])
+
+    with capture_logs() as logs:
+        came = way(Update, Update(patches=[Patch(name="Ann")]))
+
+    assert came.patches[0].model_dump(exclude_unset=True, exclude={"kind"}) == {"name": "Ann"}
+    assert logs == []
