@@ -31,7 +31,7 @@ from dbgrains.reminders.calls import is_of_later_call, was_called_later
 from dbgrains.state.changes import Changes
 from dbgrains.state.message_notes import MessageCall
 from dbgrains.state.session import session_of
-from dbgrains.state.undo_log import UndoLog
+from dbgrains.state.undo_log import UNDO_LOG, UndoLog
 from dbgrains.storage.value_in_memory import ValueSave
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -135,8 +135,8 @@ class AtomicBlock:
         return await self._session.messages.begin(message, call.number, is_inner=self._outer is not None)
 
     def _begin_undo_log(self) -> None:
-        if self._session.undo_log is None:
-            self._undo_log = UndoLog(self._session)
+        if (log := UNDO_LOG.get()) is None or not log.is_open:
+            self._undo_log = UndoLog(self._session.context)
 
     # --- for reminders ------------------------------------------------------------------------------------
 
@@ -221,13 +221,13 @@ class AtomicBlock:
         self._is_open, self._has_raised = False, error is not None
         assert self._before is not None
         ATOMIC_STEP.reset(self._before)
-        if self._undo_log is not None:
-            self._undo_log.end(has_failed=error is not None)
-            self._undo_log = None
         if self._outer is None and len(self._changes.handled) > 1:
             self._session.messages.complete(self._changes)
         saves = list(self._changes.saves)  # the write drops those that another has stored
         try:
+            if self._undo_log is not None:
+                self._undo_log.end(has_failed=error is not None)
+                self._undo_log = None
             if self._outer is not None:
                 await self._end_part(commits=error is None)
             elif self._transaction is not None:

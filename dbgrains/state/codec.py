@@ -121,11 +121,6 @@ class VersionedCodec:
         self._codec = StateCodec(self._what, annotation, caller)
         self._history = history
 
-    @property
-    def plain(self) -> StateCodec:
-        """The codec without a version and without a limit of size."""
-        return self._codec
-
     def encode(self, value: Any, *, bytes_max: int = BYTES_MAX) -> bytes:
         """The bytes of `value`. TypeError when it would come back changed, ValueError when it is too large."""
         return self.encode_and_copy(value, bytes_max=bytes_max)[0]

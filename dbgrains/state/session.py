@@ -61,7 +61,6 @@ from dbgrains.storage.value_in_memory import ValueInMemory, ValueSave
 
 if TYPE_CHECKING:
     from dbgrains.state.atomic import AtomicBlock
-    from dbgrains.state.undo_log import UndoLog
 
 WAIT_S: Final = 2.0
 """Time for which the next turn waits after a failed write, until the store says what it has."""
@@ -106,7 +105,6 @@ class StateSession:
         self.values: list[ValueInMemory[Any]] = []
         self.open_changes: dict[Changes, None] = {}
         """The changes of the atomic blocks that have not ended."""
-        self.undo_log: UndoLog | None = None
         self._lock = asyncio.Lock()
         self.version = 0
         self._unanswered: UnansweredWrite | None = None

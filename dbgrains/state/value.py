@@ -14,15 +14,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from contextlib import suppress
 from copy import deepcopy
 from functools import cached_property
 from typing import Any, Final, Generic, NamedTuple, NoReturn, TypeVar, Unpack, overload
 
-from dbgrains.actor.message_copy import FIXED
 from dbgrains.config import check_flag
 from dbgrains.errors import ConfigError, StateError
 from dbgrains.grains.context import StateSeen
+from dbgrains.grains.interleaving import TurnMode
 from dbgrains.grains.state_store import StoredValues
 from dbgrains.grains.turns import CURRENT_TURN, Turn, method_turn
 from dbgrains.state.changes import Changes
@@ -31,7 +30,7 @@ from dbgrains.state.declaration import Declaration, place_of
 from dbgrains.state.index import Condition, IndexCodec, compared
 from dbgrains.state.reader import StateReader
 from dbgrains.state.session import StateSession
-from dbgrains.state.undo_log import Snapshot
+from dbgrains.state.undo_log import UNDO_LOG, UndoEntry
 from dbgrains.storage.value_in_memory import UNCHANGED, ValueInMemory, ValueSave
 
 T = TypeVar("T")
@@ -44,6 +43,7 @@ class SavedValue(ValueInMemory[T]):
 
     _bytes_max = 0
     """Size that is accepted although it is above the limit of the codec."""
+    last_user: UndoEntry | None = None
 
     def __init__(
         self,
@@ -74,17 +74,25 @@ class SavedValue(ValueInMemory[T]):
         self._note_use()
         self._value = value
 
+    def hand_to(self, user: UndoEntry | None) -> None:
+        """Note who uses the value from now on: a step with an undo log, or other code."""
+        if self.last_user is not None and self.last_user is not user:
+            self.last_user.pause()
+        self.last_user = user
+        if user is not None:
+            user.resume()
+
     def _note_use(self) -> None:
-        if self._session.undo_log is not None:
-            self._session.undo_log.note_use(self)
+        if (log := UNDO_LOG.get()) is not None or self.last_user is not None:
+            self.hand_to(None if log is None else log.entry_of(self))
         turn = CURRENT_TURN.get()
-        if type(turn) is Turn:
+        if type(turn) is Turn and turn.mode is TurnMode.FREE:
             if turn.used_values is None:
                 turn.used_values = {}
             turn.used_values[self] = self._rollbacks
 
     def _check_not_gone_back(self) -> None:
-        """Refuse a method if the object that it has changed is not the value any more."""
+        """Refuse a `@reentrant` method if the object that it has changed is not the value any more."""
         turn = method_turn(self._session.context)
         if turn is not None and turn.used_values and turn.used_values.get(self, self._rollbacks) != self._rollbacks:
             raise StateError(
@@ -92,21 +100,6 @@ class SavedValue(ValueInMemory[T]):
                 f"{turn.method} used it. Its changes in place may be lost; nothing written. Read `value` again, and "
                 "await nothing between a change and its save"
             )
-
-    def snapshot(self) -> Snapshot:
-        if type(self._value) not in FIXED:
-            with suppress(Exception):  # only `save` has to refuse a value
-                return Snapshot(self._codec.plain.pack(self._value), True, self._begun, self.replacements)
-        return Snapshot(self._value, False, self._begun, self.replacements)
-
-    def go_back_to(self, snapshot: Snapshot) -> bool:
-        """False if the value of that time can't be made again."""
-        try:
-            self._value = self._codec.plain.decode(snapshot.content) if snapshot.is_encoded else snapshot.content
-        except Exception:  # noqa: BLE001 - a validator of the class may raise anything
-            return False
-        self._rollbacks += 1
-        return True
 
     async def save(self, value: T = UNCHANGED) -> None:
         """Save `value`, or `self.value` with the changes that were made in place.

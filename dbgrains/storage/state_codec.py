@@ -71,10 +71,6 @@ class StateCodec:
             )
         return payload, back
 
-    def pack(self, value: Any) -> bytes:
-        """The bytes of `value`, without the check that it would come back as what it is. Raises ValueError."""
-        return bytes(value) if self._codec is None else self._codec.pack(value)
-
     def decode(self, payload: bytes) -> Any:
         """The value. StorageCorruptError when the bytes are none of the annotation."""
         if self._codec is None:

@@ -674,19 +674,16 @@ def test_a_failed_step_is_undone_beside_a_reader_and_warned_of_beside_a_writer(b
     assert ("may count twice" in caplog.text) == bool(beside)
 
 
-def test_a_failed_step_that_has_changed_nothing_leaves_the_object():
-    class Reads(FailsFirst):
-        async def on_started(self) -> None:
-            self.kept = self.seen.value
+def test_a_method_that_catches_the_error_of_its_step_goes_on_with_the_object_that_it_has_kept():
+    class Catches(FailsFirst):
+        async def add_in_block(self) -> None:
+            kept = self.seen.value
+            with suppress(GrainError):
+                await super().add_in_block()
+            kept.append("failed")
+            await self.seen.save()
 
-        @atomic
-        async def add(self, text: str) -> None:
-            self.failures -= 1
-            if not self.seen.value and self.failures >= 0:
-                raise GrainError("not now")
-            self.kept.append(text)
-
-    assert play(lambda cluster: cluster.grain(Reads, "x").add_by("topic", "a"), Reads) == ("a", 0)
+    assert play(lambda cluster: cluster.grain(Catches, "x").add_by("reminder", "a"), Catches) == ("failed", 0)
 
 
 def test_the_save_of_a_change_that_has_gone_back_meanwhile_is_an_error():
