@@ -198,6 +198,9 @@ class KeptTopic:
             self.sequence, self._at_ms = max(summary.last.sequence, self.sequence), summary.at_ms
             self._before = Position(summary.last.epoch, self.sequence)
             self.kept_epoch = max(self.epoch, summary.last.epoch)  # positions must grow, whatever clocks have done
+            left_s = summary.at_ms / 1000 + self._keep_s - self._runtime.system.clock.wall()
+            if left_s > 0:  # `keep` may have been shorter when the last batch was written
+                await self._log.move(self.topic, self.epoch, {}, left_s)
             if self._is_remembered(summary.at_ms):
                 await self._read_keys(summary.size_bytes)
         self._positions = await self._log.positions(self.topic)

@@ -101,7 +101,10 @@ class MessageLog(Protocol):
         """The last message that each subscriber has handled, by the key of its subscription."""
 
     async def move(self, topic: str, epoch: int, positions: Mapping[str, Position | None], keep_s: float) -> Changed:
-        """Write some of these positions, if `epoch` is the current one. None: forget it. `keep_s` as for `append`."""
+        """Write some of these positions, if `epoch` is the current one. None: forget it. `keep_s` as for `append`.
+
+        Without any positions it says that the batches must stay for `keep_s` from now on.
+        """
 
 
 @runtime_checkable

@@ -101,15 +101,15 @@ class RedisMessageLog:
 
     async def move(self, topic: str, epoch: int, positions: Mapping[str, Position | None], keep_s: float) -> Changed:
         moved = list(positions.items())
-        list_key, _, key = self._keys(topic)
+        keys = self._keys(topic)
         changed = Changed.DONE
-        for start in range(0, len(moved), _MOVED_AT_ONCE):
+        for start in range(0, max(1, len(moved)), _MOVED_AT_ONCE):
             words = [
                 word
                 for field, position in moved[start : start + _MOVED_AT_ONCE]
                 for word in (field, "" if position is None else str(position))
             ]
-            changed = Changed(as_text(await self._run(_SCRIPTS["move"], [list_key, key], epoch, _ms(keep_s), *words)))
+            changed = Changed(as_text(await self._run(_SCRIPTS["move"], keys, epoch, _ms(keep_s), *words)))
             if changed is not Changed.DONE:
                 break
         return changed

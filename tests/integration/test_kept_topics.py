@@ -9,6 +9,7 @@ from datetime import timedelta
 from typing import Any
 
 import pytest
+from redis.asyncio import Redis
 
 from dbgrains import (
     BatchingProducerConfig,
@@ -488,3 +489,19 @@ async def test_nothing_stays_of_an_expired_log_without_subscribers(valkey_url: s
                 await asyncio.sleep(0)
     finally:
         await store.stop()
+
+
+async def test_a_longer_keep_counts_without_another_publish(valkey_url: str):
+    def keeping(hours: int) -> Cluster:
+        topics = Topics(RedisSubscriberStore(valkey_url), keep={"kept": timedelta(hours=hours)})
+        remote = RemoteConfig.bind_to_localhost()
+        return Cluster("longer", lookup=SingleNodeIdentityLookup(), remote=remote, extensions=[topics])
+
+    async with keeping(1) as cluster:
+        await cluster.publisher().publish("kept", 1)
+    async with keeping(3) as cluster:
+        await anext(cluster.messages("kept", start="first"))
+
+    async with Redis.from_url(valkey_url) as client:
+        for key in ("{dg:longer:T:kept}:M", "{dg:longer:T:kept}:P"):
+            assert 2 * 3600 < await client.ttl(key) <= 3 * 3600

@@ -1,6 +1,8 @@
 -- Write positions of a topic's subscribers.
--- KEYS: the list of subscribers, the positions. ARGV: epoch, time to live in ms, then field and position of each subscriber;
--- an empty position removes the field. Returns 'done', 'fenced' or 'lost', as for a change of the list.
+-- KEYS: the list of subscribers, the log, the positions.
+-- ARGV: epoch, time to live in ms, then field and position of each subscriber; an empty position removes the field.
+-- Without subscribers, the time to live is that of the log as well.
+-- Returns 'done', 'fenced' or 'lost', as for a change of the list.
 local epoch = redis.call('HGET', KEYS[1], '@e')
 if not epoch then
     return 'lost'
@@ -8,17 +10,20 @@ end
 if epoch ~= ARGV[1] then
     return 'fenced'
 end
+if #ARGV == 2 then
+    redis.call('PEXPIRE', KEYS[2], ARGV[2])
+end
 for i = 3, #ARGV, 2 do
     if ARGV[i + 1] == '' then
-        redis.call('HDEL', KEYS[2], ARGV[i])
+        redis.call('HDEL', KEYS[3], ARGV[i])
     else
-        redis.call('HSET', KEYS[2], ARGV[i], ARGV[i + 1])
+        redis.call('HSET', KEYS[3], ARGV[i], ARGV[i + 1])
     end
 end
 -- The positions of subscribers outlast the log: they tell what each one has lost with it.
-if redis.call('HLEN', KEYS[2]) > redis.call('HEXISTS', KEYS[2], '@b') + redis.call('HEXISTS', KEYS[2], '@l') then
-    redis.call('PERSIST', KEYS[2])
+if redis.call('HLEN', KEYS[3]) > redis.call('HEXISTS', KEYS[3], '@b') + redis.call('HEXISTS', KEYS[3], '@l') then
+    redis.call('PERSIST', KEYS[3])
 else
-    redis.call('PEXPIRE', KEYS[2], ARGV[2])
+    redis.call('PEXPIRE', KEYS[3], ARGV[2])
 end
 return 'done'
