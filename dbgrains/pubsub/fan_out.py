@@ -195,27 +195,35 @@ class FanOut:
         return recipients if len(live) == len(recipients) else Recipients(live)
 
     def send(
-        self, parts: Sequence[BatchSlice], recipients: Recipients, place: tuple[str, str], *, restart: bool = False
+        self,
+        parts: Sequence[BatchSlice],
+        recipients: Recipients,
+        place: tuple[str, str],
+        *,
+        restart: bool = False,
+        only_first: bool = False,
     ) -> None:
         """Send parts of batches to subscribers of one process, as one delivery.
 
         `restart`: these are what comes next, whatever the subscribers have got before; their queues take messages
         again. That is also true if no earlier delivery is under way or must be sent again.
+        `only_first`: send one message of the only part. The rest is held again when that one is handled.
         """
         if not restart and recipients.local_ids[1]:  # only at-least-once subscribers need to know it
             restart = not any(subscriber.in_flight or subscriber.held for subscriber in recipients.subscribers)
         self._last_delivery_id = number = self._last_delivery_id + 1
         timeout_s = self._config.subscriber_timeout_s
         deadline = self._now() + timeout_s + REPORT_GRACE_S
-        delivery = self._in_flight[number] = InFlightDelivery(parts, recipients, place, deadline)
+        delivery = self._in_flight[number] = InFlightDelivery(parts, recipients, place, deadline, only_first)
         for subscriber in recipients.subscribers:
             subscriber.in_flight += 1
+        content = Content.joined([part.batch.content.part(part.offset, len(part.batch.content)) for part in parts])
         deliver = Deliver(
             self.topic,
             self.epoch,
             number,
             parts[0].sequence,
-            Content.joined([part.batch.content.part(part.offset, len(part.batch.content)) for part in parts]),
+            content.part(0, 1) if only_first else content,
             *recipients.local_ids,
             restart,
             timeout_s,
@@ -284,9 +292,13 @@ class FanOut:
                 subscriber.reached_at = first
         self.redelivery.handled(subscribers)
         if delivery.place[0].startswith(CLIENT_PREFIX):
-            count = sum(part.left for part in delivery.parts)
+            count = delivery.last_sequence + 1 - first
             self._runtime.statistics.delivered_to_clients += count * len(subscribers)
-        if subscribers:  # a batch that no subscriber has handled stays in the backlog
+        if delivery.only_first:
+            _, (rest,) = delivery.cut(1)
+            for subscriber in subscribers:
+                self.redelivery.hold_for(subscriber, rest)
+        elif subscribers:  # a batch that no subscriber has handled stays in the backlog
             for part in delivery.parts:
                 self.backlog.settle(part.batch, subscribers, ran=True)
 
@@ -516,13 +528,20 @@ class OutgoingBatch:
 class InFlightDelivery:
     """A delivery that was sent, until its process has reported all subscribers."""
 
-    __slots__ = ("deadline", "has_left", "parts", "place", "recipients", "settled")
+    __slots__ = ("deadline", "has_left", "only_first", "parts", "place", "recipients", "settled")
 
     def __init__(
-        self, parts: Sequence[BatchSlice], recipients: Recipients, place: tuple[str, str], deadline: float
+        self,
+        parts: Sequence[BatchSlice],
+        recipients: Recipients,
+        place: tuple[str, str],
+        deadline: float,
+        only_first: bool,
     ) -> None:
         self.parts = parts
         """Parts of batches in order; several only for one subscriber that is catching up."""
+        self.only_first = only_first
+        """Only the first message was sent."""
         self.recipients = recipients
         self.place = place
         self.deadline = deadline
@@ -533,7 +552,8 @@ class InFlightDelivery:
 
     @property
     def last_sequence(self) -> int:
-        return self.parts[-1].sequence + self.parts[-1].left - 1
+        last = self.parts[-1]
+        return last.sequence if self.only_first else last.sequence + last.left - 1
 
     def cut(self, position: int) -> tuple[Sequence[BatchSlice], Sequence[BatchSlice]]:
         """The parts before a position of the delivery, and the rest from there on."""

@@ -78,6 +78,11 @@ def lacks_database(partial: PartialDelivery) -> bool:
     return partial.error_type == StorageUnavailableError.__name__
 
 
+def _goes_singly(subscriber: Subscriber, part: BatchSlice) -> bool:
+    """True if the first message of `part` needs a delivery of its own, which shows whether it ends the process."""
+    return subscriber.ordered and part.sequence <= subscriber.singly_until
+
+
 class Redelivery:
     """Batches that are held for the subscribers of one topic, and the failures after which they are sent again."""
 
@@ -148,6 +153,7 @@ class Redelivery:
         unsent = error.outcome is Outcome.NOT_STARTED
         type_name, text = describe(error)
         if not unsent:
+            subscriber.singly_until = max(subscriber.singly_until, min(subscriber.unsure_until, delivery.last_sequence))
             subscriber.unsure_until = max(subscriber.unsure_until, delivery.last_sequence)
             subscriber.reached_at = max(subscriber.reached_at, delivery.parts[0].sequence)
         if subscriber.removed:
@@ -483,7 +489,7 @@ class Redelivery:
 
     def _send_held(self, subscribers: Iterable[Subscriber], place: tuple[str, str]) -> None:
         """Send what is held for subscribers of one process: in one delivery to all that wait for the same."""
-        alike: dict[tuple[bool, object], tuple[list[Sequence[BatchSlice]], list[Subscriber]]] = {}
+        alike: dict[tuple[bool, bool, object], tuple[list[Sequence[BatchSlice]], list[Subscriber]]] = {}
         for subscriber in subscribers:
             if subscriber.place != place or subscriber.waits_for_reports or subscriber.timer is not None:
                 self.advance_soon(subscriber)  # something has happened to it while it waited for others
@@ -494,23 +500,25 @@ class Redelivery:
             subscriber.sought_since = None
             subscriber.refusal = ""
             runs = self._release_runs(subscriber)
+            only_first = bool(runs) and _goes_singly(subscriber, runs[0][0]) and runs[0][0].left > 1
             subscriber.gets_rest = bool(subscriber.held) and not subscriber.ordered
             if subscriber.gets_rest:  # its process keeps it when the topic ends
                 self.advance_soon(subscriber)
-            elif not subscriber.held:
+            elif not subscriber.held and not only_first:
                 self._subscribers.make_live(subscriber, place)
             if runs:
-                key = not subscriber.in_flight, tuple(tuple(part.sequence for part in run) for run in runs)
+                key = not subscriber.in_flight, only_first, tuple(tuple(part.sequence for part in run) for run in runs)
                 alike.setdefault(key, (runs, []))[1].append(subscriber)
-        for (restarts, _), (runs, some) in alike.items():
+        for (restarts, only_first, _), (runs, some) in alike.items():
             for recipients in Recipients.groups(some, self._subscribers.names_bytes_max):
                 for number, run in enumerate(runs):
-                    self._fan_out.send(run, recipients, place, restart=restarts and number == 0)
+                    self._fan_out.send(run, recipients, place, restart=restarts and number == 0, only_first=only_first)
 
     def _release_runs(self, subscriber: Subscriber) -> list[Sequence[BatchSlice]]:
         """Take what the subscriber is sent next; each run is one delivery."""
         if subscriber.held and subscriber.ordered:
-            count_max = 1 if subscriber in self._failing else HELD_COUNT_MAX
+            is_one_batch = subscriber in self._failing or _goes_singly(subscriber, subscriber.held[0])
+            count_max = 1 if is_one_batch else HELD_COUNT_MAX
             return [subscriber.release_run(count_max, self._runtime.batch_bytes_max)]
         return [[subscriber.release()] for _ in range(min(PIECE, len(subscriber.held)))]
 

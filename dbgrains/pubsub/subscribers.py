@@ -63,6 +63,7 @@ class Subscriber:
         "refusal",
         "refusals",
         "removed",
+        "singly_until",
         "sought_since",
         "subscription",
         "timeouts",
@@ -114,6 +115,8 @@ class Subscriber:
         self.timeouts = 0
         self.unsure_until = 0
         """Number of the last message that was handed over without a certain end: it may have been handled."""
+        self.singly_until = 0
+        """Number of the last message that was lost on the way twice. One of those may end the process."""
         self.unreachable_since: float | None = None
         self.gone_since: float | None = None
         self.removed = False

@@ -1246,7 +1246,8 @@ async def test_what_has_expired_before_the_first_delivery_is_reported_by_the_nex
         assert cluster.pubsub.statistics().failed == 2
 
 
-def test_a_message_that_ends_its_process_does_not_do_so_for_each_message_before_it():
+@pytest.mark.parametrize(("topic", "batch_size"), [("kept", 22), ("plain", 22), ("plain", 1)])
+def test_a_message_that_ends_its_process_does_not_do_so_for_each_message_before_it(topic: str, batch_size: int):
     got, kinds = list[int](), list[Any]()
 
     class Fragile(Grain):
@@ -1259,14 +1260,16 @@ def test_a_message_that_ends_its_process_does_not_do_so_for_each_message_before_
         await sim.open_database()
         host = await sim.add_member("host")
         run, cluster = host.process.run, host.cluster
-        await run(cluster.subscribe("kept", cluster.grain(Fragile, "ada"), guarantee="at_least_once"))
-        await run(cluster.publisher().publish_batch("kept", range(22)))
+        await run(cluster.subscribe(topic, cluster.grain(Fragile, "ada"), guarantee="at_least_once"))
+        for first in range(0, 22, batch_size):
+            await run(cluster.publisher().publish_batch(topic, range(first, first + batch_size)))
         kinds.append(Fragile)
         while 21 not in got:
             crashes = got.count(20)
             member = await sim.add_member(f"member{crashes}")
             await sim.until(lambda crashes=crashes: got.count(20) > crashes or 21 in got, 100)
             member.crash(power=False)
+        assert cluster.pubsub.statistics().dead_lettered == 1
 
     Simulation(Stage(kinds=lambda _: list(kinds), extensions=lambda _: [Topics(keep=KEEP)])).run(story)
 
