@@ -7,7 +7,7 @@ the topic need not know which readers there are, and one that is slow holds noth
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Callable
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, Final
@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 from dbgrains.errors import ConfigError, DbgrainsError
 from dbgrains.grains.page_reader import PageReader
 from dbgrains.pubsub.messages import FIRST, TOPIC_KIND, KeptMessages, ReadKept, Unreadable
-from dbgrains.pubsub.rules import Position
+from dbgrains.pubsub.rules import Position, TopicGap
 
 if TYPE_CHECKING:
     from dbgrains.remote.serializer import Serializers
@@ -30,6 +30,9 @@ AWAY_S: Final = 60.0
 """A topic that can't be asked for this long ends the reading with its error."""
 
 PAUSE_S: Final = 0.5
+
+READER_NAME: Final = "cluster.messages"
+"""Stands for the subscriber in the gaps of a reader."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,7 +83,7 @@ def start_text(start: str | datetime | None, argument: str = "start") -> str:
 
 
 async def replay(
-    requests: Any, topic: str, start: str, serializers: Serializers | None
+    requests: Any, topic: str, start: str, serializers: Serializers | None, on_gap: Callable[[TopicGap], None]
 ) -> AsyncGenerator[list[KeptMessage], None]:
     """Yield the messages from a place on, batch by batch and for ever. `start` as `start_text` returns it."""
     loop = asyncio.get_running_loop()
@@ -98,6 +101,8 @@ async def replay(
             await asyncio.sleep(PAUSE_S)
             continue
         away_since = None
+        if (gap := _gap_between(topic, start, found)) is not None:
+            on_gap(gap)
         for batch in found.batches:
             at = datetime.fromtimestamp(batch.at_ms / 1000, UTC)
             values = batch.content.copies(serializers, 0, len(batch.content))
@@ -106,3 +111,16 @@ async def replay(
                 for number, value in enumerate(values, batch.first)
             ]
         start = found.position
+
+
+def _gap_between(topic: str, start: str, found: KeptMessages) -> TopicGap | None:
+    """The messages after the position `start` that are kept no longer. If the numbers have begun anew, nobody knows
+    how many these are."""
+    if start in ("", FIRST) or start.startswith("@"):
+        return None
+    end = Position.of(found.position)
+    epoch, first = (
+        (found.batches[0].last.epoch, found.batches[0].first) if found.batches else (end.epoch, end.sequence + 1)
+    )
+    missing = first - 1 - Position.of(start).sequence
+    return TopicGap(topic, READER_NAME, epoch, first, missing if missing > 0 else None) if missing else None

@@ -164,7 +164,7 @@ class TopicGap:
 
     topic: str
     subscriber: str
-    """The local part of the subscriber's PID."""
+    """The local part of the subscriber's PID; "cluster.messages" for a reader without a subscription."""
 
     epoch: int
     """Epoch of the message that showed the gap."""

@@ -653,7 +653,8 @@ class Topics:
             raise ConfigError(f"messages of {topic!r}: got both after and start; expected one of them")
         runtime = self._attached()
         place = start_text(start) if after is None else start_text(after, "after")
-        return MessageReader(f"messages of {topic!r:.80}", replay(requests, topic, place, runtime.serializers))
+        batches = replay(requests, topic, place, runtime.serializers, runtime.delivery.gap)
+        return MessageReader(f"messages of {topic!r:.80}", batches)
 
     def is_subscribed(self, local_id: str) -> bool:
         """True if an actor of this process is subscribed to a topic."""

@@ -137,7 +137,7 @@ async def test_a_reader_of_new_messages_misses_none_when_the_topic_is_lost(monke
             return answer
 
     with pytest.raises(AccessDeniedError):
-        await anext(replay(Requests(), "kept", "", None))
+        await anext(replay(Requests(), "kept", "", None, lambda _: None))
 
     assert starts == ["", "7-3", "7-3"]
 
@@ -1329,3 +1329,31 @@ async def test_a_topic_that_waits_for_a_subscriber_is_not_logged_as_a_slow_on_st
 
     assert "kept only in memory" in str(logs)
     assert "on_stopping cancelled" not in str(logs)
+
+
+def test_a_reader_reports_the_messages_that_have_expired_after_its_position(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr("dbgrains.pubsub.kept_topic.RECENT_COUNT_MAX", 1)
+    gaps: list[TopicGap] = []
+
+    async def read_late(cluster: Cluster) -> None:
+        cluster.system.event_stream.subscribe(TopicGap, gaps.append)
+        await cluster.publisher().publish_batch("room/7", [1, 2, 3])
+        (first,) = await numbers(cluster, "room/7", 1, start="first")
+        await numbers(cluster, "room/7", 2, after=first.position)
+        await asyncio.sleep(70)  # virtual time
+        await cluster.publisher().publish("room/7", 4)
+        await asyncio.sleep(10)
+        left = await numbers(cluster, "room/7", 1, start="first")
+        assert not gaps
+        assert await numbers(cluster, "room/7", 1, after=first.position) == left
+
+    async def story(sim: Simulation) -> None:
+        await sim.open_database()
+        member = await sim.add_member("a")
+        await member.process.run(read_late(member.cluster))
+
+    with logged() as events:
+        Simulation(Stage(kinds=lambda _: [], extensions=lambda _: [Topics(keep=KEEP)])).run(story)
+
+    assert [(gap.subscriber, gap.sequence, gap.missing) for gap in gaps] == [("cluster.messages", 4, 2)]
+    assert "topic messages missing" in events
