@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from dbgrains import CallCycleError, Cluster, ClusterConfig, Grain
+from dbgrains import CallCycleError, Cluster, ClusterConfig, Grain, Topics
 from dbgrains.testing.cluster_fixture import cluster_of
 from tests.integration.worlds import LEASE, AloneSite
 
@@ -90,3 +90,19 @@ async def test_grains_that_call_each_other_when_they_end_do_not_keep_the_last_me
 
     assert {"left", "right"} <= set(ended)
     assert len(ended) < 20
+
+
+async def test_a_grain_that_ends_with_the_last_member_may_use_the_cluster_of_the_application():
+    written.clear()
+
+    class Till(Grain):
+        async def open(self) -> None: ...
+
+        async def on_stopping(self) -> None:
+            result = await cluster.publisher().publish("sales", "closed")
+            await cluster.grain(Archive, "all").keep(result.accepted)
+
+    async with Cluster("shop", kinds=[Archive, Till], extensions=[Topics()]) as cluster:
+        await cluster.grain(Till, "a").open()
+
+    assert written == ["1 archived"]
