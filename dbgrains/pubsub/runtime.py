@@ -17,6 +17,7 @@ from dbgrains.actor.task_set import TaskSet
 from dbgrains.errors import DbgrainsError, FencedError, OverloadedError
 from dbgrains.logger import get_logger
 from dbgrains.pubsub.delivery import Deliverer
+from dbgrains.pubsub.kept_topic import KeptTopic
 from dbgrains.pubsub.messages import DELIVERY_ID, Content, Deliver, Report, TopicStatistics, Unsubscribed
 from dbgrains.pubsub.publisher import BATCH_SHARE
 from dbgrains.pubsub.searches import Searches
@@ -28,7 +29,7 @@ if TYPE_CHECKING:
     from dbgrains.config import TopicsConfig
     from dbgrains.pubsub.dead_letters import DeadLetterPublisher
     from dbgrains.pubsub.fan_out import DeliveryReply, FanOut
-    from dbgrains.pubsub.kept_topic import KeptTopic
+    from dbgrains.pubsub.reader import Reader
     from dbgrains.pubsub.subscription import TopicSubscription
     from dbgrains.pubsub.topic import TopicActor
     from dbgrains.sansio.identity import ClusterIdentity
@@ -78,8 +79,9 @@ class TopicRuntime:
         """The deliveries of the topics that are active in this process."""
         self.topics: dict[str, TopicActor] = {}
         self.is_leaving = False
-        self.left_behind: set[str] = set()
-        """Kept topics whose subscribers were behind while this process left."""
+        self.left_behind: dict[tuple[str, str], tuple[Reader, int]] = {}
+        """Subscribers of kept topics that were behind while this process left, by topic and key, each with the number
+        of its last message. They may have caught up since."""
         self.dead_letters: DeadLetterPublisher | None = None
         self._bytes_on_the_way: dict[tuple[str, str], int] = {}
         """Size of the deliveries to each process that it has not answered."""
@@ -87,8 +89,10 @@ class TopicRuntime:
         self.searches = Searches(self.system, self.slices, self._tasks)
 
     def note_if_behind(self, fan_out: FanOut | KeptTopic) -> None:
-        if self.is_leaving and getattr(fan_out, "is_behind", False):
-            self.left_behind.add(fan_out.topic)
+        if self.is_leaving and isinstance(fan_out, KeptTopic):
+            for key, reader in fan_out.by_key.items():
+                if reader.position < fan_out.sequence or (fan_out.topic, key) in self.left_behind:
+                    self.left_behind[fan_out.topic, key] = reader, fan_out.sequence
 
     def _subscription_ended(self, topic: str, local_id: str) -> None:
         """Forget how far a subscriber has come, and end the actor of a handler that is subscribed to nothing more."""

@@ -364,10 +364,10 @@ class Topics:
         """Let grains get what topics have accepted, before those of this process end. Topics that keep their messages
         go on later, unless these end with this process."""
         runtime, loop = self._attached(), asyncio.get_running_loop()
-        log_ends = self._log_ends
+        in_memory = self._keeps_only_in_memory
         while loop.time() < until and (
             runtime.delivery.busy
-            or not all(one.is_quiet for one in runtime.fan_outs.values() if log_ends or isinstance(one, FanOut))
+            or not all(one.is_quiet for one in runtime.fan_outs.values() if in_memory or isinstance(one, FanOut))
         ):
             await asyncio.sleep(DRAIN_POLL_S)
         runtime.is_leaving = True
@@ -375,7 +375,7 @@ class Topics:
             runtime.note_if_behind(one)
 
     @property
-    def _log_ends(self) -> bool:
+    def _keeps_only_in_memory(self) -> bool:
         """True if the kept messages end with this process."""
         return self._attached().cluster.provider is None and isinstance(self._store, MemorySubscriberStore)
 
@@ -407,8 +407,9 @@ class Topics:
         """Close the store. The cluster calls this when it has left."""
         runtime = self._attached()
         await asyncio.gather(*(producer.aclose(0) for producer in list(self._producers)))  # if it never joined
-        if self._log_ends:
-            for topic in runtime.left_behind:
+        if self._keeps_only_in_memory:
+            behind = {topic for (topic, _), (reader, last) in runtime.left_behind.items() if reader.position < last}
+            for topic in sorted(behind):
                 runtime.summary.warning(
                     "cluster stops before subscribers have handled messages that are kept only in memory",
                     {"topic": topic},

@@ -33,6 +33,7 @@ from dbgrains.pubsub.replay import replay
 from dbgrains.pubsub.rules import LOSSES_MAX, Position
 from dbgrains.pubsub.subscriber_store import MemorySubscriberStore
 from dbgrains.pubsub.subscription import TopicSubscription
+from dbgrains.testing import virtual_clock
 from dbgrains.testing.cluster_fixture import MemorySite, Parts, cluster_of
 from dbgrains.testing.simulation.simulation import Simulation, Stage, simulated_links
 from tests.simulation.told import logged
@@ -1277,21 +1278,29 @@ def test_a_message_that_ends_its_process_does_not_do_so_for_each_message_before_
 
 
 @pytest.mark.parametrize("is_grain", [False, True])
-async def test_the_only_process_warns_of_kept_messages_for_which_it_has_no_time(is_grain: bool):
-    async def slow(_: object) -> None:
-        await asyncio.sleep(0.05)
+@pytest.mark.parametrize(("count", "is_lost"), [(1, False), (100, True)])
+def test_the_only_process_warns_of_kept_messages_only_if_it_has_no_time_for_them(
+    is_grain: bool, count: int, is_lost: bool
+):
+    got: list[object] = []
+
+    async def slow(message: object) -> None:
+        await asyncio.sleep(2.5)  # virtual time
+        got.append(message)
 
     class Slow(Grain):
         async def on_receive(self, number: int) -> None:
             await slow(number)
 
-    config = ClusterConfig(shutdown_timeout_s=1)
-    with capture_logs() as logs:
-        async with Cluster("kept", kinds=[Slow], extensions=[Topics(keep=KEEP)], config=config) as cluster:
+    async def publish_and_stop() -> None:
+        async with Cluster("kept", kinds=[Slow], extensions=[Topics(keep=KEEP)]) as cluster:
             await cluster.subscribe("kept", cluster.grain(Slow, "a") if is_grain else slow, guarantee="at_least_once")
-            await cluster.publisher().publish_batch("kept", range(100))
+            await cluster.publisher().publish_batch("kept", range(count))
 
-    assert "kept only in memory" in str(logs)
+    with capture_logs() as logs:
+        virtual_clock.run(publish_and_stop())
+
+    assert (len(got) < count, "kept only in memory" in str(logs)) == (is_lost, is_lost)
 
 
 async def test_what_a_grain_publishes_at_the_end_of_the_only_process_is_not_lost_in_silence():
