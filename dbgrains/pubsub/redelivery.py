@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, Any, Final
 from dbgrains.actor.pid import PID
 from dbgrains.errors import (
     CallCycleError,
+    ConnectionLostError,
     DbgrainsError,
     MessageError,
     NotHereError,
@@ -443,6 +444,12 @@ class Redelivery:
             subscriber.refusal = str(failure)
             pause_s = max(getattr(failure, "retry_after_s", 0.0), ROOM_PAUSE_S)
             self._pause(subscriber, pause_s * (0.5 + self._runtime.system.random.random()))
+        elif isinstance(failure, ConnectionLostError):  # its member was lost, which is no failure of the grain
+            if subscriber.ordered and subscriber.held:
+                self._try_again(subscriber, subscriber.release(), *describe(failure), is_lost=True)
+            else:
+                subscriber.refusal = str(failure)
+                self._pause(subscriber, self._config.retry_min_s)
         elif failure is not None:
             if subscriber.ordered and subscriber.held:
                 self._try_again(subscriber, subscriber.release(), *describe(failure))

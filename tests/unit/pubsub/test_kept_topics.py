@@ -1366,3 +1366,35 @@ def test_a_reader_reports_the_messages_that_have_expired_after_its_position(monk
 
     assert [(gap.subscriber, gap.sequence, gap.missing) for gap in gaps] == [("cluster.messages", 4, 2)]
     assert "topic messages missing" in events
+
+
+@pytest.mark.parametrize("topic", ["kept", "plain"])
+@pytest.mark.parametrize("guarantee", ["at_most_once", "at_least_once"])
+def test_a_grain_whose_member_is_killed_during_its_start_gets_its_messages_elsewhere(topic: str, guarantee: Any):
+    got, kinds = list[object](), list[Any]()
+
+    class User(Grain):
+        async def on_started(self) -> None:
+            got.append("start")
+            await asyncio.sleep(1)  # virtual time
+
+        async def on_receive(self, number: int) -> None:
+            got.append(number)
+
+    async def story(sim: Simulation) -> None:
+        await sim.open_database()
+        host = await sim.add_member("host")
+        run, cluster = host.process.run, host.cluster
+        await run(cluster.subscribe(topic, cluster.grain(User, "ada"), guarantee=guarantee))
+        kinds.append(User)
+        killed = await sim.add_member("killed")
+        await run(cluster.publisher().publish_batch(topic, [1, 2]))
+        await sim.until(lambda: bool(got), 10)
+        killed.crash(power=False)
+        await sim.add_member("next")
+        await sim.sleep(30)
+
+    config = TopicsConfig(deliveries_max=1)
+    Simulation(Stage(kinds=lambda _: list(kinds), extensions=lambda _: [Topics(config=config, keep=KEEP)])).run(story)
+
+    assert got == ["start", "start", 1, 2]
