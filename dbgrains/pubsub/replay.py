@@ -114,8 +114,8 @@ async def replay(
 
 
 def _gap_between(topic: str, start: str, found: KeptMessages) -> TopicGap | None:
-    """The messages after the position `start` that are kept no longer. If the numbers have begun anew, nobody knows
-    how many these are."""
+    """The messages after the position `start` that are kept no longer. If the numbers have begun anew, their count
+    is unknown."""
     if start in ("", FIRST) or start.startswith("@"):
         return None
     end = Position.of(found.position)
