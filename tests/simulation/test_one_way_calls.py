@@ -283,6 +283,10 @@ def test_large_calls_to_a_killed_member_hold_no_turn(seed):
     assert kept == list(range(200))
 
 
+def test_calls_keep_their_order_when_the_lease_of_a_killed_member_ends_while_they_are_sent():
+    test_large_calls_to_a_killed_member_hold_no_turn(seed=71)
+
+
 def test_a_call_that_was_sent_again_and_accepted_runs_behind_many_other_keys_when_its_member_leaves(seed):
     sent = []
 
