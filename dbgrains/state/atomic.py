@@ -20,7 +20,7 @@ from types import TracebackType
 from typing import Any, Final, Self, TypeVar, overload
 
 from dbgrains.config import described
-from dbgrains.errors import StateError, StateFencedError
+from dbgrains.errors import ReminderOutdatedError, StateError, StateFencedError
 from dbgrains.grains.atomic_step import ATOMIC_STEP, AtomicStep
 from dbgrains.grains.context import GrainBase
 from dbgrains.grains.effects import Operation
@@ -31,7 +31,6 @@ from dbgrains.reminders.calls import is_of_later_call, was_called_later
 from dbgrains.state.changes import Changes
 from dbgrains.state.message_notes import MessageCall
 from dbgrains.state.session import session_of
-from dbgrains.state.undo_log import UNDO_LOG, UndoLog
 from dbgrains.storage.value_in_memory import ValueSave
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -67,7 +66,6 @@ class AtomicBlock:
         """The part of the outer block's transaction that belongs to this one."""
         self._connecting = asyncio.Lock()
         """Held by the part that uses the connection: parts of a transaction can't overlap."""
-        self._undo_log: UndoLog | None = None
         self._notes_message = self._has_lock = False
         self._message_calls: list[MessageCall] = []
         """The calls of `on_receive` that take effect with this block."""
@@ -131,12 +129,7 @@ class AtomicBlock:
         if self._outer is None:
             await self._session.messages.one_at_a_time.acquire()
             self._has_lock = True
-        self._begin_undo_log()
         return await self._session.messages.begin(message, call.number, is_inner=self._outer is not None)
-
-    def _begin_undo_log(self) -> None:
-        if (log := UNDO_LOG.get()) is None or not log.is_open:
-            self._undo_log = UndoLog(self._session.context)
 
     # --- for reminders ------------------------------------------------------------------------------------
 
@@ -211,8 +204,6 @@ class AtomicBlock:
         self._turn = CURRENT_TURN.get()
         if isinstance(self._turn, Turn):
             self._turn.open_steps += 1
-            if outer is None and not self._turn.is_over and is_of_later_call(self._turn):
-                self._begin_undo_log()
         return self
 
     async def __aexit__(
@@ -225,9 +216,6 @@ class AtomicBlock:
             self._session.messages.complete(self._changes)
         saves = list(self._changes.saves)  # the write drops those that another has stored
         try:
-            if self._undo_log is not None:
-                self._undo_log.end(has_failed=error is not None)
-                self._undo_log = None
             if self._outer is not None:
                 await self._end_part(commits=error is None)
             elif self._transaction is not None:
@@ -251,8 +239,25 @@ class AtomicBlock:
         self._session.messages.note_failed(self._message_calls)
         comes_again = any(step._message_calls for step in (self, *self._open_steps()))
         self._session.restore_after(error, saves, comes_again=comes_again and bool(saves))
+        is_later_call = isinstance(self._turn, Turn) and is_of_later_call(self._turn)
+        if self._outer is None and (comes_again or is_later_call) and not isinstance(error, ReminderOutdatedError):
+            self._warn_of_changes_that_stay(saves)
         if comes_again and self._outer is None:  # now, or the next call in this turn would save these changes
             self._session.restore_values()
+
+    def _warn_of_changes_that_stay(self, saves: list[ValueSave[Any]]) -> None:
+        """Warn if the next attempt may find changes in place of this one, and make them a second time.
+
+        They are not taken back: the grain's other attributes would not go back with them. A step that has moved items
+        from a buffer into a state would lose these.
+        """
+        context, values = self._session.context, self._session.values
+        if any(save.is_overtaken for save in saves) or any(value.keeps_unsaved_changes() for value in values):
+            context.system.summary.warning(
+                "changes in place of a failed atomic step may count twice",
+                {"identity": context.identity, "advice": "change a state just before its save"},
+                kind=context.kind,
+            )
 
     async def _end_part(self, *, commits: bool) -> None:
         """Hand the changes to the outer block, or drop them."""
@@ -283,8 +288,6 @@ def atomic(what: Any) -> Any:
     An `@atomic` `on_receive` notes in the same way which messages of a topic it has handled. One that comes again does
     nothing. If a subclass calls it several times for one message, each of these calls counts once. A call with the
     arguments of one that has failed in this turn is another attempt of that one.
-
-    When such a method raises, its changes in place are taken back, because the call or the message comes again.
     """
     if not inspect.iscoroutinefunction(what):
         return AtomicBlock(what)

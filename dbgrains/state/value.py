@@ -30,7 +30,6 @@ from dbgrains.state.declaration import Declaration, place_of
 from dbgrains.state.index import Condition, IndexCodec, compared
 from dbgrains.state.reader import StateReader
 from dbgrains.state.session import StateSession
-from dbgrains.state.undo_log import UNDO_LOG, UndoEntry
 from dbgrains.storage.value_in_memory import UNCHANGED, ValueInMemory, ValueSave
 
 T = TypeVar("T")
@@ -43,7 +42,6 @@ class SavedValue(ValueInMemory[T]):
 
     _bytes_max = 0
     """Size that is accepted although it is above the limit of the codec."""
-    last_user: UndoEntry | None = None
 
     def __init__(
         self,
@@ -74,27 +72,20 @@ class SavedValue(ValueInMemory[T]):
         self._note_use()
         self._value = value
 
-    def hand_to(self, user: UndoEntry | None) -> None:
-        """Note who uses the value from now on: a step with an undo log, or other code."""
-        if self.last_user is not None and self.last_user is not user:
-            self.last_user.pause()
-        self.last_user = user
-        if user is not None:
-            user.resume()
-
     def _note_use(self) -> None:
-        if (log := UNDO_LOG.get()) is not None or self.last_user is not None:
-            self.hand_to(None if log is None else log.entry_of(self))
         turn = CURRENT_TURN.get()
         if type(turn) is Turn and turn.mode is TurnMode.FREE:
             if turn.used_values is None:
                 turn.used_values = {}
-            turn.used_values[self] = self._rollbacks
+            turn.used_values[self] = self._rollbacks, self._begun
 
     def _check_not_gone_back(self) -> None:
         """Refuse a `@reentrant` method if the object that it has changed is not the value any more."""
         turn = method_turn(self._session.context)
-        if turn is not None and turn.used_values and turn.used_values.get(self, self._rollbacks) != self._rollbacks:
+        if turn is None or turn.used_values is None or self not in turn.used_values:
+            return
+        rollbacks, saves = turn.used_values[self]
+        if rollbacks != self._rollbacks and saves >= self._gone_back_to:  # a later save would have kept the change
             raise StateError(
                 f"states of {self._session.what}: after a failure a value has gone back to what it was before, since "
                 f"{turn.method} used it. Its changes in place may be lost; nothing written. Read `value` again, and "

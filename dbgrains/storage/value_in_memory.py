@@ -49,11 +49,24 @@ class ValueInMemory(Generic[T]):
         """Number of times that `value` was replaced here, and not by the grain."""
         self._rollbacks = 0
         """Number of times that `value` went back after a failure, and lost its unsaved changes."""
+        self._gone_back_to = 0
+        """The save, by its number, that `value` went back to the last time."""
         self._has_unknown_fields: bool | None = None
         """True if what is stored has fields that this version of its class doesn't know. None: not looked at yet."""
 
     def _decoded(self, payload: bytes | None) -> T:
         raise NotImplementedError
+
+    def keeps_unsaved_changes(self) -> bool:
+        """True if the value differs from the stored one, and is not about to go back. Decodes the stored one."""
+        try:
+            return not self._goes_back and bool(self._value != self._decoded(self._stored))
+        except Exception:  # noqa: BLE001 - the grain may have put in anything, with any `!=`
+            return True
+
+    @property
+    def _goes_back(self) -> bool:
+        return self._failed > 0 and self._failed >= self._last
 
     def show(self, payload: bytes | None) -> None:
         """Make what is stored the value."""
@@ -68,16 +81,17 @@ class ValueInMemory(Generic[T]):
         After an earlier one a call beside it may be writing the value with all changes. The next calls must go on from
         that one, or they would undo it. So the changes of `waiting`, the saves of open steps, stay too.
         """
-        if not self._failed or self._failed < self._last:
+        if not self._goes_back:
             return
         own = [save for save in waiting if save._of is self and save.is_in_place]
         kept = [save for save in own if not save.is_replaced and save.number > self._saved]
         self.show(self._stored)
         self._rollbacks += 1
+        self._gone_back_to = self._saved
         if kept:
             newest = max(kept, key=lambda save: save.number)
             self._value = self._known_object = self._decoded(newest.payload)
-            self._last = newest.number  # if it fails too, the value goes back again
+            self._last = self._gone_back_to = newest.number  # if it fails too, the value goes back again
             for save in kept:
                 save._replacements_before = self.replacements
 

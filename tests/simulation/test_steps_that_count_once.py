@@ -618,27 +618,26 @@ def test_a_method_may_save_after_two_of_its_own_writes_had_no_answer():
 
 
 class FailsFirst(Ledger):
-    number = State(int, default=0)
-    failures = 2
+    has_failed = False
 
     @atomic
     async def add(self, text: str) -> None:
         self.seen.value.append(text)
-        self.number.value += 1
-        await asyncio.sleep(1)
-        self.failures -= 1
-        if self.failures >= 0:
+        if text == "saved":
+            await self.seen.save()
+        if not self.has_failed:
+            self.has_failed = True
             raise GrainError("not now")
         await self.seen.save()
-        await self.number.save()
 
     async def add_in_block(self) -> None:
         async with atomic(self):
-            await self.add("a")
+            await self.add(self.text)
             await self.reminders.acknowledge()
 
     async def add_by(self, way: str, text: str) -> None:
         if way == "reminder":
+            self.text = text
             await self.reminders.set("add", self.add_in_block, after=timedelta(milliseconds=1))
         elif way == "outbox":
             await self.outbox.call(self.context.grain(type(self), "x").add, text)
@@ -646,54 +645,36 @@ class FailsFirst(Ledger):
             await self.context.cluster.subscribe("kept", self.context.grain(type(self), "x"), guarantee="at_least_once")
             await self.context.cluster.publisher().publish("kept", text, wait_for="accepted")
 
-    @reentrant
-    async def collect(self, text: str) -> None:
-        self.seen.value.extend(text)
-
-    async def read(self) -> tuple[str, int]:
-        return "".join(self.seen.value), self.number.value
-
 
 @pytest.mark.parametrize("way", ["topic", "reminder", "outbox"])
-def test_a_step_that_raises_before_its_save_counts_once_and_keeps_earlier_unsaved_changes(way):
-    async def work(cluster):
-        await cluster.grain(FailsFirst, "x").collect("u")
-        await cluster.grain(FailsFirst, "x").add_by(way, "a")
-
-    assert play(work, FailsFirst) == ("ua", 1)
+@pytest.mark.parametrize(("text", "count"), [("saved", 1), ("unsaved", 2)])
+def test_a_step_that_comes_again_is_warned_of_if_it_has_raised_before_its_save(way, text, count, caplog):
+    assert play(lambda cluster: cluster.grain(FailsFirst, "x").add_by(way, text), FailsFirst) == (text * count, 0)
+    assert ("may count twice" in caplog.text) == (count == 2)
 
 
-@pytest.mark.parametrize(("beside", "seen"), [("", "a"), ("b", "aba")])
-def test_a_failed_step_is_undone_beside_a_reader_and_warned_of_beside_a_writer(beside, seen, caplog):
-    async def work(cluster):
-        await cluster.grain(FailsFirst, "x").add_by("outbox", "a")
-        await asyncio.sleep(0.7)
-        await cluster.grain(FailsFirst, "x").collect(beside)
+def test_a_step_that_empties_a_buffer_and_raises_before_its_save_loses_nothing():
+    buffer = ["a", "b"]
 
-    assert play(work, FailsFirst) == (seen, 1)
-    assert ("may count twice" in caplog.text) == bool(beside)
+    class Flushes(FailsFirst):
+        @atomic
+        async def add(self, text: str) -> None:
+            self.seen.value.extend(buffer)
+            buffer.clear()
+            await super().add(text)
+
+    assert play(lambda cluster: cluster.grain(Flushes, "x").add_by("reminder", ""), Flushes) == ("ab", 0)
 
 
-def test_a_method_that_catches_the_error_of_its_step_goes_on_with_the_object_that_it_has_kept():
-    class Catches(FailsFirst):
-        async def add_in_block(self) -> None:
-            kept = self.seen.value
-            with suppress(GrainError):
-                await super().add_in_block()
-            kept.append("failed")
-            await self.seen.save()
-
-    assert play(lambda cluster: cluster.grain(Catches, "x").add_by("reminder", "a"), Catches) == ("failed", 0)
+class Waits(Busy):
+    @reentrant
+    async def add_and_wait(self, text: str) -> None:
+        self.seen.value.append(text)
+        await asyncio.sleep(1)
+        await self.seen.save()
 
 
 def test_the_save_of_a_change_that_has_gone_back_meanwhile_is_an_error():
-    class Waits(Busy):
-        @reentrant
-        async def add_and_wait(self, text: str) -> None:
-            self.seen.value.append(text)
-            await asyncio.sleep(1)
-            await self.seen.save()
-
     async def work(cluster):
         grain = cluster.grain(Waits, "x")
         waiting = asyncio.ensure_future(grain.add_and_wait("a"))
@@ -704,3 +685,15 @@ def test_the_save_of_a_change_that_has_gone_back_meanwhile_is_an_error():
         await grain.add_and_wait("c")
 
     assert play(work, Waits) == ("c", 0)
+
+
+def test_a_change_that_another_call_has_stored_before_the_value_went_back_is_no_error():
+    async def work(cluster):
+        grain = cluster.grain(Waits, "x")
+        waiting = asyncio.ensure_future(grain.add_and_wait("a"))
+        await grain.add_slowly("b", after_s=0.2)
+        with pytest.raises(GrainError, match="declined"):
+            await grain.add_slowly("c", fails=True)
+        await waiting
+
+    assert play(work, Waits) == ("ab", 1)
