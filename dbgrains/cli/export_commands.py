@@ -50,6 +50,11 @@ def export(
     else:
         say(f"{counted(found.grains, 'grain')} of {address.cluster} {'is' if found.grains == 1 else 'are'} in {out}.")
         _name("These change all the time and were left out", found.changing)
+    say(
+        "Grains were read one after the other. If the service has made outbox calls meanwhile, a restore can lose or "
+        "repeat them: stop the service before, or copy its database.",
+        stderr=True,
+    )
     _name_database("read", address, postgres)
     sys.exit(EXIT_BAD_NEWS if found.changing else EXIT_GOOD)
 

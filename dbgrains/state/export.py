@@ -227,7 +227,7 @@ async def _write(place: GrainPlace, name: str, token: int, parts: Sequence[Expor
     values: dict[str, bytes | None] = dict.fromkeys(stored.values)
     maps = {of: MapWrite(clears=True) for of in await place.maps_of(name)} if version else {}
     keeps = place.states.keeps(place.reminders)
-    if not keeps and any(part.reminders for part in parts):
+    if any(not keeps or _at_us(_reminder_of(place, name, one)) == NEVER_US for part in parts for one in part.reminders):
         parts = [*parts, ExportedGrain(parts[0].kind, parts[0].identity)]  # the grain is whole when they are there
     for number, part in enumerate(parts, 1):
         is_last = number == len(parts)

@@ -444,3 +444,29 @@ async def test_an_import_into_a_new_redis_tells_that_it_waits_and_waits_once(tmp
 
     assert found == Imported(1)
     assert time.monotonic() - began < 2 * sum(waits)
+
+
+async def test_a_failed_call_is_listed_after_an_import_that_was_stopped(tmp_path: Path, valkey: RedisServer):
+    name, path = f"again-{uuid.uuid4().hex[:8]}", tmp_path / "carts.jsonl"
+    failed = ExportedReminder("pay", 3, Plan("remind").as_text(), Progress(failed=True).as_text())
+    with ExportWriter(path, Head(FORMAT, "shop")) as writer:
+        writer.write(ExportedGrain("cart", "ada", 1, reminders=[failed]))
+        writer.finish()
+    place = redis_place(name, valkey.url)
+
+    async def stop(*_: object) -> None:
+        raise InterruptedError
+
+    place.reminders.change = stop  # type: ignore[assignment,method-assign]
+    with pytest.raises(InterruptedError):
+        await imported(place, path)
+    await place.close()
+
+    await imported(redis_place(name, valkey.url), path)
+
+    place = redis_place(name, valkey.url)
+    await place.open(is_new=False)
+    stored = await place.reminders.of_grain("cart/ada")
+    page = await place.reminders.page(shard_of("cart/ada", place.reminders.queues), 0, failed=True)
+    await place.close()
+    assert [one.name for one in stored] == [one.name for one in page.reminders] == ["pay"]

@@ -169,5 +169,6 @@ def test_export_and_import_without_the_program_say_that_they_have_used_redis_alo
         exported, imported = run("export", "--out", file, *where), run("import", file, "--json", *where)
 
     assert "Only Redis was read. If the service keeps states or reminders in PostgreSQL" in exported.stderr
+    assert "outbox calls meanwhile, a restore can lose" in exported.stderr
     assert "Only Redis was written" in imported.stderr
     assert json.loads(imported.stdout)["grains"] == 0
