@@ -7,9 +7,10 @@ with another version of the class.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime
 from hashlib import sha256
+from inspect import unwrap
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from urllib.parse import unquote
 
@@ -201,12 +202,17 @@ def calling_outbox(context: Any) -> CallId | None:
     return CallId(grain, number)
 
 
-def was_called_later(context: Any, attribute: str) -> bool:
-    """True if the running method has this name, and a reminder or an outbox has called it."""
-    turn, method = context.current_turn(), context.hosted.kind.contract.methods.get(attribute)
-    if not isinstance(turn, Turn) or method is None or turn.method != method.name:
+def was_called_later(grain: Any, function: Callable[..., Any]) -> bool:
+    """True if a reminder or an outbox has called `function`: by its own name, or by another one in its class."""
+    turn = grain.context.current_turn()
+    if not isinstance(turn, Turn) or not is_of_later_call(turn):
         return False
-    return is_of_later_call(turn)
+    return any(
+        attribute == function.__name__ or unwrap(getattr(type(grain), attribute)) is unwrap(function)
+        for attribute, method in grain.context.hosted.kind.contract.methods.items()
+        # A `_reenter` form may still fail after its step, and must be called again then.
+        if method.name == turn.method and function.__name__ != f"{attribute}_reenter"
+    )
 
 
 def is_of_later_call(turn: Turn) -> bool:

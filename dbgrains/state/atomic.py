@@ -299,7 +299,7 @@ def atomic(what: Any) -> Any:
             if what.__name__ == "on_receive" and (message := TopicMessage.of(context)) is not None:
                 if not await block.note_message(message, (args, kwargs)):
                     return None
-            elif was_called_later(context, what.__name__):
+            elif was_called_later(self, what):
                 await context.system.cluster.reminders.of(context).acknowledge()
             return await what(self, *args, **kwargs)
 

@@ -1,0 +1,40 @@
+"""Stored calls of a method that has another name now."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+
+import pytest
+
+from dbgrains import Cluster, Grain, State, atomic
+
+
+class Account(Grain):
+    balance = State(int, default=0)
+
+    async def send(self, method: str) -> None:
+        await self.outbox.call_later(timedelta(seconds=5), getattr(self.context.grain(Account, "bob"), method), 30)
+
+    @atomic
+    async def credit(self, amount: int) -> None:
+        await self.balance.save(self.balance.value + amount)
+
+    deposit = credit
+
+    async def has(self) -> int:
+        return self.balance.value
+
+
+@pytest.mark.parametrize("method", ["credit", "deposit"])
+async def test_a_call_that_comes_again_counts_once_under_each_name(method: str):
+    async with Cluster("bank", kinds=[Account]) as cluster:
+        store = cluster.reminders.store
+        await cluster.grain(Account, "ada").send(method)
+        (call,) = await store.of_grain("account/ada")
+        await cluster.reminders.pass_time(timedelta(seconds=6))
+
+        # As if the member of the queue was lost before it removed the call.
+        await store.set(call.grain, call.name, call.plan, call.progress, due_us=None, delay_us=0, keep=False)
+        await cluster.reminders.pass_time(timedelta(seconds=1))
+
+        assert await cluster.grain(Account, "bob").has() == 30
