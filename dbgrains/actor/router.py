@@ -19,7 +19,7 @@ from dbgrains.actor.actor_cell import start_cell
 from dbgrains.actor.mailbox import Mailbox
 from dbgrains.actor.messages import Lifecycle, Started, Stopped, Stopping, Terminated
 from dbgrains.actor.pid import PID
-from dbgrains.actor.process import Headers, Sender
+from dbgrains.actor.process import Headers, ReplyTo, Sender
 from dbgrains.actor.props import Props, SpawnCall
 from dbgrains.actor.router_cell import CatchUp, RetirePool, RouterCell, RouterManagement
 from dbgrains.actor.routing import Broadcast, ConsistentHash, RandomChoice, RoundRobin, Routees, Strategy
@@ -144,12 +144,13 @@ class GroupActor:
                 self._pass_on(cell.route, message)
         return None
 
-    def _pass_on(self, post: Callable[[object, Sender, Headers, None], None], message: object) -> None:
+    def _pass_on(self, post: Callable[[object, Sender, Headers, float | None], None], message: object) -> None:
         """Post a message in a turn. One that can't travel is a dead letter: that is no failure of the router."""
         cell = self.cell
         sender, headers = cell.kept_sender, cell.headers
+        deadline = sender.waits_until if isinstance(sender, ReplyTo) and not sender.abandoned else None
         try:
-            post(message, sender, headers, None)
+            post(message, sender, headers, deadline)
         except MessageError as error:
             cell.system.dead_letters.add(cell.self, message, sender, headers, error)
 

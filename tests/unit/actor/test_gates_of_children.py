@@ -14,7 +14,7 @@ from dbgrains.actor.messages import Lifecycle, Started, Stopped
 from dbgrains.actor.pid import PID
 from dbgrains.actor.process import ReplyTo
 from dbgrains.actor.props import Props
-from dbgrains.actor.router import RoundRobin, group, pool
+from dbgrains.actor.router import BroadcastMessage, RoundRobin, group, pool
 from dbgrains.actor.supervisor import AlwaysRestart
 from dbgrains.actor.system import ActorSystem
 from dbgrains.errors import FencedError, Outcome
@@ -308,3 +308,15 @@ async def test_a_timer_that_is_due_while_its_owner_may_not_act_is_not_lost(
     await until(lambda: ticks)
     assert cell.may_act
     assert isinstance(cell.sender, ReplyTo | None)
+
+
+async def test_an_answer_through_a_turn_of_a_router_is_a_copy(system: ActorSystem, lease: Lease) -> None:
+    def flush(context: ActorCell) -> None:
+        if context.message == "flush":
+            rows = [1]
+            context.send(context.sender, rows)
+            rows.clear()
+
+    router = child_of(spawned(system, pool(Props.from_function(flush), 1, RoundRobin()), lease.gate))
+
+    assert await system.root.request_async(router, BroadcastMessage("flush")) == [1]

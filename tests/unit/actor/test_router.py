@@ -458,3 +458,17 @@ async def test_a_poisoned_pool_stops_also_if_it_is_restarted_meanwhile(
         await system.root.poison_and_wait(router)
 
     assert sum(message == repr(Started()) for _, message in log) == 2
+
+
+@pytest.mark.parametrize("by", ["request", "fail"])
+async def test_an_error_by_a_kept_sender_invites_no_second_run(system: ActorSystem, by: str) -> None:
+    def work(context: Any) -> None:
+        if context.message == "request":
+            system.root.request(system.pid_of("gone"), "mail", context.sender)
+        elif context.message == "fail":
+            context.sender.fail(NotHereError("no mailer"))
+
+    with pytest.raises(NotHereError) as raised:
+        await ask(system, system.root.spawn(pool(Props.from_function(work), 1, RoundRobin())), by)
+
+    assert (raised.value.outcome.name, raised.value.retryable) == ("RAN", False)

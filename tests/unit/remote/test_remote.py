@@ -1035,3 +1035,17 @@ async def test_a_message_that_is_sent_later_and_cannot_travel_is_a_dead_letter(p
         await asyncio.to_thread(a.system.root.send, far, object())
 
     await until(lambda: a.system.dead_letters.count == 1)
+
+
+async def test_a_request_keeps_its_deadline_in_a_turn_of_a_router(peers: Peers):
+    a, b = await peers.start("a"), await peers.start("b")
+    held = Held()
+    b.system.registry.add("far", held)
+    router = a.system.root.spawn(group([b.pid("far")], Broadcast()))
+
+    answer = a.system.root.request_future(router, BroadcastMessage("job"), 5.0)
+
+    await until(lambda: held.requests)
+    assert held.requests[0][1].waits_until is not None
+    held.requests[0][1].reply("done")
+    assert await answer == "done"
