@@ -243,12 +243,14 @@ class Redelivery:
         is_late: bool = False,
         is_lost: bool = False,
         is_unsent: bool = False,
+        is_start: bool = False,
     ) -> None:
         """Count a failure at the first message of `part`, for an at-least-once subscriber, and decide what follows.
 
         `ran`: the subscriber itself failed on it. `is_late`: the subscriber is there, and did not finish it in time.
         `is_lost`: the subscriber's process was lost, or its grain has moved, which is no failure of the subscriber.
         `is_unsent`: it could not leave for a grain, did not meet it, or found its database away. It waits for that.
+        `is_start`: its grain has not started, so no single message is the cause.
         """
         config = self._config
         self._failing.add(subscriber)
@@ -269,7 +271,7 @@ class Redelivery:
         step = after_failure(
             count,
             part.left,
-            is_about_one=ran or is_late or is_lost or error_type in UNREADABLE,
+            is_about_one=ran or is_late or (is_lost and not is_start) or error_type in UNREADABLE,
             attempts_max=count_max,
             retry_min_s=config.retry_min_s,
             retry_max_s=config.retry_max_s,
@@ -444,10 +446,13 @@ class Redelivery:
             subscriber.refusal = str(failure)
             pause_s = max(getattr(failure, "retry_after_s", 0.0), ROOM_PAUSE_S)
             self._pause(subscriber, pause_s * (0.5 + self._runtime.system.random.random()))
-        elif isinstance(failure, ConnectionLostError):  # its member was lost, which is no failure of the grain
+        elif isinstance(failure, ConnectionLostError) and (subscriber.ordered or not subscriber.losses):
+            # Its member was lost. That is no failure of the grain, unless its start ends one member after the other.
             if subscriber.ordered and subscriber.held:
-                self._try_again(subscriber, subscriber.release(), *describe(failure), is_lost=True)
+                self._try_again(subscriber, subscriber.release(), *describe(failure), is_lost=True, is_start=True)
             else:
+                subscriber.losses += 1
+                self._failing.add(subscriber)
                 subscriber.refusal = str(failure)
                 self._pause(subscriber, self._config.retry_min_s)
         elif failure is not None:

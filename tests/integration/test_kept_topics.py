@@ -491,15 +491,16 @@ async def test_nothing_stays_of_an_expired_log_without_subscribers(valkey_url: s
         await store.stop()
 
 
-async def test_a_longer_keep_counts_without_another_publish(valkey_url: str):
+@pytest.mark.parametrize(("earlier", "later"), [(1, 3), (3, 1)])
+async def test_a_longer_keep_counts_without_another_publish(valkey_url: str, earlier: int, later: int):
     def keeping(hours: int) -> Cluster:
         topics = Topics(RedisSubscriberStore(valkey_url), keep={"kept": timedelta(hours=hours)})
         remote = RemoteConfig.bind_to_localhost()
         return Cluster("longer", lookup=SingleNodeIdentityLookup(), remote=remote, extensions=[topics])
 
-    async with keeping(1) as cluster:
+    async with keeping(earlier) as cluster:
         await cluster.publisher().publish("kept", 1)
-    async with keeping(3) as cluster:
+    async with keeping(later) as cluster:
         await anext(cluster.messages("kept", start="first"))
 
     async with Redis.from_url(valkey_url) as client:

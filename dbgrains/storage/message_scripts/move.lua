@@ -1,7 +1,7 @@
 -- Write positions of a topic's subscribers.
 -- KEYS: the list of subscribers, the log, the positions.
 -- ARGV: epoch, time to live in ms, then field and position of each subscriber; an empty position removes the field.
--- Without subscribers, the time to live is that of the log as well.
+-- Without subscribers, the time to live is that of the log as well, unless the log has a longer one.
 -- Returns 'done', 'fenced' or 'lost', as for a change of the list.
 local epoch = redis.call('HGET', KEYS[1], '@e')
 if not epoch then
@@ -11,6 +11,9 @@ if epoch ~= ARGV[1] then
     return 'fenced'
 end
 if #ARGV == 2 then
+    if redis.call('PTTL', KEYS[2]) >= tonumber(ARGV[2]) then
+        return 'done'
+    end
     redis.call('PEXPIRE', KEYS[2], ARGV[2])
 end
 for i = 3, #ARGV, 2 do

@@ -1398,3 +1398,32 @@ def test_a_grain_whose_member_is_killed_during_its_start_gets_its_messages_elsew
     Simulation(Stage(kinds=lambda _: list(kinds), extensions=lambda _: [Topics(config=config, keep=KEEP)])).run(story)
 
     assert got == ["start", "start", 1, 2]
+
+
+@pytest.mark.parametrize(("guarantee", "crashes"), [("at_most_once", 2), ("at_least_once", LOSSES_MAX)])
+def test_a_batch_is_given_up_when_the_start_of_its_grain_ends_one_member_after_the_other(guarantee: Any, crashes: int):
+    hosts, kinds = list[str](), list[Any]()
+
+    class Fragile(Grain):
+        async def on_started(self) -> None:
+            hosts.append(self.context.system.id)
+            await asyncio.Event().wait()
+
+        async def on_receive(self, number: int) -> None: ...
+
+    async def story(sim: Simulation) -> None:
+        await sim.open_database()
+        host = await sim.add_member("host")
+        run, cluster = host.process.run, host.cluster
+        await run(cluster.subscribe("plain", cluster.grain(Fragile, "ada"), guarantee=guarantee))
+        kinds.append(Fragile)
+        await run(cluster.publisher().publish_batch("plain", range(10)))
+        for number in range(crashes):
+            member = await sim.add_member(f"member{number}")
+            await sim.until(lambda member=member: member.id in hosts, 100)
+            member.crash(power=False)
+        spare = await sim.add_member("spare")
+        await sim.sleep(30)
+        assert (cluster.pubsub.statistics().failed, spare.id in hosts) == (10, False)
+
+    Simulation(Stage(kinds=lambda _: list(kinds), extensions=lambda _: [Topics()])).run(story)
