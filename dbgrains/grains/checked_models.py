@@ -70,6 +70,11 @@ class _Trial(NamedTuple):
     wrong: list[str]
     """For each value that comes back unequal, the field of the model that has it."""
 
+    @property
+    def harm(self) -> tuple[int, int]:
+        """Less is better. One changed value is worse than any number of fields that only arrive as set."""
+        return sum(map(_is_unequal, self.found)), len(self.wrong)
+
 
 class _Faults(NamedTuple):
     """Faults of a model that was read back, the worst first."""
@@ -236,11 +241,12 @@ def _best_form(model: Any, write: Write, read: Read, is_stored: bool) -> _Trial 
         trial = _tried(model, plainly, write, read)
         if trial is not None and (best is None or len(trial.wrong) < len(best.wrong)):
             best = trial
-    if best is not None and len(best.plainly) > 1:
+    if best is not None:
         mended = set(first.wrong if first else ()).difference(best.wrong)
         for name in sorted(best.plainly - mended):  # each of these may have been left out for nothing
-            trial = _tried(model, best.plainly - {name}, write, read)
-            if trial is not None and len(trial.wrong) <= len(best.wrong):
+            fewer = best.plainly - {name}
+            trial = _tried(model, fewer, write, read) if fewer else first
+            if trial is not None and trial.harm <= best.harm:
                 best = trial
     return best
 

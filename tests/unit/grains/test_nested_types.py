@@ -1,11 +1,11 @@
 """Whatever types stand around a value, it arrives as it was sent, or its sender is told."""
 
 import random
-from typing import Literal
+from typing import Annotated, Literal
 
 import msgspec
 import pytest
-from pydantic import BaseModel
+from pydantic import AfterValidator, BaseModel, PlainSerializer
 from structlog.testing import capture_logs
 
 from dbgrains import DbgrainsError
@@ -89,3 +89,30 @@ def test_a_partial_update_within_a_type_alias_gets_no_fields_that_were_not_set(w
 
     assert came.patches[0].model_dump(exclude_unset=True, exclude={"kind"}) == {"name": "Ann"}
     assert logs == []
+
+
+@pytest.mark.parametrize("way", [as_result, as_message])
+@pytest.mark.parametrize("extra", ["forbid", "allow"])
+def test_no_value_or_class_is_changed_to_keep_fields_unset(way, extra):
+    class Cancel(BaseModel, extra=extra):
+        order: int
+
+    class Ship(BaseModel, extra=extra):
+        order: int
+        is_express: bool = False
+        is_gift: bool = False
+
+    class Paid(Ship):
+        cents: Annotated[int, AfterValidator(lambda euros: euros * 100), PlainSerializer(lambda cents: cents // 100)]
+
+    class Batch(BaseModel):
+        command: Alias("Command", Cancel | Ship)
+        paid: Alias("Payments", list[Paid]) = []
+        patches: Alias("Patches", list[Ship]) = []
+
+    sent = Batch(command=Ship(order=1), paid=[Paid(order=1, cents=3)], patches=[Ship(order=2)])
+    came = way(Batch, sent)
+
+    assert came.model_dump() == sent.model_dump()
+    assert came.patches[0].model_fields_set == {"order"}
+    assert type(way(Batch, Batch(command=Ship(order=1))).command) is Ship
