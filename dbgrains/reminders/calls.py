@@ -7,10 +7,9 @@ with another version of the class.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from datetime import datetime
 from hashlib import sha256
-from inspect import unwrap
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from urllib.parse import unquote
 
@@ -202,17 +201,16 @@ def calling_outbox(context: Any) -> CallId | None:
     return CallId(grain, number)
 
 
-def was_called_later(grain: Any, function: Callable[..., Any]) -> bool:
-    """True if a reminder or an outbox has called `function`: by its own name, or by another one in its class."""
+def was_called_later(grain: Any, name: str) -> bool:
+    """True if a reminder or an outbox has called the method `name`, also by another name for it in its class."""
     turn = grain.context.current_turn()
     if not isinstance(turn, Turn) or not is_of_later_call(turn):
         return False
-    return any(
-        attribute == function.__name__ or unwrap(getattr(type(grain), attribute)) is unwrap(function)
-        for attribute, method in grain.context.hosted.kind.contract.methods.items()
-        # A `_reenter` form may still fail after its step, and must be called again then.
-        if method.name == turn.method and function.__name__ != f"{attribute}_reenter"
-    )
+    if turn.is_acknowledged:  # an override or a decorator calls it once more: that is no repeated call
+        return False
+    cls, methods = type(grain), grain.context.hosted.kind.contract.methods
+    called = (getattr(cls, attribute) for attribute, method in methods.items() if method.name == turn.method)
+    return getattr(cls, name, None) in called
 
 
 def is_of_later_call(turn: Turn) -> bool:

@@ -24,8 +24,9 @@ from dbgrains.errors import ReminderOutdatedError, StateError, StateFencedError
 from dbgrains.grains.atomic_step import ATOMIC_STEP, AtomicStep
 from dbgrains.grains.context import GrainBase
 from dbgrains.grains.effects import Operation
+from dbgrains.grains.interleaving import TurnMode
 from dbgrains.grains.state_store import ReminderWrite, StateTransaction
-from dbgrains.grains.turns import CURRENT_TURN, MessageTurn, Turn, running_turn
+from dbgrains.grains.turns import CURRENT_TURN, MessageTurn, Turn, mailbox_turn, running_turn
 from dbgrains.pubsub.messages import TopicMessage
 from dbgrains.reminders.calls import is_of_later_call, was_called_later
 from dbgrains.state.changes import Changes
@@ -252,7 +253,11 @@ class AtomicBlock:
         from a buffer into a state would lose these.
         """
         context, values = self._session.context, self._session.values
-        if any(save.is_overtaken for save in saves) or any(value.keeps_unsaved_changes() for value in values):
+        # Values go back in a turn of the mailbox. Another attempt of a `@reentrant` method doesn't wait for that.
+        is_reentrant = isinstance(self._turn, Turn) and self._turn.mode is TurnMode.FREE
+        is_late = is_reentrant and mailbox_turn(context) not in (None, self._turn)
+        may_stay = any(value.keeps_unsaved_changes(goes_back_late=is_late) for value in values)
+        if may_stay or any(save.is_overtaken for save in saves):
             context.system.summary.warning(
                 "changes in place of a failed atomic step may count twice",
                 {"identity": context.identity, "advice": "change a state just before its save"},
@@ -294,13 +299,17 @@ def atomic(what: Any) -> Any:
 
     @wraps(what)
     async def method(self: Any, *args: Any, **kwargs: Any) -> Any:
+        acknowledges = False
         async with AtomicBlock(self) as block:
             context = self.context
             if what.__name__ == "on_receive" and (message := TopicMessage.of(context)) is not None:
                 if not await block.note_message(message, (args, kwargs)):
                     return None
-            elif was_called_later(self, what):
+            elif acknowledges := was_called_later(self, what.__name__):
                 await context.system.cluster.reminders.of(context).acknowledge()
-            return await what(self, *args, **kwargs)
+            result = await what(self, *args, **kwargs)
+        if acknowledges and block._outer is None and isinstance(block._turn, Turn):
+            block._turn.is_acknowledged = True
+        return result
 
     return method

@@ -72,6 +72,11 @@ class SavedValue(ValueInMemory[T]):
         self._note_use()
         self._value = value
 
+    @value.deleter
+    def value(self) -> None:
+        """Needed by `unittest.mock.patch.object`."""
+        del self._value
+
     def _note_use(self) -> None:
         turn = CURRENT_TURN.get()
         if type(turn) is Turn and turn.mode is TurnMode.FREE:
@@ -84,12 +89,12 @@ class SavedValue(ValueInMemory[T]):
         turn = method_turn(self._session.context)
         if turn is None or turn.used_values is None or self not in turn.used_values:
             return
-        rollbacks, saves = turn.used_values[self]
+        rollbacks, saves = turn.used_values.pop(self)  # once: a method that saves from time to time must get on
         if rollbacks != self._rollbacks and saves >= self._gone_back_to:  # a later save would have kept the change
             raise StateError(
                 f"states of {self._session.what}: after a failure a value has gone back to what it was before, since "
-                f"{turn.method} used it. Its changes in place may be lost; nothing written. Read `value` again, and "
-                "await nothing between a change and its save"
+                f"{turn.method} used it. Its changes in place may be lost, or stored by a write that had no answer. "
+                "This save has written nothing. Read `value` again, and await nothing between a change and its save"
             )
 
     async def save(self, value: T = UNCHANGED) -> None:

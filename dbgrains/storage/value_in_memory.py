@@ -57,10 +57,10 @@ class ValueInMemory(Generic[T]):
     def _decoded(self, payload: bytes | None) -> T:
         raise NotImplementedError
 
-    def keeps_unsaved_changes(self) -> bool:
+    def keeps_unsaved_changes(self, *, goes_back_late: bool) -> bool:
         """True if the value differs from the stored one, and is not about to go back. Decodes the stored one."""
         try:
-            return not self._goes_back and bool(self._value != self._decoded(self._stored))
+            return (goes_back_late or not self._goes_back) and bool(self._value != self._decoded(self._stored))
         except Exception:  # noqa: BLE001 - the grain may have put in anything, with any `!=`
             return True
 

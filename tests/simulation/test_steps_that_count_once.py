@@ -697,3 +697,31 @@ def test_a_change_that_another_call_has_stored_before_the_value_went_back_is_no_
         await waiting
 
     assert play(work, Waits) == ("ab", 1)
+
+
+def test_an_override_may_call_its_atomic_method_several_times_for_one_call_of_an_outbox():
+    class Splits(FailsFirst):
+        has_failed = True
+
+        async def add(self, text: str) -> None:
+            for part in text:
+                await super().add(part)
+
+    assert play(lambda cluster: cluster.grain(Splits, "x").add_by("outbox", "abc"), Splits) == ("abc", 0)
+
+
+@pytest.mark.parametrize(("busy_s", "count"), [(0, 1), (9, 2)])
+def test_a_reentrant_step_is_warned_of_if_it_may_come_again_before_its_value_goes_back(busy_s, count, caplog):
+    class Beside(FailsFirst):
+        @reentrant
+        @atomic
+        async def add(self, text: str) -> None:
+            await asyncio.sleep(1)
+            await super().add(text)
+
+        async def work(self) -> None:
+            await self.add_by("outbox", "saved")
+            await asyncio.sleep(busy_s)
+
+    assert play(lambda cluster: cluster.grain(Beside, "x").work(), Beside) == ("saved" * count, 0)
+    assert ("may count twice" in caplog.text) == (count == 2)
