@@ -9,7 +9,7 @@ from structlog.testing import capture_logs
 
 from dbgrains import Grain, oneway, reentrant
 from dbgrains.config import ClusterConfig
-from dbgrains.errors import ActivationFailedError, QueueTimeoutError, StorageUnavailableError
+from dbgrains.errors import ActivationFailedError, CallCycleError, QueueTimeoutError, StorageUnavailableError
 from dbgrains.telemetry.request_context import RequestContext, request_values
 from dbgrains.telemetry.tracing import Tracing
 from dbgrains.testing.simulation.simulation import Simulation, Stage
@@ -363,3 +363,46 @@ def test_calls_without_a_caller_outlast_starts_that_fail_and_other_calls_get_the
     Simulation(Stage(kinds=lambda _: [Mailer, Shop], config=ClusterConfig()), seed=seed).run(story)
 
     assert sent == list(range(100))
+
+
+@pytest.mark.parametrize("asks", ["before the start", "during the start"])
+def test_a_cycle_through_a_start_is_found_behind_stored_calls(asks):
+    kept = []
+
+    class Archive(Grain):
+        async def on_started(self) -> None:
+            if kept:
+                with suppress(CallCycleError):
+                    await self.context.grain(Scanner, "s").scan([], asks == "during the start")
+
+        @oneway
+        async def keep(self, number: int) -> None:
+            kept.append(number)
+
+        async def count(self) -> int:
+            return len(kept)
+
+    class Scanner(Grain):
+        async def scan(self, numbers: list[int], counts: bool) -> None:
+            archive = self.context.grain(Archive, "all")
+            for number in numbers:
+                await archive.keep(number)
+            if counts:
+                with suppress(CallCycleError):
+                    await archive.count()
+
+    async def story(simulation):
+        await simulation.open_database()
+        members = [await simulation.add_member(name) for name in "abc"]
+        await simulation.sleep(2)
+        scanner = members[2].cluster.grain(Scanner, "s", timeout=60)
+        await members[2].process.run(scanner.scan([0], True))
+        simulation.owner("all", "archive").crash()
+        await simulation.sleep(1.5)
+        await members[2].process.run(scanner.scan(list(range(1, 20)), asks == "before the start"))
+        await simulation.sleep(15)
+
+    kinds = [[Archive], [Archive], [Scanner]]  # of one member after the other
+    Simulation(Stage(kinds=lambda _: kinds.pop(0), config=ClusterConfig()), seed=0).run(story)
+
+    assert kept == list(range(20))
