@@ -18,6 +18,7 @@ from dbgrains.actor.mailbox_wrapper import MailboxWrapper
 from dbgrains.actor.messages import Lifecycle, PoisonPill
 from dbgrains.actor.pid import PID
 from dbgrains.actor.process import Headers, ReplyTo, has_given_up, turn_not_reached
+from dbgrains.actor.turn import PassedOnReply
 from dbgrains.config import check_count
 from dbgrains.errors import DbgrainsError
 
@@ -113,7 +114,7 @@ class BatchingMailbox(MailboxWrapper):
         askers: list[PID] = []
         now = self._clock.now()
         while len(envelopes) < self.batch_max and (item := self.inner.pop()) is not None:
-            message, sender, _, deadline = item
+            message, sender, headers, deadline = item
             if isinstance(message, PoisonPill | Lifecycle):
                 if not envelopes:
                     return item
@@ -126,9 +127,10 @@ class BatchingMailbox(MailboxWrapper):
                 if isinstance(sender, Future):
                     sender.copies = True
                 waiting.append(sender)
+                sender = PassedOnReply.of("an actor that takes batches", sender)
             elif sender is not None:
                 askers.append(sender)
-            envelopes.append(Envelope(*item))
+            envelopes.append(Envelope(message, sender, headers, deadline))
         if not envelopes:
             return None
         reply = BatchReply(waiting, askers) if waiting or askers else None
@@ -136,8 +138,10 @@ class BatchingMailbox(MailboxWrapper):
 
     def push_front(self, item: Queued) -> None:
         if isinstance(item[0], MessageBatch):
+            callers = list(item[1].callers) if isinstance(item[1], BatchReply) else []  # no turn has run for them
             for envelope in reversed(item[0].envelopes):
-                self.inner.push_front(envelope)
+                is_request = callers and isinstance(envelope.sender, ReplyTo)
+                self.inner.push_front(envelope._replace(sender=callers.pop()) if is_request else envelope)
         else:
             self.inner.push_front(item)
 

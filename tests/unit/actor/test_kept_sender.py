@@ -1,6 +1,10 @@
-"""The sender of a request can be kept in a collection, and found again."""
+"""The sender of a request that a handler keeps."""
+
+import pytest
 
 from dbgrains import ActorSystem, Props
+from dbgrains.actor.batching_mailbox import MessageBatch, batching
+from dbgrains.errors import NotHereError, Outcome
 
 
 async def test_the_sender_of_a_request_is_a_key_for_that_request_only():
@@ -15,3 +19,16 @@ async def test_the_sender_of_a_request_is_a_key_for_that_request_only():
         pid = system.root.spawn(Props.from_function(receive))
 
         assert [await system.root.request_async(pid, text) for text in "ab"] == [("a", 1), ("b", 2)]
+
+
+async def test_an_error_by_the_sender_of_an_envelope_invites_no_second_run():
+    def receive(context):
+        if isinstance(context.message, MessageBatch):
+            context.message.envelopes[0].sender.fail(NotHereError("no mailer"))
+
+    async with ActorSystem() as system:
+        pid = system.root.spawn(Props.from_function(receive).with_mailbox(batching(5)))
+        with pytest.raises(NotHereError) as raised:
+            await system.root.request_async(pid, "order")
+
+    assert (raised.value.outcome, raised.value.retryable) == (Outcome.RAN, False)
