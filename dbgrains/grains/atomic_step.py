@@ -15,6 +15,9 @@ from dbgrains.grains.state_store import ReminderWrite, StateTransaction
 class AtomicStep(Protocol):
     """A block whose writes take effect together when it ends."""
 
+    acknowledges: bool
+    """True if the block notes that the call of a reminder or an outbox is done."""
+
     @property
     def reminders(self) -> Mapping[str, ReminderWrite]:
         """The changes of reminders so far."""

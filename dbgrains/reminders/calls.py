@@ -7,7 +7,8 @@ with another version of the class.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+import inspect
+from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime
 from hashlib import sha256
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
@@ -201,16 +202,24 @@ def calling_outbox(context: Any) -> CallId | None:
     return CallId(grain, number)
 
 
-def was_called_later(grain: Any, name: str) -> bool:
-    """True if a reminder or an outbox has called the method `name`, also by another name for it in its class."""
+def was_called_later(grain: Any, function: Callable[..., Any]) -> bool:
+    """True if a reminder or an outbox has called `function`, by any name that it has in its class."""
     turn = grain.context.current_turn()
     if not isinstance(turn, Turn) or not is_of_later_call(turn):
         return False
     if turn.is_acknowledged:  # an override or a decorator calls it once more: that is no repeated call
         return False
     cls, methods = type(grain), grain.context.hosted.kind.contract.methods
-    called = (getattr(cls, attribute) for attribute, method in methods.items() if method.name == turn.method)
-    return getattr(cls, name, None) in called
+    called = (attribute for attribute, method in methods.items() if method.name == turn.method)
+    return any(is_method(cls, attribute, function) for attribute in called)
+
+
+def is_method(cls: type, attribute: str, function: Callable[..., Any]) -> bool:
+    """True if `function` is the method `attribute` of `cls` or one that it overrides, also under decorators."""
+    if function.__name__ == attribute:
+        return True
+    forms = inspect.unwrap(function), inspect.unwrap(getattr(cls, function.__name__, function))
+    return any(inspect.unwrap(vars(base)[attribute]) in forms for base in cls.__mro__ if attribute in vars(base))
 
 
 def is_of_later_call(turn: Turn) -> bool:

@@ -233,6 +233,7 @@ class GrainReminders:
                 case _:
                     change = ReminderWrite()
         step.change_reminder(name, replace(change, before=version), _nothing)
+        step.acknowledges = True
 
     async def _acknowledge_call(self, step: AtomicStep, call: CallId) -> None:
         """Remove the call of an outbox in this step. If it is stored elsewhere, note beside the states that it is done.
@@ -255,6 +256,7 @@ class GrainReminders:
             step.change_reminder(call.number, ReminderWrite(before=stored.version), _nothing)
         else:
             await notes.note_done(call)
+        step.acknowledges = True
 
     async def list(self) -> _Reminders:
         """All reminders of this grain, the next one first."""

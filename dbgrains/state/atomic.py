@@ -28,7 +28,7 @@ from dbgrains.grains.interleaving import TurnMode
 from dbgrains.grains.state_store import ReminderWrite, StateTransaction
 from dbgrains.grains.turns import CURRENT_TURN, MessageTurn, Turn, mailbox_turn, running_turn
 from dbgrains.pubsub.messages import TopicMessage
-from dbgrains.reminders.calls import is_of_later_call, was_called_later
+from dbgrains.reminders.calls import is_method, is_of_later_call, was_called_later
 from dbgrains.state.changes import Changes
 from dbgrains.state.message_notes import MessageCall
 from dbgrains.state.session import session_of
@@ -70,6 +70,9 @@ class AtomicBlock:
         self._notes_message = self._has_lock = False
         self._message_calls: list[MessageCall] = []
         """The calls of `on_receive` that take effect with this block."""
+        self.acknowledges = False
+        self._failed_saves: list[ValueSave[Any]] = []
+        """The saves of the blocks within this one that have raised."""
 
     def add(self, changes: Changes) -> None:
         self._check_not_failed()
@@ -198,7 +201,7 @@ class AtomicBlock:
         self._outer = outer
         self._changes = Changes()
         self._session.open_changes[self._changes] = None
-        self._message_calls = []
+        self._message_calls, self._failed_saves, self.acknowledges = [], [], False
         self._transaction = self._corrections = None
         self._is_open, self._has_raised = True, False
         self._before = ATOMIC_STEP.set(self)
@@ -235,16 +238,35 @@ class AtomicBlock:
                 self._turn.open_steps -= 1
             if error is not None:
                 self._failed(error, saves)
+            elif self.acknowledges and self._outer is not None:
+                self._outer.acknowledges = True
+            elif self.acknowledges and isinstance(self._turn, Turn):
+                self._turn.is_acknowledged = True
 
     def _failed(self, error: BaseException, saves: list[ValueSave[Any]]) -> None:
         self._session.messages.note_failed(self._message_calls)
         comes_again = any(step._message_calls for step in (self, *self._open_steps()))
         self._session.restore_after(error, saves, comes_again=comes_again and bool(saves))
         is_later_call = isinstance(self._turn, Turn) and is_of_later_call(self._turn)
-        if self._outer is None and (comes_again or is_later_call) and not isinstance(error, ReminderOutdatedError):
-            self._warn_of_changes_that_stay(saves)
+        if self._outer is not None:
+            *_, outermost = self._steps()
+            outermost._failed_saves += saves
+        elif isinstance(error, ReminderOutdatedError):
+            self._warn_if_acknowledged_in_this_turn()
+        elif comes_again or is_later_call:
+            self._warn_of_changes_that_stay([*saves, *self._failed_saves])
         if comes_again and self._outer is None:  # now, or the next call in this turn would save these changes
             self._session.restore_values()
+
+    def _warn_if_acknowledged_in_this_turn(self) -> None:
+        """This step is no repeat then. But it is refused as one, and the call ends without a failure."""
+        if isinstance(self._turn, Turn) and self._turn.is_acknowledged:
+            context = self._session.context
+            context.system.summary.warning(
+                "atomic step not saved, because another one has acknowledged its call",
+                {"identity": context.identity, "advice": "mark the called method @atomic"},
+                kind=context.kind,
+            )
 
     def _warn_of_changes_that_stay(self, saves: list[ValueSave[Any]]) -> None:
         """Warn if the next attempt may find changes in place of this one, and make them a second time.
@@ -299,17 +321,13 @@ def atomic(what: Any) -> Any:
 
     @wraps(what)
     async def method(self: Any, *args: Any, **kwargs: Any) -> Any:
-        acknowledges = False
         async with AtomicBlock(self) as block:
             context = self.context
-            if what.__name__ == "on_receive" and (message := TopicMessage.of(context)) is not None:
+            if (message := TopicMessage.of(context)) is not None and is_method(type(self), "on_receive", what):
                 if not await block.note_message(message, (args, kwargs)):
                     return None
-            elif acknowledges := was_called_later(self, what.__name__):
+            elif was_called_later(self, what):
                 await context.system.cluster.reminders.of(context).acknowledge()
-            result = await what(self, *args, **kwargs)
-        if acknowledges and block._outer is None and isinstance(block._turn, Turn):
-            block._turn.is_acknowledged = True
-        return result
+            return await what(self, *args, **kwargs)
 
     return method

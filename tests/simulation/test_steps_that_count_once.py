@@ -725,3 +725,59 @@ def test_a_reentrant_step_is_warned_of_if_it_may_come_again_before_its_value_goe
 
     assert play(lambda cluster: cluster.grain(Beside, "x").work(), Beside) == ("saved" * count, 0)
     assert ("may count twice" in caplog.text) == (count == 2)
+
+
+def test_an_override_may_call_its_atomic_method_in_several_blocks():
+    class Splits(FailsFirst):
+        has_failed = True
+
+        async def add(self, text: str) -> None:
+            for part in text:
+                async with atomic(self):
+                    await super().add(part)
+
+    assert play(lambda cluster: cluster.grain(Splits, "x").add_by("outbox", "abc"), Splits) == ("abc", 0)
+
+
+def test_a_step_is_warned_of_if_one_beside_it_has_acknowledged_their_call(caplog):
+    class Gathers(FailsFirst):
+        async def add(self, text: str) -> None:
+            await asyncio.gather(*(Ledger.add(self, part) for part in text))
+
+    play(lambda cluster: cluster.grain(Gathers, "x").add_by("outbox", "abc"), Gathers)
+    assert "another one has acknowledged its call" in caplog.text
+
+
+def test_a_message_counts_once_if_the_function_of_on_receive_has_another_name():
+    class Named(Ledger):
+        on_receive = Ledger.add
+
+    async def work(cluster: Cluster) -> None:
+        await cluster.publisher().publish("kept", "a")
+        for _ in range(2):
+            await cluster.subscribe("kept", cluster.grain(Named, "x"), guarantee="at_least_once", start="first")
+            await asyncio.sleep(1)
+            await cluster.unsubscribe("kept", cluster.grain(Named, "x"))
+
+    assert play(work, Named) == ("a", 1)
+
+
+def test_a_failed_inner_step_is_warned_of_if_another_call_has_stored_its_change(caplog):
+    class Inner(FailsFirst):
+        @atomic
+        async def add(self, text: str) -> None:
+            self.seen.value.append(text)
+            await self.seen.save()
+            if not self.has_failed:
+                self.has_failed = True
+                await asyncio.sleep(2)
+                raise GrainError("not now")
+
+        @reentrant
+        async def work(self) -> None:
+            await self.add_by("topic", "a")
+            await asyncio.sleep(1)
+            await self.seen.save()
+
+    assert play(lambda cluster: cluster.grain(Inner, "x").work(), Inner) == ("aa", 0)
+    assert "may count twice" in caplog.text

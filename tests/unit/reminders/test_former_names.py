@@ -3,13 +3,34 @@
 from __future__ import annotations
 
 from datetime import timedelta
+from functools import wraps
 
 import pytest
 
 from dbgrains import Cluster, Grain, State, atomic
 
 
-class Account(Grain):
+def deprecated(method):
+    @wraps(method)
+    async def wrapper(*args, **kwargs):
+        return await method(*args, **kwargs)
+
+    return wrapper
+
+
+class WrapsAtEachUse:
+    def __init__(self, method):
+        wraps(method)(self)
+
+    def __get__(self, grain, cls=None):
+        return deprecated(self.__wrapped__).__get__(grain, cls)
+
+
+class Refunds(Grain):
+    async def refund(self, amount: int) -> None: ...
+
+
+class Account(Refunds):
     balance = State(int, default=0)
 
     async def send(self, method: str) -> None:
@@ -20,12 +41,18 @@ class Account(Grain):
         await self.balance.save(self.balance.value + amount)
 
     deposit = credit
+    pay_in = deprecated(credit)
+
+    @WrapsAtEachUse
+    @atomic
+    async def refund(self, amount: int) -> None:
+        await self.credit(amount)
 
     async def has(self) -> int:
         return self.balance.value
 
 
-@pytest.mark.parametrize("method", ["credit", "deposit"])
+@pytest.mark.parametrize("method", ["credit", "deposit", "pay_in", "refund"])
 async def test_a_call_that_comes_again_counts_once_under_each_name(method: str):
     async with Cluster("bank", kinds=[Account]) as cluster:
         store = cluster.reminders.store
