@@ -16,7 +16,7 @@ ACL_COMMANDS: Final = (
     "+eval +evalsha +eval_ro +evalsha_ro +hget +hmget +hgetall +hkeys +hset +hdel +hincrby +hexists +hlen +exists "
     "+type +del +unlink +persist +pexpire +sadd +srem +scard +scan +sscan +time +info +ping +hello +auth +select "
     "+wait +asking +cluster|nodes +cluster|slots +client|setname +client|setinfo +zadd +zrem +zscore +zrank "
-    "+zcount +zrange +zrangebyscore +zrangebylex +zrevrangebylex +zlexcount +xadd +xdel +xlen +xrange +xrevrange"
+    "+zcount +zrange +zrangebyscore +zrangebylex +zrevrangebylex +zlexcount +xadd +xdel +xlen +xrange +xrevrange +pttl"
 )
 """Commands that storages and provider run, inside of scripts and outside."""
 
