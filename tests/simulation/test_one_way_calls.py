@@ -406,3 +406,42 @@ def test_a_cycle_through_a_start_is_found_behind_stored_calls(asks):
     Simulation(Stage(kinds=lambda _: kinds.pop(0), config=ClusterConfig()), seed=0).run(story)
 
     assert kept == list(range(20))
+
+
+def test_a_start_has_the_time_of_a_call_behind_stored_calls():
+    loads = []
+
+    class Source(Grain):
+        async def load(self) -> None:
+            loads.append(None)
+            await asyncio.sleep(8)
+
+    class Archive(Grain):
+        async def on_started(self) -> None:
+            await self.context.grain(Source, "s").load()
+
+        @oneway
+        async def keep(self) -> None: ...
+
+        async def ping(self) -> None: ...
+
+    class Scanner(Grain):
+        async def scan(self) -> None:
+            await self.context.grain(Archive, "all").keep()
+
+    async def story(simulation):
+        await simulation.open_database()
+        *_, caller = [await simulation.add_member(name) for name in "abc"]
+        await simulation.sleep(2)
+        archive = caller.cluster.grain(Archive, "all", timeout=60)
+        await caller.process.run(archive.ping())
+        simulation.owner("all", "archive").crash()
+        loads.clear()
+        await simulation.sleep(1.5)
+        await caller.process.run(caller.cluster.grain(Scanner, "s").scan())
+        await caller.process.run(archive.ping())
+
+    kinds = [[Archive], [Archive], [Scanner, Source]]  # of one member after the other
+    Simulation(Stage(kinds=lambda _: kinds.pop(0), config=ClusterConfig()), seed=0).run(story)
+
+    assert len(loads) == 1
