@@ -445,3 +445,46 @@ def test_a_start_has_the_time_of_a_call_behind_stored_calls():
     Simulation(Stage(kinds=lambda _: kinds.pop(0), config=ClusterConfig()), seed=0).run(story)
 
     assert len(loads) == 1
+
+
+@pytest.mark.parametrize("run", range(6))
+def test_a_cycle_is_found_behind_stored_calls_when_another_member_has_begun_the_start(run):
+    kept = []
+
+    class Archive(Grain):
+        async def on_started(self) -> None:
+            if kept:
+                await asyncio.sleep(0.5)
+                with suppress(CallCycleError):
+                    await self.context.grain(Scanner, "s").scan([])
+
+        @oneway
+        async def keep(self, number: int) -> None:
+            kept.append(number)
+
+        async def ping(self) -> None: ...
+
+    class Scanner(Grain):
+        async def scan(self, numbers: list[int]) -> None:
+            archive = self.context.grain(Archive, "all")
+            for number in numbers:
+                await archive.keep(number)
+            await archive.ping()
+
+    async def story(simulation):
+        await simulation.open_database()
+        *hosts, caller = [await simulation.add_member(name) for name in "abcd"]
+        await simulation.sleep(2)
+        scanner = caller.cluster.grain(Scanner, "s", timeout=60)
+        await caller.process.run(scanner.scan([0]))
+        hosts.remove(owner := simulation.owner("all", "archive"))
+        owner.crash()
+        await simulation.sleep(1.5)
+        for host in hosts:
+            host.spawn(host.cluster.grain(Archive, "all").ping())
+        await caller.process.run(scanner.scan(list(range(1, 20))))
+
+    kinds = [*([Archive.kind(local_affinity=True)] for _ in "abc"), [Scanner]]  # of one member after the other
+    Simulation(Stage(kinds=lambda _: kinds.pop(0), config=ClusterConfig()), seed=run).run(story)
+
+    assert kept == list(range(20))
