@@ -259,7 +259,7 @@ class AtomicBlock:
             self._session.restore_values()
 
     def _warn_if_acknowledged_in_this_turn(self) -> None:
-        """This step is no repeat then. But it is refused as one, and the call ends without a failure."""
+        """Warn if this step was refused as a repeat only because another step of its turn has acknowledged the call."""
         if isinstance(self._turn, Turn) and self._turn.is_acknowledged:
             context = self._session.context
             context.system.summary.warning(

@@ -89,7 +89,7 @@ class SavedValue(ValueInMemory[T]):
         turn = method_turn(self._session.context)
         if turn is None or turn.used_values is None or self not in turn.used_values:
             return
-        rollbacks, saves = turn.used_values.pop(self)  # once: a method that saves from time to time must get on
+        rollbacks, saves = turn.used_values.pop(self)  # only the first save is refused: a loop may save again
         if rollbacks != self._rollbacks and saves >= self._gone_back_to:  # a later save would have kept the change
             raise StateError(
                 f"states of {self._session.what}: after a failure a value has gone back to what it was before, since "

@@ -181,7 +181,6 @@ async def test_a_grain_is_exported_as_it_was_at_one_moment(tmp_path: Path, valke
         async def sell_before(grain: str) -> Sequence[StoredReminder]:
             if left:
                 left.pop()
-                await asyncio.sleep(0.05)  # the states have been read by then, which no test of the result could tell
                 await cart.sell()
             return await of_grain(grain)
 
