@@ -23,7 +23,7 @@ from itertools import pairwise
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from dbgrains.actor.turn import PassedOnReply
-from dbgrains.grains.turns import running_turn
+from dbgrains.grains.turns import original_of
 from dbgrains.logger import get_logger
 from dbgrains.pubsub.rules import Position
 from dbgrains.sansio.identity import encoded
@@ -149,8 +149,6 @@ class MessageNotes:
         self._call = 0
         """Calls of the method so far in the turn with these headers. A subclass may make several. Turns of
         `on_receive` never run beside each other, so one count is enough."""
-        self._delivered_with: Headers | None = None
-        """The first headers of that turn. Subscribers that forward one delivery share them: the count goes on."""
         self._failed: dict[int, MessageCall] = {}
         """The calls of that turn that have failed, by their numbers."""
         self._has_warned_of_forward = False
@@ -161,13 +159,11 @@ class MessageNotes:
 
     def count_call(self, arguments: object) -> MessageCall:
         """Number a call of the method. Another attempt of a failed call gets the number of that one."""
-        context = self._session.context
-        if context.headers is not self._headers:
-            if context.headers is not self._delivered_with:
-                self._call, self._delivered_with = 0, context.headers
-            self._failed = {}
-            running_turn(context)  # gives the turn its own headers now, and not between two calls that are counted
-            self._headers = context.headers
+        headers = self._session.context.headers
+        if headers is not self._headers:
+            if original_of(headers) is not original_of(self._headers):  # subscribers that forward one delivery share it
+                self._call = 0
+            self._headers, self._failed = headers, {}
         for call in self._failed.values():
             if _are_equal(call.arguments, arguments):
                 return self._failed.pop(call.number)

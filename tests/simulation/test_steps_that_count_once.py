@@ -781,3 +781,23 @@ def test_a_failed_inner_step_is_warned_of_if_another_call_has_stored_its_change(
 
     assert play(lambda cluster: cluster.grain(Inner, "x").work(), Inner) == ("aa", 0)
     assert "may count twice" in caplog.text
+
+
+def test_a_background_task_that_calls_on_receive_does_not_take_the_note_of_the_current_message():
+    class Both(Ledger):
+        async def on_started(self) -> None:
+            self.has_message = asyncio.Event()
+            self.task = asyncio.create_task(self.poll())
+
+        async def poll(self) -> None:
+            await self.has_message.wait()
+            await super().on_receive("p")
+
+        async def on_receive(self, text: str) -> None:
+            if not self.has_message.is_set():
+                self.has_message.set()
+                await self.task
+                raise GrainError("comes again")
+            await super().on_receive(text)
+
+    assert publish_in_outage(Both, "a", 0, False) == ("pa", 2)

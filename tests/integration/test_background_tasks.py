@@ -1,0 +1,94 @@
+"""A task that an earlier turn has left behind is no part of the turn that a grain is in now."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from dbgrains import Cluster, ConfigError, Grain
+
+
+class Desk(Grain):
+    """Runs `act` while a turn waits: in a task of an earlier turn, or in one of the turn itself."""
+
+    async def on_started(self) -> None:
+        self.is_waiting, self.has_acted = asyncio.Event(), asyncio.Event()
+        self.seen: object = "nothing"
+
+    async def act(self, how: str) -> None:
+        await self.is_waiting.wait()
+        context = self.context
+        try:
+            match how:
+                case "respond":
+                    self.seen = context.respond("of the task")
+                case "sender":
+                    self.seen = context.sender
+                case "headers":
+                    self.seen = context.headers.get("user")
+                case "forward":
+                    context.forward(context.self)
+                case "reenter":
+                    context.reenter_after(asyncio.gather(), lambda _: setattr(self, "seen", context.sender))
+        except ConfigError as error:
+            self.seen = type(error).__name__
+        self.has_acted.set()
+
+    async def leave_task(self, how: str) -> None:
+        self.task = asyncio.create_task(self.act(how))
+
+    async def wait(self) -> str:
+        self.is_waiting.set()
+        await self.has_acted.wait()
+        return "of the turn"
+
+    async def has_seen(self) -> str:
+        return repr(self.seen)
+
+    async def _with_own_task(self, _: object = None) -> None:
+        await asyncio.gather(self.act("respond"), self.wait())
+
+    async def on_receive(self, message: str) -> str | None:
+        match message:
+            case "wait":
+                return await self.wait()
+            case "own task":
+                await self._with_own_task()
+            case "own task of a callback":
+                self.context.reenter_after(asyncio.sleep(0), self._with_own_task)
+            case "capture":
+                self.captured = self.context.capture()
+                self.context.send(self.context.self, "apply")
+            case "apply":
+                self.context.apply(self.captured)
+                await self._with_own_task()
+            case _:
+                await self.leave_task(message)
+                return "left"
+        return None
+
+
+@pytest.mark.parametrize("is_left_by_method", [False, True])
+@pytest.mark.parametrize("waits_in_method", [False, True])
+@pytest.mark.parametrize(
+    ("how", "seen"),
+    [("respond", None), ("sender", None), ("headers", None), ("reenter", None), ("forward", "ConfigError")],
+)
+async def test_a_task_of_an_earlier_turn_does_not_get_the_call_of_another_caller(
+    how, seen, waits_in_method, is_left_by_method, caplog
+):
+    async with Cluster("office", kinds=[Desk]) as cluster:
+        desk = cluster.grain(Desk, "1")
+        await (desk.leave_task(how) if is_left_by_method else cluster.request("1", "desk", how))
+
+        answer = await (desk.wait() if waits_in_method else cluster.request("1", "desk", "wait", headers={"user": "a"}))
+
+        assert (answer, await desk.has_seen()) == ("of the turn", repr(seen))
+        assert ("answer after its turn dropped" in caplog.text) == (how == "respond")
+
+
+@pytest.mark.parametrize("message", ["own task", "own task of a callback", "capture"])
+async def test_a_task_of_the_current_turn_answers_its_caller(message):
+    async with Cluster("office", kinds=[Desk]) as cluster:
+        assert await cluster.request("1", "desk", message) == "of the task"
