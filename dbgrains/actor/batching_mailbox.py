@@ -125,7 +125,7 @@ class BatchingMailbox(MailboxWrapper):
                     sender.fail(turn_not_reached(type(message).__name__, "an actor that takes batches"))
                     continue
                 if isinstance(sender, Future):
-                    sender.copies = True
+                    sender.copies = True  # one answer to the batch goes to several callers
                 waiting.append(sender)
                 sender = PassedOnReply.of("an actor that takes batches", sender)
             elif sender is not None:

@@ -113,10 +113,7 @@ class AtomicBlock:
     def _check_not_failed(self) -> None:
         """Refuse a task of a block that has raised, such as one of a `gather`: it would save a half of the step."""
         if any(step._has_raised for step in self._steps()):
-            context = self._session.context
-            context.system.summary.warning(  # usually nobody awaits the task any more
-                "save of a failed atomic step refused", {"identity": context.identity}, kind=context.kind
-            )
+            self._warn("save of a failed atomic step refused")  # usually nobody awaits the task any more
             raise StateError(
                 f"states of {self._session.what}: this task was started in an atomic step that has failed; nothing "
                 "written. Start a task that is to outlast the step before or after it"
@@ -252,21 +249,19 @@ class AtomicBlock:
             *_, outermost = self._steps()
             outermost._failed_saves += saves
         elif isinstance(error, ReminderOutdatedError):
-            self._warn_if_acknowledged_in_this_turn()
+            if isinstance(self._turn, Turn) and self._turn.is_acknowledged:  # so this step was no repeat
+                self._warn(
+                    "atomic step not saved, because another one has acknowledged its call",
+                    advice="mark the called method @atomic",
+                )
         elif comes_again or is_later_call:
             self._warn_of_changes_that_stay([*saves, *self._failed_saves])
         if comes_again and self._outer is None:  # now, or the next call in this turn would save these changes
             self._session.restore_values()
 
-    def _warn_if_acknowledged_in_this_turn(self) -> None:
-        """Warn if this step was refused as a repeat only because another step of its turn has acknowledged the call."""
-        if isinstance(self._turn, Turn) and self._turn.is_acknowledged:
-            context = self._session.context
-            context.system.summary.warning(
-                "atomic step not saved, because another one has acknowledged its call",
-                {"identity": context.identity, "advice": "mark the called method @atomic"},
-                kind=context.kind,
-            )
+    def _warn(self, event: str, **details: str) -> None:
+        context = self._session.context
+        context.system.summary.warning(event, {"identity": context.identity, **details}, kind=context.kind)
 
     def _warn_of_changes_that_stay(self, saves: list[ValueSave[Any]]) -> None:
         """Warn if the next attempt may find changes in place of this one, and make them a second time.
@@ -280,10 +275,8 @@ class AtomicBlock:
         is_late = is_reentrant and mailbox_turn(context) not in (None, self._turn)
         may_stay = any(value.keeps_unsaved_changes(goes_back_late=is_late) for value in values)
         if may_stay or any(save.is_overtaken for save in saves):
-            context.system.summary.warning(
-                "changes in place of a failed atomic step may count twice",
-                {"identity": context.identity, "advice": "change a state just before its save"},
-                kind=context.kind,
+            self._warn(
+                "changes in place of a failed atomic step may count twice", advice="change a state just before its save"
             )
 
     async def _end_part(self, *, commits: bool) -> None:
