@@ -138,7 +138,7 @@ def warn_of(found: Iterable[Change]) -> None:
             log.warning(
                 "a value is changed when it arrives or is loaded, most often because __post_init__ or a validator runs "
                 "again: make new values with default_factory, and change fields before the object is made. Or the "
-                "annotation does not tell the class of the value: name that class alone",
+                "annotation does not tell the class of the value: name that class alone. Only fields are sent",
                 type=f"{cls.__module__}.{cls.__qualname__}".removeprefix("."),
                 fields=sorted({change.field for change in found if change.owner is cls}),
             )
@@ -209,6 +209,8 @@ def changes(sent: Any, read: Any, *, by_names: bool = False) -> Iterator[Change]
         if hasattr(cls, "cluster_identity") and hasattr(read, "cluster_identity") and not _names_of(sent):
             continue  # a reference to a grain
         if by_names and cls is not type(read) and (shared := _shared_fields(sent, read)):
+            for name in _lost_fields(sent, read):
+                yield Change(_field(sent, name), None, cls, name, outer or name)
             if getattr(read, "__pydantic_generic_metadata__", {}).get("parameters") and any(
                 one.field != "model_fields_set" or not one.is_expected for one in changes(vars(sent), vars(read))
             ):
@@ -224,6 +226,7 @@ def changes(sent: Any, read: Any, *, by_names: bool = False) -> Iterator[Change]
         if names := _names_of(read):
             for name in () if "model_fields_set" in names else _newly_set(sent, read):
                 yield Change(set(), {name}, cls, "model_fields_set", outer, is_expected=True)
+            names = (*names, *_other_attributes(sent, names)) if by_names else names
             rest += [(_field(sent, n), _field(read, n), cls, n, outer or n) for n in names]
         elif (parts := _parts(sent, read, owner, field)) is None:
             yield Change(*pair)
@@ -238,8 +241,30 @@ def _newly_set(sent: Any, read: Any) -> Collection[str]:
 
 
 def _shared_fields(sent: Any, read: Any) -> Collection[str]:
-    own, other = (set(_names_of(one) or getattr(one, "_fields", ())) for one in (sent, read))
-    return (own & other) - {"model_fields_set", "model_extra"}
+    return _declared_fields(sent) & _declared_fields(read)
+
+
+def _lost_fields(sent: Any, read: Any) -> Collection[str]:
+    """The fields with a value that `read`, an object of another class, has no place for."""
+    own = {*_declared_fields(sent), *_other_attributes(sent, _names_of(sent))}
+    return [name for name in own if _field(sent, name) is not None and not hasattr(read, name)]
+
+
+def _declared_fields(value: Any) -> set[str]:
+    return set(_names_of(value) or getattr(value, "_fields", ())) - {"model_fields_set", "model_extra"}
+
+
+def _other_attributes(value: Any, fields: Collection[str]) -> list[str]:
+    """Public attributes with data that are no fields, such as those that `__post_init__` sets. They are not sent."""
+    cls = type(value)
+    return [
+        name
+        for name, item in getattr(value, "__dict__", {}).items()
+        if name not in fields
+        and not name.startswith("_")
+        and not hasattr(type(getattr(cls, name, None)), "__get__")  # a cached property, or a relationship of a row
+        and (type(item) in FIXED or isinstance(item, (*_ROWS, *_SETS, dict, enum.Enum)) or _names_of(item))
+    ]
 
 
 def _parts(sent: Any, read: Any, owner: type, field: str) -> list[tuple[Any, Any]] | None:
@@ -305,30 +330,38 @@ def _is_open(cls: Any, field: str) -> bool:
 
 @lru_cache(maxsize=4096)
 def _open_by(cls: Any, field: str) -> Literal["", "any", "union"]:
-    """The way in which the annotation of the field leaves classes open: with `Any`, or only with text in a union."""
-    has_union = False
+    """The way in which the annotation of the field leaves classes open: with text in a union, or only with `Any`.
+
+    A name that can't be resolved may stand for such a union.
+    """
+    is_open = False
     if hasattr(cls, "model_fields"):
         rest = [getattr(cls.model_fields.get(field), "annotation", Any)]
     else:
         try:
             rest = [field_types(cls).get(field, Any)]
         except (NameError, TypeError):
-            return "any"
-    opened: set[Any] = set()
+            return "union"
+    seen: dict[int, Any] = {}
     while rest:
         one = rest.pop()
+        if id(one) in seen:  # an alias or a TypedDict that contains itself
+            continue
+        seen[id(one)] = one
         if (named := named_by(one)) is not None:
             rest.append(named)
             continue
         if is_typed_dict(one):
-            rest += () if one in opened else fields_of(one).values()
-            opened.add(one)
+            rest += fields_of(one).values()
             continue
         origin, arguments = typing.get_origin(one), typing.get_args(one)
         if origin in (typing.Union, types.UnionType) and len(arguments) > 1 + (types.NoneType in arguments):
-            has_union = has_union or any(text in arguments for text in (str, bytes, float))
+            if any(text in arguments for text in (str, bytes, float)):
+                return "union"
+        elif isinstance(one, str | typing.ForwardRef):
+            return "union"
         elif one in _OPEN or not (arguments or isinstance(one, type) or one is ...):
-            return "any"
+            is_open = True
         if origin is not typing.Literal:
             rest += arguments[:1] if origin is typing.Annotated else arguments
-    return "union" if has_union else ""
+    return "any" if is_open else ""

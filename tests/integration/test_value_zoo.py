@@ -39,7 +39,12 @@ CASES = {"same": zoo.SAME, "refused": zoo.REFUSED, "warned": zoo.WARNED, "docume
 
 ALLOWED = {"same": {"same"}, "refused": {"refused"}, "warned": {"warned"}, "documented": {"same", "changed"}}
 
-EXCEPTIONS = {("Amount", "state"): {"refused"}, ("Midnight", "message"): {"same"}, ("Unchecked", "state"): {"refused"}}
+EXCEPTIONS = {
+    ("Based", "state"): {"refused"},
+    ("Amount", "state"): {"refused"},
+    ("Midnight", "message"): {"same"},
+    ("Unchecked", "state"): {"refused"},
+}
 
 NO_MESSAGES = (zoo.Bill, zoo.Node, zoo.Price, zoo.Receipt, zoo.TaxedPages, zoo.Settings, zoo.Session, zoo.Fee)
 """Classes with fields that only the methods of grains take."""

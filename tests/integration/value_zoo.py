@@ -431,6 +431,7 @@ REFUSED = [
 ]
 
 WARNED = [
+    model("Based", tuple[Stripped, Item], ("a", dataclasses.make_dataclass("Sale", ["off"], bases=(Item,))("a", 1, 5))),
     model("Amount", str | Decimal, Decimal(1)),
     Ticket(),
     Patient(ssn="123-45"),
@@ -456,6 +457,5 @@ DOCUMENTED = [
     model("Numbers", list[int] | set[int], {1}),
     model("Keys", dict[int | str, int], {1: 1}),
     model("Paint", Colour | str, Colour.RED),
-    model("Based", tuple[Stripped, Item], ("a", dataclasses.make_dataclass("Sale", ["off"], bases=(Item,))("a", 1, 5))),
 ]
 """Values that may arrive as something else, as "What arrives" in docs/grains.md says, and get no warning."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import threading
 import uuid
 from collections import deque
 from collections.abc import Callable, Iterator
@@ -135,6 +136,30 @@ class Code(BaseModel):
     text: str | Decimal
 
 
+class PlainLimit(Limit):
+    note: str | None = None
+
+
+class Setting(BaseModel):
+    value: str | Decimal | dict[str, Any]
+
+
+@dataclass
+class Basket:
+    owner: str
+
+    def __post_init__(self) -> None:
+        self.id = uuid.uuid4().hex
+
+
+@dataclass
+class Guarded:
+    name: str
+
+    def __post_init__(self) -> None:
+        self.lock, self.upper = threading.Lock(), self.name.upper()
+
+
 class Price(TypedDict):
     amount: str | Decimal
 
@@ -163,6 +188,9 @@ class Swapped(NamedTuple):
         (list[Comment], [Comment("&")] * 2000, ["text"]),
         (Offer, Offer(price={"amount": Decimal(7)}), ["price"]),
         (Code, Code(text=Decimal(7)), ["text"]),
+        (Setting, Setting(value=Decimal(7)), ["value"]),
+        (Limit, NamedLimit(count=5, name="a"), ["name"]),
+        (Basket, Basket("a"), ["id"]),
     ],
 )
 def test_any_value_that_its_annotation_reads_as_another_gets_a_warning(logs, way, annotation, value, names):
@@ -175,7 +203,8 @@ def test_any_value_that_its_annotation_reads_as_another_gets_a_warning(logs, way
 @pytest.mark.parametrize(
     ("annotation", "value"),
     [
-        (Limit, NamedLimit(count=5, name="a")),
+        (Limit, PlainLimit(count=5)),
+        (Guarded, Guarded("a")),
         (Limit, {"count": 5}),
         (Place, (1, 2)),
         (tuple[Limit, Any], (Limit(), Limit())),
