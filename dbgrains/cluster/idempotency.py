@@ -18,13 +18,15 @@ from __future__ import annotations
 
 import asyncio
 import json
+import re
 from array import array
 from collections import OrderedDict, deque
 from collections.abc import Callable, MutableMapping, Sequence
 from enum import Enum
-from functools import partial
+from functools import lru_cache, partial
 from hashlib import sha256
 from math import inf
+from types import MappingProxyType
 from typing import Any, Final, TypeAlias, cast
 from weakref import WeakValueDictionary
 
@@ -38,8 +40,11 @@ from dbgrains.errors import DbgrainsError, GrainError, NoReplyError, Outcome, Ov
 from dbgrains.grains.annotation_codec import dump
 from dbgrains.grains.exact_values import exact
 from dbgrains.grains.idempotency_key import KEY_CHARACTERS_MAX, check_key
+from dbgrains.logger import get_logger
 from dbgrains.remote.private_fields import field_names
 from dbgrains.remote.serializer import Serializers
+
+log = get_logger(__name__)
 
 DIGEST_HEADER: Final = "dbgrains-idempotency-digest"
 """Header with a digest of messages, or of the body of a web request, to tell those with the same key apart."""
@@ -375,13 +380,25 @@ def digest_of(messages: Sequence[Any], serializers: Serializers | None = None) -
         content = _comparable(message, unknown, is_message=True)
         if unknown and serializers is not None and serializers.has_own_codec(message.__class__):
             encoded = serializers.encode(message)  # only the codec knows which data these objects have
-            return encoded if encoded == serializers.encode(message) else content
+            if encoded == serializers.encode(message):
+                return encoded
+        for value in unknown:
+            _warn_not_compared(type(value).__module__, type(value).__qualname__)
         return content
 
     try:
         return sha256(_encoded(list(map(comparable, messages)))).hexdigest()
     except Exception:  # noqa: BLE001  it contains itself, or code of its class raises
         return None
+
+
+@lru_cache(maxsize=4096)  # once
+def _warn_not_compared(module: str, name: str) -> None:
+    log.warning(
+        "objects of this class are not compared: of two messages with one idempotency key that differ only there, the "
+        "second is taken for a repeat. Make it a dataclass, or give it __eq__",
+        type=f"{module}.{name}",
+    )
 
 
 def _comparable(value: Any, unknown: list[object], *, is_message: bool = False) -> Any:
@@ -395,8 +412,14 @@ def _comparable(value: Any, unknown: list[object], *, is_message: bool = False) 
     if value is None or cls in (str, int, float, bool, bytes):
         return value
     part = partial(_comparable, unknown=unknown)
-    if isinstance(value, complex | range):
+    if isinstance(value, complex | range | type):
         content = repr(value)
+    elif isinstance(value, re.Pattern):
+        content = [value.pattern, value.flags]
+    elif isinstance(value, BaseException):
+        content = [part(value.args), part(vars(value))]
+    elif isinstance(value, MappingProxyType):
+        content = part(dict(value))
     elif cls in FIXED:  # msgpack writes most of these as text
         content = value
     elif isinstance(value, OrderedDict):

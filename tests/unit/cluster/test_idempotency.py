@@ -3,17 +3,20 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from array import array
 from collections import OrderedDict
 from collections.abc import Callable
 from dataclasses import dataclass
 from decimal import Decimal
+from types import MappingProxyType
 from uuid import UUID
 
 import attrs
 import msgspec
 import pydantic
 import pytest
+from structlog.testing import capture_logs
 
 from dbgrains.actor.process import ReplyTo
 from dbgrains.cluster import idempotency
@@ -293,6 +296,10 @@ class Login(pydantic.BaseModel):
         lambda number: Pay((Pay, Refund)[number](5)),
         lambda number: Pay([number, asyncio.Event()]),
         lambda number: Login(password=str(number)),
+        lambda number: Pay(re.compile(str(number))),
+        lambda number: Pay(ValueError(number)),
+        lambda number: Pay((Pay, Refund)[number]),
+        lambda number: Pay(MappingProxyType({"amount": number})),
         Private,
         Plain,
     ],
@@ -308,6 +315,17 @@ def test_messages_with_a_codec_differ_also_by_the_plain_objects_in_them():
     first, same, other = (digest_of([Pay(Plain(number))], serializers) for number in (0, 0, 1))
 
     assert first == same != other
+
+
+def test_an_object_that_a_digest_does_not_compare_is_warned_of_once():
+    class Basket:
+        pass
+
+    with capture_logs() as logs:
+        digest_of([Pay(Basket())])
+        digest_of([Pay(Basket())])
+
+    assert [one["type"].rpartition(".")[2] for one in logs] == ["Basket"]
 
 
 def test_the_order_within_dicts_and_sets_does_not_change_a_digest():
