@@ -13,6 +13,7 @@ from dataclasses import dataclass
 
 from dbgrains.actor.clock import Clock, SystemClock
 from dbgrains.actor.future import Future
+from dbgrains.actor.gate import GatedHeaders
 from dbgrains.actor.mailbox import Envelope, Mailbox, MailboxFactory, Queued, SeesAll
 from dbgrains.actor.mailbox_wrapper import MailboxWrapper
 from dbgrains.actor.messages import Lifecycle, PoisonPill
@@ -134,7 +135,7 @@ class BatchingMailbox(MailboxWrapper):
         if not envelopes:
             return None
         reply = BatchReply(waiting, askers) if waiting or askers else None
-        return MessageBatch(tuple(envelopes)), reply, None, None
+        return MessageBatch(tuple(envelopes)), reply, _common_headers(envelopes), None
 
     def push_front(self, item: Queued) -> None:
         if isinstance(item[0], MessageBatch):
@@ -144,6 +145,13 @@ class BatchingMailbox(MailboxWrapper):
                 self.inner.push_front(envelope._replace(sender=callers.pop()) if is_request else envelope)
         else:
             self.inner.push_front(item)
+
+
+def _common_headers(envelopes: Sequence[Envelope]) -> Headers | None:
+    """Headers that name the sender of a batch, if one actor has sent all of it. Its own timers leave an actor idle."""
+    cells = {one.headers.cell if type(one.headers) is GatedHeaders else None for one in envelopes}
+    cell = cells.pop()
+    return None if cells or cell is None else GatedHeaders.of(cell, None)
 
 
 def batching(batch_max: int, inner: MailboxFactory = Mailbox, clock: Clock | None = None) -> SeesAll:

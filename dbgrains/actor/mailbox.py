@@ -17,6 +17,7 @@ from enum import Enum
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
 
+from dbgrains.actor.gate import with_header
 from dbgrains.actor.messages import PoisonPill
 from dbgrains.actor.process import Headers, Sender
 from dbgrains.config import check_count
@@ -39,7 +40,7 @@ class Envelope(NamedTuple):
     deadline: float | None = None
 
     def with_header(self, key: str, value: str) -> Envelope:
-        return self._replace(headers={**(self.headers or {}), key: value})
+        return self._replace(headers=with_header(self.headers, key, value))
 
 
 class Overflow(Enum):

@@ -20,7 +20,7 @@ from copy import copy, deepcopy
 from dataclasses import fields
 from functools import lru_cache, partial
 from operator import is_not
-from types import MappingProxyType, MemberDescriptorType
+from types import MappingProxyType, MemberDescriptorType, SimpleNamespace
 from typing import Any, Final, TypeVar, cast
 
 from dbgrains.logger import get_logger
@@ -246,9 +246,9 @@ def _is_never_copied(cls: Any) -> bool:
 
 @lru_cache(maxsize=4096)
 def _has_fields(cls: type) -> bool:
-    """True for dataclasses, Structs, attrs classes and the models of pydantic 1 and 2."""
+    """True for dataclasses, Structs, attrs classes, the models of pydantic 1 and 2, and `SimpleNamespace`."""
     marks = ("__dataclass_fields__", "__struct_fields__", "__attrs_attrs__", "__private_attributes__")
-    return any(hasattr(cls, mark) for mark in marks)
+    return issubclass(cls, SimpleNamespace) or any(hasattr(cls, mark) for mark in marks)
 
 
 @lru_cache(maxsize=4096)
@@ -281,7 +281,8 @@ def _frozen_attributes(cls: Any) -> tuple[str, ...] | None:
 @lru_cache(maxsize=4096)
 def _slots(cls: Any) -> tuple[Any, ...]:
     """The slots of a class and its bases, and what built-in classes keep, such as `errno` and `args`."""
-    slots = [one for base in cls.__mro__ for one in vars(base).values() if isinstance(one, MemberDescriptorType)]
+    members = (one for base in cls.__mro__ for name, one in vars(base).items() if name != "__dict__")
+    slots = [one for one in members if isinstance(one, MemberDescriptorType)]
     return (*slots, vars(BaseException)["args"]) if issubclass(cls, BaseException) else tuple(slots)
 
 

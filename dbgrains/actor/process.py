@@ -170,10 +170,10 @@ def passed_on(headers: Headers | None) -> Headers | None:
     """Return what a new message may have of these headers, which may be those of the message that its sender handles.
 
     The headers of dbgrains are about that one message: it has come by a topic, say, or must run once. A receiver would
-    take each message that has them for the same one. Only the chain of calls goes on. A dict is copied, because its
-    owner may change it for the next message.
+    take each message that has them for the same one. Only the chain of calls goes on. The result is a copy, because
+    the owner may change them for the next message. Only `GatedHeaders`, which dbgrains has made, stay the same object.
     """
-    if headers is None or (type(headers) is not dict and all(map(_goes_on, headers))):
+    if headers is None or (hasattr(type(headers), "cell") and all(map(_goes_on, headers))):
         return headers
     return {name: text for name, text in headers.items() if _goes_on(name)}
 

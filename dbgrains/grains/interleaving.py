@@ -3,7 +3,7 @@
 A method is exclusive (the default: alone), shared (`@readonly`: beside other shared ones) or free (`@reentrant`: beside
 everything). A call also brings its chain: the turns that wait for it, here and in other grains. When a turn of *this*
 grain is in the chain, the call would wait for a turn that waits for the call. So either the kind lets such calls in, or
-they fail at once.
+they fail at once. A free turn in the chain doesn't count: it keeps no call out, so its calls wait as all others do.
 
     free                                                     starts
     a turn of this grain waits for it, and the kind allows   starts
@@ -50,7 +50,7 @@ def admit(
     """
     if mode is TurnMode.FREE:
         return TurnDecision.START
-    own = [number for number in chain if number in running]
+    own = [number for number in chain if running.get(number, TurnMode.FREE) is not TurnMode.FREE]
     if own and chain_may_enter:
         return TurnDecision.START
     blockers = {number for number, other in running.items() if blocks(mode, other)}

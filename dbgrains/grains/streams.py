@@ -123,6 +123,10 @@ class StreamSource:
         self._task.add_done_callback(self._ended)
         context.running_turns.add_stream(self)
 
+    @property
+    def is_running(self) -> bool:
+        return not self._task.done()
+
     def next(self, reader: ReplyTo, wait_s: float) -> None:
         """Answer a reader that asks for items, at the latest after `wait_s`."""
         self._answer([])  # who asked before has given up
@@ -344,7 +348,9 @@ class StreamReader:
             self._loop, self._turn = asyncio.get_running_loop(), turn
             exchange = self._requests.send_request(self._identity, self._method.kind, self._message, self._timeout_s)
         else:
-            message = StreamNext(opened.stream, int(self._timeout_s * 500))
+            until = None if turn is None else turn.waits_until
+            left_s = self._timeout_s if until is None else min(self._timeout_s, until - self._requests.system.now())
+            message = StreamNext(opened.stream, int(left_s * 500))  # a quiet source answers after half of the time
             reader = self._requests.system.root if cell is None else cell
             exchange = reader.request_async(_source_of(opened), message, self._timeout_s)
         assert self._loop is not None

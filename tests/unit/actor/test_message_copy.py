@@ -10,7 +10,7 @@ import threading
 from collections import ChainMap, Counter, OrderedDict, UserDict, UserList, defaultdict, deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from types import MappingProxyType
+from types import MappingProxyType, SimpleNamespace
 from typing import Any, ClassVar, NamedTuple
 
 import attrs
@@ -1027,3 +1027,30 @@ def test_what_a_frozen_struct_sets_in_its_post_init_is_copied():
     sent.index.append(2)
 
     assert came.index == [1]
+
+
+def test_a_namespace_is_copied_with_what_is_in_it():
+    message = SimpleNamespace(items=[1])
+
+    copy = copied(message)
+    message.items.append(2)
+
+    assert copy == SimpleNamespace(items=[1])
+
+
+@pytest.mark.parametrize("mapping", [dict, OrderedDict, UserDict, ChainMap])
+async def test_headers_arrive_as_they_were_sent_whatever_their_class(system: ActorSystem, mapping):
+    got = []
+
+    async def note(context):
+        if isinstance(context.message, int):
+            await asyncio.sleep(0)
+            got.append(context.headers["number"])
+
+    receiver, headers = system.root.spawn(Props.from_function(note)), mapping()
+    for number in range(3):
+        headers["number"] = str(number)
+        system.root.send(receiver, number, headers)
+    await until(lambda: len(got) == 3)
+
+    assert got == ["0", "1", "2"]

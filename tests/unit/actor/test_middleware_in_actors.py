@@ -212,3 +212,21 @@ async def test_a_behavior_is_an_actor_of_its_own(system: ActorSystem) -> None:
 
     assert [await system.root.request_async(pid, "hello") for _ in range(3)] == ["first", "second", "second"]
     assert len(started) == 1
+
+
+async def test_messages_that_sender_middleware_delays_arrive_also_when_their_sender_waits(system: ActorSystem):
+    got = []
+
+    def note(context):
+        if isinstance(context.message, str):
+            got.append(context.message)
+        return len(got)
+
+    def delay(context, target, envelope, following):
+        asyncio.get_running_loop().call_soon(following, context, target, envelope)
+
+    receiver, root = system.root.spawn(Props.from_function(note)), system.root.with_sender_middleware(delay)
+    await root.send_wait(receiver, "told")
+    answer = await root.request_async(receiver, "asked", 1.0)
+
+    assert (got, answer) == (["told", "asked"], 2)

@@ -27,7 +27,10 @@ CASES = [
     (EXCLUSIVE, {1: SHARED}, (1,), False, True, CYCLE),
     (SHARED, {1: SHARED}, (1,), False, True, START),
     (EXCLUSIVE, {1: FREE, 2: EXCLUSIVE}, (1,), False, True, WAIT),
-    (EXCLUSIVE, {1: FREE}, (1,), False, True, START),
+    (EXCLUSIVE, {1: FREE}, (1,), False, True, WAIT),
+    (EXCLUSIVE, {1: FREE}, (1,), False, False, START),
+    (EXCLUSIVE, {1: FREE, 2: EXCLUSIVE}, (1,), True, True, WAIT),
+    (EXCLUSIVE, {1: FREE, 2: EXCLUSIVE}, (1, 2), True, True, START),
     # that turn has ended
     (EXCLUSIVE, {2: EXCLUSIVE}, (1,), True, True, WAIT),
     (EXCLUSIVE, {2: EXCLUSIVE}, (1,), False, False, WAIT),

@@ -1,0 +1,237 @@
+"""What a grain promises holds also while methods, streams and callbacks run beside its mailbox."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+
+import pytest
+
+from dbgrains import ClusterConfig, ClusterKind, Grain, GrainError, Props, Started, Stopped, oneway, reentrant
+from dbgrains.actor.batching_mailbox import batching
+from dbgrains.errors import StreamLostError
+from dbgrains.testing.simulation.simulation import Simulation, Stage
+
+
+def play(kind, work):
+    """Run `work(cluster)` on one member in virtual time, and return its result."""
+
+    async def story(sim):
+        await sim.open_database()
+        member = await sim.add_member("a")
+        return await member.process.run(work(member.cluster))
+
+    return Simulation(Stage(kinds=lambda _: [kind], config=ClusterConfig())).run(story)
+
+
+class Account(Grain):
+    async def on_started(self) -> None:
+        self.entries: list[int] = []
+        self.me = self.context.grain(Account, self.context.identity)
+
+    async def add(self, number: int) -> None:
+        before = self.entries
+        await asyncio.sleep(0.05)
+        self.entries = [*before, number]
+
+    @oneway
+    async def add_later(self, number: int) -> None:
+        await self.add(number)
+
+    async def on_receive(self, number: int) -> None:
+        await self.add(number)
+
+    @reentrant
+    async def work(self, told: int, added: int) -> None:
+        await asyncio.sleep(0.01)
+        for number in range(told):
+            await self.me.add_later(number)
+        await self.me.add(added)
+
+    async def read(self) -> list[int]:
+        return self.entries
+
+
+@pytest.mark.parametrize("lets_in", [False, True])
+def test_the_calls_of_a_reentrant_method_to_its_grain_run_alone_and_in_order(lets_in):
+    async def work(cluster):
+        account = cluster.grain(Account, "a")
+        await account.read()
+        working = asyncio.create_task(account.work(3, 3))
+        await asyncio.sleep(0.001)
+        cluster.system.root.send(await cluster.get("a", "account"), 100)
+        await working
+        return await account.read()
+
+    assert play(Account.kind(call_chain_reentrancy=lets_in), work) == [100, 0, 1, 2, 3]
+
+
+def test_plain_calls_of_several_reentrant_methods_lose_no_change():
+    async def work(cluster):
+        account = cluster.grain(Account, "a")
+        await asyncio.gather(*(account.work(0, number) for number in range(10)))
+        return sorted(await account.read())
+
+    assert play(Account.kind(call_chain_reentrancy=True), work) == list(range(10))
+
+
+def feed_kind(life):
+    class Feed(Grain):
+        async def on_started(self) -> None:
+            life.append("started")
+
+        async def on_stopped(self) -> None:
+            life.append("stopped")
+
+        async def on_receive(self, waits: bool) -> None:
+            async def fail_later(_):
+                await asyncio.sleep(1)
+                raise OSError("down")
+
+            self.context.reenter_after(asyncio.sleep(1), fail_later if waits else lambda _: 1 / 0)
+
+        async def items(self) -> AsyncIterator[int]:
+            yield 1
+            await asyncio.Event().wait()
+
+        async def start_again(self) -> None:
+            self.context.restart(RuntimeError("as after a conflict of states"))
+
+        async def ping(self) -> None:
+            pass
+
+    return Feed
+
+
+@pytest.mark.parametrize(("waits", "type_name"), [(False, "ZeroDivisionError"), (True, "OSError")])
+def test_a_callback_that_raises_fails_its_call_and_not_its_grain(waits, type_name):
+    life = []
+    feed = feed_kind(life)
+
+    async def work(cluster):
+        with pytest.raises(GrainError) as raised:
+            await cluster.request("a", "feed", waits)
+        await cluster.grain(feed, "a").ping()
+        return raised.value.type_name, list(life)
+
+    assert play(feed, work) == (type_name, ["started"])
+
+
+def test_a_grain_that_starts_again_ends_its_old_object_and_its_streams():
+    life = []
+    feed = feed_kind(life)
+
+    async def work(cluster):
+        grain = cluster.grain(feed, "a")
+        items = grain.items()
+        await anext(items)
+        await grain.start_again()
+        async with asyncio.timeout(1):
+            with pytest.raises(StreamLostError):
+                await anext(items)
+        await grain.ping()
+        return list(life)
+
+    assert play(feed, work) == ["started", "stopped", "started"]
+
+
+def test_a_grain_that_is_asked_during_a_long_call_to_itself_is_not_idle():
+    class Job(Grain):
+        stage = "new"
+
+        async def start(self) -> None:
+            await self.context.grain(Job, self.context.identity).run()
+
+        @oneway
+        async def run(self) -> None:
+            self.stage = "running"
+            await asyncio.sleep(100)
+            self.stage = "done"
+
+        @reentrant
+        async def progress(self) -> str:
+            return self.stage
+
+    async def work(cluster):
+        job = cluster.grain(Job, "a")
+        await job.start()
+        for _ in range(7):
+            await asyncio.sleep(19)
+            stage = await job.progress()
+        return stage
+
+    assert play(Job.kind(idle_timeout_s=30), work) == "done"
+
+
+@pytest.mark.parametrize("way", ["batches", "middleware", "callbacks", "reentrant calls"])
+def test_a_grain_that_only_keeps_itself_busy_ends(way):
+    ended = []
+
+    class Plain:
+        def receive(self, context):
+            if isinstance(context.message, Stopped):
+                ended.append(way)
+            elif isinstance(context.message, Started) and way == "callbacks":
+                self.repeat(context)
+            elif isinstance(context.message, Started):
+                context.timers.send_repeatedly(1, context.self, "tick")
+
+        def repeat(self, context):
+            async def again(_):
+                await asyncio.sleep(0.1)
+                self.repeat(context)
+
+            context.reenter_after(asyncio.sleep(1), again)
+
+    class Busy(Grain):
+        async def on_started(self) -> None:
+            self.context.timers.send_repeatedly(1, self.context.self, "tick")
+
+        async def on_receive(self, _: str) -> None:
+            await self.context.grain(Busy, self.context.identity).flush()
+
+        @oneway
+        @reentrant
+        async def flush(self) -> None:
+            await asyncio.sleep(0.01)
+
+        async def on_stopped(self) -> None:
+            ended.append(way)
+
+    props = Props.from_producer(Plain)
+    if way == "batches":
+        props = props.with_mailbox(batching(5))
+    elif way == "middleware":
+        props = props.with_sender_middleware(lambda context, to, sent, go: go(context, to, sent.with_header("a", "b")))
+    is_typed = way == "reentrant calls"
+
+    async def work(cluster):
+        await cluster.get("a", "busy")
+        await asyncio.sleep(30)
+        return list(ended)
+
+    kind = Busy.kind(idle_timeout_s=10) if is_typed else ClusterKind("busy", props, idle_timeout_s=10)
+    assert play(kind, work) == [way]
+
+
+def test_a_quiet_stream_outlasts_the_deadline_of_the_call_that_began_to_read_it():
+    class Relay(Grain):
+        async def items(self) -> AsyncIterator[int]:
+            await asyncio.sleep(3)
+            yield 1
+
+        async def follow(self) -> None:
+            async def read():
+                return [item async for item in self.context.grain(Relay, "source").items()]
+
+            self.reading = asyncio.create_task(read())
+            await asyncio.sleep(0.1)
+
+        async def result(self) -> list[int]:
+            return await self.reading
+
+    async def work(cluster):
+        await cluster.grain(Relay, "reader", timeout=1).follow()
+        return await cluster.grain(Relay, "reader").result()
+
+    assert play(Relay, work) == [1]
