@@ -352,6 +352,10 @@ class KeptTopic:
                     taken = []
                     self._let_in()
                     continue
+                except Exception:  # the batch may be there, so only a new activation knows the next number
+                    self.is_ending = self.is_closed = True
+                    self._cell.deactivate()
+                    raise
                 if changed is not Changed.DONE:
                     self._unwritten.extendleft(reversed(taken))
                     taken = []

@@ -258,6 +258,19 @@ async def test_the_error_handler_may_be_a_plain_function(publishing: Publishing)
     assert publishing.attempts == [[1], [1]]
 
 
+async def test_the_error_handler_gets_copies_of_the_messages(publishing: Publishing):
+    publishing.errors = [ValueError("once")]
+
+    def change(retries, error, batch):
+        batch.messages[0].append("failed")
+        return D.RETRY_BATCH_IMMEDIATELY
+
+    async with producer_to(publishing, on_error=change) as producer:
+        await producer.produce(["tea"])
+
+    assert publishing.messages == [["tea"]]
+
+
 async def test_a_batch_all_of_which_was_cancelled_is_not_tried_again(publishing: Publishing):
     publishing.fails_always = ValueError("always")
     seen: list[tuple[int, Exception, PubSubBatch]] = []
