@@ -17,7 +17,8 @@ its sign of life, and has the length of its waiting line. A probe names the call
 callers would not hear of a refusal, so the receiver accepts their calls also without room.
 
 A stored call that doesn't reach its receiver within its own time is a dead letter, and a warning. A member that leaves
-waits for what is stored, as long as it may take to leave.
+waits for what is stored, as long as it may take to leave. Its grains wait for their own stored calls as for answers
+that they owe, so that the calls of their next activations come later.
 """
 
 from __future__ import annotations
@@ -127,6 +128,8 @@ class StoreAndForward:
         self._tasks = TaskSet(log)
         self.told: dict[asyncio.Task[_Outcome], str] = {}
         """Stored calls that grains of this member have made, with the kinds of their receivers."""
+        self.callers: Counter[GrainCell] = Counter()
+        """The same calls, counted by the activations that have made them."""
         self._waiting: dict[asyncio.Future[None], OnewayCall] = {}
         """Calls whose callers wait, oldest first. One timer looks after all of them, because a timer for each call
         would take as long as the call."""
@@ -150,6 +153,8 @@ class StoreAndForward:
         if not task.done():
             self._store(name, mark_of(told.caller), told.message, task)
             self.told[task] = name[0]
+            self.callers[told.caller] += 1
+            task.add_done_callback(partial(self._forget, told.caller))
             return None
         answer, error = task.result()
         if error is not None:
@@ -260,7 +265,6 @@ class StoreAndForward:
         receiver.callers[mark] += 1
 
         def ended(_: object) -> None:
-            self.told.pop(task, None)
             receiver.count -= count
             receiver.size_bytes -= size_bytes
             receiver.callers[mark] -= 1
@@ -271,6 +275,12 @@ class StoreAndForward:
                 self._lose(name, message, error)
 
         task.add_done_callback(ended)
+
+    def _forget(self, caller: GrainCell, task: asyncio.Task[_Outcome]) -> None:
+        del self.told[task]
+        self.callers[caller] -= 1
+        if not self.callers[caller]:
+            del self.callers[caller]
 
     def _lose(self, name: _Name, message: object, error: Exception) -> None:
         if not isinstance(error, DbgrainsError):

@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 
 from dbgrains import (
+    ClusterConfig,
     ClusterIdentity,
     DbgrainsError,
     Grain,
@@ -351,3 +352,71 @@ def test_a_kept_message_is_not_lost_with_the_member_on_which_its_dead_letter_wai
     Simulation(KEEPING, seed=seed).run(story)
 
     assert set(dead) == {"order"}
+
+
+@pytest.mark.parametrize("is_kept", [False, True])
+def test_the_publishes_of_a_grain_keep_their_order_when_it_leaves_together_with_the_topic(is_kept):
+    class Ticker(Grain):
+        async def tick(self, numbers: list[int]) -> None:
+            for number in numbers:
+                await asyncio.sleep(0.05)
+                await self.context.cluster.publisher().publish("ticks", number)
+
+    async def story(sim):
+        got = []
+
+        async def note(context):
+            got.append(context.message)
+            await asyncio.sleep(0.08)
+
+        async def load(ticker):
+            for first in range(0, 60, 3):
+                await ticker.tick([first, first + 1, first + 2])
+
+        await sim.open_database()
+        first = await sim.add_member("a", offset_s=0)
+        client = await sim.add_client("client")
+        ticker = client.cluster.grain(Ticker, "1")
+        await client.process.run(client.cluster.subscribe("ticks", note, guarantee="at_least_once"))
+        await client.process.run(ticker.tick([]))
+        await sim.add_member("b", offset_s=0)
+        await sim.add_member("c", offset_s=0)
+        loading = client.spawn(load(ticker))
+        await sim.sleep(1 + sim.random("leave").random() / 5)
+        await first.leave()
+        await sim.until(loading.done)
+        await sim.sleep(6)
+        return list(dict.fromkeys(got))
+
+    keep = {"ticks": timedelta(days=1)} if is_kept else None
+    stage = Stage(kinds=lambda _: [Ticker], config=ClusterConfig(), extensions=lambda _: [Topics(keep=keep)])
+    for seed in range(12):
+        assert Simulation(stage, seed=seed).run(story) == list(range(60)), f"seed {seed}"
+
+
+def test_a_kept_topic_loses_no_message_after_its_log_has_raised_an_unknown_error():
+    store = MemorySubscriberStore()
+
+    async def append_and_raise(*arguments):
+        del store.log.append
+        await store.log.append(*arguments)
+        raise OSError("connection reset")
+
+    async def work(cluster):
+        publisher = cluster.publisher()
+        await publisher.publish("orders", "tea")
+        store.log.append = append_and_raise
+        with pytest.raises(DbgrainsError):
+            await publisher.publish("orders", "milk")
+        await publisher.publish("orders", "bread")
+        messages = cluster.messages("orders", start="first")
+        async with asyncio.timeout(5):
+            return [(await anext(messages)).value for _ in range(3)]
+
+    async def story(sim):
+        await sim.open_database()
+        member = await sim.add_member("a")
+        return await member.process.run(work(member.cluster))
+
+    stage = Stage(kinds=lambda _: [], extensions=lambda _: [Topics(store, keep={"orders": timedelta(days=1)})])
+    assert Simulation(stage).run(story) == ["tea", "milk", "bread"]
