@@ -129,7 +129,7 @@ class StoreAndForward:
         self.told: dict[asyncio.Task[_Outcome], str] = {}
         """Stored calls that grains of this member have made, with the kinds of their receivers."""
         self.callers: Counter[GrainCell] = Counter()
-        """The same calls, counted by the activations that have made them."""
+        """Number of these calls for each activation that has made some."""
         self._waiting: dict[asyncio.Future[None], OnewayCall] = {}
         """Calls whose callers wait, oldest first. One timer looks after all of them, because a timer for each call
         would take as long as the call."""

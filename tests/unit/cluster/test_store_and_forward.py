@@ -17,7 +17,15 @@ from tests.waiting import until
 
 COUNT_MAX = 3
 
-CALLER: Any = SimpleNamespace(identity="cid", is_full=False, in_line=0, hosted=SimpleNamespace(pending={}))
+
+class Caller:
+    identity = "cid"
+    is_full = False
+    in_line = 0
+    hosted = SimpleNamespace(pending={})
+
+
+CALLER: Any = Caller()
 
 
 class Calls:
