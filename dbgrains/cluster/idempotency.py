@@ -416,8 +416,6 @@ def _comparable(value: Any, unknown: list[object], *, is_message: bool = False) 
         content = repr(value)
     elif isinstance(value, re.Pattern):
         content = [value.pattern, value.flags]
-    elif isinstance(value, BaseException):
-        content = [part(value.args), part(vars(value))]
     elif isinstance(value, MappingProxyType):
         content = part(dict(value))
     elif cls in FIXED:  # msgpack writes most of these as text
@@ -440,11 +438,24 @@ def _comparable(value: Any, unknown: list[object], *, is_message: bool = False) 
         try:
             content = part(dump(value))
         except TypeError:
-            is_data = is_message or cls.__eq__ is not object.__eq__
-            content = part(value.__getstate__()) if is_data else None
-            if not is_data:
+            is_data = is_message or cls.__eq__ is not object.__eq__ or isinstance(value, BaseException)
+            state = _state_of(value) if is_data else None
+            if state is None:
                 unknown.append(value)
+            content = part(state)
     return [cls.__name__, content]
+
+
+def _state_of(value: Any) -> Any:
+    """The data of an object, as `pickle` finds them. None if it finds none."""
+    try:
+        state = value.__getstate__()
+        if state is not None and not isinstance(value, BaseException):
+            return state
+        _, arguments, *rest = value.__reduce_ex__(2)  # classes that are written in C have their data here
+    except Exception:  # noqa: BLE001  each class refuses in its own way
+        return None
+    return [[one for one in arguments if one is not type(value)], rest[:1], state]
 
 
 def _encoded(plain: Any) -> bytes:

@@ -8,6 +8,7 @@ from array import array
 from collections import OrderedDict
 from collections.abc import Callable
 from dataclasses import dataclass
+from datetime import timedelta, timezone
 from decimal import Decimal
 from types import MappingProxyType
 from uuid import UUID
@@ -276,6 +277,11 @@ class Plain:
         self.amount = amount
 
 
+@dataclass(slots=True)
+class DeclinedError(Exception):
+    code: int
+
+
 class Login(pydantic.BaseModel):
     password: pydantic.SecretStr
 
@@ -298,6 +304,10 @@ class Login(pydantic.BaseModel):
         lambda number: Login(password=str(number)),
         lambda number: Pay(re.compile(str(number))),
         lambda number: Pay(ValueError(number)),
+        lambda number: Pay(FileNotFoundError(2, "not found", f"{number}.csv")),
+        lambda number: Pay(DeclinedError(code=number)),
+        lambda number: Pay(timezone(timedelta(hours=number))),
+        lambda number: Pay(slice(number)),
         lambda number: Pay((Pay, Refund)[number]),
         lambda number: Pay(MappingProxyType({"amount": number})),
         Private,
@@ -326,6 +336,13 @@ def test_an_object_that_a_digest_does_not_compare_is_warned_of_once():
         digest_of([Pay(Basket())])
 
     assert [one["type"].rpartition(".")[2] for one in logs] == ["Basket"]
+
+
+def test_an_object_that_hides_its_data_from_a_digest_is_warned_of():
+    with capture_logs() as logs:
+        digest_of([Pay({"tea": 1}.keys())])
+
+    assert [one["type"] for one in logs] == ["builtins.dict_keys"]
 
 
 def test_the_order_within_dicts_and_sets_does_not_change_a_digest():
