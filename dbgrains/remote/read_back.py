@@ -20,6 +20,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from contextlib import suppress
 from functools import cached_property, lru_cache
 from itertools import islice
+from pathlib import PurePath
 from typing import Any, Final, Literal, NamedTuple
 from weakref import WeakSet
 
@@ -209,8 +210,7 @@ def changes(sent: Any, read: Any, *, by_names: bool = False) -> Iterator[Change]
         if hasattr(cls, "cluster_identity") and hasattr(read, "cluster_identity") and not _names_of(sent):
             continue  # a reference to a grain
         if by_names and cls is not type(read) and (shared := _shared_fields(sent, read)):
-            for name in _lost_fields(sent, read):
-                yield Change(_field(sent, name), None, cls, name, outer or name)
+            rest += [(_field(sent, n), _field(read, n), cls, n, outer or n) for n in _own_fields(sent, shared)]
             if getattr(read, "__pydantic_generic_metadata__", {}).get("parameters") and any(
                 one.field != "model_fields_set" or not one.is_expected for one in changes(vars(sent), vars(read))
             ):
@@ -244,10 +244,10 @@ def _shared_fields(sent: Any, read: Any) -> Collection[str]:
     return _declared_fields(sent) & _declared_fields(read)
 
 
-def _lost_fields(sent: Any, read: Any) -> Collection[str]:
-    """The fields with a value that `read`, an object of another class, has no place for."""
+def _own_fields(sent: Any, shared: Collection[str]) -> Collection[str]:
+    """The fields and attributes with a value that are no fields of the class as which `sent` is read."""
     own = {*_declared_fields(sent), *_other_attributes(sent, _names_of(sent))}
-    return [name for name in own if _field(sent, name) is not None and not hasattr(read, name)]
+    return [name for name in own if name not in shared and _field(sent, name) is not None]
 
 
 def _declared_fields(value: Any) -> set[str]:
@@ -257,14 +257,15 @@ def _declared_fields(value: Any) -> set[str]:
 def _other_attributes(value: Any, fields: Collection[str]) -> list[str]:
     """Public attributes with data that are no fields, such as those that `__post_init__` sets. They are not sent."""
     cls = type(value)
-    return [
-        name
-        for name, item in getattr(value, "__dict__", {}).items()
-        if name not in fields
-        and not name.startswith("_")
-        and not hasattr(type(getattr(cls, name, None)), "__get__")  # a cached property, or a relationship of a row
-        and (type(item) in FIXED or isinstance(item, (*_ROWS, *_SETS, dict, enum.Enum)) or _names_of(item))
-    ]
+    # Names that the class computes are left out: a cached property, or a relationship of a row.
+    names = [name for name in getattr(value, "__dict__", ()) if not hasattr(type(getattr(cls, name, None)), "__get__")]
+    names += [name for base in cls.__mro__ for name in vars(base).get("__slots__", ())]
+    return [name for name in names if name not in fields and not name.startswith("_") and _is_data(_field(value, name))]
+
+
+def _is_data(value: Any) -> bool:
+    is_known = type(value) in FIXED or isinstance(value, (*_ROWS, *_SETS, dict, enum.Enum, PurePath))
+    return is_known or bool(_names_of(value))
 
 
 def _parts(sent: Any, read: Any, owner: type, field: str) -> list[tuple[Any, Any]] | None:
@@ -292,6 +293,8 @@ def _parts(sent: Any, read: Any, owner: type, field: str) -> list[tuple[Any, Any
         is_same = sent.astimezone(datetime.UTC) == read.astimezone(datetime.UTC)
         return [] if is_same and (not keeps_offset or sent.utcoffset() == read.utcoffset()) else None
     cls: Any = type(sent)
+    if cls is types.MethodType:  # its object is another one
+        return []
     if cls.__eq__ is object.__eq__ and not hasattr(cls, "__members__"):
         return [(sent.__getstate__(), read.__getstate__())]
     try:

@@ -9,6 +9,7 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from decimal import Decimal
+from pathlib import PurePath
 from typing import Any, NamedTuple
 
 import attrs
@@ -157,7 +158,27 @@ class Guarded:
     name: str
 
     def __post_init__(self) -> None:
-        self.lock, self.upper = threading.Lock(), self.name.upper()
+        self.lock, self.upper, self.handlers = threading.Lock(), self.name.upper(), [self.__post_init__]
+
+
+@dataclass
+class Payment:
+    amount: int
+    currency = "EUR"
+
+
+@dataclass
+class ForeignPayment(Payment):
+    currency: str = "USD"
+
+
+@dataclass
+class Upload:
+    __slots__ = ("name", "path")
+    name: str
+
+    def __post_init__(self) -> None:
+        self.path = PurePath(uuid.uuid4().hex)
 
 
 class Price(TypedDict):
@@ -191,6 +212,8 @@ class Swapped(NamedTuple):
         (Setting, Setting(value=Decimal(7)), ["value"]),
         (Limit, NamedLimit(count=5, name="a"), ["name"]),
         (Basket, Basket("a"), ["id"]),
+        (Upload, Upload("a"), ["path"]),
+        (Payment, ForeignPayment(5), ["currency"]),
     ],
 )
 def test_any_value_that_its_annotation_reads_as_another_gets_a_warning(logs, way, annotation, value, names):
