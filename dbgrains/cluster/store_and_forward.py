@@ -128,12 +128,19 @@ class StoreAndForward:
         self._tasks = TaskSet(log)
         self.told: dict[asyncio.Task[_Outcome], str] = {}
         """Stored calls that grains of this member have made, with the kinds of their receivers."""
-        self.callers: Counter[GrainCell] = Counter()
-        """Number of these calls for each activation that has made some."""
+        self._told_by: dict[_Name, Counter[_Name]] = {}
+        """For each grain that has made some of them: their number for each receiver."""
         self._waiting: dict[asyncio.Future[None], OnewayCall] = {}
         """Calls whose callers wait, oldest first. One timer looks after all of them, because a timer for each call
         would take as long as the call."""
         self._looks = False
+
+    def holds_back(self, caller: _Name) -> bool:
+        """True if this grain should not end yet, because the calls of its next activation would overtake stored ones.
+
+        Calls to grains that have stored calls themselves don't count: those may wait for the end of `caller`.
+        """
+        return caller in self._told_by and any(receiver not in self._told_by for receiver in self._told_by[caller])
 
     async def send(self, told: OnewayCall, call: Coroutine[Any, Any, Any]) -> Any | None:
         """Run `call`, which sends `told`, and return its answer. None: it goes on by itself."""
@@ -153,8 +160,9 @@ class StoreAndForward:
         if not task.done():
             self._store(name, mark_of(told.caller), told.message, task)
             self.told[task] = name[0]
-            self.callers[told.caller] += 1
-            task.add_done_callback(partial(self._forget, told.caller))
+            caller = (told.caller.kind, told.caller.identity)
+            self._told_by.setdefault(caller, Counter())[name] += 1
+            task.add_done_callback(partial(self._forget, caller, name))
             return None
         answer, error = task.result()
         if error is not None:
@@ -276,11 +284,14 @@ class StoreAndForward:
 
         task.add_done_callback(ended)
 
-    def _forget(self, caller: GrainCell, task: asyncio.Task[_Outcome]) -> None:
+    def _forget(self, caller: _Name, receiver: _Name, task: asyncio.Task[_Outcome]) -> None:
         del self.told[task]
-        self.callers[caller] -= 1
-        if not self.callers[caller]:
-            del self.callers[caller]
+        counts = self._told_by[caller]
+        counts[receiver] -= 1
+        if not counts[receiver]:
+            del counts[receiver]
+        if not counts:
+            del self._told_by[caller]
 
     def _lose(self, name: _Name, message: object, error: Exception) -> None:
         if not isinstance(error, DbgrainsError):

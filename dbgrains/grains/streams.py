@@ -20,6 +20,7 @@ from collections import deque
 from collections.abc import AsyncGenerator, Coroutine
 from contextlib import aclosing, suppress
 from functools import partial
+from math import inf
 from typing import TYPE_CHECKING, Any, Final, NoReturn, Protocol, Self
 
 import msgspec
@@ -51,6 +52,9 @@ PAUSE_MAX_S: Final = 3600.0
 """Time that a reader may work on the items it has got. After that it has probably forgotten the stream."""
 
 STREAMS_MAX: Final = 1_000
+
+_LEFT_MIN_S: Final = 0.02
+"""Keeps a reader from asking without a pause just before the deadline of its turn."""
 
 
 class StreamOpened(msgspec.Struct, frozen=True, array_like=True):
@@ -349,8 +353,9 @@ class StreamReader:
             exchange = self._requests.send_request(self._identity, self._method.kind, self._message, self._timeout_s)
         else:
             until = None if turn is None else turn.waits_until
-            left_s = self._timeout_s if until is None else min(self._timeout_s, until - self._requests.system.now())
-            message = StreamNext(opened.stream, int(left_s * 500))  # a quiet source answers after half of the time
+            left_s = inf if until is None else max(until - self._requests.system.now(), _LEFT_MIN_S)
+            # A quiet source answers after half of the time.
+            message = StreamNext(opened.stream, int(min(self._timeout_s, left_s) * 500))
             reader = self._requests.system.root if cell is None else cell
             exchange = reader.request_async(_source_of(opened), message, self._timeout_s)
         assert self._loop is not None

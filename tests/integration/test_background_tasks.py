@@ -6,7 +6,8 @@ import asyncio
 
 import pytest
 
-from dbgrains import Cluster, ConfigError, Grain
+from dbgrains import Cluster, ConfigError, Grain, readonly
+from tests.waiting import until
 
 
 class Desk(Grain):
@@ -15,6 +16,7 @@ class Desk(Grain):
     async def on_started(self) -> None:
         self.is_waiting, self.has_acted = asyncio.Event(), asyncio.Event()
         self.seen: object = "nothing"
+        Desk.last = self
 
     async def act(self, how: str) -> None:
         await self.is_waiting.wait()
@@ -42,6 +44,10 @@ class Desk(Grain):
         self.is_waiting.set()
         await self.has_acted.wait()
         return "of the turn"
+
+    @readonly
+    async def look(self) -> None:
+        await self.has_acted.wait()
 
     async def has_seen(self) -> str:
         return repr(self.seen)
@@ -86,6 +92,19 @@ async def test_a_task_of_an_earlier_turn_does_not_get_the_call_of_another_caller
 
         assert (answer, await desk.has_seen()) == ("of the turn", repr(seen))
         assert ("answer after its turn dropped" in caplog.text) == (how == "respond")
+
+
+async def test_a_task_of_an_earlier_turn_does_not_answer_a_call_that_waits_for_a_readonly_method():
+    async with Cluster("office", kinds=[Desk]) as cluster:
+        desk = cluster.grain(Desk, "1")
+        await desk.leave_task("respond")
+        grain = Desk.last
+
+        async def let_act():
+            await until(lambda: grain.context.running_turns.waiting_count)
+            grain.is_waiting.set()
+
+        assert await asyncio.gather(desk.look(), desk.has_seen(), let_act()) == [None, "None", None]
 
 
 @pytest.mark.parametrize("message", ["own task", "own task of a callback", "capture"])

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
+from contextlib import suppress
 
 import pytest
 
 from dbgrains import ClusterConfig, ClusterKind, Grain, GrainError, Props, Started, Stopped, oneway, reentrant
 from dbgrains.actor.batching_mailbox import batching
-from dbgrains.errors import StreamLostError
+from dbgrains.errors import DbgrainsError, RequestTimeoutError, StreamLostError
 from dbgrains.testing.simulation.simulation import Simulation, Stage
 
 
@@ -79,8 +80,10 @@ def feed_kind(life):
     class Feed(Grain):
         async def on_started(self) -> None:
             life.append("started")
+            self.task = asyncio.create_task(self.context.cancellation.wait())
 
         async def on_stopped(self) -> None:
+            await self.task
             life.append("stopped")
 
         async def on_receive(self, waits: bool) -> None:
@@ -235,3 +238,61 @@ def test_a_quiet_stream_outlasts_the_deadline_of_the_call_that_began_to_read_it(
         return await cluster.grain(Relay, "reader").result()
 
     assert play(Relay, work) == [1]
+
+
+@pytest.mark.parametrize(("pause_s", "gives_up"), [(0.05, "cancel"), (0.05, "deadline"), (1000, "deadline")])
+def test_a_method_that_reads_a_stream_gets_a_timeout_when_its_caller_has_given_up(pause_s, gives_up):
+    errors = []
+
+    class Relay(Grain):
+        async def items(self) -> AsyncIterator[int]:
+            while True:
+                yield 1
+                await asyncio.sleep(pause_s)
+
+        async def read(self) -> None:
+            try:
+                async for _ in self.context.grain(Relay, "source").items():
+                    pass
+            except DbgrainsError as error:
+                errors.append(error.__cause__ or error)
+
+    async def work(cluster):
+        with suppress(TimeoutError):
+            async with asyncio.timeout(0.5 if gives_up == "cancel" else None):
+                await cluster.grain(Relay, "reader", timeout=1).read()
+        await asyncio.sleep(1)
+
+    play(Relay, work)
+
+    assert [type(error) for error in errors] == [RequestTimeoutError]
+
+
+@pytest.mark.parametrize("names", ["a", "ab"])
+def test_grains_that_work_by_one_way_calls_to_each_other_do_not_delay_their_member_when_it_leaves(names):
+    steps = []
+
+    class Job(Grain):
+        @oneway
+        async def step(self, number: int) -> None:
+            steps.append(number)
+            await asyncio.sleep(0.05)
+            for name in names if number < 100 else ():
+                if name != self.context.identity or len(names) == 1:
+                    await self.context.grain(Job, name).step(number + 1)
+
+    async def story(sim):
+        await sim.open_database()
+        first = await sim.add_member("first")
+        for name in names:
+            await first.process.run(first.cluster.grain(Job, name).step(0))
+        await sim.add_member("second")
+        await sim.sleep(1)
+        began = sim.now
+        await first.leave()
+        took_s = sim.now - began
+        await sim.sleep(10)
+        return took_s
+
+    assert Simulation(Stage(kinds=lambda _: [Job], config=ClusterConfig())).run(story) < 1
+    assert sorted(steps) == sorted([*range(101)] * len(names))

@@ -17,15 +17,7 @@ from tests.waiting import until
 
 COUNT_MAX = 3
 
-
-class Caller:
-    identity = "cid"
-    is_full = False
-    in_line = 0
-    hosted = SimpleNamespace(pending={})
-
-
-CALLER: Any = Caller()
+CALLER: Any = SimpleNamespace(kind="user", identity="cid", is_full=False, in_line=0, hosted=SimpleNamespace(pending={}))
 
 
 class Calls:
