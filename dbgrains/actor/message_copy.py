@@ -303,6 +303,8 @@ def _copy_with_fields(value: Any) -> Any:
     cls: Any = type(value)
     if cls.__new__ is object.__new__ and not _copies_itself(cls):
         return _with_parts_of(value, object.__new__(cls))
+    if cls.__new__ is SimpleNamespace.__new__:
+        return _with_parts_of(value, SimpleNamespace.__new__(cls))
     new = copy(value)
     if hasattr(cls, "__struct_fields__"):
         _attributes(new).update(_attributes(value))  # msgspec copies only the fields

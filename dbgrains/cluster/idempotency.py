@@ -21,12 +21,12 @@ import json
 import re
 from array import array
 from collections import OrderedDict, deque
-from collections.abc import Callable, MutableMapping, Sequence
+from collections.abc import Callable, Collection, MutableMapping, Sequence
 from enum import Enum
 from functools import lru_cache, partial
 from hashlib import sha256
 from math import inf
-from types import MappingProxyType
+from types import BuiltinMethodType, MappingProxyType, MethodType
 from typing import Any, Final, TypeAlias, cast
 from weakref import WeakValueDictionary
 
@@ -389,6 +389,8 @@ def digest_of(messages: Sequence[Any], serializers: Serializers | None = None) -
     try:
         return sha256(_encoded(list(map(comparable, messages)))).hexdigest()
     except Exception:  # noqa: BLE001  it contains itself, or code of its class raises
+        for cls in set(map(type, messages)):
+            _warn_not_compared(cls.__module__, cls.__qualname__)
         return None
 
 
@@ -396,7 +398,7 @@ def digest_of(messages: Sequence[Any], serializers: Serializers | None = None) -
 def _warn_not_compared(module: str, name: str) -> None:
     log.warning(
         "objects of this class are not compared: of two messages with one idempotency key that differ only there, the "
-        "second is taken for a repeat. Make it a dataclass, or give it __eq__",
+        "second is taken for a repeat. Make it a dataclass of plain data that does not contain itself",
         type=f"{module}.{name}",
     )
 
@@ -434,16 +436,23 @@ def _comparable(value: Any, unknown: list[object], *, is_message: bool = False) 
         content = value.SerializeToString(deterministic=True)
     elif names := field_names(value):
         content = [part(getattr(value, name)) for name in names]
+        if _has_other_attributes(value, names):
+            unknown.append(value)
     else:
         try:
             content = part(dump(value))
         except TypeError:
             is_data = is_message or cls.__eq__ is not object.__eq__ or isinstance(value, BaseException)
-            state = _state_of(value) if is_data else None
+            state = _state_of(value) if is_data and not isinstance(value, MethodType | BuiltinMethodType) else None
             if state is None:
                 unknown.append(value)
             content = part(state)
     return [cls.__name__, content]
+
+
+def _has_other_attributes(value: Any, fields: Collection[str]) -> bool:
+    """True if `value` has public attributes beside its fields. They may be caches, so they are not compared."""
+    return any(name not in fields and not name.startswith("_") for name in getattr(value, "__dict__", ()))
 
 
 def _state_of(value: Any) -> Any:

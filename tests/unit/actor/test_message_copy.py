@@ -1038,6 +1038,19 @@ def test_a_namespace_is_copied_with_what_is_in_it():
     assert copy == SimpleNamespace(items=[1])
 
 
+def test_a_subclass_of_a_namespace_is_copied_without_its_constructor():
+    class Order(SimpleNamespace):
+        def __init__(self, items):
+            super().__init__(items=items)
+
+    message = Order([1])
+
+    copy = copied(message)
+    message.items.append(2)
+
+    assert (type(copy), copy.items) == (Order, [1])
+
+
 @pytest.mark.parametrize("mapping", [dict, OrderedDict, UserDict, ChainMap])
 async def test_headers_arrive_as_they_were_sent_whatever_their_class(system: ActorSystem, mapping):
     got = []

@@ -345,6 +345,26 @@ def test_an_object_that_hides_its_data_from_a_digest_is_warned_of():
     assert [one["type"] for one in logs] == ["builtins.dict_keys"]
 
 
+@pytest.mark.parametrize("name", ["what", "no_field"])
+def test_a_message_that_contains_itself_or_has_other_attributes_than_fields_is_warned_of(name):
+    message = type(f"Pay_{name}", (Pay,), {})(1)
+    setattr(message, name, message if name == "what" else 2)
+
+    with capture_logs() as logs:
+        digest_of([message])
+
+    assert [one["type"].rpartition(".")[2] for one in logs] == [f"Pay_{name}"]
+
+
+def test_a_digest_does_not_change_with_the_object_of_a_bound_method():
+    results = []
+    before = digest_of([Pay(results.append)])
+
+    results.append(1)
+
+    assert digest_of([Pay(results.append)]) == before
+
+
 def test_the_order_within_dicts_and_sets_does_not_change_a_digest():
     assert digest_of([{1: {0, 8}, "b": 2}]) == digest_of([{"b": 2, 1: {8, 0}}]) is not None
 
