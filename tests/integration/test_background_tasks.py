@@ -31,6 +31,8 @@ class Desk(Grain):
                     self.seen = context.headers.get("user")
                 case "forward":
                     context.forward(context.self)
+                case "apply later":
+                    context.apply(self.captured)
                 case "reenter":
                     context.reenter_after(asyncio.gather(), lambda _: setattr(self, "seen", context.sender))
         except ConfigError as error:
@@ -38,6 +40,7 @@ class Desk(Grain):
         self.has_acted.set()
 
     async def leave_task(self, how: str) -> None:
+        self.captured = self.context.capture()
         self.task = asyncio.create_task(self.act(how))
 
     async def wait(self) -> str:
@@ -79,7 +82,14 @@ class Desk(Grain):
 @pytest.mark.parametrize("waits_in_method", [False, True])
 @pytest.mark.parametrize(
     ("how", "seen"),
-    [("respond", None), ("sender", None), ("headers", None), ("reenter", None), ("forward", "ConfigError")],
+    [
+        ("respond", None),
+        ("sender", None),
+        ("headers", None),
+        ("reenter", None),
+        ("forward", "ConfigError"),
+        ("apply later", "ConfigError"),
+    ],
 )
 async def test_a_task_of_an_earlier_turn_does_not_get_the_call_of_another_caller(
     how, seen, waits_in_method, is_left_by_method, caplog
@@ -105,6 +115,16 @@ async def test_a_task_of_an_earlier_turn_does_not_answer_a_call_that_waits_for_a
             grain.is_waiting.set()
 
         assert await asyncio.gather(desk.look(), desk.has_seen(), let_act()) == [None, "None", None]
+
+
+async def test_a_task_has_no_message_to_forward_between_turns():
+    async with Cluster("office", kinds=[Desk]) as cluster:
+        await cluster.request("1", "desk", "forward")
+
+        Desk.last.is_waiting.set()
+        await Desk.last.task
+
+        assert Desk.last.seen == "ConfigError"
 
 
 @pytest.mark.parametrize("message", ["own task", "own task of a callback", "capture"])

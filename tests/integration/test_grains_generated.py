@@ -244,6 +244,18 @@ async def test_a_method_that_answers_later_needs_no_other_form(protos: SimpleNam
         assert (await protos.counter.get_counter_grain(caller, "late").get_current_value()).value == 4
 
 
+async def test_a_callback_that_raises_fails_the_call_of_the_method_that_answers_later(protos: SimpleNamespace):
+    class Failing(protos.counter.CounterGrainBase):  # type: ignore[misc,name-defined]
+        async def increment(self) -> None: ...
+
+        def get_current_value_reenter(self, respond: Any, on_error: Any) -> None:
+            self.context.reenter_after(asyncio.sleep(0), lambda _: respond(1 / 0))
+
+    async with caller_in(WORLDS[0], [protos.counter.CounterGrainActor.kind(Failing)]) as caller:
+        with pytest.raises(GrainError, match="ZeroDivisionError"):
+            await protos.counter.get_counter_grain(caller, "failing").get_current_value()
+
+
 async def test_a_method_that_answers_later_may_do_so_while_its_member_leaves(protos: SimpleNamespace):
     is_asked, door = asyncio.Event(), asyncio.Event()
 
