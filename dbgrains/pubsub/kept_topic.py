@@ -17,7 +17,7 @@ from __future__ import annotations
 import asyncio
 from bisect import bisect_right
 from collections import OrderedDict, deque
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -582,6 +582,13 @@ class KeptTopic:
             await self.moved()
             if self.is_ending:
                 raise NotHereError(f"topic {self.topic!r} ended here; nothing was changed")
+
+    async def store_positions(self, keys: Iterable[str]) -> None:
+        """Store again how far these subscribers are. One without a position would get all that is kept."""
+        for key in keys:
+            if (reader := self.by_key.get(key)) is not None:
+                reader.store_again()
+        await self.moved()
 
     def subscribe(self, subscription: TopicSubscription) -> None:
         """Add a subscriber, or change the guarantee of a known one."""

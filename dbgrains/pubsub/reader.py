@@ -324,6 +324,10 @@ class Reader:
         if (self.ordered or position > self._stored) and not self._removed:  # or it was stored before
             self._store(position)
 
+    def store_again(self) -> None:
+        """Store its position, which the database has lost. An at-most-once subscriber's includes what it is handling."""
+        self._store(self.position if self.ordered else max(self.position, self._stored))
+
     def _store(self, position: int) -> None:
         self._stored = position
         self._topic.move(self.key, Position(self.epoch, position))
