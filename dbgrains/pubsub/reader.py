@@ -325,7 +325,7 @@ class Reader:
             self._store(position)
 
     def store_again(self) -> None:
-        """Store its position, which the database has lost. An at-most-once subscriber's includes what it is handling."""
+        """Store its position, which the database has lost. At most once: the end of what was handed over."""
         self._store(self.position if self.ordered else max(self.position, self._stored))
 
     def _store(self, position: int) -> None:

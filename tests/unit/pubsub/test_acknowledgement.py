@@ -9,6 +9,7 @@ import pytest
 
 from dbgrains import PID, Cluster, Props
 from dbgrains.actor.batching_mailbox import MessageBatch, batching
+from dbgrains.actor.mailbox import bounded
 from dbgrains.actor.process import ReplyTo
 from dbgrains.actor.router import AddRoutee, group
 from dbgrains.actor.routing import Broadcast, RoundRobin
@@ -51,6 +52,40 @@ async def test_all_actors_behind_a_router_get_each_message_once(guarantee: Guara
 
         await until(lambda: [got for _, got in routees] == [["a", "b"]] * 3)
         assert result.failed == 0
+
+
+def slow_and_fast(cluster: Cluster, got: list[int]) -> PID:
+    """A router for two actors that answer. The slow one refuses messages when two are waiting."""
+
+    async def slow(context: Any) -> str:
+        if isinstance(context.message, int):
+            await asyncio.sleep(0)
+            got.append(context.message)
+        return "done"
+
+    props = [Props.from_function(lambda _: "done"), Props.from_function(slow).with_mailbox(bounded(2, "error"))]
+    return cluster.system.root.spawn(group([cluster.system.root.spawn(one) for one in props], Broadcast()))
+
+
+@GUARANTEES
+async def test_a_topic_waits_for_room_at_each_actor_behind_a_broadcast_router(guarantee: Guarantee):
+    got: list[int] = []
+    async with alone() as cluster:
+        await cluster.subscribe("news", slow_and_fast(cluster, got), guarantee=guarantee)
+
+        await cluster.publisher().publish_batch("news", list(range(10)), wait_for="delivered")
+
+        await until(lambda: got == list(range(10)))
+
+
+async def test_a_request_that_only_some_actors_behind_a_broadcast_router_refuse_is_warned_of(caplog):
+    async with alone() as cluster:
+        router = slow_and_fast(cluster, [])
+
+        answers = await asyncio.gather(*(cluster.system.root.request_future(router, number) for number in range(10)))
+
+    assert answers == ["done"] * 10
+    assert "a routee did not get a broadcast" in caplog.text
 
 
 @pytest.mark.parametrize("fails_first", [True, False])
