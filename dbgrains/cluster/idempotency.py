@@ -414,6 +414,8 @@ def _comparable(value: Any, unknown: list[object], *, is_message: bool = False) 
     if value is None or cls in (str, int, float, bool, bytes):
         return value
     part = partial(_comparable, unknown=unknown)
+    if isinstance(value, list | tuple | deque | dict | set | frozenset) and _has_other_attributes(value, ()):
+        unknown.append(value)
     if isinstance(value, complex | range | type):
         content = repr(value)
     elif isinstance(value, re.Pattern):

@@ -218,7 +218,7 @@ def changes(sent: Any, read: Any, *, by_names: bool = False) -> Iterator[Change]
             rest += [(_field(sent, n), _field(read, n), type(read), n, outer or n) for n in shared]
             continue
         if cls is not type(read):
-            is_expected = _is_expected(sent, read, owner, field)
+            is_expected = _is_expected(sent, read, owner, field) and not (by_names and _loses_keys(sent, read))
             yield Change(*pair, is_expected)
             is_alike = isinstance(sent, type(read)) or isinstance(read, cls) or {cls, type(read)} <= set(_ROWS)
             if not (is_expected and is_alike):
@@ -246,8 +246,25 @@ def _shared_fields(sent: Any, read: Any) -> Collection[str]:
 
 def _own_fields(sent: Any, shared: Collection[str]) -> Collection[str]:
     """The fields and attributes with a value that are no fields of the class as which `sent` is read."""
-    own = {*_declared_fields(sent), *_other_attributes(sent, _names_of(sent))}
+    own = {*_declared_fields(sent), *_other_attributes(sent, _names_of(sent)), *_extras(sent)}
     return [name for name in own if name not in shared and _field(sent, name) is not None]
+
+
+def _extras(value: Any) -> Collection[str]:
+    return getattr(value, "__pydantic_extra__", None) or ()
+
+
+def _loses_keys(sent: Any, read: Any) -> bool:
+    """True if `sent` is a dict with values for which the class of `read` has no field."""
+    if not isinstance(sent, dict) or not _names_of(read):
+        return False
+    cls: Any = type(read)
+    known = {*_declared_fields(read), *_extras(read), *getattr(cls, "__struct_encode_fields__", ())}
+    fields = getattr(cls, "model_fields", None) or getattr(cls, "__pydantic_fields__", {})
+    if "root" in fields or any(one.validation_alias for one in fields.values()):
+        return False  # the keys are not the names of its fields
+    tag = getattr(getattr(cls, "__struct_config__", None), "tag_field", None)
+    return any(key not in known and key != tag and value is not None for key, value in sent.items())
 
 
 def _declared_fields(value: Any) -> set[str]:
@@ -264,7 +281,9 @@ def _other_attributes(value: Any, fields: Collection[str]) -> list[str]:
 
 
 def _is_data(value: Any) -> bool:
-    is_known = type(value) in FIXED or isinstance(value, (*_ROWS, *_SETS, dict, enum.Enum, PurePath))
+    is_known = type(value) in FIXED or isinstance(
+        value, (*_ROWS, *_SETS, dict, enum.Enum, PurePath, types.SimpleNamespace)
+    )
     return is_known or bool(_names_of(value))
 
 

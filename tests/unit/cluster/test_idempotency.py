@@ -356,6 +356,16 @@ def test_a_message_that_contains_itself_or_has_other_attributes_than_fields_is_w
     assert [one["type"].rpartition(".")[2] for one in logs] == [f"Pay_{name}"]
 
 
+def test_a_list_with_attributes_is_warned_of():
+    message = type("Page", (list,), {})([1])
+    message.number = 2
+
+    with capture_logs() as logs:
+        digest_of([message])
+
+    assert [one["type"].rpartition(".")[2] for one in logs] == ["Page"]
+
+
 def test_a_digest_does_not_change_with_the_object_of_a_bound_method():
     results = []
     before = digest_of([Pay(results.append)])

@@ -141,6 +141,28 @@ class PlainLimit(Limit):
     note: str | None = None
 
 
+class OpenLimit(BaseModel, extra="allow"):
+    count: int
+
+
+@dataclass
+class Empty:
+    pass
+
+
+@dataclass
+class Filled(Empty):
+    count: int
+
+
+class Renamed(msgspec.Struct, rename="camel", tag=True):
+    first_name: str
+
+
+class Aliased(BaseModel):
+    first_name: str = Field(alias="firstName")
+
+
 class Setting(BaseModel):
     value: str | Decimal | dict[str, Any]
 
@@ -212,6 +234,9 @@ class Swapped(NamedTuple):
         (Setting, Setting(value=Decimal(7)), ["value"]),
         (Limit, NamedLimit(count=5, name="a"), ["name"]),
         (Basket, Basket("a"), ["id"]),
+        (Limit, OpenLimit(count=5, name="a"), ["name"]),
+        (Empty, Filled(5), ["value"]),
+        (Filled, {"count": 5, "name": "a"}, ["value"]),
         (Upload, Upload("a"), ["path"]),
         (Payment, ForeignPayment(5), ["currency"]),
     ],
@@ -229,6 +254,10 @@ def test_any_value_that_its_annotation_reads_as_another_gets_a_warning(logs, way
         (Limit, PlainLimit(count=5)),
         (Guarded, Guarded("a")),
         (Limit, {"count": 5}),
+        (Filled, {"count": 5, "name": None}),
+        (OpenLimit, {"count": 5, "name": "a"}),
+        (Renamed, {"type": "Renamed", "firstName": "a"}),
+        (Aliased, {"firstName": "a"}),
         (Place, (1, 2)),
         (tuple[Limit, Any], (Limit(), Limit())),
     ],
