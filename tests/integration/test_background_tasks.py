@@ -131,3 +131,41 @@ async def test_a_task_has_no_message_to_forward_between_turns():
 async def test_a_task_of_the_current_turn_answers_its_caller(message):
     async with Cluster("office", kinds=[Desk]) as cluster:
         assert await cluster.request("1", "desk", message) == "of the task"
+
+
+def desk_within(middleware):
+    kind = Desk.kind()
+    kind.props = kind.props.with_receive_middleware(middleware)
+    return kind
+
+
+@pytest.mark.parametrize("how", ["respond", "sender", "headers"])
+async def test_a_task_of_an_earlier_turn_does_not_get_the_call_for_which_middleware_waits(how):
+    async def wait_first(context, following):
+        if context.message == "wait":
+            await Desk.last.wait()
+        return await following(context)
+
+    async with Cluster("office", kinds=[desk_within(wait_first)]) as cluster:
+        desk = cluster.grain(Desk, "1")
+        await desk.leave_task(how)
+
+        answer = await cluster.request("1", "desk", "wait", headers={"user": "a"})
+
+        assert (answer, await desk.has_seen()) == ("of the turn", "None")
+
+
+async def test_a_task_of_middleware_finds_the_headers_of_its_turn():
+    users = []
+
+    async def note(context):
+        users.append(context.headers.get("user"))
+
+    async def in_task(context, following):
+        await asyncio.gather(note(context))
+        return await following(context)
+
+    async with Cluster("office", kinds=[desk_within(in_task)]) as cluster:
+        await cluster.request("1", "desk", "own task", headers={"user": "a"})
+
+        assert users[-1] == "a"

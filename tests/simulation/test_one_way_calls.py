@@ -7,7 +7,7 @@ import pytest
 from opentelemetry.sdk.trace import TracerProvider
 from structlog.testing import capture_logs
 
-from dbgrains import Grain, oneway, reentrant
+from dbgrains import Grain, oneway, readonly, reentrant
 from dbgrains.config import ClusterConfig
 from dbgrains.errors import ActivationFailedError, CallCycleError, QueueTimeoutError, StorageUnavailableError
 from dbgrains.telemetry.request_context import RequestContext, request_values
@@ -488,3 +488,52 @@ def test_a_cycle_is_found_behind_stored_calls_when_another_member_has_begun_the_
     Simulation(Stage(kinds=lambda _: kinds.pop(0), config=ClusterConfig()), seed=run).run(story)
 
     assert kept == list(range(20))
+
+
+@pytest.mark.parametrize("beside_others", [reentrant, readonly])
+def test_the_calls_of_a_method_that_runs_while_its_member_leaves_are_not_overtaken(beside_others):
+    got = []
+
+    class Receiver(Grain):
+        @oneway
+        async def put(self, number: int) -> None:
+            got.append(number)
+
+        async def start(self) -> None: ...
+
+    class Relay(Grain):
+        async def start(self) -> None: ...
+
+        @beside_others
+        async def tell(self, receiver: str, number: int) -> None:
+            await asyncio.sleep(0 if number else 0.1)
+            await self.context.grain(Receiver, receiver, timeout=20).put(number)
+
+    async def story(simulation):
+        await simulation.open_database()
+        for name in "abc":
+            await simulation.add_member(name)
+        client = await simulation.add_client("client")
+        relay = client.cluster.grain(Relay, "1", timeout=20)
+        await client.process.run(relay.start())
+        home = simulation.owner("1", "relay")
+        for receiver in map(str, range(50)):
+            await client.process.run(client.cluster.grain(Receiver, receiver).start())
+            if simulation.owner(receiver, "receiver") is not home:
+                break
+
+        async def tell_all():
+            for number in range(4):
+                await relay.tell(receiver, number)
+
+        simulation.owner(receiver, "receiver").crash()
+        await simulation.sleep(0.95)
+        client.spawn(tell_all())
+        await simulation.sleep(0.05)
+        await home.leave()
+        await simulation.until(lambda: len(got) == 4)
+
+    for seed in range(5):
+        got.clear()
+        Simulation(Stage(kinds=lambda _: [Receiver, Relay], config=ClusterConfig()), seed=seed).run(story)
+        assert got == [0, 1, 2, 3], f"seed {seed}"
