@@ -115,7 +115,7 @@ def _refuse_factory(factory: ClientFactory | None, deployment: Deployment) -> No
 async def check_server(client: RedisClient, *, allow_eviction: bool, reads_only: bool = False) -> None:
     """Check one server: raises an error when it can't be used, and logs what is unwise."""
     where = str(client.target)
-    info = await _info(client)
+    info = await server_info(client)
     if info is None:
         log.warning("redis does not show its INFO: version, role and eviction are not checked", server=where)
         return
@@ -142,7 +142,8 @@ async def check_scripts(client: ScriptClient, probe: Script, key: str, *, where:
     log.warning("redis restarts are not detected", server=where, detail=text)
 
 
-async def _info(client: RedisClient) -> Mapping[str, Any] | None:
+async def server_info(client: RedisClient) -> Mapping[str, Any] | None:
+    """The reply to INFO; None if the server refuses that command."""
     try:
         info = await client.command("INFO", lease=True)
     except StorageConfigError:  # not permitted, or unknown

@@ -24,6 +24,7 @@ from dbgrains.errors import ConfigError, StorageUnavailableError
 from dbgrains.grains.state_store import ReminderWrite
 from dbgrains.redisio.client import ClientFactory, ScriptClient, as_text, load_scripts
 from dbgrains.redisio.opening import RedisAccess
+from dbgrains.redisio.scan import scan
 from dbgrains.redisio.url import Deployment, Password, RedisTls, parse_deployment
 from dbgrains.reminders.store import PAGE_MAX, QUEUES_MIN, DuePage, ListPage, Place, ReminderChange, StoredReminder
 from dbgrains.sansio.identity import check_cluster_name, encoded, shard_of
@@ -34,9 +35,6 @@ _LAYOUT_VERSION: Final = "1"
 
 CHANGES_MAX: Final = 64
 """Entries that one script changes: below a millisecond of the server's time."""
-
-KEYS_PER_SCAN: Final = 100
-"""Keys that one SCAN looks at. One script may then read all that were found: a millisecond of the server's time."""
 
 PAUSE_S: Final = 0.04
 """Time between two looks at the queues that are not behind: what is due within it is read together."""
@@ -292,17 +290,10 @@ class RedisReminderStore:
 async def scan_keys(client: ScriptClient, cluster: str, part: str, pattern: str) -> AsyncIterator[Sequence[str]]:
     """List the ends of a cluster's keys in all shards, behind `<part>:`.
 
-    Each key that is there all the time comes at least once.
+    Each key that is there all the time comes at least once: see `scan`.
     """
-    tag = f"{{dg:{cluster}:*}}:{part}:"
-    for server in client.primaries():
-        cursor = 0
-        while True:
-            cursor, listed = await server.command("SCAN", cursor, "MATCH", f"{tag}{pattern}", "COUNT", KEYS_PER_SCAN)
-            if listed:
-                yield [as_text(key).partition(f"}}:{part}:")[2] for key in listed]
-            if not (cursor := int(cursor)):
-                break
+    async for keys in scan(client, f"{{dg:{cluster}:*}}:{part}:{pattern}"):
+        yield [key.partition(f"}}:{part}:")[2] for key in keys]
 
 
 def write_arguments(grain: str, changes: Mapping[str, ReminderWrite]) -> list[str | int]:
