@@ -68,9 +68,9 @@ def import_(
 ) -> None:
     """Store the grains of a file. One that runs, or has saved something already, is left alone.
 
-    An import that was stopped goes on when it is repeated. Exits with 1 when grains were left alone.
+    An import that was stopped goes on when it is repeated. Exits with 1 when grains were left alone or out.
     """
-    found = carry_out(lambda: _import(address, file, postgres), as_json=as_json)
+    found, left_out = carry_out(lambda: _import(address, file, postgres), as_json=as_json)
     if as_json:
         show_json({"grains": found.grains, "known": found.known, "left_alone": found.others})
     else:
@@ -78,8 +78,9 @@ def import_(
         say(f"{counted(found.grains, 'grain')} {'was' if found.grains == 1 else 'were'} imported.{known}")
         _name("These run or have saved something else, and were left alone", found.others)
         say("Topics and indexes are not in the file. When members run: `dbgrains index KIND` for kinds with an index.")
+    _name("These are not in the file, because they changed all the time during the export", left_out, stderr=True)
     _name_database("written", address, postgres)
-    sys.exit(EXIT_BAD_NEWS if found.others else EXIT_GOOD)
+    sys.exit(EXIT_BAD_NEWS if found.others or left_out else EXIT_GOOD)
 
 
 async def _export(address: Address, path: Path, kind: str, postgres: str) -> Exported:
@@ -88,21 +89,22 @@ async def _export(address: Address, path: Path, kind: str, postgres: str) -> Exp
     try:
         with ExportWriter(path, Head(FORMAT, address.cluster, kind)) as writer:
             found = await export_grains(place, writer, kind, program=address.program, tell=_progress("exported"))
-            writer.finish()
+            writer.finish(found.changing)
             return found
     finally:
         await place.close()
 
 
-async def _import(address: Address, path: Path, postgres: str) -> Imported:
+async def _import(address: Address, path: Path, postgres: str) -> tuple[Imported, list[str]]:
+    """Import a file. Also returns the grains that its export has left out."""
     try:
-        _, count = check_export(path)
+        _, end = check_export(path)
     except OSError as error:
         raise ConfigError(f"{path} can't be read: {error.strerror}") from error
     place = _place(address, postgres)
     await place.open(is_new=True)
     try:
-        return await import_grains(place, path, tell=_progress(f"of {count:,} imported"))
+        return await import_grains(place, path, tell=_progress(f"of {end.grains:,} imported")), end.left_out
     finally:
         await place.close()
 
@@ -173,7 +175,7 @@ def _waiting() -> Callable[[float], None]:
     return tell
 
 
-def _name(what: str, grains: list[str]) -> None:
+def _name(what: str, grains: list[str], *, stderr: bool = False) -> None:
     if grains:
         more = f" and {len(grains) - NAMED_MAX:,} more" if len(grains) > NAMED_MAX else ""
-        say(f"{what}: {', '.join(grains[:NAMED_MAX])}{more}")
+        say(f"{what}: {', '.join(grains[:NAMED_MAX])}{more}", stderr=stderr)

@@ -37,6 +37,7 @@ from dbgrains.state.declaration import DECLARED
 from dbgrains.state.export_file import ExportedGrain, ExportedReminder, ExportWriter, read_export
 from dbgrains.state.places import GrainPlace
 from dbgrains.state.reader import StateReader
+from dbgrains.state.session import IMPORTED, check_whole, is_partial
 
 AT_ONCE: Final = 100
 """Grains that are read or written together."""
@@ -50,9 +51,6 @@ ATTEMPTS: Final = 5
 """Number of times that a grain is read which has saved something meanwhile."""
 
 READABLE_CHARACTERS: Final = 60_000
-
-IMPORTED: Final = "@import"
-"""Name of a note beside the values of a grain that was imported in part: the version that it had then."""
 
 T = TypeVar("T")
 
@@ -82,6 +80,7 @@ async def export_grains(
                 elif grain is None and not await _write_large(place, name, program, writer):
                     exported.changing.append(name)
             tell(writer.count)
+    exported.changing = [name for name in dict.fromkeys(exported.changing) if not writer.has(name)]  # some come twice
     exported.grains = writer.count
     return exported
 
@@ -122,6 +121,7 @@ async def _parts(place: GrainPlace, name: str, program: Any) -> AsyncIterator[Ex
     reminders = await place.reminders.of_grain(name)
     if not stored.version and not reminders:
         return
+    check_whole(str(identity), stored)
     found = [ExportedReminder(one.name, one.due_us, one.plan, one.progress) for one in reminders]
     values = {key: value for key, value in stored.values.items() if key != IMPORTED}
     readable = {} if program is None else await _readable(identity, program)
@@ -221,7 +221,7 @@ async def _write(place: GrainPlace, name: str, token: int, parts: Sequence[Expor
     """Write a grain. False if it is there already, None if something else is stored."""
     stored = await place.states.look(StateReader(from_key_form(name), None, place.states))
     version, write_id = stored.version, _digest_of(parts)
-    if version and stored.values.get(IMPORTED) != b"%d" % version:
+    if version and not is_partial(stored):
         return False if stored.write_id == write_id else None
     # Else an import was stopped between its parts, perhaps one of another file.
     values: dict[str, bytes | None] = dict.fromkeys(stored.values)

@@ -12,7 +12,7 @@ cut off has no such line, and one that was edited has another digest.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, BinaryIO, Final, Self
@@ -61,11 +61,13 @@ class ExportedGrain(msgspec.Struct, frozen=True, omit_defaults=True):
     """True if the next line has more of the same grain."""
 
 
-class End(msgspec.Struct, frozen=True):
+class End(msgspec.Struct, frozen=True, omit_defaults=True):
     """The last line."""
 
     grains: int
     digest: str
+    left_out: list[str] = []
+    """Grains that are not in the file, because they changed each time when they were read."""
 
 
 class ExportWriter:
@@ -110,8 +112,8 @@ class ExportWriter:
             self._file.truncate()
         self._digest = place[1].copy()
 
-    def finish(self) -> None:
-        self._write(End(self.count, self._digest.hexdigest()))
+    def finish(self, left_out: Sequence[str] = ()) -> None:
+        self._write(End(self.count, self._digest.hexdigest(), list(left_out)))
 
     def __enter__(self) -> Self:
         return self
@@ -158,8 +160,8 @@ class ExportWriter:
         self.return_to(whole)
 
 
-def check_export(path: Path) -> tuple[Head, int]:
-    """Read a file to its end, and return its first line and the number of its grains.
+def check_export(path: Path) -> tuple[Head, End]:
+    """Read a file to its end, and return its first and its last line.
 
     ConfigError if it was cut off or edited, is no export, or was written by a newer version.
     """
@@ -185,7 +187,7 @@ def check_export(path: Path) -> tuple[Head, int]:
         )
     if end.digest != digest.hexdigest():
         raise ConfigError(f"{path}: this file was changed after the export. Nothing was imported")
-    return head, end.grains
+    return head, end
 
 
 def read_export(path: Path) -> Iterator[ExportedGrain]:

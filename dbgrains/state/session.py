@@ -70,6 +70,9 @@ PAUSE_S: Final = 0.25
 ATTEMPTS: Final = 60
 """Number of times that the store is asked afterwards, between other turns. Then the next write finds out."""
 
+IMPORTED: Final = "@import"
+"""Name of a note beside the values of a grain that was imported in part: the version that it had then."""
+
 SUBSCRIBED: Final = "@subscribed "
 """Begins the names of notes about subscriptions. No state has a name with a space."""
 
@@ -153,6 +156,7 @@ class StateSession:
             if (keep_indexes := getattr(self.store, "keep_indexes", None)) is not None:
                 await keep_indexes(self.context, "" if self.index is None else self.index.versions)
             stored = await self.store.open(self.context)
+        check_whole(self.what, stored)
         self.version = stored.version
         self.calls = CallNotes(self, stored.values)
         self.messages = MessageNotes(self, stored.values)
@@ -549,3 +553,16 @@ SESSION: Final = "_dbgrains_states"
 def session_of(grain: Any) -> StateSession | None:
     """The session of a grain's object; None if it declares no states, or hasn't loaded them yet."""
     return getattr(grain, "__dict__", {}).get(SESSION)
+
+
+def is_partial(stored: StoredValues) -> bool:
+    """True if an import has written some parts of the grain, and not the last one."""
+    return stored.values.get(IMPORTED) == b"%d" % stored.version
+
+
+def check_whole(grain: str, stored: StoredValues) -> None:
+    if is_partial(stored):
+        raise StateError(
+            f"the states of {grain} can't be read: `dbgrains import` has written only a part of them. Let it end, or "
+            "repeat it"
+        )

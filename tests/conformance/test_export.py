@@ -15,6 +15,7 @@ from dbgrains import (
     Cluster,
     ClusterConfig,
     ClusterStateError,
+    DbgrainsError,
     DbIdentityLookup,
     Grain,
     LeaseConfig,
@@ -290,7 +291,7 @@ async def test_a_grain_with_other_entries_is_left_alone(tmp_path: Path, valkey: 
     assert await imported(redis_place(name, valkey.url), path) == Imported(others=["cart/ada"])
 
 
-async def test_nothing_is_left_of_an_import_that_was_stopped_when_another_file_follows(
+async def test_the_part_of_a_stopped_import_is_never_used_and_another_file_replaces_it(
     tmp_path: Path, valkey: RedisServer
 ):
     name, old, new = f"two-{uuid.uuid4().hex[:8]}", tmp_path / "old.jsonl", tmp_path / "new.jsonl"
@@ -311,6 +312,13 @@ async def test_nothing_is_left_of_an_import_that_was_stopped_when_another_file_f
     place.write = stop_after_one  # type: ignore[assignment,method-assign]
     with pytest.raises(IndexError):
         await imported(place, old)
+    await place.close()
+    async with in_redis(name, valkey.url) as cluster:
+        with pytest.raises(DbgrainsError, match="has written only a part"):
+            await cluster.grain(Cart, "ada").skus()
+    place = redis_place(name, valkey.url)
+    with pytest.raises(DbgrainsError, match="has written only a part"):
+        await exported(place, tmp_path / "half.jsonl", name)
     await place.close()
 
     assert await imported(redis_place(name, valkey.url), new) == Imported(1)

@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from dbgrains import Cluster, ClusterStateError, Grain, State
+from dbgrains.state.export_file import FORMAT, ExportWriter, Head
 from dbgrains.testing.postgres_server import PostgresServer, binaries
 from dbgrains.testing.redis_server import EmbeddedRedis
 from tests.multiprocess import stored_orders
@@ -149,3 +150,15 @@ async def test_grains_that_a_released_version_has_stored_move_to_another_redis(r
     assert moved[2].count("Redis is new") == 1, moved
     assert "`dbgrains index KIND`" in " ".join(again[1].split()), again
     assert sorted(found) == sorted(names)
+
+
+async def test_an_import_names_the_grains_that_the_export_has_left_out(tmp_path):
+    file = tmp_path / "shop.jsonl"
+    with ExportWriter(file, Head(FORMAT, "shop")) as writer:
+        writer.finish(["cart/busy"])
+
+    with EmbeddedRedis() as redis:
+        code, _, told = await run("import", str(file), "--redis", redis.url, "--cluster", "shop")
+
+    assert code == 1
+    assert "during the export: cart/busy" in " ".join(told.split())

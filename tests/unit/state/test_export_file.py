@@ -22,7 +22,8 @@ def path(tmp_path: Path) -> Path:
 
 
 def test_a_whole_file_tells_what_it_has(path: Path):
-    assert check_export(path) == (Head(FORMAT, "shop"), 2)
+    head, end = check_export(path)
+    assert (head, end.grains) == (Head(FORMAT, "shop"), 2)
 
 
 @pytest.mark.parametrize(
@@ -78,4 +79,5 @@ def test_an_export_goes_on_after_there_was_no_more_room(tmp_path: Path):
         writer.write(carts[1])
         writer.finish()
 
-    assert check_export(path) == (Head(FORMAT, "shop"), 2)
+    head, end = check_export(path)
+    assert (head, end.grains) == (Head(FORMAT, "shop"), 2)
