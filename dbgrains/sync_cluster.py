@@ -17,7 +17,7 @@ from concurrent.futures import CancelledError, Future
 from contextlib import suppress
 from functools import partial
 from inspect import isawaitable
-from multiprocessing.util import Finalize
+from multiprocessing.util import Finalize, is_exiting
 from types import TracebackType
 from typing import Any, Concatenate, Final, Generic, ParamSpec, Self, TypeVar, cast
 
@@ -48,6 +48,7 @@ class ClusterThread:
         """True if no more calls should begin: the cluster leaves, has left or could not join."""
         self._joined: Future[None] = Future()
         self._closing = asyncio.Event()
+        self._ended = threading.Event()
         self.has_left = False
         self._lock = threading.RLock()
         """Held to start the thread, to give it work, and to set `has_left`. A `__del__` may need it meanwhile."""
@@ -89,6 +90,7 @@ class ClusterThread:
         self.is_over = True
         with suppress(RuntimeError):  # the event loop has ended
             self._loop.call_soon_threadsafe(self._closing.set)
+        self._ended.wait()  # a `join` that Ctrl-C interrupts takes the thread for ended, so no later one would wait
         self._thread.join()
 
     def run(self, work: Coroutine[Any, Any, T], *, has_begun: bool = False) -> T:
@@ -170,7 +172,11 @@ class ClusterThread:
         try:
             with asyncio.Runner(loop_factory=lambda: self._loop) as runner:
                 try:
-                    runner.run(serve())
+                    serving = self._loop.create_task(serve())
+                    while not serving.done():
+                        with suppress(SystemExit):  # of a coroutine of `run`: it is raised in the thread that waits
+                            self._loop.run_until_complete(serving)
+                    serving.result()
                 finally:
                     with self._lock:
                         self.is_over = self.has_left = True
@@ -180,6 +186,7 @@ class ClusterThread:
                 raise
             self._joined.set_exception(error)
         finally:
+            self._ended.set()
             if self._at_exit is not None:
                 self._at_exit.cancel()
 
@@ -208,6 +215,7 @@ class SyncCluster:
         self._make: Callable[[], Cluster] = partial(
             Cluster, name, kinds=tuple(kinds), redis=redis, client=client, **options
         )
+        self._is_client = client
         self._thread = ClusterThread(self._make())  # now, so that wrong arguments are told here
         self._locks: dict[int, threading.Lock] = {}
         """The lock for changes of `_thread`, by process: a thread may have held that of the parent during a fork."""
@@ -281,6 +289,11 @@ class SyncCluster:
             if is_inherited or thread.is_over:
                 thread = self._thread = ClusterThread(self._make_another(is_inherited))
             if starts and thread.process is None:
+                if is_exiting() and not self._is_client:
+                    raise ClusterNotRunningError(
+                        f"cluster {thread.cluster.name!r} can't start while the process ends: nothing would wait for "
+                        "its grains. Register your atexit handler after `import dbgrains.sync_cluster`"
+                    )
                 thread.start()
             return thread
 
@@ -348,12 +361,19 @@ class SyncGrain(GrainReference, Generic[G]):
     def _call(self, name: str, /, *args: Any, **kwargs: Any) -> Any:
         thread = self._cluster._started()
 
+        is_waiting = True
+
         async def call() -> Any:
+            if not is_waiting:  # after Ctrl-C the caller may have changed the arguments
+                return None
             grain = thread.cluster.grain(self._class, self._identity.identity, **self._options)
             result = getattr(grain, name)(*args, **kwargs)
             return await result if isawaitable(result) else result
 
-        result = thread.run(call())
+        try:
+            result = thread.run(call())
+        finally:
+            is_waiting = False
         codec = self._contract.methods[name].result
         read = self._for_threads if codec is not None and codec.refers else _as_it_is
         return _Items(thread, result, read) if isinstance(result, AsyncIterator) else read(result)

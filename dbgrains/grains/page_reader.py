@@ -29,14 +29,20 @@ class PageReader(AsyncIterator[T]):
         self._items: deque[T] = deque()
         self._coming: asyncio.Task[Sequence[T]] | None = None
         self._error: BaseException | None = None
+        self._loop: asyncio.AbstractEventLoop | None = None
 
     async def __anext__(self) -> T:
         while not self._items:
             if self._error is not None:
                 await asyncio.sleep(0)  # the event loop first, because a reader may try again and again
                 raise StreamLostError(f"{self._what}: reading has failed before") from self._error
+            self._loop = self._loop or asyncio.get_running_loop()
+            if (
+                self._loop is not asyncio.get_running_loop()
+            ):  # a loop that ends closes `_pages`, which looks like the end
+                raise StreamLostError(f"{self._what}: reading has begun on another event loop, and can't go on here")
             if self._coming is None:
-                self._coming = asyncio.get_running_loop().create_task(_next(self._pages), name=f"dbgrains {self._what}")
+                self._coming = self._loop.create_task(_next(self._pages), name=f"dbgrains {self._what}")
                 self._coming.add_done_callback(lambda ended: ended.cancelled() or ended.exception())
             coming = self._coming
             await asyncio.wait((coming,))

@@ -362,6 +362,8 @@ class StreamReader:
         self._asked_at = self._loop.time()
         task = self._loop.create_task(exchange, name=f"dbgrains reader of {self._method.full_name}")
         task.add_done_callback(lambda ended: ended.cancelled() or ended.exception())  # perhaps nobody reads on
+        if opened is None:
+            task.add_done_callback(partial(_take_opened, weakref.ref(self)))
         return task
 
     def _take(self, exchange: asyncio.Task[Any]) -> None:
@@ -416,6 +418,16 @@ class StreamReader:
 
 def _source_of(opened: StreamOpened) -> PID:
     return PID(opened.address, opened.process_id, opened.member_id)
+
+
+def _take_opened(reference: weakref.ref[StreamReader], exchange: asyncio.Task[Any]) -> None:
+    """Take a stream when it is opened, also if nobody waits for that now: its grain must hear of its reader."""
+    reader = reference()
+    if reader is None or reader._is_over or exchange.cancelled() or exchange.exception():
+        return
+    if reader._exchange is exchange and type(exchange.result()) is StreamOpened:
+        reader._exchange = None
+        reader._take(exchange)
 
 
 def _show_presence(reference: weakref.ref[StreamReader]) -> None:

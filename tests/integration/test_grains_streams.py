@@ -284,6 +284,23 @@ async def test_a_reader_that_says_nothing_for_long_is_taken_for_gone(
             pass
 
 
+async def test_a_reader_that_gave_up_its_first_wait_is_not_taken_for_gone(
+    caller: Cluster, monkeypatch: pytest.MonkeyPatch
+):
+    signs = []
+    show_presence = grain_streams._show_presence
+    monkeypatch.setattr(grain_streams, "READER_TIMEOUT_S", 0.5)
+    monkeypatch.setattr(grain_streams, "_show_presence", lambda reader: signs.append(show_presence(reader)))
+    numbers = caller.grain(Feed, "f").numbers(1000)
+    with pytest.raises(TimeoutError):
+        async with asyncio.timeout(0):
+            await anext(numbers)
+
+    await until(lambda: len(signs) > 8)  # twice the time for which the grain waits for a sign
+
+    assert [number async for number in numbers] == list(range(1000))
+
+
 async def test_wrong_arguments_are_told_before_anything_is_streamed(caller: Cluster):
     with pytest.raises(TypeError):
         caller.grain(Feed, "f").numbers()  # type: ignore[call-arg]

@@ -92,3 +92,18 @@ async def test_a_reader_that_is_dropped_while_a_page_comes_closes_its_source():
     gc.collect()
 
     await until(lambda: source.is_closed)
+
+
+def test_pages_that_were_closed_with_their_event_loop_do_not_look_complete():
+    async def pages():
+        yield [1]
+        yield [2]
+
+    async def read():
+        return await anext(reader)
+
+    reader = PageReader("numbers", pages())
+    assert asyncio.run(read()) == 1
+
+    with pytest.raises(StreamLostError, match="another event loop"):
+        asyncio.run(read())

@@ -1,0 +1,101 @@
+"""Programs with a SyncCluster that get Ctrl-C, call `sys.exit`, or call grains while they end."""
+
+import subprocess
+import sys
+from textwrap import dedent
+
+PROGRAM = """
+import asyncio, signal, sys, threading
+from dbgrains import Grain, SyncCluster, oneway
+
+signal.signal(signal.SIGINT, signal.default_int_handler)
+may_go_on = threading.Event()
+
+def interrupt():
+    signal.pthread_kill(threading.main_thread().ident, signal.SIGINT)
+
+class Notes(Grain):
+    count = 0
+
+    async def add(self, numbers: list[int]) -> int:
+        self.count += 1
+        print(numbers)
+        return self.count
+
+    @oneway
+    async def add_while_leaving(self) -> None:
+        while not shop._thread._closing.is_set():
+            await asyncio.sleep(0.01)
+        interrupt()
+        while not may_go_on.is_set():
+            await asyncio.sleep(0.01)
+        await asyncio.sleep(0.2)  # work for which the process has to wait
+        print("added")
+
+shop = SyncCluster("shop", kinds=[Notes])
+notes = shop.grain(Notes, "a")
+"""
+
+
+def run(text, *, before=""):
+    program = dedent(before) + PROGRAM + dedent(text)
+    return subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60, check=True)
+
+
+def test_the_process_waits_for_a_cluster_whose_close_was_interrupted():
+    ended = run("""
+        notes.add_while_leaving()
+        try:
+            shop.close()
+        except KeyboardInterrupt:
+            may_go_on.set()
+    """)
+
+    assert ended.stdout.split() == ["added"]
+
+
+def test_a_call_that_was_interrupted_before_it_began_does_not_run_with_changed_arguments():
+    ended = run("""
+        shop.start()
+        thread, numbers = shop._thread, [1, 2]
+        thread._loop.call_soon_threadsafe(may_go_on.wait)
+        run_later = thread.run_later
+
+        def interrupted(work):
+            running = run_later(work)
+            running.result = interrupt
+            return running
+
+        thread.run_later = interrupted
+        try:
+            notes.add(numbers)
+        except KeyboardInterrupt:
+            numbers.clear()
+        del thread.run_later
+        may_go_on.set()
+        notes.add([3])
+    """)
+
+    assert ended.stdout.split() == ["[3]"]
+
+
+def test_sys_exit_in_a_coroutine_is_raised_in_its_thread_and_the_cluster_goes_on():
+    ended = run("""
+        async def leave():
+            sys.exit(3)
+
+        notes.add([1])
+        try:
+            shop.run(leave())
+        except SystemExit as error:
+            print(error.code, notes.add([2]))
+    """)
+
+    assert ended.stdout.split() == ["[1]", "[2]", "3", "2"]
+
+
+def test_a_call_is_refused_when_nothing_would_wait_for_its_grain_any_more():
+    ended = run("notes.add([1])", before="import atexit; atexit.register(lambda: notes.add([2]))")
+
+    assert ended.stdout.split() == ["[1]"]
+    assert "can't start while the process ends" in ended.stderr
