@@ -43,7 +43,7 @@ from dbgrains.errors import (
     WrongLoopError,
 )
 from dbgrains.grains.effects import Operation, note_effect
-from dbgrains.grains.turns import running_turn
+from dbgrains.grains.turns import CURRENT_TURN, running_turn
 from dbgrains.logger import get_logger
 from dbgrains.pubsub.messages import size_of_headers
 from dbgrains.pubsub.publisher import MESSAGE_OVERHEAD_BYTES, object_of
@@ -220,6 +220,12 @@ class ProducerQueue:
                 f"producer for {self._topic!r}: {len(self.messages)} messages ({self._bytes} bytes) wait already"
             )
 
+    @property
+    def has_full_batch(self) -> bool:
+        """True if waiting would not make the next batch larger."""
+        config = self._config
+        return len(self.messages) >= config.batch_size or self._bytes >= config.batch_bytes_max or not self._has_room
+
     def take_batch(self) -> list[Produced]:
         """The next batch, without what was cancelled meanwhile."""
         messages = self.messages
@@ -346,6 +352,7 @@ class BatchingProducer:
         """None while no message waits, so that a producer that is never closed leaves nothing behind."""
         self._context = copy_context()
         """Context of each sender. A batch has messages of many callers, and belongs to the turn of none of them."""
+        self._context.run(CURRENT_TURN.set, None)
 
     # --- for users ----------------------------------------------------------------------------------------
 
@@ -495,7 +502,7 @@ class BatchingProducer:
             while len(self._in_flight) >= config.max_in_flight:
                 self._batch_done.clear()
                 await self._batch_done.wait()
-            if self._lingers and not self._ends.is_set() and len(queue.messages) < config.batch_size:
+            if self._lingers and not self._ends.is_set() and not queue.has_full_batch:
                 await self._linger()
             await self._publisher.turn()
             items = queue.take_batch()
@@ -512,7 +519,7 @@ class BatchingProducer:
     async def _linger(self) -> None:
         """Wait for a full batch, but not long."""
         until = self._loop.time() + self.config.linger_s
-        while self._lingers and len(self._queue.messages) < self.config.batch_size and not self._ends.is_set():
+        while self._lingers and not self._queue.has_full_batch and not self._ends.is_set():
             left_s = until - self._loop.time()
             await asyncio.sleep(min(left_s, LINGER_POLL_S))
             if left_s <= LINGER_POLL_S:  # what rounding leaves of the time may be too short for the clock to move

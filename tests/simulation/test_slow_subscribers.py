@@ -19,6 +19,7 @@ from dbgrains import (
     PublishingErrorDecision,
     RemoteConfig,
     RequestError,
+    RequestTimeoutError,
     Topics,
     TopicsConfig,
     oneway,
@@ -702,3 +703,34 @@ def test_dead_letters_that_are_under_way_when_their_member_leaves_are_logged_as_
     play(seed, work)
 
     assert len([text for text in caplog.messages if "dead letters lost" in text and "count=100" in text]) == 1
+
+
+def test_a_producer_does_not_end_with_the_caller_of_the_method_that_has_made_it():
+    got = []
+
+    class Importer(Grain):
+        async def begin(self) -> None:
+            config = BatchingProducerConfig(wait_for="delivered", batch_size=1)
+            producer = self.context.cluster.batching_producer("news", config)
+            for number in range(10):
+                producer.produce(number)
+            await asyncio.sleep(3)
+
+    async def handler(context):
+        await asyncio.sleep(0.4)
+        got.append(context.message)
+
+    async def work(cluster):
+        await cluster.subscribe("news", handler)
+        with pytest.raises(RequestTimeoutError):
+            await cluster.grain(Importer, "1", timeout=1).begin()
+
+    async def story(sim):
+        await sim.open_database()
+        member = await sim.add_member("a")
+        await member.process.run(work(member.cluster))
+        await sim.sleep(10)
+
+    Simulation(Stage(kinds=lambda _: [Importer], extensions=lambda _: [Topics()])).run(story)
+
+    assert got == list(range(10))

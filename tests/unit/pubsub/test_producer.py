@@ -752,6 +752,11 @@ async def test_batches_wait_for_more_messages_as_long_as_they_may_linger(publish
     assert publishing.attempts == [[1, 2, 3]]
 
 
+async def test_a_batch_does_not_linger_while_the_queue_is_full(publishing: Publishing):
+    async with producer_to(publishing, batch_size=3, queue_count_max=2, linger_s=600.0) as producer, asyncio.timeout(5):
+        assert await asyncio.gather(producer.produce(1), producer.produce(2)) == [1, 2]
+
+
 async def test_an_error_handler_that_fails_or_decides_nothing_stops_the_producer():
     async def broken(retries: int, error: Exception, batch: PubSubBatch) -> PublishingErrorDecision:
         raise RuntimeError("broken")
