@@ -183,6 +183,8 @@ class KeptTopic:
         """Done when the positions that have moved are stored."""
         self._saver: asyncio.Task[None] | None = None
         self._hurries = asyncio.Event()
+        self._saved_until: dict[str, int] = {}
+        """The largest number that the log may have as the position of each subscriber."""
         self._under_way: dict[int, UnderWay] = {}
         self._left_open: dict[int, UnderWay] = {}
         """Deliveries to at-most-once subscribers that were under way when the topic ended. None is repeated."""
@@ -643,6 +645,8 @@ class KeptTopic:
     def move(self, key: str, position: Position | None) -> None:
         """Store soon how far a subscriber is. None: forget it."""
         self._moved[key] = position
+        if self.is_ending:
+            self._hurries.set()
         if self._saver is None and not self.is_closed:
             self._saver = self._runtime.run(self._save(), "positions")
 
@@ -655,7 +659,6 @@ class KeptTopic:
             await asyncio.wait((self._saver,))
 
     async def _save(self) -> None:
-        attempts = 0
         try:
             while self._moved:
                 try:
@@ -668,20 +671,34 @@ class KeptTopic:
                     break
                 moved, self._moved = self._moved, {}
                 saved, self._saved = self._saved, self._runtime.system.loop.create_future()
-                changed = Changed.DONE
-                while not self.is_closed:
-                    try:
-                        changed = await self._log.move(self.topic, self.epoch, moved, self._keep_s)
-                        break
-                    except DbgrainsError as error:
-                        self._warn("positions of subscribers not stored", error)
-                        await self._pause(attempts)
-                        attempts += 1
-                if changed is not Changed.DONE:
-                    self._replaced(changed)
+                await self._save_some(moved)
                 saved.set_result(None)
         finally:
             self._saver = None
+
+    async def _save_some(self, moved: Mapping[str, Position | None]) -> None:
+        """Write positions, again and again until that succeeds or the topic is closed."""
+        for key, position in moved.items():
+            if position is not None:
+                self._saved_until[key] = max(position.sequence, self._saved_until.get(key, 0))
+        attempts = 0
+        while not self.is_closed:
+            try:
+                changed = await self._log.move(self.topic, self.epoch, moved, self._keep_s)
+            except DbgrainsError as error:
+                self._warn("positions of subscribers not stored", error)
+                await self._pause(attempts)
+                attempts += 1
+                continue
+            if changed is not Changed.DONE:
+                self._replaced(changed)
+                return
+            for key, position in moved.items():
+                if position is None:
+                    self._saved_until.pop(key, None)
+                elif key in self._saved_until:  # or `close` has taken it
+                    self._saved_until[key] = position.sequence
+            return
 
     # --- deliveries ---------------------------------------------------------------------------------------
 
@@ -889,6 +906,7 @@ class KeptTopic:
             )
         for reader in self.by_key.values():
             reader.leave_open()
+        self._report_skipped()
         notices = EndNotices(self.topic, self.epoch, self._runtime)
         for number, under_way in self._under_way.items():
             reader, place = under_way.reader, under_way.place
@@ -902,6 +920,15 @@ class KeptTopic:
         for waited_for in (self._written, self._saved):
             if not waited_for.done():
                 waited_for.set_result(None)
+
+    def _report_skipped(self) -> None:
+        """Report what at-most-once subscribers have not got, and the next activation leaves out: their positions were
+        stored ahead, and not corrected in time."""
+        sent_until, saved_until, self._saved_until = self.sent_until(), self._saved_until, {}
+        for key, reader in self.by_key.items():
+            until = sent_until.get(reader, reader.position)
+            if not reader.ordered and (count := saved_until.get(key, 0) - until) > 0:
+                reader.report_lost(until + 1, count)
 
     def __repr__(self) -> str:
         return f"KeptTopic({self.topic!r}, {self.kept_epoch}-{self.sequence}, {len(self.by_key)} subscribers)"

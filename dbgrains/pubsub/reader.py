@@ -350,7 +350,7 @@ class Reader:
             self._advance(self.position + count)
 
     def report_lost(self, first: int, count: int) -> None:
-        """Report messages that are under way when the topic ends, to a process that can't be told to count them."""
+        """Report messages that are lost when the topic ends, and that the subscriber's process will not count."""
         part = self._slice(first, Content((), ()))
         self._failures.report_failure(self, part, count, "RequestCancelledError", TOPIC_ENDED)
 
