@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import suppress
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Any, Final
 
@@ -72,7 +73,13 @@ class EventStream:
                     return
                 event, goes_on = await self._event()
                 await send_part(send, event, more=goes_on)
-        except OSError:  # the client has gone, or reads nothing
+        except TimeoutError:  # middleware may end the answer in good order, so it must say that it is not whole
+            await self.close()
+            error = GrainError("the client has read nothing for too long; open the stream again", code="not_read")
+            error.outcome = Outcome.MAY_HAVE_RUN
+            with suppress(OSError):
+                await send_part(send, _failed(error), more=False)
+        except OSError:  # the client has gone
             return
         finally:
             gone.cancel()

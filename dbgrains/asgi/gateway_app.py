@@ -47,6 +47,7 @@ from dbgrains.errors import (
     DbgrainsError,
     InvalidIdentityError,
     OverloadedError,
+    SerializationError,
 )
 from dbgrains.grains.annotation_codec import in_name_of
 from dbgrains.grains.client import CallsOfAnotherClass, contract_of
@@ -60,6 +61,7 @@ from dbgrains.grains.streams import StreamReader
 from dbgrains.logger import get_logger
 from dbgrains.pubsub.messages import TOPIC_KIND, Unreadable
 from dbgrains.pubsub.replay import MessageReader
+from dbgrains.pubsub.rules import Position, TopicGap
 from dbgrains.remote.admission import Refusals
 from dbgrains.sansio.identity import check_name, check_topic
 from dbgrains.telemetry.incoming import incoming_trace
@@ -266,7 +268,7 @@ class Gateway:
         except ConfigError as error:
             raise Refused(HTTPStatus.BAD_REQUEST, f"Last-Event-ID or after: {error}") from None
         assert isinstance(messages, MessageReader)
-        messages.raises = False  # a browser would connect again, and fail at the same message
+        messages.is_raw = True  # after an error a browser would connect again, and fail at the same message
         with self._callers.asks(caller_of(request, names)), self._callers.runs():
             await _send_events(EventStream(messages, _event_of_message, cluster.closing), request, send)
 
@@ -350,11 +352,19 @@ async def _send_answer(answer: bytes, send: Send) -> None:
             await send_part(send, answer[start:end], more=end < len(answer))
 
 
-async def _event_of_message(message: KeptMessage) -> bytes:
-    event = f"id: {message.position}\n".encode()
-    if isinstance(message.value, Unreadable):
-        return event + b"event: unreadable\ndata: " + to_json(http_body(message.value.error))
-    return event + b"data: " + to_json(message.value)
+async def _event_of_message(message: KeptMessage | TopicGap | Position) -> bytes:
+    if isinstance(message, Position):  # a page that has no message yet needs an id, too, to go on after it
+        return f"id: {message}".encode()
+    if isinstance(message, TopicGap):
+        return b"event: gap\ndata: " + to_json({"missing": message.missing})
+    event, value = f"id: {message.position}\n".encode(), message.value
+    if isinstance(value, Unreadable):
+        return event + b"event: unreadable\ndata: " + to_json(http_body(value.error))
+    try:
+        return event + b"data: " + to_json(value)
+    except Exception as error:  # noqa: BLE001  code of its class may raise anything, and the next messages must follow
+        log.warning("message of a topic has no JSON", type=type(value).__qualname__, error=type(error).__name__)
+        return event + b"event: unreadable\ndata: " + to_json(http_body(SerializationError("it has no form in JSON")))
 
 
 async def _send_events(events: EventStream, request: Request, send: Send) -> None:

@@ -17,6 +17,7 @@ from typing import Any, Final, Protocol
 
 import msgspec
 from google.protobuf import json_format
+from google.protobuf.message import Message
 
 from dbgrains.errors import Outcome, SerializationError
 from dbgrains.grains.annotation_codec import dump_shown, in_name_of, load, text_and_place
@@ -154,11 +155,14 @@ class ProtoJson:
 
 
 def to_json(value: Any) -> bytes:
-    """The JSON of a value as a web service shows it."""
+    """The JSON of a value as a web service shows it. Numbers that JSON lacks, such as NaN, are null."""
+    if isinstance(value, Message):
+        return json_format.MessageToJson(value, indent=None).encode()
     try:
         return _ENCODER.encode(value)
     except (OverflowError, UnicodeEncodeError):  # an int beyond 64 bits, or half an emoji
         plain = msgspec.to_builtins(value, str_keys=True, enc_hook=dump_shown)
+        plain = json.loads(json.dumps(plain), parse_constant=lambda _: None)
         return json.dumps(plain, ensure_ascii=False).encode("utf-8", "replace")
 
 

@@ -7,7 +7,7 @@ the topic need not know which readers there are, and one that is slow holds noth
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import AsyncGenerator, Callable, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, Final
@@ -47,16 +47,20 @@ class KeptMessage:
     """The moment at which the topic has accepted it."""
 
 
-class MessageReader(PageReader[KeptMessage]):
+class MessageReader(PageReader[Any]):
     """Iterator over the messages of a topic. Raises the error of one that this process can't decode, and goes on behind
     it with the next `anext`."""
 
-    raises = True
-    """False: such a message comes like others, with an `Unreadable` as its value."""
+    is_raw = False
+    """True: all comes that `replay` yields, and such a message like others, with an `Unreadable` as its value."""
 
-    async def __anext__(self) -> KeptMessage:
+    async def __anext__(self) -> Any:
         message = await super().__anext__()
-        if self.raises and isinstance(message.value, Unreadable):
+        if self.is_raw:
+            return message
+        while not isinstance(message, KeptMessage):
+            message = await super().__anext__()
+        if isinstance(message.value, Unreadable):
             error = message.value.error.again()
             error.args = (
                 f"{self._what}: the one at {message.position} can't be decoded here: {error}. To leave it out, go on "
@@ -84,8 +88,11 @@ def start_text(start: str | datetime | None, argument: str = "start") -> str:
 
 async def replay(
     requests: Any, topic: str, start: str, serializers: Serializers | None, on_gap: Callable[[TopicGap], None]
-) -> AsyncGenerator[list[KeptMessage], None]:
-    """Yield the messages from a place on, batch by batch and for ever. `start` as `start_text` returns it."""
+) -> AsyncGenerator[Sequence[KeptMessage | TopicGap | Position], None]:
+    """Yield the messages from a place on, batch by batch and for ever. `start` as `start_text` returns it.
+
+    Also yields the gaps between them, and first the position at which a reader of new messages begins.
+    """
     loop = asyncio.get_running_loop()
     away_since: float | None = None
     while True:
@@ -103,6 +110,9 @@ async def replay(
         away_since = None
         if (gap := _gap_between(topic, start, found)) is not None:
             on_gap(gap)
+            yield [gap]
+        if not start and not found.batches:
+            yield [Position.of(found.position)]
         for batch in found.batches:
             at = datetime.fromtimestamp(batch.at_ms / 1000, UTC)
             values = batch.content.copies(serializers, 0, len(batch.content))

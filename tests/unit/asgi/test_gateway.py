@@ -545,6 +545,27 @@ async def test_a_client_that_reads_nothing_loses_its_stream(monkeypatch: pytest.
             await app(scope, receive, send)
 
 
+async def test_a_client_that_reads_on_too_late_is_told_that_its_stream_is_not_whole(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(event_stream, "UNREAD_S", 0.05)
+    scope = {"type": "http", "method": "POST", "path": "/shop/x/letters", "headers": [JSON_TYPE]}
+    messages, parts = [{"type": "http.request", "body": b'{"word": "ab"}'}], []
+
+    async def receive() -> Any:
+        return messages.pop() if messages else await asyncio.Future()
+
+    async def send(message: Any) -> None:
+        if message["type"] == "http.response.body":
+            parts.append(message["body"])
+            if len(parts) == 1:
+                await asyncio.Future()  # a full connection
+
+    async with Cluster("shop", kinds=[Shop]) as cluster, asyncio.timeout(5):
+        await gateway(cluster, kinds=[Shop])(scope, receive, send)
+
+    assert parts[-1].startswith(b"event: error\n")
+    assert json.loads(parts[-1].partition(b"data: ")[2])["code"] == "not_read"
+
+
 async def test_a_websocket_is_refused_quietly():
     async with Cluster("shop", kinds=[Shop]) as cluster:
         for app in (gateway(cluster, kinds=[Shop]), health_app(cluster), dashboard(cluster, login=lambda scope: "ops")):

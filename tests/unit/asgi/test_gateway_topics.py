@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import math
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
@@ -12,6 +13,7 @@ from datetime import timedelta
 import httpx
 import msgspec
 import pytest
+from google.protobuf.duration_pb2 import Duration
 
 from dbgrains import AccessPolicy, Cluster, ClusterConfig, Grain, Topics
 from dbgrains.asgi import gateway
@@ -85,6 +87,44 @@ async def test_a_page_goes_on_behind_a_message_that_the_server_cannot_decode():
         await cluster.client.publisher().publish_batch("room/7", [of_another_version, Said("hello")])
 
         assert [text for _, text in await events(f"{url}/topics/room/7?after=first", 2)] == [None, "hello"]
+
+
+async def test_a_page_that_was_cut_off_before_its_first_message_misses_none():
+    async with served() as (cluster, url), httpx.AsyncClient() as client:
+        await cluster.publisher().publish("room/7", Said("old"))
+        async with asyncio.timeout(10), client.stream("GET", f"{url}/topics/room/7") as answer:
+            name, _, position = (await anext(answer.aiter_lines())).partition(": ")
+
+        await cluster.publisher().publish("room/7", Said("meanwhile"))
+
+        assert name == "id"
+        assert [text for _, text in await events(f"{url}/topics/room/7", 1, last=position)] == ["meanwhile"]
+
+
+async def first_lines(url: str, count: int) -> list[str]:
+    """The first lines of the events, without their ids."""
+    async with asyncio.timeout(20), httpx.AsyncClient() as client, client.stream("GET", url) as answer:
+        lines = (line async for line in answer.aiter_lines() if line.startswith(("event", "data")))
+        return [await anext(lines) for _ in range(count)]
+
+
+async def test_a_page_gets_valid_json_of_each_message_or_goes_on_behind_it():
+    async with served() as (cluster, url):
+        await cluster.publisher().publish_batch("room/7", [{(1, 2): 3}, Duration(seconds=3), [math.nan, "\ud83d"]])
+
+        lines = await first_lines(f"{url}/topics/room/7?after=first", 4)
+
+    assert lines[0] == "event: unreadable"
+    assert lines[2:] == ['data: "3s"', 'data: [null, "?"]']
+
+
+async def test_a_page_is_told_when_the_messages_after_its_position_are_gone():
+    async with served() as (cluster, url):
+        await cluster.publisher().publish("room/7", Said("new"))
+
+        lines = await first_lines(f"{url}/topics/room/7?after=1-500", 3)
+
+    assert lines == ["event: gap", 'data: {"missing":null}', 'data: {"text":"new"}']
 
 
 async def test_a_page_reads_only_topics_that_are_offered():
