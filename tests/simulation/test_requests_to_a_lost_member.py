@@ -1,0 +1,43 @@
+"""An actor asks an actor of a member that was killed, by `context.request`."""
+
+import asyncio
+
+from dbgrains import Props
+from dbgrains.actor.dead_letter import DeadLetterResponse
+from dbgrains.testing.simulation.simulation import Simulation, Stage
+
+
+def test_each_request_that_was_not_sent_is_answered_by_a_dead_letter_response():
+    heard = []
+
+    async def spawn(member, receive):
+        return member.system.root.spawn(Props.from_function(receive, messages_only=True))
+
+    async def story(sim):
+        await sim.open_database()
+        here, there, _ = [await sim.add_member(name) for name in "abc"]
+        worker = await there.process.run(spawn(there, lambda _: "done"))
+
+        def ask(context):
+            if context.message == "ask":
+                context.request(worker, "work")
+            else:
+                heard.append(context.message)
+
+        asker = await here.process.run(spawn(here, ask))
+
+        async def send(count):
+            for _ in range(count):
+                here.system.root.send(asker, "ask")
+                await asyncio.sleep(0.1)
+
+        await here.process.run(send(1))
+        there.crash()
+        await sim.sleep(0.2)
+        await here.process.run(send(40))
+        await sim.sleep(30)
+        return worker
+
+    worker = Simulation(Stage(kinds=lambda _: []), seed=1).run(story)
+
+    assert heard == ["done"] + [DeadLetterResponse(worker)] * 40
