@@ -90,8 +90,9 @@ class ClusterThread:
         self.is_over = True
         with suppress(RuntimeError):  # the event loop has ended
             self._loop.call_soon_threadsafe(self._closing.set)
-        self._ended.wait()  # a `join` that Ctrl-C interrupts takes the thread for ended, so no later one would wait
-        self._thread.join()
+        if self._thread.ident is not None:  # Ctrl-C may have come just before its start
+            self._ended.wait()  # a `join` that Ctrl-C interrupts takes the thread for ended, so no later one would wait
+            self._thread.join()
 
     def run(self, work: Coroutine[Any, Any, T], *, has_begun: bool = False) -> T:
         """Run a coroutine and wait for it. `has_begun`: it continues a call of which a part has run."""
@@ -253,7 +254,7 @@ class SyncCluster:
 
     def start(self) -> None:
         """Join the cluster now. Raises what `Cluster.start_member` or `start_client` raises."""
-        self._started()
+        self._present(starts=True, will_be_closed=True).wait_until_joined()
 
     def close(self) -> None:
         """Leave the cluster, as `Cluster.shutdown` does, and wait until that is done. The next call starts another."""
@@ -271,7 +272,7 @@ class SyncCluster:
         thread.wait_until_joined()
         return thread
 
-    def _present(self, *, starts: bool = False) -> ClusterThread:
+    def _present(self, *, starts: bool = False, will_be_closed: bool = False) -> ClusterThread:
         """The thread for the next call: another one when the last has ended, or runs in the parent process."""
         with self._locks.setdefault(os.getpid(), threading.Lock()):
             thread = self._thread
@@ -289,10 +290,10 @@ class SyncCluster:
             if is_inherited or thread.is_over:
                 thread = self._thread = ClusterThread(self._make_another(is_inherited))
             if starts and thread.process is None:
-                if is_exiting() and not self._is_client:
+                if is_exiting() and not (self._is_client or will_be_closed):
                     raise ClusterNotRunningError(
                         f"cluster {thread.cluster.name!r} can't start while the process ends: nothing would wait for "
-                        "its grains. Register your atexit handler after `import dbgrains.sync_cluster`"
+                        "its grains. Make these calls within `with cluster:`"
                     )
                 thread.start()
             return thread

@@ -186,9 +186,19 @@ class GrainRequests(Requests, TopicRequests, GrainCalls):
             await loader.note_topic(grain, topic, is_subscribed=is_subscribed)
 
     async def send_request(
-        self, identity: str, kind: str, message: object, timeout: float | None = None, headers: Headers | None = None
+        self,
+        identity: str,
+        kind: str,
+        message: object,
+        timeout: float | None = None,
+        headers: Headers | None = None,
+        *,
+        has_own_time: bool = False,
     ) -> Any:
-        """Send a request in the name of the activation. A one-way call doesn't wait for a receiver that is away."""
+        """Send a request in the name of the activation. A one-way call doesn't wait for a receiver that is away.
+
+        `has_own_time`: it doesn't end when the caller of the turn gives up.
+        """
         if isinstance(message, CallMessage) and message.method.oneway:
             answer = await self.tell(identity, kind, message, timeout, headers)
             return message.method.accepted if answer is None else answer
@@ -202,7 +212,10 @@ class GrainRequests(Requests, TopicRequests, GrainCalls):
                 return await self._cluster.send_request(
                     identity, kind, message, timeout, GatedHeaders.of(cell, headers)
                 )
-        with begin_call(turn, timeout, headers, (kind, identity, message), is_repeatable=is_repeatable) as call:
+        receiver = (kind, identity, message)
+        with begin_call(
+            turn, timeout, headers, receiver, is_repeatable=is_repeatable, has_own_time=has_own_time
+        ) as call:
             if call.is_late:
                 raise await call.refusal(f"{kind}/{identity}")
             answer = await self._cluster.send_request(identity, kind, message, call.timeout, call.headers)

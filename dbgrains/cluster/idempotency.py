@@ -454,7 +454,8 @@ def _comparable(value: Any, unknown: list[object], *, is_message: bool = False) 
 
 def _has_other_attributes(value: Any, fields: Collection[str]) -> bool:
     """True if `value` has public attributes beside its fields. They may be caches, so they are not compared."""
-    return any(name not in fields and not name.startswith("_") for name in getattr(value, "__dict__", ()))
+    attributes = getattr(value, "__dict__", ())
+    return attributes is not value and any(name not in fields and not name.startswith("_") for name in attributes)
 
 
 def _state_of(value: Any) -> Any:

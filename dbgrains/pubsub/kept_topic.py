@@ -678,26 +678,26 @@ class KeptTopic:
 
     async def _save_some(self, moved: Mapping[str, Position | None]) -> None:
         """Write positions, again and again until that succeeds or the topic is closed."""
-        for key, position in moved.items():
-            if position is not None:
-                self._saved_until[key] = max(position.sequence, self._saved_until.get(key, 0))
+        numbers = {key: position.sequence for key, position in moved.items() if position is not None}
+        saved_until = self._saved_until  # `close` replaces it
         attempts = 0
         while not self.is_closed:
+            before = {key: saved_until.get(key, 0) for key in numbers}
+            saved_until |= {key: max(number, before[key]) for key, number in numbers.items()}
             try:
                 changed = await self._log.move(self.topic, self.epoch, moved, self._keep_s)
             except DbgrainsError as error:
+                if isinstance(error, StorageUnavailableError) and not error.was_sent:
+                    saved_until |= before
                 self._warn("positions of subscribers not stored", error)
                 await self._pause(attempts)
                 attempts += 1
                 continue
+            saved_until |= numbers if changed is Changed.DONE else before
+            for key in moved.keys() - numbers.keys():
+                saved_until.pop(key, None)
             if changed is not Changed.DONE:
                 self._replaced(changed)
-                return
-            for key, position in moved.items():
-                if position is None:
-                    self._saved_until.pop(key, None)
-                elif key in self._saved_until:  # or `close` has taken it
-                    self._saved_until[key] = position.sequence
             return
 
     # --- deliveries ---------------------------------------------------------------------------------------

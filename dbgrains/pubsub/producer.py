@@ -43,7 +43,7 @@ from dbgrains.errors import (
     WrongLoopError,
 )
 from dbgrains.grains.effects import Operation, note_effect
-from dbgrains.grains.turns import CURRENT_TURN, running_turn
+from dbgrains.grains.turns import running_turn
 from dbgrains.logger import get_logger
 from dbgrains.pubsub.messages import size_of_headers
 from dbgrains.pubsub.publisher import MESSAGE_OVERHEAD_BYTES, object_of
@@ -352,7 +352,6 @@ class BatchingProducer:
         """None while no message waits, so that a producer that is never closed leaves nothing behind."""
         self._context = copy_context()
         """Context of each sender. A batch has messages of many callers, and belongs to the turn of none of them."""
-        self._context.run(CURRENT_TURN.set, None)
 
     # --- for users ----------------------------------------------------------------------------------------
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Coroutine, Iterable, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, TypeAlias
 from weakref import WeakSet
 
@@ -271,6 +272,8 @@ class Publisher:
         request, headers = self._requests.send_request, with_key(None, idempotency_key)
         if not wait_delivered:  # a grain need not wait for a topic that is away, and its caller may have given up
             request = getattr(self._requests, "tell" if directly else "request_apart", request)
+        elif not directly and self.grain_context is not None:  # a producer outlives the caller of the turn that made it
+            request = partial(request, has_own_time=True)
         if (
             directly
             and idempotency_key is not None

@@ -43,7 +43,7 @@ async def _layout(servers: Sequence[RedisClient]) -> list[object]:
     slots = 0
     for server in servers:
         info = await server_info(server) or {}
-        layout.append([info.get(name) for name in ("run_id", "role", "master_replid")])
+        layout.append([info.get(name) for name in ("run_id", "role", "master_replid2")])
         if server.in_cluster:
             nodes = as_text(await server.command("CLUSTER", "NODES")).splitlines()
             own = next(line for line in nodes if "myself" in line.split()[2])

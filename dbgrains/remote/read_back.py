@@ -220,6 +220,9 @@ def changes(sent: Any, read: Any, *, by_names: bool = False) -> Iterator[Change]
         if cls is not type(read):
             is_expected = _is_expected(sent, read, owner, field) and not (by_names and _loses_keys(sent, read))
             yield Change(*pair, is_expected)
+            if by_names and is_expected and isinstance(sent, dict):  # a dict within it may lose keys
+                inner = [name for name in _declared_fields(read) if isinstance(sent.get(name), (*_ROWS, dict))]
+                rest += [(sent[name], _field(read, name), type(read), name, outer or name) for name in inner]
             is_alike = isinstance(sent, type(read)) or isinstance(read, cls) or {cls, type(read)} <= set(_ROWS)
             if not (is_expected and is_alike):
                 continue
@@ -260,6 +263,7 @@ def _loses_keys(sent: Any, read: Any) -> bool:
         return False
     cls: Any = type(read)
     known = {*_declared_fields(read), *_extras(read), *getattr(cls, "__struct_encode_fields__", ())}
+    known.update(getattr(cls, "model_computed_fields", ()))
     fields = getattr(cls, "model_fields", None) or getattr(cls, "__pydantic_fields__", {})
     if "root" in fields or any(one.validation_alias for one in fields.values()):
         return False  # the keys are not the names of its fields
@@ -281,9 +285,9 @@ def _other_attributes(value: Any, fields: Collection[str]) -> list[str]:
 
 
 def _is_data(value: Any) -> bool:
-    is_known = type(value) in FIXED or isinstance(
-        value, (*_ROWS, *_SETS, dict, enum.Enum, PurePath, types.SimpleNamespace)
-    )
+    if isinstance(value, types.SimpleNamespace):
+        return all(type(one) in FIXED for one in vars(value).values())
+    is_known = type(value) in FIXED or isinstance(value, (*_ROWS, *_SETS, dict, enum.Enum, PurePath))
     return is_known or bool(_names_of(value))
 
 

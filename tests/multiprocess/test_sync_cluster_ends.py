@@ -94,6 +94,20 @@ def test_sys_exit_in_a_coroutine_is_raised_in_its_thread_and_the_cluster_goes_on
     assert ended.stdout.split() == ["[1]", "[2]", "3", "2"]
 
 
+def test_a_late_atexit_handler_that_closes_the_cluster_itself_may_call():
+    handler = """
+        import atexit
+
+        @atexit.register
+        def last():
+            with shop:
+                notes.add([2])
+    """
+    ended = run("notes.add([1])", before=handler)
+
+    assert ended.stdout.split() == ["[1]", "[2]"] or "at interpreter shutdown" in ended.stderr  # 3.12 has no threads
+
+
 def test_a_call_is_refused_when_nothing_would_wait_for_its_grain_any_more():
     ended = run("notes.add([1])", before="import atexit; atexit.register(lambda: notes.add([2]))")
 

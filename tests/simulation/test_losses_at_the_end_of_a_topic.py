@@ -6,7 +6,7 @@ from datetime import timedelta
 
 import pytest
 
-from dbgrains import Grain, Topics
+from dbgrains import ClusterConfig, Grain, MemorySubscriberStore, StorageUnavailableError, Topics
 from dbgrains.testing.simulation.simulation import Simulation, Stage, simulated_config
 
 COUNT = 200
@@ -67,3 +67,30 @@ def test_messages_that_are_lost_with_a_member_that_stood_still_are_counted():
     missing, counted = missing_and_counted(stand_still, turn_s=lambda _: 0.05)
 
     assert 0 < missing == counted
+
+
+def test_messages_whose_position_never_reached_the_database_are_not_counted_as_lost():
+    store, got = MemorySubscriberStore(), []
+
+    async def away(*_):
+        raise StorageUnavailableError("no connection")
+
+    async def note(context):
+        got.append(context.message)
+
+    async def story(sim):
+        await sim.open_database()
+        first = await sim.add_member("a")
+        client = await sim.add_client("client")
+        await client.process.run(client.cluster.subscribe("orders", note))
+        await sim.add_member("b")
+        store.log.move = away
+        await client.process.run(client.cluster.publisher().publish_batch("orders", range(COUNT)))
+        await first.leave()
+        del store.log.move
+        await sim.until(lambda: len(got) == COUNT)
+        return first.cluster.pubsub.statistics().failed
+
+    keep = {"orders": timedelta(days=1)}
+    stage = Stage(kinds=lambda _: [], config=ClusterConfig(), extensions=lambda _: [Topics(store, keep=keep)])
+    assert Simulation(stage, seed=1).run(story) == 0

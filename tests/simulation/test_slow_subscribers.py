@@ -14,6 +14,7 @@ import pytest
 from dbgrains import (
     BatchingProducerConfig,
     ClusterConfig,
+    DbgrainsError,
     Grain,
     Outcome,
     PublishingErrorDecision,
@@ -24,8 +25,10 @@ from dbgrains import (
     TopicsConfig,
     oneway,
 )
+from dbgrains.actor.mailbox import bounded
 from dbgrains.actor.props import Props
-from dbgrains.actor.router import ConsistentHash, pool
+from dbgrains.actor.router import ConsistentHash, group, pool
+from dbgrains.actor.routing import Broadcast
 from dbgrains.pubsub.messages import SubscriberFailing
 from dbgrains.pubsub.topic import TopicActor
 from dbgrains.testing.simulation.simulation import Simulation, Stage
@@ -725,12 +728,57 @@ def test_a_producer_does_not_end_with_the_caller_of_the_method_that_has_made_it(
         with pytest.raises(RequestTimeoutError):
             await cluster.grain(Importer, "1", timeout=1).begin()
 
+    on_one_member([Importer], work, then_s=10)
+
+    assert got == list(range(10))
+
+
+def on_one_member(kinds, work, *, then_s):
     async def story(sim):
         await sim.open_database()
         member = await sim.add_member("a")
-        await member.process.run(work(member.cluster))
-        await sim.sleep(10)
+        result = await member.process.run(work(member.cluster))
+        await sim.sleep(then_s)
+        return result
 
-    Simulation(Stage(kinds=lambda _: [Importer], extensions=lambda _: [Topics()])).run(story)
+    return Simulation(Stage(kinds=lambda _: kinds, extensions=lambda _: [Topics()])).run(story)
 
-    assert got == list(range(10))
+
+def test_a_subscriber_that_awaits_its_own_producer_is_told_of_the_cycle_at_once():
+    class Echo(Grain):
+        async def say(self) -> str:
+            await self.context.cluster.subscribe("news", self, guarantee="at_least_once")
+            try:
+                await self.context.cluster.batching_producer("news", DELIVERED).produce(1)
+            except DbgrainsError as error:
+                return str(error)
+            return "delivered"
+
+        async def on_receive(self, _) -> None: ...
+
+    async def work(cluster):
+        return await cluster.grain(Echo, "1", timeout=1).say()
+
+    assert "CallCycleError" in on_one_member([Echo], work, then_s=0)
+
+
+def test_the_routees_of_a_broadcast_go_on_without_one_that_hangs_with_a_full_mailbox():
+    got = []
+
+    def note(context):
+        got.append(context.message)
+        return "done"
+
+    async def hang(_):
+        await asyncio.sleep(600)
+
+    async def work(cluster):
+        spawn = cluster.system.root.spawn
+        hanging = Props.from_function(hang, messages_only=True).with_mailbox(bounded(10, "error"))
+        routees = [spawn(Props.from_function(note, messages_only=True)), spawn(hanging)]
+        await cluster.subscribe("news", spawn(group(routees, Broadcast())), guarantee="at_least_once")
+        await cluster.publisher().publish_batch("news", range(100))
+
+    on_one_member([], work, then_s=10)
+
+    assert got == list(range(100))

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 import attrs
 import msgspec
 import pytest
-from pydantic import BaseModel, Field
+from pydantic import BaseModel, Field, computed_field
 from structlog.testing import capture_logs
 from typing_extensions import TypedDict
 
@@ -155,6 +155,19 @@ class Filled(Empty):
     count: int
 
 
+@dataclass
+class Outer:
+    inner: list[Filled]
+
+
+class Computed(BaseModel):
+    count: int
+
+    @computed_field
+    def double(self) -> int:
+        return 2 * self.count
+
+
 class Renamed(msgspec.Struct, rename="camel", tag=True):
     first_name: str
 
@@ -236,6 +249,7 @@ class Swapped(NamedTuple):
         (Basket, Basket("a"), ["id"]),
         (Limit, OpenLimit(count=5, name="a"), ["name"]),
         (Empty, Filled(5), ["value"]),
+        (Outer, {"inner": [{"count": 5, "name": "a"}]}, ["inner"]),
         (Filled, {"count": 5, "name": "a"}, ["value"]),
         (Upload, Upload("a"), ["path"]),
         (Payment, ForeignPayment(5), ["currency"]),
@@ -257,6 +271,8 @@ def test_any_value_that_its_annotation_reads_as_another_gets_a_warning(logs, way
         (Filled, {"count": 5, "name": None}),
         (OpenLimit, {"count": 5, "name": "a"}),
         (Renamed, {"type": "Renamed", "firstName": "a"}),
+        (Outer, {"inner": [{"count": 5}]}),
+        (Computed, {"count": 5, "double": 10}),
         (Aliased, {"firstName": "a"}),
         (Place, (1, 2)),
         (tuple[Limit, Any], (Limit(), Limit())),
