@@ -10,6 +10,7 @@ or the end of the process. Any number of threads may call at the same time.
 from __future__ import annotations
 
 import asyncio
+import concurrent.futures.thread  # noqa: F401  event loops need it, and an atexit handler can't import it
 import os
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Iterator
@@ -254,14 +255,14 @@ class SyncCluster:
 
     def start(self) -> None:
         """Join the cluster now. Raises what `Cluster.start_member` or `start_client` raises."""
-        self._present(starts=True, will_be_closed=True).wait_until_joined()
+        self._started()
 
     def close(self) -> None:
         """Leave the cluster, as `Cluster.shutdown` does, and wait until that is done. The next call starts another."""
         self._thread.close()
 
     def __enter__(self) -> Self:
-        self.start()
+        self._present(starts=True, will_be_closed=True).wait_until_joined()
         return self
 
     def __exit__(self, _: type[BaseException] | None, __: BaseException | None, ___: TracebackType | None) -> None:

@@ -421,7 +421,7 @@ def _source_of(opened: StreamOpened) -> PID:
 
 
 def _take_opened(reference: weakref.ref[StreamReader], exchange: asyncio.Task[Any]) -> None:
-    """Take a stream when it is opened, also if nobody waits for that now: its grain must hear of its reader."""
+    """Take a stream when it is opened, also if its reader doesn't wait now: the grain must hear of that reader."""
     reader = reference()
     if reader is None or reader._is_over or exchange.cancelled() or exchange.exception():
         return

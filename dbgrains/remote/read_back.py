@@ -220,9 +220,6 @@ def changes(sent: Any, read: Any, *, by_names: bool = False) -> Iterator[Change]
         if cls is not type(read):
             is_expected = _is_expected(sent, read, owner, field) and not (by_names and _loses_keys(sent, read))
             yield Change(*pair, is_expected)
-            if by_names and is_expected and isinstance(sent, dict):  # a dict within it may lose keys
-                inner = [name for name in _declared_fields(read) if isinstance(sent.get(name), (*_ROWS, dict))]
-                rest += [(sent[name], _field(read, name), type(read), name, outer or name) for name in inner]
             is_alike = isinstance(sent, type(read)) or isinstance(read, cls) or {cls, type(read)} <= set(_ROWS)
             if not (is_expected and is_alike):
                 continue
@@ -258,9 +255,15 @@ def _extras(value: Any) -> Collection[str]:
 
 
 def _loses_keys(sent: Any, read: Any) -> bool:
-    """True if `sent` is a dict with values for which the class of `read` has no field."""
+    """True if `sent` is a dict, or has one within it, with values for which the class that is read has no field."""
+    if isinstance(sent, _ROWS) and isinstance(read, _ROWS):
+        return any(map(_loses_keys, sent, read))
+    if isinstance(sent, dict) and isinstance(read, dict):
+        return any(map(_loses_keys, sent.values(), read.values()))
     if not isinstance(sent, dict) or not _names_of(read):
         return False
+    if any(_loses_keys(sent.get(name), _field(read, name)) for name in _declared_fields(read)):
+        return True
     cls: Any = type(read)
     known = {*_declared_fields(read), *_extras(read), *getattr(cls, "__struct_encode_fields__", ())}
     known.update(getattr(cls, "model_computed_fields", ()))
@@ -286,7 +289,7 @@ def _other_attributes(value: Any, fields: Collection[str]) -> list[str]:
 
 def _is_data(value: Any) -> bool:
     if isinstance(value, types.SimpleNamespace):
-        return all(type(one) in FIXED for one in vars(value).values())
+        return all(map(_is_data, vars(value).values()))
     is_known = type(value) in FIXED or isinstance(value, (*_ROWS, *_SETS, dict, enum.Enum, PurePath))
     return is_known or bool(_names_of(value))
 

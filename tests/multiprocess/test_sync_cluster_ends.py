@@ -109,7 +109,7 @@ def test_a_late_atexit_handler_that_closes_the_cluster_itself_may_call():
 
 
 def test_a_call_is_refused_when_nothing_would_wait_for_its_grain_any_more():
-    ended = run("notes.add([1])", before="import atexit; atexit.register(lambda: notes.add([2]))")
+    ended = run("notes.add([1])", before="import atexit; atexit.register(lambda: (shop.start(), notes.add([2])))")
 
     assert ended.stdout.split() == ["[1]"]
     assert "can't start while the process ends" in ended.stderr

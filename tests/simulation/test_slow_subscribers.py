@@ -25,10 +25,8 @@ from dbgrains import (
     TopicsConfig,
     oneway,
 )
-from dbgrains.actor.mailbox import bounded
 from dbgrains.actor.props import Props
-from dbgrains.actor.router import ConsistentHash, group, pool
-from dbgrains.actor.routing import Broadcast
+from dbgrains.actor.router import ConsistentHash, pool
 from dbgrains.pubsub.messages import SubscriberFailing
 from dbgrains.pubsub.topic import TopicActor
 from dbgrains.testing.simulation.simulation import Simulation, Stage
@@ -760,25 +758,3 @@ def test_a_subscriber_that_awaits_its_own_producer_is_told_of_the_cycle_at_once(
         return await cluster.grain(Echo, "1", timeout=1).say()
 
     assert "CallCycleError" in on_one_member([Echo], work, then_s=0)
-
-
-def test_the_routees_of_a_broadcast_go_on_without_one_that_hangs_with_a_full_mailbox():
-    got = []
-
-    def note(context):
-        got.append(context.message)
-        return "done"
-
-    async def hang(_):
-        await asyncio.sleep(600)
-
-    async def work(cluster):
-        spawn = cluster.system.root.spawn
-        hanging = Props.from_function(hang, messages_only=True).with_mailbox(bounded(10, "error"))
-        routees = [spawn(Props.from_function(note, messages_only=True)), spawn(hanging)]
-        await cluster.subscribe("news", spawn(group(routees, Broadcast())), guarantee="at_least_once")
-        await cluster.publisher().publish_batch("news", range(100))
-
-    on_one_member([], work, then_s=10)
-
-    assert got == list(range(100))

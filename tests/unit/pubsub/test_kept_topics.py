@@ -137,8 +137,10 @@ async def test_a_reader_of_new_messages_misses_none_when_the_topic_is_lost(monke
                 raise answer
             return answer
 
+    pages = replay(Requests(), "kept", "", None, lambda _: None)
+    assert await anext(pages) == [Position(7, 3)]
     with pytest.raises(AccessDeniedError):
-        await anext(replay(Requests(), "kept", "", None, lambda _: None))
+        await anext(pages)
 
     assert starts == ["", "7-3", "7-3"]
 
@@ -176,11 +178,11 @@ async def test_who_unsubscribes_does_not_wait_for_the_positions_of_others(monkey
         async def moving_on(*positions: Any) -> Changed:
             saving.set()
             await asyncio.sleep(0.01)
-            fan_out.move("grain:user/eve", 0)  # she has handled more meanwhile
+            fan_out.move("grain:user/eve", Position(0, 0))  # she has handled more meanwhile
             return await move(*positions)
 
         monkeypatch.setattr(store.log, "move", moving_on)
-        fan_out.move("grain:user/eve", 0)
+        fan_out.move("grain:user/eve", Position(0, 0))
         await saving.wait()
 
         assert await cluster.unsubscribe("kept", ClusterIdentity("user", "ada"), timeout=5)
