@@ -68,7 +68,8 @@ def import_(
 ) -> None:
     """Store the grains of a file. One that runs, or has saved something already, is left alone.
 
-    An import that was stopped goes on when it is repeated. Exits with 1 when grains were left alone or out.
+    An import that was stopped goes on when it is repeated. Exits with 1 when grains were left alone, or when the
+    export had left some out of the file.
     """
     found, left_out = carry_out(lambda: _import(address, file, postgres), as_json=as_json)
     if as_json:

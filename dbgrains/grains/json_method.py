@@ -151,7 +151,7 @@ class ProtoJson:
         return self.method.call((request,))
 
     def answer(self, value: Any) -> bytes:
-        return b"null" if value is None else json_format.MessageToJson(value, indent=None).encode()
+        return to_json(value)
 
 
 def to_json(value: Any) -> bytes:

@@ -37,9 +37,8 @@ class PageReader(AsyncIterator[T]):
                 await asyncio.sleep(0)  # the event loop first, because a reader may try again and again
                 raise StreamLostError(f"{self._what}: reading has failed before") from self._error
             self._loop = self._loop or asyncio.get_running_loop()
-            if (
-                self._loop is not asyncio.get_running_loop()
-            ):  # a loop that ends closes `_pages`, which looks like the end
+            # An event loop that ends closes `_pages`. That would look like the last page.
+            if self._loop is not asyncio.get_running_loop():
                 raise StreamLostError(f"{self._what}: reading has begun on another event loop, and can't go on here")
             if self._coming is None:
                 self._coming = self._loop.create_task(_next(self._pages), name=f"dbgrains {self._what}")

@@ -325,7 +325,7 @@ class Reader:
             self._store(position)
 
     def store_again(self) -> None:
-        """Store its position, which the database has lost. At most once: the end of what was handed over."""
+        """Store its position again. That of an at-most-once subscriber stays ahead of the delivery under way."""
         self._store(self.position if self.ordered else max(self.position, self._stored))
 
     def _store(self, position: int) -> None:

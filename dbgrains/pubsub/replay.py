@@ -52,7 +52,7 @@ class MessageReader(PageReader[Any]):
     it with the next `anext`."""
 
     is_raw = False
-    """True: all comes that `replay` yields, and such a message like others, with an `Unreadable` as its value."""
+    """True: it also gives gaps and the first position. A message that can't be decoded has an `Unreadable` value."""
 
     async def __anext__(self) -> Any:
         message = await super().__anext__()
