@@ -15,22 +15,20 @@ from __future__ import annotations
 
 import asyncio
 from collections import OrderedDict
-from contextlib import suppress
 from enum import Enum
 from functools import partial
 from itertools import islice
-from math import inf
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from dbgrains.actor.future import Future
 from dbgrains.actor.mailbox import Overflow, bounded
-from dbgrains.actor.process import CHAIN_HEADER, GIVEN_UP, Headers, ReplyTo, has_given_up, turn_not_reached
+from dbgrains.actor.process import CHAIN_HEADER, GIVEN_UP, ReplyTo, has_given_up, turn_not_reached
 from dbgrains.actor.task_set import TaskSet
 from dbgrains.cluster.call import GONE_ON_HEADER, IN_LINE_HEADER, Activate
 from dbgrains.cluster.idempotency import DIGEST_HEADER, IdempotencyCache
 from dbgrains.cluster.parked_requests import ParkedRequests
 from dbgrains.errors import DbgrainsError, StorageUnavailableError
-from dbgrains.grains.idempotency_key import IDEMPOTENCY_HEADER, UNSURE_HEADER
+from dbgrains.grains.idempotency_key import IDEMPOTENCY_HEADER, unsure_since
 from dbgrains.grains.method import CallMessage
 from dbgrains.grains.one_way import OnewaySender
 from dbgrains.grains.turns import CALLS_MAX
@@ -67,9 +65,6 @@ START_WITHOUT_TURN_S: Final = 1.0
 
 LEAST_USED_MAX: Final = 16
 """Activations among which one that owes no answer and is idle is looked for when there are too many."""
-
-TRAVEL_TIME_MAX_S: Final = 5.0
-"""Longest time that a call takes to get here. Its deadline seems later by that time, so the call seems newer."""
 
 log = get_logger(__name__)
 
@@ -408,19 +403,11 @@ def deliver(item: Queued, cell: GrainCell, config: ClusterConfig) -> None:
         as_sent = headers.get(DIGEST_HEADER)
         digest = message.digest(as_sent) if isinstance(message, CallMessage) else as_sent
         queued_count = len(cell.box or ()) + cell.in_line
-        sender = cache.enter(key, sender, deadline, digest, queued_count, _unsure_since(headers, deadline))
+        sender = cache.enter(key, sender, deadline, digest, queued_count, unsure_since(headers, deadline))
         if sender is None:
             return
         deadline = None  # a later request with this key may wait longer
     cell.post_user(message, sender, headers, deadline)
-
-
-def _unsure_since(headers: Headers, deadline: float | None) -> float:
-    """The time at which a call was made that may have run before; infinite for other calls."""
-    if deadline is not None and UNSURE_HEADER in headers:
-        with suppress(ValueError):
-            return deadline - float(headers[UNSURE_HEADER]) - TRAVEL_TIME_MAX_S
-    return inf
 
 
 def refuse(item: Queued, error: DbgrainsError, system: ActorSystem) -> None:

@@ -5,6 +5,8 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
+from math import inf
 from typing import Final
 
 from dbgrains.actor.gate import with_header
@@ -16,12 +18,23 @@ IDEMPOTENCY_HEADER: Final = "dbgrains-idempotency-key"
 UNSURE_HEADER: Final = "dbgrains-may-have-run"
 """Marks a call with a key that may have run, and is sent again. It has the timeout of the call, in seconds."""
 
+TRAVEL_TIME_MAX_S: Final = 5.0
+"""Longest time that a call takes to get here. Its deadline seems later by that time, so the call seems newer."""
+
 KEY_CHARACTERS_MAX: Final = 256
 
 
 def with_key(headers: Headers | None, key: str | None) -> Headers | None:
     """Return the headers for a call with this key; None: it has no key."""
     return headers if key is None else with_header(headers, IDEMPOTENCY_HEADER, check_key(key))
+
+
+def unsure_since(headers: Headers, deadline: float | None) -> float:
+    """The time at which a call was made that may have run before; infinite for other calls."""
+    if deadline is not None and UNSURE_HEADER in headers:
+        with suppress(ValueError):
+            return deadline - float(headers[UNSURE_HEADER]) - TRAVEL_TIME_MAX_S
+    return inf
 
 
 def check_key(key: object) -> str:

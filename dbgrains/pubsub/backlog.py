@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from collections import OrderedDict, deque
 from collections.abc import Callable, Collection, Sequence
+from math import inf
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 from dbgrains.actor.process import CHAIN_HEADER
@@ -55,6 +56,9 @@ class HeldPublish(NamedTuple):
 
     told_by: str | None = None
     """The mark of the publishing grain, if that may go on before the publish is accepted."""
+
+    unsure_since: float = inf
+    """Time at which it was first sent, as long as a topic has to find out whether it has the messages already."""
 
     def has_given_up(self) -> bool:
         """True if its publisher waits no more, so that it need not be accepted.

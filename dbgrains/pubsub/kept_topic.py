@@ -17,14 +17,16 @@ from __future__ import annotations
 import asyncio
 from bisect import bisect_right
 from collections import OrderedDict, deque
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from hashlib import blake2b
+from math import inf
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from dbgrains.actor.failure_text import summary_of
 from dbgrains.actor.process import CHAIN_HEADER
 from dbgrains.actor.waiting_line import FullQueue, WaitingLine
 from dbgrains.cluster.idempotency import DIGEST_HEADER
@@ -35,11 +37,12 @@ from dbgrains.errors import (
     GrainError,
     NotHereError,
     Outcome,
+    RequestError,
     RequestTimeoutError,
     StorageCorruptError,
     StorageUnavailableError,
 )
-from dbgrains.grains.idempotency_key import IDEMPOTENCY_HEADER
+from dbgrains.grains.idempotency_key import IDEMPOTENCY_HEADER, unsure_since
 from dbgrains.pubsub.backlog import FailureReports, HeldPublish, PublishedBatch, refuse_unknown
 from dbgrains.pubsub.codec import read_stored, read_stored_keys, stored
 from dbgrains.pubsub.fan_out import DRAIN_POLL_S, REPORT_GRACE_S, DeliveryReply
@@ -86,6 +89,9 @@ RECENT_BYTES_MAX: Final = 4 * 1024 * 1024
 READ_BYTES: Final = 128 * 1024
 """Size of the messages that are read from the log at once. To decode them takes some milliseconds."""
 
+KEYS_MAX: Final = 10_000
+"""Latest idempotency keys that stay in memory."""
+
 OLD_READERS_MAX: Final = 16
 """Subscribers that get old messages at the same time. Others wait; those that keep up don't."""
 
@@ -112,6 +118,16 @@ NEW: Final = "new:"
 
 FAILED: Final = "failed:"
 """Stands before the key of a subscriber in a third one, that of `Reader.failed_at`."""
+
+
+class KeyedPublish(NamedTuple):
+    """A publish with an idempotency key that is in the log."""
+
+    key: bytes
+    """The digest of the key, and that of the messages if they have one."""
+    first: Position
+    length: int
+    at_ms: int
 
 
 class KeptTopic:
@@ -166,8 +182,8 @@ class KeptTopic:
         self._unwritten: deque[HeldPublish] = deque()
         self._unwritten_count = self._unwritten_bytes = 0
         self._is_writing = False
-        self._earlier: OrderedDict[bytes, tuple[Position, int, int, bytes]] = OrderedDict()
-        """The last publishes by their keys, oldest first: first position, count, moment in ms, digest of messages."""
+        self._earlier: OrderedDict[bytes, KeyedPublish] = OrderedDict()
+        """The last publishes by their keys, oldest first."""
         self._key_ttl_ms = int(runtime.cluster.config.idempotency_ttl_s * 1000)
         self._line: WaitingLine[HeldPublish] = WaitingLine(runtime.system.waiting_lines, self._refuse, self._describe)
         self._recent: list[KeptBatch] = []
@@ -228,23 +244,19 @@ class KeptTopic:
                 break
             for batch in batches:
                 if batch.last.sequence > self.sequence - count:
-                    is_encoded = isinstance(batch.data, bytes)
-                    size_bytes += len(batch.data) if is_encoded else 0
-                    first = batch.last.sequence - batch.count + 1
-                    for key in read_stored_keys(batch.data) if is_encoded else batch.keys:
-                        position = Position(batch.last.epoch, first + key.offset)
-                        self._note_key(key.digest, position, key.length, batch.at_ms)
+                    size_bytes += len(batch.data) if isinstance(batch.data, bytes) else 0
+                    for earlier in _keyed_publishes(batch):
+                        self._note_key(earlier)
             after = batches[-1].last
         return size_bytes
 
-    def _note_key(self, key: bytes, first: Position, count: int, at_ms: int) -> None:
-        """Remember the key of a publish that is in the log, and forget those that are not among the last messages."""
-        key, digest = key[:KEY_BYTES], key[KEY_BYTES:]
-        self._earlier[key] = first, count, at_ms, digest
+    def _note_key(self, publish: KeyedPublish) -> None:
+        """Remember the key of a publish, and forget old ones."""
+        key = publish.key[:KEY_BYTES]
+        self._earlier[key] = publish
         self._earlier.move_to_end(key)
         while self._earlier:
-            first, count, at_ms, _ = next(iter(self._earlier.values()))
-            if self.sequence - (first.sequence + count - 1) < RECENT_COUNT_MAX and self._is_remembered(at_ms):
+            if len(self._earlier) <= KEYS_MAX and self._is_remembered(next(iter(self._earlier.values())).at_ms):
                 break
             self._earlier.popitem(last=False)
 
@@ -274,26 +286,28 @@ class KeptTopic:
         self, publish: Publish, sender: ReplyTo | None, headers: Headers, until: float | None
     ) -> Published | None:
         """Take a publish. Returns None: `sender` gets the answer when it is in the log, or delivered."""
-        held = HeldPublish(
-            publish, sender, headers.get(CHAIN_HEADER) if publish.wait_delivered else None, _key_of(headers)
-        )
-        key, digest = held.key[:KEY_BYTES], held.key[KEY_BYTES:]
-        if key in self._earlier:
-            first, count, at_ms, earlier_digest = self._earlier[key]
-            if self._is_remembered(at_ms):
-                if digest and earlier_digest and digest != earlier_digest:
-                    self._refuse_other_messages(held, first)
-                else:
-                    self._answer(held, first, count, is_repeated=True)
-                    self._find_cycles(held.call_chain)
-                return None
-        if ONLY_ASKS_HEADER in headers:
+        call_chain = headers.get(CHAIN_HEADER) if publish.wait_delivered else None
+        since = unsure_since(headers, self._now() if until is None else max(until, self._now()))
+        held = HeldPublish(publish, sender, call_chain, _key_of(headers), unsure_since=since)
+        earlier = self._earlier.get(held.key[:KEY_BYTES])
+        if earlier is not None and self._is_remembered(earlier.at_ms):
+            self._answer_again(held, earlier)
+        elif ONLY_ASKS_HEADER in headers:
             refuse_unknown(self.topic, sender)
         elif self._line or self._is_full:
             self._line.add(held, until=until, size=publish.content.size_bytes)
         else:
             self._take(held)
         return None
+
+    def _answer_again(self, held: HeldPublish, earlier: KeyedPublish) -> None:
+        """Answer a publish whose key is in the log."""
+        digest, earlier_digest = held.key[KEY_BYTES:], earlier.key[KEY_BYTES:]
+        if digest and earlier_digest and digest != earlier_digest:
+            self._refuse_other_messages(held, earlier.first)
+        else:
+            self._answer(held, earlier.first, earlier.length, is_repeated=True)
+            self._find_cycles(held.call_chain)
 
     def _refuse_other_messages(self, held: HeldPublish, first: Position) -> None:
         """Refuse a publish whose key belongs to the messages that begin at `first`."""
@@ -337,6 +351,9 @@ class KeptTopic:
         taken: list[HeldPublish] = []
         try:
             while self._unwritten and not self.is_closed and not self.is_lost:
+                if self._unwritten[0].unsure_since < inf:
+                    await self._answer_repeated()
+                    continue
                 taken = self._next_batch()
                 content = Content.joined([held.publish.content for held in taken])
                 at_ms = max(self._at_ms, int(self._runtime.system.clock.wall() * 1000))
@@ -370,6 +387,61 @@ class KeptTopic:
             for held in taken:
                 self._refuse(held, FencedError(f"topic {self.topic!r} ended while its messages were being written"))
 
+    async def _answer_repeated(self) -> None:
+        """Look in the log for waiting publishes that were sent again after a lost answer, and answer those that are
+        there. Their keys may be older than the ones in memory. Later publishes wait, so that they keep their order."""
+        unsure = {held.key[:KEY_BYTES]: held for held in self._unwritten if held.unsure_since < inf}
+        age_s = self._now() - min(held.unsure_since for held in unsure.values())
+        since_ms = int((self._runtime.system.clock.wall() - age_s) * 1000)
+        found: dict[bytes, KeyedPublish] | Exception
+        try:
+            found = await self._find_keys(unsure.keys(), since_ms)
+        except Exception as error:  # noqa: BLE001  the publishers get it
+            found = error
+        waiting, self._unwritten = self._unwritten, deque()
+        for held in waiting:
+            key = held.key[:KEY_BYTES]
+            if key not in unsure:
+                self._unwritten.append(held)
+            elif isinstance(found, Exception):
+                self._leave(held)
+                self._refuse_unsure(held, found)
+            elif key in found:
+                self._leave(held)
+                self._answer_again(held, found[key])
+            else:
+                self._unwritten.append(held._replace(unsure_since=inf))
+        self._let_in()
+
+    def _refuse_unsure(self, held: HeldPublish, cause: Exception) -> None:
+        text = (
+            f"topic {self.topic!r} could not read whether it has these messages already: {summary_of(cause)}; they "
+            "were not published again"
+        )
+        if held.sender is not None:
+            held.sender.knows_key()  # or this answer would be repeated to a publisher that decides to publish again
+        self._refuse(held, RequestError(text, outcome=Outcome.MAY_HAVE_RUN))
+
+    async def _find_keys(self, keys: Collection[bytes], since_ms: int) -> dict[bytes, KeyedPublish]:
+        """The publishes with these keys that were written since that moment. Waits for a database that is away."""
+        found: dict[bytes, KeyedPublish] = {}
+        after: Position | None = None
+        attempts = 0
+        while len(found) < len(keys) and not self.is_closed:
+            try:
+                after = after or await self._log.find(self.topic, since_ms)
+                batches = await self._log.read(self.topic, after, BATCH_BYTES_MAX)
+            except StorageUnavailableError:
+                await self._pause(attempts)
+                attempts += 1
+                continue
+            if not batches:
+                break
+            for batch in batches:
+                found.update((key, one) for one in _keyed_publishes(batch) if (key := one.key[:KEY_BYTES]) in keys)
+            after = batches[-1].last
+        return found
+
     def _next_batch(self) -> list[HeldPublish]:
         """Take publishes to write together. One that a turn of a subscriber waits for needs a delivery of its own."""
         taken: list[HeldPublish] = []
@@ -379,7 +451,10 @@ class KeptTopic:
             count += len(held.publish.content)
             size += held.publish.content.size_bytes
             if taken and (
-                count > BATCH_COUNT_MAX or size > self._batch_bytes_max or held.call_chain != taken[0].call_chain
+                count > BATCH_COUNT_MAX
+                or size > self._batch_bytes_max
+                or held.call_chain != taken[0].call_chain
+                or held.unsure_since < inf
             ):
                 break
             taken.append(self._unwritten.popleft())
@@ -421,7 +496,7 @@ class KeptTopic:
             content = held.publish.content
             self._leave(held)
             if held.key:
-                self._note_key(held.key, Position(self.kept_epoch, first), len(content), batch.at_ms)
+                self._note_key(KeyedPublish(held.key, Position(self.kept_epoch, first), len(content), batch.at_ms))
             self._answer(held, Position(self.kept_epoch, first), len(content))
             first += len(content)
         self._find_cycles(taken[0].call_chain)
@@ -950,6 +1025,12 @@ def _keys_of(publishes: Sequence[HeldPublish]) -> list[PublishKey]:
             keys.append(PublishKey(held.key, offset, len(held.publish.content)))
         offset += len(held.publish.content)
     return keys
+
+
+def _keyed_publishes(batch: StoredBatch) -> Iterator[KeyedPublish]:
+    first = batch.last.sequence - batch.count + 1
+    for key in read_stored_keys(batch.data) if isinstance(batch.data, bytes) else batch.keys:
+        yield KeyedPublish(key.digest, Position(batch.last.epoch, first + key.offset), key.length, batch.at_ms)
 
 
 class UnderWay:

@@ -22,7 +22,9 @@ from dbgrains import (
     atomic,
 )
 from dbgrains.config import ClusterConfig, TopicsConfig
-from dbgrains.errors import Outcome, SerializationError
+from dbgrains.errors import Outcome, SerializationError, StorageCorruptError, StorageUnavailableError
+from dbgrains.pubsub.kept_topic import BATCH_BYTES_MAX
+from dbgrains.pubsub.message_log import MemoryMessageLog
 from dbgrains.pubsub.messages import TOPIC_KIND
 from dbgrains.remote.serializer import EncodedMessage
 from dbgrains.testing.simulation.simulation import Simulation, Stage
@@ -258,6 +260,42 @@ def test_the_batch_of_a_producer_that_waits_for_deliveries_is_kept_once():
                 return await asyncio.gather(*map(one.produce, range(20)))
 
         assert await revenue_after_a_kill(sim, client, "at_least_once", produce(), 2) == (list(range(1, 21)), 20)
+
+    play(story)
+
+
+@pytest.mark.parametrize("fault", [None, StorageUnavailableError("away"), StorageCorruptError("damaged")])
+def test_batches_in_flight_are_kept_once_also_if_the_next_activation_has_not_read_their_keys(monkeypatch, fault):
+    monkeypatch.setattr("dbgrains.pubsub.kept_topic.RECENT_COUNT_MAX", 2)
+    monkeypatch.setattr("dbgrains.pubsub.kept_topic.BATCH_COUNT_MAX", 2)
+    faults = [fault] if fault else []
+    read = MemoryMessageLog.read
+
+    async def read_or_fail(self, topic, after, bytes_max):
+        if faults and bytes_max == BATCH_BYTES_MAX:  # only the search for keys reads so much
+            raise faults.pop()
+        return await read(self, topic, after, bytes_max)
+
+    monkeypatch.setattr(MemoryMessageLog, "read", read_or_fail)
+
+    async def story(sim: Simulation, client: Any) -> None:
+        async def produce() -> list[Any]:
+            config = BatchingProducerConfig(
+                wait_for="delivered",
+                batch_size=2,
+                max_in_flight=10,
+                on_error=lambda *_: PublishingErrorDecision.FAIL_BATCH_AND_CONTINUE,
+            )
+            async with client.cluster.batching_producer("kept", config) as one:
+                return await asyncio.gather(*map(one.produce, range(20)), return_exceptions=True)
+
+        results, counted = await revenue_after_a_kill(sim, client, "at_least_once", produce(), 2)
+        assert counted == 20
+        assert not faults
+        errors = [result for number, result in enumerate(results, 1) if result != number]
+        assert {error.outcome for error in errors} == (
+            {Outcome.MAY_HAVE_RUN} if isinstance(fault, StorageCorruptError) else set()
+        )
 
     play(story)
 

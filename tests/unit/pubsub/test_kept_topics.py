@@ -715,8 +715,8 @@ async def test_a_key_that_was_only_accepted_does_not_count_as_delivered(topic: s
         assert slow.messages == [Number(1), Number(2)]
 
 
-async def test_a_key_is_known_as_long_as_its_message_is_among_the_last_ones(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr("dbgrains.pubsub.kept_topic.RECENT_COUNT_MAX", 5)
+async def test_a_key_is_known_as_long_as_it_is_among_the_last_ones(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr("dbgrains.pubsub.kept_topic.KEYS_MAX", 5)
     async with keeping(config=QUICK) as cluster:
         publish = cluster.publisher().publish
         for number in range(1, 8):
