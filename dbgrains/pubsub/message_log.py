@@ -64,6 +64,7 @@ class LogSummary(NamedTuple):
     """The moment of the last batch."""
 
     size_bytes: int
+    """Of a long log it may be an estimate."""
 
 
 class MessageLog(Protocol):
@@ -78,7 +79,7 @@ class MessageLog(Protocol):
 
     async def trim(self, topic: str, epoch: int, before_ms: int, bytes_max: int) -> bool:
         """Remove batches from before that moment, and the oldest ones of a log that is too large, if `epoch` is the
-        current one. The last batch stays. Returns whether there are more to remove."""
+        current one. The last batch stays. Returns whether there may be more to remove."""
 
     async def read(self, topic: str, after: Position, bytes_max: int) -> Sequence[StoredBatch]:
         """The batches that follow a position, oldest first: one if there is any, and more as long as all are within

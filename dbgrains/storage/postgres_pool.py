@@ -127,7 +127,7 @@ class PostgresPool:
                     await connection.execute(_RESET)
         finally:
             with suppress(DbgrainsError), self.translated():
-                await self._pool.release(connection)
+                await self._pool.release(connection, timeout=self._timeout_s)
 
     async def limit_idle_time(self, connection: Any) -> None:
         """Have the server end the transaction that has just begun if this member stands still in it."""
@@ -228,11 +228,25 @@ class PostgresPool:
     async def _new_pool(self, **more: Any) -> Any:
         import asyncpg
 
+        timeout_s = self._timeout_s
+
         class Connection(asyncpg.Connection):  # type: ignore[misc]
             """Is not reset after each use: our own statements leave nothing behind."""
 
             def get_reset_query(self) -> str:
                 return ""
+
+            async def execute(self, query: str, *arguments: Any, **options: Any) -> Any:
+                """Give a rollback a time limit. Before 0.32 asyncpg first waits, without a limit, until the server has
+                cancelled a statement whose time was over."""
+                if not query.startswith("ROLLBACK"):
+                    return await super().execute(query, *arguments, **options)
+                try:
+                    async with asyncio.timeout(timeout_s):
+                        return await super().execute(query, *arguments, **options)
+                except TimeoutError:
+                    self.terminate()
+                    raise
 
         options = {
             "connection_class": Connection,

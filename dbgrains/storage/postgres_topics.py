@@ -9,7 +9,7 @@ lets other changes go on, and that `open` waits for. So nothing is written under
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from dbgrains.config import check_count, check_positive
 from dbgrains.config.checks import check_installed, check_text
@@ -47,6 +47,12 @@ CREATE TABLE IF NOT EXISTS dbgrains_messages (
 TRIMMED_AT_ONCE: Final = 1_000
 
 READ_AT_ONCE: Final = 1_000
+
+MEASURED_AT_ONCE: Final = 20_000
+"""Rows whose sizes one statement adds up. A log may have millions, which would take longer than a statement may."""
+
+MEASURED_LOGS_MAX: Final = 10_000
+"""Logs whose sizes a member remembers."""
 
 _OF_TOPIC: Final = "cluster = $1 AND topic = $2"
 
@@ -89,9 +95,7 @@ SELECT epoch FROM known
 """
 
 _TRIM: Final = f"""
-WITH {_LOCKED}, whole AS (
-    SELECT sum(octet_length(data)) AS size FROM dbgrains_messages WHERE {_OF_TOPIC}
-), last AS (
+WITH {_LOCKED}, last AS (
     SELECT epoch, sequence FROM dbgrains_messages WHERE {_OF_TOPIC} ORDER BY epoch DESC, sequence DESC LIMIT 1
 ), oldest AS (
     SELECT epoch, sequence, at_ms, octet_length(data) AS size FROM dbgrains_messages WHERE {_OF_TOPIC}
@@ -99,15 +103,18 @@ WITH {_LOCKED}, whole AS (
 ), sized AS (
     SELECT *, sum(size) OVER (ORDER BY epoch, sequence) - size AS size_before FROM oldest
 ), old AS (
-    SELECT sized.epoch, sized.sequence FROM sized, whole, last, known
+    SELECT sized.epoch, sized.sequence FROM sized, last, known
     WHERE known.epoch = $3 AND (sized.epoch, sized.sequence) < (last.epoch, last.sequence)
-        AND (at_ms < $4 OR whole.size - size_before > $5)
+        AND (at_ms < $4 OR size_before < $5::bigint)
 ), removed AS (
-    DELETE FROM dbgrains_messages AS one USING old
-    WHERE {_OF_TOPIC} AND one.epoch = old.epoch AND one.sequence = old.sequence RETURNING 1
+    DELETE FROM dbgrains_messages WHERE {_OF_TOPIC} AND epoch = ANY(ARRAY(SELECT DISTINCT epoch FROM old))
+        AND sequence BETWEEN (SELECT min(sequence) FROM old) AND (SELECT max(sequence) FROM old)
+    RETURNING octet_length(data) AS size
 )
-SELECT count(*) FROM removed
+SELECT count(*), sum(size) FROM removed
 """
+"""Removes a range of numbers: these grow through all epochs of a log. A join with the old rows can take minutes while
+the statistics of PostgreSQL don't know that the log is long."""
 
 _READ: Final = f"""
 SELECT epoch, sequence, count, at_ms, data FROM (
@@ -125,11 +132,30 @@ SELECT epoch, sequence FROM dbgrains_messages WHERE {_OF_TOPIC} AND at_ms < $3
 ORDER BY epoch DESC, sequence DESC LIMIT 1
 """
 
-_LOOK: Final = f"""
-SELECT epoch, sequence, count, at_ms,
-    (SELECT sum(octet_length(data)) FROM dbgrains_messages WHERE {_OF_TOPIC})::bigint AS size
-FROM dbgrains_messages WHERE {_OF_TOPIC} ORDER BY epoch
+_ENDS: Final = f"""
+SELECT first.epoch, first.sequence, first.count, last.epoch, last.sequence, last.at_ms,
+    EXISTS (SELECT FROM dbgrains_messages WHERE {_OF_TOPIC} AND epoch = $3 AND sequence = $4)
+FROM (SELECT * FROM dbgrains_messages WHERE {_OF_TOPIC} ORDER BY epoch, sequence LIMIT 1) AS first,
+    (SELECT * FROM dbgrains_messages WHERE {_OF_TOPIC} ORDER BY epoch DESC, sequence DESC LIMIT 1) AS last
 """
+
+_MEASURE: Final = f"""
+SELECT max(ARRAY[epoch, sequence]), sum(size) FROM (
+    SELECT epoch, sequence, octet_length(data) AS size FROM dbgrains_messages
+    WHERE {_OF_TOPIC} AND (epoch, sequence) > ($3, $4) ORDER BY epoch, sequence LIMIT {MEASURED_AT_ONCE}
+) AS next
+"""
+
+
+class _Measured(NamedTuple):
+    """The size of the oldest rows of a log. It is right for as long as the log begins with `first` and has `last`."""
+
+    first: Position
+    last: Position
+    size_bytes: int
+
+
+_NOTHING: Final = _Measured(Position(0, 0), Position(0, 0), 0)
 
 
 class PostgresSubscriberStore:
@@ -256,6 +282,8 @@ class PostgresMessageLog:
 
     def __init__(self, store: PostgresSubscriberStore) -> None:
         self._store = store
+        self._measured: dict[str, _Measured] = {}
+        """Sizes by topic, so that only new rows have to be measured. The one that was used last is at the end."""
 
     async def append(self, topic: str, epoch: int, batch: StoredBatch, keep_s: float) -> Changed:
         last = batch.last
@@ -269,7 +297,13 @@ class PostgresMessageLog:
         return changed(found, epoch)
 
     async def trim(self, topic: str, epoch: int, before_ms: int, bytes_max: int) -> bool:
-        return bool(await self._value(_TRIM, topic, epoch, before_ms, bytes_max) == TRIMMED_AT_ONCE)
+        summary, measured = await self._measure(topic)
+        if summary is None:
+            return False
+        [(count, size_bytes)] = await self._rows(_TRIM, topic, epoch, before_ms, measured.size_bytes - bytes_max)
+        if count and (ends := await self._rows(_ENDS, topic, 0, 0)):
+            self._remember(topic, _Measured(Position(*ends[0][:2]), measured.last, measured.size_bytes - size_bytes))
+        return bool(count == TRIMMED_AT_ONCE or measured.last < summary.last)
 
     async def read(self, topic: str, after: Position, bytes_max: int) -> Sequence[StoredBatch]:
         rows = await self._rows(_READ, topic, after.epoch, after.sequence, bytes_max)
@@ -282,11 +316,35 @@ class PostgresMessageLog:
         return Position(*rows[0]) if rows else Position(0, 0)
 
     async def look(self, topic: str) -> LogSummary | None:
-        ends = await self._rows(f"({_LOOK}, sequence LIMIT 1) UNION ALL ({_LOOK} DESC, sequence DESC LIMIT 1)", topic)
+        summary, _ = await self._measure(topic)
+        return summary
+
+    async def _measure(self, topic: str) -> tuple[LogSummary | None, _Measured]:
+        """Measure some more rows. Until all are measured, the size in the summary is an estimate."""
+        measured = self._measured.get(topic, _NOTHING)
+        ends = await self._rows(_ENDS, topic, measured.last.epoch, measured.last.sequence)
         if not ends:
-            return None
-        (_, first, count, _, size), (epoch, last, _, at_ms, _) = sorted(map(tuple, ends))
-        return LogSummary(first - count + 1, Position(epoch, last), at_ms, size)
+            return None, _NOTHING
+        first_epoch, first_sequence, count, last_epoch, last_sequence, at_ms, has_measured_last = ends[0]
+        first, last = Position(first_epoch, first_sequence), Position(last_epoch, last_sequence)
+        if measured.first != first or not has_measured_last:
+            measured = _NOTHING
+        if measured.last < last:
+            [(until, size_bytes)] = await self._rows(_MEASURE, topic, measured.last.epoch, measured.last.sequence)
+            if until is not None:
+                measured = _Measured(first, Position(*until), measured.size_bytes + size_bytes)
+        self._remember(topic, measured)
+        before = first_sequence - count
+        size_bytes = measured.size_bytes
+        if before < measured.last.sequence < last_sequence:
+            size_bytes = size_bytes * (last_sequence - before) // (measured.last.sequence - before)
+        return LogSummary(before + 1, last, at_ms, size_bytes), measured
+
+    def _remember(self, topic: str, measured: _Measured) -> None:
+        self._measured.pop(topic, None)
+        self._measured[topic] = measured
+        if len(self._measured) > MEASURED_LOGS_MAX:
+            del self._measured[next(iter(self._measured))]
 
     async def note_active(self, topic: str, is_active: bool) -> None:
         await self._rows(f"UPDATE dbgrains_topics SET is_active = $3 WHERE {_OF_TOPIC}", topic, is_active)
