@@ -129,6 +129,7 @@ class ActivationStopper:
 
     def lets_answer(self, cell: GrainCell) -> bool:
         """Called by the cell before it stops. True if it goes on for now, because callers wait for its answers.
+        A grain that is handed over goes on only for one-way calls: later calls at its next member would overtake them.
 
         It runs what is in its mailbox, its continuations and timers, and what is sent to its PID. New calls wait for
         the next activation, so that it comes to an end.
@@ -144,7 +145,9 @@ class ActivationStopper:
 
     def _may_answer(self, pending: PendingActivation, cell: GrainCell) -> bool:
         until = pending.answers_until
-        return until is not None and self._system.clock.now() < until and cell.is_awaited
+        if until is None or self._system.clock.now() >= until:
+            return False
+        return cell.has_oneway_calls if self._activator.closed is None else cell.is_awaited
 
     def _check_answers(
         self, pending: PendingActivation, cell: GrainCell, pause_s: float, held_since: float | None

@@ -190,7 +190,7 @@ class KeptTopic:
         """The latest batches, without a hole between them."""
         self._recent_count = self._recent_bytes = 0
         self._at_ms = 0
-        """The moment of the last batch."""
+        """The moment of the last batch, also if that is still being written."""
         self._written = runtime.system.loop.create_future()
         """Done when the next batch is written."""
         self._moved: dict[str, Position | None] = {}
@@ -356,7 +356,7 @@ class KeptTopic:
                     continue
                 taken = self._next_batch()
                 content = Content.joined([held.publish.content for held in taken])
-                at_ms = max(self._at_ms, int(self._runtime.system.clock.wall() * 1000))
+                at_ms = self._next_moment_ms()
                 last = Position(self.kept_epoch, self.sequence + len(content))
                 if (serializers := self._runtime.serializers) is None:
                     batch = StoredBatch(last, len(content), at_ms, content, _keys_of(taken))
@@ -380,7 +380,7 @@ class KeptTopic:
                     taken = []
                     self._replaced(changed)
                     return
-                self._accepted(taken, KeptBatch(last, at_ms, content))
+                self._accepted(taken, KeptBatch(last, self._at_ms, content))
                 taken = []
         finally:
             self._is_writing = False
@@ -468,6 +468,7 @@ class KeptTopic:
         unsure = f"topic {self.topic!r} ended here before it knew whether its messages were written"
         while True:
             try:
+                self._at_ms = batch.at_ms
                 changed = await self._log.append(self.topic, self.epoch, batch, self._keep_s)
             except DbgrainsError as error:
                 is_away = isinstance(error, StorageUnavailableError)
@@ -478,11 +479,16 @@ class KeptTopic:
                     raise
                 await self._pause(attempts)
                 attempts += 1
+                batch = replace(batch, at_ms=self._next_moment_ms())  # or an outage would use up the time of its keys
             else:
                 if changed is Changed.FENCED and may_be_there:
                     self._replaced(changed)
                     raise FencedError(unsure)
                 return changed
+
+    def _next_moment_ms(self) -> int:
+        """The moment for a batch that is written now. Moments never fall, whatever the clock does."""
+        return max(self._at_ms, int(self._runtime.system.clock.wall() * 1000))
 
     async def _pause(self, attempts: int) -> None:
         random = self._runtime.system.random.random()
@@ -490,7 +496,7 @@ class KeptTopic:
 
     def _accepted(self, taken: list[HeldPublish], batch: KeptBatch) -> None:
         """Answer the publishers, and let the subscribers have the messages."""
-        first, self.sequence, self._at_ms = batch.first, batch.last.sequence, batch.at_ms
+        first, self.sequence = batch.first, batch.last.sequence
         self._runtime.statistics.published += len(batch.content)
         for held in taken:
             content = held.publish.content

@@ -31,13 +31,13 @@ from dbgrains.errors import (
     DeliveryFailure,
     MessageError,
     Outcome,
+    OverloadedError,
     RequestTimeoutError,
     StorageUnavailableError,
-    UnknownMessageTypeError,
 )
 from dbgrains.pubsub.backlog import TOPIC_ENDED, BatchSlice, FailureReports, PublishedBatch
 from dbgrains.pubsub.messages import Content, KeptBatch, PartialDelivery, describe
-from dbgrains.pubsub.redelivery import NOT_BEGUN, came_too_late, lacks_database
+from dbgrains.pubsub.redelivery import NOT_BEGUN, UNREADABLE, came_too_late, found_no_room, lacks_database
 from dbgrains.pubsub.rules import LOSSES_MAX, Position, Retry, after_failure
 from dbgrains.pubsub.searches import LONG_S
 from dbgrains.pubsub.subscribers import CLIENT_PREFIX, LOCAL
@@ -355,7 +355,7 @@ class Reader:
         self._failures.report_failure(self, part, count, "RequestCancelledError", TOPIC_ENDED)
 
     def _refused(self, error: DbgrainsError) -> float:
-        """Wait for a database, or for a subscriber that can't be found or reached. Its messages are kept."""
+        """Wait for a database, or for a subscriber that is full or can't be reached. Its messages are kept."""
         self._refusals += 1
         if not isinstance(self.subscription.subscriber, PID):
             self.place = None
@@ -423,6 +423,8 @@ class Reader:
         if not self.ordered or came_too_late(partial):
             self._take_back()
             return self._config.retry_min_s
+        if found_no_room(partial):
+            return self._refused(OverloadedError(partial.text))
         if lacks_database(partial):
             self._runtime.statistics.redelivered += 1
             return self._refused(StorageUnavailableError(partial.text))
@@ -453,7 +455,7 @@ class Reader:
         self._runtime.statistics.redelivered += 1
         self._failures.publish_failure(self, error_type, text)
         who, place = self.subscription.subscriber, self.place
-        if error_type == UnknownMessageTypeError.__name__ and not isinstance(who, PID) and place is not None:
+        if error_type in UNREADABLE and not isinstance(who, PID) and place is not None:
             self._runtime.move_to_newer(who, place, self.attempts)
         return step.after_s
 

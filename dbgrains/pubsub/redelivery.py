@@ -79,6 +79,11 @@ def lacks_database(partial: PartialDelivery) -> bool:
     return partial.error_type == StorageUnavailableError.__name__
 
 
+def found_no_room(partial: PartialDelivery) -> bool:
+    """True if the subscriber's queue was full. The message was no cause."""
+    return partial.error_type == OverloadedError.__name__ and not partial.ran
+
+
 def _goes_singly(subscriber: Subscriber, part: BatchSlice) -> bool:
     """True if the first message of `part` needs a delivery of its own, which shows whether it ends the process."""
     return subscriber.ordered and part.sequence <= subscriber.singly_until
@@ -226,7 +231,7 @@ class Redelivery:
                 ran=partial.ran,
                 is_late=is_late,
                 is_lost=partial.gone,
-                is_unsent=came_too_late(partial) or lacks_database(partial),
+                is_unsent=came_too_late(partial) or lacks_database(partial) or found_no_room(partial),
             )
             self._hold_all(subscriber, rest[1:])
         else:
@@ -249,7 +254,7 @@ class Redelivery:
 
         `ran`: the subscriber itself failed on it. `is_late`: the subscriber is there, and did not finish it in time.
         `is_lost`: the subscriber's process was lost, or its grain has moved, which is no failure of the subscriber.
-        `is_unsent`: it could not leave for a grain, did not meet it, or found its database away. It waits for that.
+        `is_unsent`: it could not leave for a grain, did not meet it, or found no room or no database. It waits.
         `is_start`: its grain has not started, so no single message is the cause.
         """
         config = self._config
@@ -283,7 +288,7 @@ class Redelivery:
             self._hold(subscriber, part)
             self._pause(subscriber, step.after_s)
             who, place = subscriber.subscription.subscriber, subscriber.place
-            if error_type == UnknownMessageTypeError.__name__ and not isinstance(who, PID) and place is not None:
+            if error_type in UNREADABLE and not isinstance(who, PID) and place is not None:
                 self._runtime.move_to_newer(who, place, subscriber.attempts)
             return
         self._backlog.dead_letter(subscriber, part, step.count, error_type, text, ran=ran)

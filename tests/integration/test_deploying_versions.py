@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass, replace
+from enum import Enum
 from typing import Any, ClassVar
 
 import pytest
@@ -13,6 +14,7 @@ from rich.console import Console
 from dbgrains import (
     ActivationFailedError,
     Cluster,
+    ClusterConfig,
     ClusterIdentity,
     DbgrainsError,
     Grain,
@@ -414,6 +416,58 @@ async def test_a_published_message_of_a_new_type_moves_a_subscriber_that_must_no
 
         await until(lambda: Wave(3) in Reader.read, timeout=20)
         assert ada in newer.activations()
+
+
+async def test_a_published_message_with_a_new_value_moves_a_subscriber_that_must_not_miss_it():
+    old, new = Enum("Status", ["OPEN"]), Enum("Status", ["OPEN", "REFUNDED"])
+    async with cluster_of(1, kinds=[Reader], client=True, topics=True) as cluster:
+        client, ada = cluster.client, ClusterIdentity("reader", "ada")
+        cluster.members[0].remote.serializers.register(old, "status")
+        client.remote.serializers.register(new, "status")
+        await client.subscribe("news", ada, guarantee="at_least_once")
+        await client.publisher().publish("news", new.OPEN, wait_for="delivered")
+
+        newer = await cluster.add_member()
+        newer.remote.serializers.register(new, "status")
+        await client.publisher().publish("news", new.REFUNDED)
+
+        await until(lambda: new.REFUNDED in Reader.read, timeout=20)
+        assert ada in newer.activations()
+
+
+def test_a_call_that_moves_a_grain_runs_after_the_one_way_calls_that_the_grain_has_accepted():
+    ran: list[object] = []
+
+    class Till(Grain, kind="till"):
+        @oneway
+        async def add(self, number: int) -> None:
+            await asyncio.sleep(0.05)
+            ran.append(number)
+
+    class NewTill(Till, kind="till"):
+        async def close(self) -> None:
+            ran.append("closed")
+
+    async def story(sim: Simulation) -> None:
+        await sim.open_database()
+        await sim.add_member("old")
+        client = await sim.add_client("client")
+
+        async def add(numbers: range) -> None:
+            for number in numbers:
+                await client.cluster.grain(NewTill, "a").add(number)
+
+        await client.process.run(add(range(1)))
+        kinds[:] = [NewTill]
+        await sim.add_member("new")
+        await sim.sleep(2)
+        await client.process.run(add(range(1, 30)))
+        await client.process.run(client.cluster.grain(NewTill, "a").close())
+
+        assert ran == [*range(30), "closed"]
+
+    kinds: list[type] = [Till]
+    Simulation(Stage(kinds=lambda _: list(kinds), config=ClusterConfig()), seed=1).run(story)
 
 
 async def test_a_message_of_a_new_type_moves_its_grain():

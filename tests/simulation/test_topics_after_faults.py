@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from datetime import timedelta
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -22,7 +23,13 @@ from dbgrains import (
     atomic,
 )
 from dbgrains.config import ClusterConfig, TopicsConfig
-from dbgrains.errors import Outcome, SerializationError, StorageCorruptError, StorageUnavailableError
+from dbgrains.errors import (
+    Outcome,
+    RequestTimeoutError,
+    SerializationError,
+    StorageCorruptError,
+    StorageUnavailableError,
+)
 from dbgrains.pubsub.kept_topic import BATCH_BYTES_MAX
 from dbgrains.pubsub.message_log import MemoryMessageLog
 from dbgrains.pubsub.messages import TOPIC_KIND
@@ -251,6 +258,62 @@ def test_a_producer_that_closes_waits_for_a_full_topic_also_after_a_retry():
     small = TopicsConfig(backlog_count_max=10)
     stage = Stage(kinds=lambda _: [], config=ClusterConfig(), extensions=lambda sim: [Topics(sim.topics, small)])
     Simulation(stage, seed=1).run(story)
+
+
+@pytest.mark.parametrize("topic", ["news", "kept"])
+def test_a_full_subscriber_queue_is_no_failed_attempt(topic: str):
+    handled: list[int] = []
+
+    async def slow(context: Any) -> None:
+        await asyncio.sleep(0.05)
+        handled.append(context.message)
+
+    async def story(sim: Simulation) -> None:
+        await sim.open_database()
+        for name in "ab":
+            await sim.add_member(name, offset_s=0)
+        client = await sim.add_client("client")
+        letters = await dead_letters(client)
+        await client.process.run(client.cluster.subscribe(topic, slow, guarantee="at_least_once"))
+        for first in range(0, 300, 150 if topic == "kept" else 10):
+            numbers = range(first, first + (150 if topic == "kept" else 10))
+            await client.process.run(client.cluster.publisher().publish_batch(topic, numbers))
+            await sim.sleep(0.01)
+        if topic == "kept":  # its next activation finds the queue full of the last delivery
+            await sim.owner(topic, TOPIC_KIND).leave()
+        await sim.sleep(100)
+
+        assert (list(dict.fromkeys(handled)), letters) == (list(range(300)), [])
+
+    config = TopicsConfig(deliveries_max=1, subscriber_queue_max=100)
+    topics = partial(Topics, config=config, keep={"kept": timedelta(days=1)})
+    Simulation(Stage(kinds=lambda _: [], extensions=lambda _: [topics()]), seed=1).run(story)
+
+
+def test_a_key_counts_from_the_moment_at_which_the_database_has_taken_its_message(monkeypatch):
+    append, is_away = MemoryMessageLog.append, [True]
+
+    async def append_or_fail(*arguments):
+        if is_away:
+            raise StorageUnavailableError("away")
+        return await append(*arguments)
+
+    monkeypatch.setattr(MemoryMessageLog, "append", append_or_fail)
+
+    async def story(sim: Simulation, client: Any) -> None:
+        def publish() -> Any:
+            return client.process.run(client.cluster.publisher().publish("kept", 1, idempotency_key="order"))
+
+        with pytest.raises(RequestTimeoutError):
+            await publish()
+        await sim.sleep(70)
+        is_away.clear()
+        await sim.sleep(2)
+        await sim.owner("kept", TOPIC_KIND).leave()
+
+        assert (await publish()).sequence == 1
+
+    play(story)
 
 
 def test_the_batch_of_a_producer_that_waits_for_deliveries_is_kept_once():
