@@ -28,7 +28,7 @@ from typing import TYPE_CHECKING, Final
 
 from dbgrains.actor.can_wait import Handling, handling_of
 from dbgrains.actor.failure_text import failure_fields, summary_of
-from dbgrains.actor.process import ReplyTo, has_given_up
+from dbgrains.actor.process import CHAIN_HEADER, ReplyTo, has_given_up
 from dbgrains.actor.turn import step_to_end
 from dbgrains.cluster.hosted_kind import PendingPhase, deliver, refuse
 from dbgrains.cluster.interfaces import BulkLookup, Elsewhere, Granted, Later
@@ -351,7 +351,9 @@ class AdmissionRequests:
                 admission = await self._lookup.admit(name)
             moves = self._activator.version_moves
             if isinstance(admission, Elsewhere) and moves is not None and moves.is_wanted(pending, admission):
-                admission = await moves.take_over(name, admission, self._lookup)
+                owner, admission = admission, await moves.take_over(name, admission, self._lookup)
+                if isinstance(admission, Later):
+                    self._send_back(pending, owner)
             if isinstance(admission, Granted):
                 return admission
             if isinstance(admission, Elsewhere):
@@ -365,6 +367,15 @@ class AdmissionRequests:
             if self._closing.is_set():
                 return None
             admission = None
+
+    def _send_back(self, pending: PendingActivation, owner: Elsewhere) -> None:
+        """Lead the calls that other grains wait for to the older member, if it can read them. The turn after which the
+        grain is to move may be waiting for one of them."""
+        for item in pending.take_parked():
+            if CHAIN_HEADER in (item[2] or ()) and owner.member_id not in refused_by(item[2]):
+                refuse(item, moved(pending, owner), self._activator.system)
+            else:
+                pending.park(item)
 
     def close(self) -> None:
         self._closing.set()

@@ -381,6 +381,9 @@ class KeptTopic:
                     self._replaced(changed)
                     return
                 self._accepted(taken, KeptBatch(last, self._at_ms, content))
+                if self._at_ms != at_ms:  # only the log knows which attempt has written it, and so its moment
+                    self._recent.clear()
+                    self._recent_count = self._recent_bytes = 0
                 taken = []
         finally:
             self._is_writing = False

@@ -34,10 +34,11 @@ from dbgrains.errors import (
     OverloadedError,
     RequestTimeoutError,
     StorageUnavailableError,
+    UnknownMessageTypeError,
 )
 from dbgrains.pubsub.backlog import TOPIC_ENDED, BatchSlice, FailureReports, PublishedBatch
 from dbgrains.pubsub.messages import Content, KeptBatch, PartialDelivery, describe
-from dbgrains.pubsub.redelivery import NOT_BEGUN, UNREADABLE, came_too_late, found_no_room, lacks_database
+from dbgrains.pubsub.redelivery import NOT_BEGUN, came_too_late, found_no_room, lacks_database
 from dbgrains.pubsub.rules import LOSSES_MAX, Position, Retry, after_failure
 from dbgrains.pubsub.searches import LONG_S
 from dbgrains.pubsub.subscribers import CLIENT_PREFIX, LOCAL
@@ -455,7 +456,8 @@ class Reader:
         self._runtime.statistics.redelivered += 1
         self._failures.publish_failure(self, error_type, text)
         who, place = self.subscription.subscriber, self.place
-        if error_type in UNREADABLE and not isinstance(who, PID) and place is not None:
+        is_unknown = error_type == UnknownMessageTypeError.__name__ and not ran
+        if is_unknown and not isinstance(who, PID) and place is not None:
             self._runtime.move_to_newer(who, place, self.attempts)
         return step.after_s
 

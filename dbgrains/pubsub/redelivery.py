@@ -288,7 +288,8 @@ class Redelivery:
             self._hold(subscriber, part)
             self._pause(subscriber, step.after_s)
             who, place = subscriber.subscription.subscriber, subscriber.place
-            if error_type in UNREADABLE and not isinstance(who, PID) and place is not None:
+            is_unknown = error_type == UnknownMessageTypeError.__name__ and not ran
+            if is_unknown and not isinstance(who, PID) and place is not None:
                 self._runtime.move_to_newer(who, place, subscriber.attempts)
             return
         self._backlog.dead_letter(subscriber, part, step.count, error_type, text, ran=ran)

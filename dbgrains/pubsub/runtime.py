@@ -176,7 +176,7 @@ class TopicRuntime:
         return self.place_of(await self.cluster.get(identity.identity, identity.kind, timeout_s, headers=headers))
 
     def move_to_newer(self, identity: ClusterIdentity, place: tuple[str, str], attempts: int) -> None:
-        """Have a grain start on a newer member, if there is one: its member can't decode a message."""
+        """Have a grain start on a newer member, if there is one: its member doesn't know the type of a message."""
         older = (self.system.id if place == LOCAL else place[1],) * attempts
 
         async def move() -> None:

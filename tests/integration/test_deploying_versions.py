@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass, replace
-from enum import Enum
 from typing import Any, ClassVar
 
 import pytest
@@ -26,6 +25,7 @@ from dbgrains import (
     StateMap,
     UnknownMessageTypeError,
     oneway,
+    reentrant,
 )
 from dbgrains.cli.top_command import tables
 from dbgrains.cluster import version_moves
@@ -418,31 +418,25 @@ async def test_a_published_message_of_a_new_type_moves_a_subscriber_that_must_no
         assert ada in newer.activations()
 
 
-async def test_a_published_message_with_a_new_value_moves_a_subscriber_that_must_not_miss_it():
-    old, new = Enum("Status", ["OPEN"]), Enum("Status", ["OPEN", "REFUNDED"])
-    async with cluster_of(1, kinds=[Reader], client=True, topics=True) as cluster:
-        client, ada = cluster.client, ClusterIdentity("reader", "ada")
-        cluster.members[0].remote.serializers.register(old, "status")
-        client.remote.serializers.register(new, "status")
-        await client.subscribe("news", ada, guarantee="at_least_once")
-        await client.publisher().publish("news", new.OPEN, wait_for="delivered")
-
-        newer = await cluster.add_member()
-        newer.remote.serializers.register(new, "status")
-        await client.publisher().publish("news", new.REFUNDED)
-
-        await until(lambda: new.REFUNDED in Reader.read, timeout=20)
-        assert ada in newer.activations()
-
-
-def test_a_call_that_moves_a_grain_runs_after_the_one_way_calls_that_the_grain_has_accepted():
+@pytest.mark.parametrize("calls_back", [None, "on the old member", "on any member"])
+def test_a_call_that_moves_a_grain_runs_after_the_one_way_calls_that_the_grain_has_accepted(calls_back: str | None):
     ran: list[object] = []
+
+    class Clerk(Grain):
+        async def check(self) -> None:
+            await self.context.grain(Till, "a").look()
 
     class Till(Grain, kind="till"):
         @oneway
         async def add(self, number: int) -> None:
             await asyncio.sleep(0.05)
+            if calls_back:
+                await self.context.grain(Clerk, str(number) if calls_back == "on any member" else "one").check()
             ran.append(number)
+
+        @reentrant
+        async def look(self) -> None:
+            pass
 
     class NewTill(Till, kind="till"):
         async def close(self) -> None:
@@ -458,7 +452,8 @@ def test_a_call_that_moves_a_grain_runs_after_the_one_way_calls_that_the_grain_h
                 await client.cluster.grain(NewTill, "a").add(number)
 
         await client.process.run(add(range(1)))
-        kinds[:] = [NewTill]
+        await sim.sleep(1)
+        kinds[:] = [NewTill, Clerk]
         await sim.add_member("new")
         await sim.sleep(2)
         await client.process.run(add(range(1, 30)))
@@ -466,7 +461,7 @@ def test_a_call_that_moves_a_grain_runs_after_the_one_way_calls_that_the_grain_h
 
         assert ran == [*range(30), "closed"]
 
-    kinds: list[type] = [Till]
+    kinds: list[type] = [Till, Clerk]
     Simulation(Stage(kinds=lambda _: list(kinds), config=ClusterConfig()), seed=1).run(story)
 
 

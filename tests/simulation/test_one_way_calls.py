@@ -537,3 +537,40 @@ def test_the_calls_of_a_method_that_runs_while_its_member_leaves_are_not_overtak
         got.clear()
         Simulation(Stage(kinds=lambda _: [Receiver, Relay], config=ClusterConfig()), seed=seed).run(story)
         assert got == [0, 1, 2, 3], f"seed {seed}"
+
+
+def test_one_way_calls_that_are_called_back_succeed_while_their_member_leaves():
+    checked: list[int] = []
+
+    class Clerk(Grain):
+        async def check(self) -> None:
+            await self.context.grain(Till, "a").look()
+
+    class Till(Grain):
+        @oneway
+        async def add(self, number: int) -> None:
+            await asyncio.sleep(0.05)
+            await self.context.grain(Clerk, "a").check()
+            checked.append(number)
+
+        @reentrant
+        async def look(self) -> None:
+            pass
+
+    async def story(sim: Simulation) -> None:
+        await sim.open_database()
+        for name in "ab":
+            await sim.add_member(name)
+        client = await sim.add_client("client")
+
+        async def add() -> None:
+            for number in range(15):
+                await client.cluster.grain(Till, "a").add(number)
+
+        await client.process.run(add())
+        await sim.owner("a", "till").leave()
+        await sim.sleep(20)
+
+        assert checked == list(range(15))
+
+    Simulation(Stage(kinds=lambda _: [Till, Clerk], config=ClusterConfig()), seed=1).run(story)
