@@ -30,7 +30,7 @@ from dbgrains.actor.can_wait import Handling, handling_of
 from dbgrains.actor.failure_text import failure_fields, summary_of
 from dbgrains.actor.process import CHAIN_HEADER, ReplyTo, has_given_up
 from dbgrains.actor.turn import step_to_end
-from dbgrains.cluster.hosted_kind import PendingPhase, deliver, refuse
+from dbgrains.cluster.hosted_kind import PendingPhase, deliver, is_own, refuse
 from dbgrains.cluster.interfaces import BulkLookup, Elsewhere, Granted, Later
 from dbgrains.cluster.unread_calls import refused_by
 from dbgrains.errors import (
@@ -184,6 +184,9 @@ class ActivationStarter:
             isinstance(error, StorageUnavailableError) and pending.cell is not None  # the grain itself has raised it
         ):
             hosted.failed(pending.identity, way_back or error, self._system.clock.now())
+        if not pending.has_run_own and any(map(is_own, pending.parked)):
+            about = {"identity": pending.identity, "error": str(error)}
+            self._system.summary.warning("messages of a grain to itself are lost", about, kind=hosted.name)
         for item in pending.take_parked():
             leads_back = way_back is not None and way_back.member_id not in refused_by(item[2])
             refuse(item, (way_back if way_back is not None and leads_back else error).again(), self._system)

@@ -29,7 +29,7 @@ from dbgrains.actor.messages import PoisonPill, Stopping
 from dbgrains.actor.process import ReplyTo
 from dbgrains.actor.slices import Slices
 from dbgrains.actor.turn import step_to_end
-from dbgrains.cluster.hosted_kind import PendingActivation, PendingPhase, cells_of, deliver, refuse
+from dbgrains.cluster.hosted_kind import PendingActivation, PendingPhase, cells_of, deliver, is_own, refuse
 from dbgrains.cluster.interfaces import BulkRelease
 from dbgrains.errors import ActivationFailedError, DbgrainsError, FencedError, Outcome, RequestCancelledError
 from dbgrains.grains.cell import OWN_KINDS, GrainCell
@@ -135,7 +135,10 @@ class ActivationStopper:
         the next activation, so that it comes to an end.
         """
         pending = cell.hosted.pending.get(cell.identity)
-        if pending is None or pending.cell is not cell or not self._may_answer(pending, cell):
+        if pending is None or pending.cell is not cell:
+            return False
+        if not self._may_answer(pending, cell):
+            pending.has_run_own = self._activator.closed is not None and not _has_own_work(pending, cell)
             return False
         if pending not in self._answering:
             self._answering.add(pending)
@@ -147,7 +150,9 @@ class ActivationStopper:
         until = pending.answers_until
         if until is None or self._system.clock.now() >= until:
             return False
-        return cell.has_oneway_calls if self._activator.closed is None else cell.is_awaited
+        if self._activator.closed is None:
+            return cell.has_oneway_calls
+        return _has_own_work(pending, cell) or cell.is_awaited
 
     def _check_answers(
         self, pending: PendingActivation, cell: GrainCell, pause_s: float, held_since: float | None
@@ -357,6 +362,21 @@ class ActivationStopper:
             return hosted.recent_failure(identity, self._system.clock.now())
         hosted.failures.pop(identity, None)  # a message without a sender can't be sent on: the grain starts here again
         return None
+
+
+def _has_own_work(pending: PendingActivation, cell: GrainCell) -> bool:
+    """True if a grain has still to run messages that it has sent to itself. They can't be sent on to another member.
+
+    Once it has nothing else to do, it only runs those that wait then: a loop or a timer would go on for ever.
+    """
+    box = cell.box or ()
+    own = [item for item in box if is_own(item)]
+    if len(own) < len(box) or not cell.works_for_itself:
+        pending.last_own = None
+        return bool(own)
+    if pending.last_own is None and own:
+        pending.last_own = own[-1]
+    return any(item is pending.last_own for item in own)
 
 
 async def sweep_idle(activator: Activator, hosted: HostedKind, idle_timeout_s: float) -> None:

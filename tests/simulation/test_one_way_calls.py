@@ -8,6 +8,7 @@ from opentelemetry.sdk.trace import TracerProvider
 from structlog.testing import capture_logs
 
 from dbgrains import Grain, oneway, readonly, reentrant
+from dbgrains.cluster.node import Node
 from dbgrains.config import ClusterConfig
 from dbgrains.errors import ActivationFailedError, CallCycleError, QueueTimeoutError, StorageUnavailableError
 from dbgrains.telemetry.request_context import RequestContext, request_values
@@ -537,6 +538,87 @@ def test_the_calls_of_a_method_that_runs_while_its_member_leaves_are_not_overtak
         got.clear()
         Simulation(Stage(kinds=lambda _: [Receiver, Relay], config=ClusterConfig()), seed=seed).run(story)
         assert got == [0, 1, 2, 3], f"seed {seed}"
+
+
+def leave_with_own_messages(count: int, *, loops: bool = False) -> tuple[list[int], float, list[str]]:
+    """A member leaves while calls wait whose grain sends itself work. Returns the work that was done, the time of the
+    leaving, and the warnings about the grain."""
+    done: list[int] = []
+
+    class Order(Grain):
+        @oneway
+        async def cancel(self, numbers: list[int]) -> None:
+            await asyncio.sleep(0.1)
+            for number in numbers:
+                self.context.send(self.context.self, number)
+
+        async def on_receive(self, number: int) -> None:
+            await asyncio.sleep(0.1)
+            done.append(number)
+            if loops:
+                self.context.send(self.context.self, number + 1)
+
+    async def story(sim: Simulation) -> float:
+        await sim.open_database()
+        for name in "ab":
+            await sim.add_member(name)
+        client = await sim.add_client("client")
+        for numbers in (range(count // 2), range(count // 2, count)):
+            await client.process.run(client.cluster.grain(Order, "a").cancel(list(numbers)))
+        began = sim.now
+        await sim.owner("a", "order").leave()
+        return sim.now - began
+
+    with capture_logs() as logs:
+        took_s = Simulation(Stage(kinds=lambda _: [Order], config=ClusterConfig()), seed=1).run(story)
+    return done, took_s, [one["event"] for one in logs if one["log_level"] == "warning" and one.get("kind") == "order"]
+
+
+def test_a_grain_runs_its_messages_to_itself_before_its_member_leaves():
+    done, _, warnings = leave_with_own_messages(30)
+
+    assert (done, warnings) == (list(range(30)), [])
+
+
+def test_the_log_warns_of_messages_of_a_grain_to_itself_for_which_its_member_has_no_time():
+    done, _, warnings = leave_with_own_messages(300)
+
+    assert 30 < len(done) < 300
+    assert warnings == ["messages of a grain to itself are lost"]
+
+
+def test_a_grain_that_sends_itself_messages_in_a_loop_does_not_hold_up_its_member():
+    done, took_s, warnings = leave_with_own_messages(1, loops=True)
+
+    assert done[0] == 0
+    assert (took_s < 2, warnings) == (True, [])
+
+
+def test_a_grain_may_call_others_while_its_member_is_still_joining(monkeypatch):
+    await_reached = Node._await_reached
+
+    async def slowly(node: Node) -> None:
+        await asyncio.sleep(0 if node.is_client else 2)
+        await await_reached(node)
+
+    class Audit(Grain):
+        async def note(self) -> str:
+            return self.context.system.cluster.state.value
+
+    class Order(Grain):
+        async def place(self) -> str:
+            return await self.context.grain(Audit, "a").note()
+
+    async def story(sim: Simulation) -> None:
+        await sim.open_database()
+        client = await sim.add_client("client")
+        monkeypatch.setattr(Node, "_await_reached", slowly)
+        placed = client.spawn(client.cluster.grain(Order, "a").place())
+        await sim.add_member("a")
+
+        assert placed.result() == "starting"
+
+    Simulation(Stage(kinds=lambda _: [Order, Audit], config=ClusterConfig()), seed=1).run(story)
 
 
 def test_one_way_calls_that_are_called_back_succeed_while_their_member_leaves():

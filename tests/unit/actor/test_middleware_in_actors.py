@@ -230,3 +230,24 @@ async def test_messages_that_sender_middleware_delays_arrive_also_when_their_sen
     answer = await root.request_async(receiver, "asked", 1.0)
 
     assert (got, answer) == (["told", "asked"], 2)
+
+
+async def test_sender_middleware_gets_a_copy_that_it_may_change_and_send_later(system: ActorSystem):
+    got = []
+
+    def note(context):
+        if isinstance(context.message, list):
+            got.append(context.message)
+
+    def stamp_and_delay(context, target, envelope, following):
+        envelope.message.append("stamp")
+        asyncio.get_running_loop().call_soon(following, context, target, envelope)
+
+    receiver, root = system.root.spawn(Props.from_function(note)), system.root.with_sender_middleware(stamp_and_delay)
+    message = [0]
+    for number in range(3):
+        message[0] = number
+        root.send(receiver, message)
+    await until(lambda: len(got) == 3)
+
+    assert (got, message) == ([[0, "stamp"], [1, "stamp"], [2, "stamp"]], [2])
