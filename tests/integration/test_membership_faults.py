@@ -57,7 +57,7 @@ async def cluster(diary):
 class TestBlocked:
     async def test_a_blocked_member_learns_it_drops_its_grains_and_comes_back_as_another_one(self, cluster, diary):
         first, second = cluster.members[:2]
-        for number in range(12):
+        for number in range(36):
             await cluster.client.request(str(number), "quick", Say("a"))
         old_id = second.member_id
         assert second.activation_count > 0
@@ -74,7 +74,7 @@ class TestBlocked:
         entry = next(e for e in first.block_list.blocked_members if e.member_id == old_id)
         assert (entry.reason, entry.by) == ("by hand", first.member_id)
         assert {event.member_id for event in seen} == {old_id}
-        answers = [await cluster.client.request(str(n), "quick", Say("b"), timeout=20) for n in range(12)]
+        answers = [await cluster.client.request(str(n), "quick", Say("b"), timeout=20) for n in range(36)]
         assert all(answer[-1] == "b" for answer in answers)
 
     async def test_a_blocked_member_never_answers_again(self):

@@ -23,7 +23,7 @@ class Connections:
     async def acquire(self) -> object:
         return await self._free.get()
 
-    async def release(self, connection: object) -> None:
+    async def release(self, connection: object, *, timeout: float) -> None:
         self._free.put_nowait(connection)
 
 
