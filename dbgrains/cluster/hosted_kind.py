@@ -164,7 +164,7 @@ class HostedKind:
         if (
             cell is None
             and (pending := self.pending.get(identity)) is not None
-            and (pending.phase is PendingPhase.STARTING or pending.answers_until is not None)
+            and (pending.phase is PendingPhase.STARTING or pending.answers_until is not None or pending.runs_last_call)
         ):
             cell = pending.cell
         return cell
@@ -337,6 +337,13 @@ class PendingActivation:
         message, sender, _, _ = item
         if isinstance(sender, ReplyTo):
             sender.fail(turn_not_reached(type(message).__name__, f"{self.hosted.name}/{self.identity:.80}"))
+
+    @property
+    def runs_last_call(self) -> bool:
+        """True if the running code is a turn for another sender, after which the activation ends. The turn may not
+        know of that end, so what it sends to its grain is kept for the next activation."""
+        cell = self.cell
+        return cell is not None and self.timer is None and cell.is_running_code and not cell.works_for_itself
 
     @property
     def waits_until(self) -> float | None:

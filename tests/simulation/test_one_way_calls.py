@@ -594,6 +594,55 @@ def test_a_grain_that_sends_itself_messages_in_a_loop_does_not_hold_up_its_membe
     assert (took_s < 2, warnings) == (True, [])
 
 
+def test_a_message_of_a_method_to_its_grain_arrives_also_if_the_grain_has_to_make_room_meanwhile():
+    done: list[str] = []
+
+    class Order(Grain):
+        async def cancel(self) -> None:
+            await asyncio.sleep(0.5)
+            self.context.send(self.context.self, self.context.identity)
+
+        async def on_receive(self, identity: str) -> None:
+            done.append(identity)
+
+    async def story(sim: Simulation) -> None:
+        await sim.open_database()
+        await sim.add_member("a")
+        client = await sim.add_client("client")
+        for identity in "abc":
+            client.spawn(client.cluster.grain(Order, identity).cancel())
+            await sim.sleep(0.1)
+        await sim.sleep(10)
+
+        assert sorted(done) == list("abc")
+
+    Simulation(Stage(kinds=lambda _: [Order.kind(max_active=1)]), seed=1).run(story)
+
+
+def test_a_message_that_a_method_sends_to_its_grain_after_deactivate_starts_the_next_activation():
+    tokens: list[int] = []
+
+    class Order(Grain):
+        async def close(self) -> int:
+            self.context.deactivate()
+            self.context.send(self.context.self, "closed")
+            return self.context.token
+
+        async def on_receive(self, message: str) -> None:
+            tokens.append(self.context.token)
+
+    async def story(sim: Simulation) -> None:
+        await sim.open_database()
+        await sim.add_member("a")
+        client = await sim.add_client("client")
+        first = await client.process.run(client.cluster.grain(Order, "a").close())
+        await sim.sleep(1)
+
+        assert [token > first for token in tokens] == [True]
+
+    Simulation(Stage(kinds=lambda _: [Order]), seed=1).run(story)
+
+
 def test_a_grain_may_call_others_while_its_member_is_still_joining(monkeypatch):
     await_reached = Node._await_reached
 
