@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 from dbgrains.actor.message_copy import copied
 from dbgrains.actor.messages import Terminated, TerminatedWhy, Watch
 from dbgrains.actor.pid import PID
-from dbgrains.actor.process import Headers, Process, ReplyTo, Sender
+from dbgrains.actor.process import OWN_MESSAGE_HEADER, Headers, Process, ReplyTo, Sender
 from dbgrains.errors import DbgrainsError, NotHereError, Outcome
 from dbgrains.logger import get_logger
 from dbgrains.sansio.limits import LogThrottle
@@ -64,6 +64,9 @@ class DeadLetters:
         """Handle one dead letter. A waiting sender gets `error`, or NotHereError if it is None."""
         self.count += 1
         self._log(target, message, error)
+        if OWN_MESSAGE_HEADER in (headers or ()) and not isinstance(sender, ReplyTo):
+            about = {"target": str(target), "help": "a one-way call to itself would reach its next activation"}
+            self._system.summary.warning("message of a grain to itself is lost", about, type=type(message).__name__)
         if not isinstance(message, DeadLetter):  # a dead letter about a dead letter would never end
             self._system.event_stream.publish(DeadLetter(target, copied(message), sender, headers))
         if isinstance(sender, ReplyTo):

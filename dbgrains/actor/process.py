@@ -19,6 +19,12 @@ Headers: TypeAlias = Mapping[str, str]
 CHAIN_HEADER: Final = "dbgrains-chain"
 """The header with the call chain, by which `grains.turns` finds cycles."""
 
+OWN_MESSAGE_HEADER: Final = "dbgrains-own-message"
+"""Marks a message that a grain has sent to itself, unless by a timer. It is `FIRST_STEP` if the grain did that while it
+worked for another sender."""
+
+FIRST_STEP: Final = "first"
+
 GIVEN_UP: Final = float("-inf")
 """`waits_until` of a caller that does not wait any more."""
 

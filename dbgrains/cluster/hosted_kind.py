@@ -21,7 +21,6 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from dbgrains.actor.future import Future
-from dbgrains.actor.gate import GatedHeaders
 from dbgrains.actor.mailbox import Overflow, bounded
 from dbgrains.actor.process import CHAIN_HEADER, GIVEN_UP, ReplyTo, has_given_up, turn_not_reached
 from dbgrains.actor.task_set import TaskSet
@@ -164,7 +163,7 @@ class HostedKind:
         if (
             cell is None
             and (pending := self.pending.get(identity)) is not None
-            and (pending.phase is PendingPhase.STARTING or pending.answers_until is not None or pending.runs_last_call)
+            and (pending.phase is PendingPhase.STARTING or pending.answers_until is not None)
         ):
             cell = pending.cell
         return cell
@@ -234,13 +233,11 @@ class PendingActivation:
         "cell",
         "dropped",
         "error",
-        "has_run_own",
         "has_started",
         "hosted",
         "identity",
         "inline",
         "is_late",
-        "last_own",
         "missed_deadline",
         "parked",
         "phase",
@@ -267,10 +264,6 @@ class PendingActivation:
         """True if the start runs within one step; that step then delivers the waiting requests."""
         self.answers_until: float | None = None
         """Time until which the activation may go on to give the answers that it owes; None if it stops without that."""
-        self.last_own: Queued | None = None
-        """The last of its messages to itself that the activation runs before it stops; None while that is open."""
-        self.has_run_own = False
-        """True if it has run those. Later ones are the next steps of loops and timers, which end with it."""
         self.is_late = False
         """True if the activation is started while its member leaves, because another one needs it for its own end."""
         self.missed_deadline: float | None = None
@@ -339,13 +332,6 @@ class PendingActivation:
             sender.fail(turn_not_reached(type(message).__name__, f"{self.hosted.name}/{self.identity:.80}"))
 
     @property
-    def runs_last_call(self) -> bool:
-        """True if the running code is a turn for another sender, after which the activation ends. The turn may not
-        know of that end, so what it sends to its grain is kept for the next activation."""
-        cell = self.cell
-        return cell is not None and self.timer is None and cell.is_running_code and not cell.works_for_itself
-
-    @property
     def waits_until(self) -> float | None:
         """Time at which the last caller gives up that waits for the start: see `ReplyTo.waits_until`."""
         if self.phase is not PendingPhase.STARTING:
@@ -385,12 +371,6 @@ def cells_of(kinds: Iterable[HostedKind]) -> list[GrainCell]:
         found += hosted.active.values()
         found += (pending.cell for pending in hosted.pending.values() if pending.cell is not None)
     return found
-
-
-def is_own(item: Queued) -> bool:
-    """True for a message that a grain has sent to itself."""
-    _, sender, headers, _ = item
-    return sender is None and type(headers) is GatedHeaders
 
 
 def deliver(item: Queued, cell: GrainCell, config: ClusterConfig) -> None:

@@ -28,9 +28,9 @@ from typing import TYPE_CHECKING, Final
 
 from dbgrains.actor.can_wait import Handling, handling_of
 from dbgrains.actor.failure_text import failure_fields, summary_of
-from dbgrains.actor.process import CHAIN_HEADER, ReplyTo, has_given_up
+from dbgrains.actor.process import ReplyTo, has_given_up
 from dbgrains.actor.turn import step_to_end
-from dbgrains.cluster.hosted_kind import PendingPhase, deliver, is_own, refuse
+from dbgrains.cluster.hosted_kind import PendingPhase, deliver, refuse
 from dbgrains.cluster.interfaces import BulkLookup, Elsewhere, Granted, Later
 from dbgrains.cluster.unread_calls import refused_by
 from dbgrains.errors import (
@@ -43,6 +43,7 @@ from dbgrains.errors import (
     StorageUnavailableError,
 )
 from dbgrains.grains.cell import GrainCell
+from dbgrains.grains.turns import call_name, calls_in
 from dbgrains.logger import get_logger
 from dbgrains.sansio.identity import ClusterIdentity
 from dbgrains.sansio.limits import budget_of, by_demand
@@ -184,9 +185,6 @@ class ActivationStarter:
             isinstance(error, StorageUnavailableError) and pending.cell is not None  # the grain itself has raised it
         ):
             hosted.failed(pending.identity, way_back or error, self._system.clock.now())
-        if not pending.has_run_own and any(map(is_own, pending.parked)):
-            about = {"identity": pending.identity, "error": str(error)}
-            self._system.summary.warning("messages of a grain to itself are lost", about, kind=hosted.name)
         for item in pending.take_parked():
             leads_back = way_back is not None and way_back.member_id not in refused_by(item[2])
             refuse(item, (way_back if way_back is not None and leads_back else error).again(), self._system)
@@ -372,10 +370,12 @@ class AdmissionRequests:
             admission = None
 
     def _send_back(self, pending: PendingActivation, owner: Elsewhere) -> None:
-        """Lead the calls that other grains wait for to the older member, if it can read them. The turn after which the
-        grain is to move may be waiting for one of them."""
+        """Lead the calls that the grain itself waits for to the older member, if that can read them. The grain moves
+        only after the turn that waits."""
+        own = call_name(pending.hosted.name, pending.identity, "")
         for item in pending.take_parked():
-            if CHAIN_HEADER in (item[2] or ()) and owner.member_id not in refused_by(item[2]):
+            headers = item[2]
+            if any(call.startswith(own) for call in calls_in(headers)) and owner.member_id not in refused_by(headers):
                 refuse(item, moved(pending, owner), self._activator.system)
             else:
                 pending.park(item)

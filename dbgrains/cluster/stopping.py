@@ -29,7 +29,7 @@ from dbgrains.actor.messages import PoisonPill, Stopping
 from dbgrains.actor.process import ReplyTo
 from dbgrains.actor.slices import Slices
 from dbgrains.actor.turn import step_to_end
-from dbgrains.cluster.hosted_kind import PendingActivation, PendingPhase, cells_of, deliver, is_own, refuse
+from dbgrains.cluster.hosted_kind import PendingActivation, PendingPhase, cells_of, deliver, refuse
 from dbgrains.cluster.interfaces import BulkRelease
 from dbgrains.errors import ActivationFailedError, DbgrainsError, FencedError, Outcome, RequestCancelledError
 from dbgrains.grains.cell import OWN_KINDS, GrainCell
@@ -54,6 +54,10 @@ CANCEL_SHARE: Final = 0.25
 
 ANSWERS_SHARE: Final = 0.5
 """First part of the time, in which activations give the answers that they owe. They need the rest to stop."""
+
+OWN_MESSAGES_S: Final = 1.0
+"""Time in which the grains of a leaving member run their messages to themselves, which can't be sent on. It is short,
+because topics that leave with the member must still reach these grains at their next place."""
 
 ANSWERS_POLL_MIN_S: Final = 0.01
 
@@ -109,6 +113,7 @@ class ActivationStopper:
         lease = activator.config.lease
         self._decision_s = lease.renew_interval_s + lease.storage_timeout_s
         self._doubt_began = self._doubt_seen = float("-inf")
+        self.own_messages_until = float("-inf")
         self.count = 0
         self._answering: set[PendingActivation] = set()
         """Activations that go on to give their last answers. They are part of `count`."""
@@ -135,10 +140,7 @@ class ActivationStopper:
         the next activation, so that it comes to an end.
         """
         pending = cell.hosted.pending.get(cell.identity)
-        if pending is None or pending.cell is not cell:
-            return False
-        if not self._may_answer(pending, cell):
-            pending.has_run_own = self._activator.closed is not None and not _has_own_work(pending, cell)
+        if pending is None or pending.cell is not cell or not self._may_answer(pending, cell):
             return False
         if pending not in self._answering:
             self._answering.add(pending)
@@ -152,7 +154,7 @@ class ActivationStopper:
             return False
         if self._activator.closed is None:
             return cell.has_oneway_calls
-        return _has_own_work(pending, cell) or cell.is_awaited
+        return cell.is_awaited or (self._system.clock.now() < self.own_messages_until and cell.has_first_steps)
 
     def _check_answers(
         self, pending: PendingActivation, cell: GrainCell, pause_s: float, held_since: float | None
@@ -364,21 +366,6 @@ class ActivationStopper:
         return None
 
 
-def _has_own_work(pending: PendingActivation, cell: GrainCell) -> bool:
-    """True if a grain has still to run messages that it has sent to itself. They can't be sent on to another member.
-
-    Once it has nothing else to do, it only runs those that wait then: a loop or a timer would go on for ever.
-    """
-    box = cell.box or ()
-    own = [item for item in box if is_own(item)]
-    if len(own) < len(box) or not cell.works_for_itself:
-        pending.last_own = None
-        return bool(own)
-    if pending.last_own is None and own:
-        pending.last_own = own[-1]
-    return any(item is pending.last_own for item in own)
-
-
 async def sweep_idle(activator: Activator, hosted: HostedKind, idle_timeout_s: float) -> None:
     """End the activations of one kind that were idle for `idle_timeout_s`. Runs until cancelled.
 
@@ -415,6 +402,7 @@ async def drain(
     until -= min(max(CUT_OFF_SHARE * time_s, CUT_OFF_MIN_S), time_s / 2)
     cancel_at = until - (until - now()) * CANCEL_SHARE
     answers_until = now() + (until - now()) * ANSWERS_SHARE
+    activator.stopping.own_messages_until = now() + OWN_MESSAGES_S
     activator.close(reason, successor)
     activator.starts_late = True
     running: deque[GrainCell] = deque()

@@ -571,76 +571,51 @@ def leave_with_own_messages(count: int, *, loops: bool = False) -> tuple[list[in
 
     with capture_logs() as logs:
         took_s = Simulation(Stage(kinds=lambda _: [Order], config=ClusterConfig()), seed=1).run(story)
-    return done, took_s, [one["event"] for one in logs if one["log_level"] == "warning" and one.get("kind") == "order"]
+    return done, took_s, [one["event"] for one in logs if one["log_level"] == "warning" and "itself" in one["event"]]
 
 
 def test_a_grain_runs_its_messages_to_itself_before_its_member_leaves():
-    done, _, warnings = leave_with_own_messages(30)
+    done, _, warnings = leave_with_own_messages(4)
 
-    assert (done, warnings) == (list(range(30)), [])
+    assert (done, warnings) == (list(range(4)), [])
 
 
 def test_the_log_warns_of_messages_of_a_grain_to_itself_for_which_its_member_has_no_time():
     done, _, warnings = leave_with_own_messages(300)
 
-    assert 30 < len(done) < 300
-    assert warnings == ["messages of a grain to itself are lost"]
+    assert 0 < len(done) < 20
+    assert set(warnings) == {"message of a grain to itself is lost"}
 
 
 def test_a_grain_that_sends_itself_messages_in_a_loop_does_not_hold_up_its_member():
     done, took_s, warnings = leave_with_own_messages(1, loops=True)
 
     assert done[0] == 0
-    assert (took_s < 2, warnings) == (True, [])
+    assert (len(done) < 4, took_s < 2, warnings) == (True, True, ["message of a grain to itself is lost"])
 
 
-def test_a_message_of_a_method_to_its_grain_arrives_also_if_the_grain_has_to_make_room_meanwhile():
-    done: list[str] = []
-
+@pytest.mark.parametrize("by_timer", [False, True])
+def test_the_log_warns_of_what_an_ending_grain_sends_itself_but_not_of_its_timers(by_timer: bool):
     class Order(Grain):
-        async def cancel(self) -> None:
-            await asyncio.sleep(0.5)
-            self.context.send(self.context.self, self.context.identity)
-
-        async def on_receive(self, identity: str) -> None:
-            done.append(identity)
-
-    async def story(sim: Simulation) -> None:
-        await sim.open_database()
-        await sim.add_member("a")
-        client = await sim.add_client("client")
-        for identity in "abc":
-            client.spawn(client.cluster.grain(Order, identity).cancel())
-            await sim.sleep(0.1)
-        await sim.sleep(10)
-
-        assert sorted(done) == list("abc")
-
-    Simulation(Stage(kinds=lambda _: [Order.kind(max_active=1)]), seed=1).run(story)
-
-
-def test_a_message_that_a_method_sends_to_its_grain_after_deactivate_starts_the_next_activation():
-    tokens: list[int] = []
-
-    class Order(Grain):
-        async def close(self) -> int:
+        async def close(self) -> None:
             self.context.deactivate()
-            self.context.send(self.context.self, "closed")
-            return self.context.token
-
-        async def on_receive(self, message: str) -> None:
-            tokens.append(self.context.token)
+            if by_timer:
+                self.context.timers.send_repeatedly(0.1, self.context.self, "tick")
+            else:
+                self.context.send(self.context.self, "closed")
+            await asyncio.sleep(0.5)
 
     async def story(sim: Simulation) -> None:
         await sim.open_database()
-        await sim.add_member("a")
-        client = await sim.add_client("client")
-        first = await client.process.run(client.cluster.grain(Order, "a").close())
+        member, client = await sim.add_member("a"), await sim.add_client("client")
+        await client.process.run(client.cluster.grain(Order, "a").close())
         await sim.sleep(1)
+        assert not member.active("order")
 
-        assert [token > first for token in tokens] == [True]
+    with capture_logs() as logs:
+        Simulation(Stage(kinds=lambda _: [Order]), seed=1).run(story)
 
-    Simulation(Stage(kinds=lambda _: [Order]), seed=1).run(story)
+    assert [one["event"] for one in logs].count("message of a grain to itself is lost") == (0 if by_timer else 1)
 
 
 def test_a_grain_may_call_others_while_its_member_is_still_joining(monkeypatch):
