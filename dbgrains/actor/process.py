@@ -20,10 +20,13 @@ CHAIN_HEADER: Final = "dbgrains-chain"
 """The header with the call chain, by which `grains.turns` finds cycles."""
 
 OWN_MESSAGE_HEADER: Final = "dbgrains-own-message"
-"""Marks a message that a grain has sent to itself, unless by a timer. It is `FIRST_STEP` if the grain did that while it
-worked for another sender."""
+"""Marks a message that a grain has sent to itself, with one of the next two values. Timers don't set it."""
 
 FIRST_STEP: Final = "first"
+"""The grain sent it while it handled a call or message of another sender."""
+
+LATER_STEP: Final = "later"
+"""The grain sent it while it handled one of its own, as a loop does."""
 
 GIVEN_UP: Final = float("-inf")
 """`waits_until` of a caller that does not wait any more."""

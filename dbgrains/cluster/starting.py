@@ -370,8 +370,8 @@ class AdmissionRequests:
             admission = None
 
     def _send_back(self, pending: PendingActivation, owner: Elsewhere) -> None:
-        """Lead the calls that the grain itself waits for to the older member, if that can read them. The grain moves
-        only after the turn that waits."""
+        """Send calls back to the older member if a turn of the grain there waits for them, and that member can read
+        them. Otherwise the turn could not end, and the grain could not move."""
         own = call_name(pending.hosted.name, pending.identity, "")
         for item in pending.take_parked():
             headers = item[2]

@@ -133,8 +133,10 @@ class ActivationStopper:
         cell.stop_cell()
 
     def lets_answer(self, cell: GrainCell) -> bool:
-        """Called by the cell before it stops. True if it goes on for now, because callers wait for its answers.
-        A grain that is handed over goes on only for one-way calls: later calls at its next member would overtake them.
+        """Called by the cell before it stops. True if it goes on for now.
+
+        On a leaving member it goes on while callers wait for its answers, and for `OWN_MESSAGES_S` with its messages to
+        itself. A grain that is handed over goes on while it has one-way calls, so that later calls don't overtake them.
 
         It runs what is in its mailbox, its continuations and timers, and what is sent to its PID. New calls wait for
         the next activation, so that it comes to an end.

@@ -352,7 +352,7 @@ class KeptTopic:
         try:
             while self._unwritten and not self.is_closed and not self.is_lost:
                 if self._unwritten[0].unsure_since < inf:
-                    await self._answer_repeated()
+                    await self._look_for_unsure()
                     continue
                 taken = self._next_batch()
                 content = Content.joined([held.publish.content for held in taken])
@@ -390,7 +390,7 @@ class KeptTopic:
             for held in taken:
                 self._refuse(held, FencedError(f"topic {self.topic!r} ended while its messages were being written"))
 
-    async def _answer_repeated(self) -> None:
+    async def _look_for_unsure(self) -> None:
         """Look in the log for waiting publishes that were sent again after a lost answer, and answer those that are
         there. Their keys may be older than the ones in memory. Later publishes wait, so that they keep their order."""
         unsure = {held.key[:KEY_BYTES]: held for held in self._unwritten if held.unsure_since < inf}

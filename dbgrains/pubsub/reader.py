@@ -34,7 +34,6 @@ from dbgrains.errors import (
     OverloadedError,
     RequestTimeoutError,
     StorageUnavailableError,
-    UnknownMessageTypeError,
 )
 from dbgrains.pubsub.backlog import TOPIC_ENDED, BatchSlice, FailureReports, PublishedBatch
 from dbgrains.pubsub.messages import Content, KeptBatch, PartialDelivery, describe
@@ -455,10 +454,7 @@ class Reader:
             return await self._give_up(first, content, step.count, error_type, text, ran=ran)
         self._runtime.statistics.redelivered += 1
         self._failures.publish_failure(self, error_type, text)
-        who, place = self.subscription.subscriber, self.place
-        is_unknown = error_type == UnknownMessageTypeError.__name__ and not ran
-        if is_unknown and not isinstance(who, PID) and place is not None:
-            self._runtime.move_to_newer(who, place, self.attempts)
+        self._runtime.move_if_type_unknown(self, error_type, ran=ran)
         return step.after_s
 
     async def _give_up(

@@ -254,7 +254,7 @@ class Redelivery:
 
         `ran`: the subscriber itself failed on it. `is_late`: the subscriber is there, and did not finish it in time.
         `is_lost`: the subscriber's process was lost, or its grain has moved, which is no failure of the subscriber.
-        `is_unsent`: it could not leave for a grain, did not meet it, or found no room or no database. It waits.
+        `is_unsent`: the message waits, because the grain was not reached, its queue is full, or its database is away.
         `is_start`: its grain has not started, so no single message is the cause.
         """
         config = self._config
@@ -287,10 +287,7 @@ class Redelivery:
             self._backlog.publish_failure(subscriber, error_type, text)
             self._hold(subscriber, part)
             self._pause(subscriber, step.after_s)
-            who, place = subscriber.subscription.subscriber, subscriber.place
-            is_unknown = error_type == UnknownMessageTypeError.__name__ and not ran
-            if is_unknown and not isinstance(who, PID) and place is not None:
-                self._runtime.move_to_newer(who, place, subscriber.attempts)
+            self._runtime.move_if_type_unknown(subscriber, error_type, ran=ran)
             return
         self._backlog.dead_letter(subscriber, part, step.count, error_type, text, ran=ran)
         self._backlog.report_failure(subscriber, part, step.count, error_type, text)

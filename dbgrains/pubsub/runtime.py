@@ -14,7 +14,7 @@ from dbgrains.actor.pid import PID
 from dbgrains.actor.process import CHAIN_HEADER
 from dbgrains.actor.slices import Slices
 from dbgrains.actor.task_set import TaskSet
-from dbgrains.errors import DbgrainsError, FencedError, OverloadedError
+from dbgrains.errors import DbgrainsError, FencedError, OverloadedError, UnknownMessageTypeError
 from dbgrains.logger import get_logger
 from dbgrains.pubsub.delivery import Deliverer
 from dbgrains.pubsub.kept_topic import KeptTopic
@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     from dbgrains.pubsub.dead_letters import DeadLetterPublisher
     from dbgrains.pubsub.fan_out import DeliveryReply, FanOut
     from dbgrains.pubsub.reader import Reader
+    from dbgrains.pubsub.subscribers import Subscriber
     from dbgrains.pubsub.subscription import TopicSubscription
     from dbgrains.pubsub.topic import TopicActor
     from dbgrains.sansio.identity import ClusterIdentity
@@ -175,9 +176,15 @@ class TopicRuntime:
         headers = None if call_chain is None else {CHAIN_HEADER: call_chain}
         return self.place_of(await self.cluster.get(identity.identity, identity.kind, timeout_s, headers=headers))
 
-    def move_to_newer(self, identity: ClusterIdentity, place: tuple[str, str], attempts: int) -> None:
-        """Have a grain start on a newer member, if there is one: its member doesn't know the type of a message."""
-        older = (self.system.id if place == LOCAL else place[1],) * attempts
+    def move_if_type_unknown(self, subscriber: Reader | Subscriber, error_type: str, *, ran: bool) -> None:
+        """Have a subscribed grain start on a newer member, if its own member doesn't know the type of a message.
+
+        `ran`: the grain itself has raised the error, so it stays.
+        """
+        identity, place = subscriber.subscription.subscriber, subscriber.place
+        if error_type != UnknownMessageTypeError.__name__ or ran or isinstance(identity, PID) or place is None:
+            return
+        older = (self.system.id if place == LOCAL else place[1],) * subscriber.attempts
 
         async def move() -> None:
             with suppress(DbgrainsError):

@@ -113,8 +113,11 @@ WITH {_LOCKED}, last AS (
 )
 SELECT count(*), sum(size) FROM removed
 """
-"""Removes a range of numbers: these grow through all epochs of a log. A join with the old rows can take minutes while
-the statistics of PostgreSQL don't know that the log is long."""
+"""Removes the oldest rows: those from before the moment $4, and at least $5 bytes.
+
+They are deleted as a range of numbers, which grow through all epochs of a log. A join can run out of time when the
+statistics of the table are missing or old.
+"""
 
 _READ: Final = f"""
 SELECT epoch, sequence, count, at_ms, data FROM (
