@@ -92,6 +92,11 @@ class ReplyTo:
         """True if the caller may never hear of a `fail`, because the answer of another receiver counts."""
         return self.is_answered
 
+    @property
+    def keeps_order(self) -> bool:
+        """True if the request should fail rather than run after later ones of its caller."""
+        return False
+
     def refuse_cycle(self, error: Callable[[], DbgrainsError]) -> bool:
         """Called when the receiver is in a turn that waits for this request. Returns whether the request is refused.
 

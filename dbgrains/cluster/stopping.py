@@ -261,6 +261,7 @@ class ActivationStopper:
         if (cache := cell.hosted.idempotency_caches.pop(cell.identity, None)) is not None:
             cache.close()
         if pending.dropped:
+            self._refuse_overtaken(pending, cell)
             self._released(pending)
         elif self._give_back is not None:
             self._give_back(cell.cluster_identity, cell.token, partial(self._released, pending))
@@ -269,6 +270,14 @@ class ActivationStopper:
             self._released(pending)
         else:
             self._tasks.spawn(self._release(pending, cell), f"dbgrains release {cell.kind}")
+
+    def _refuse_overtaken(self, pending: PendingActivation, cell: GrainCell) -> None:
+        """Give messages of topics back after the grant was lost. Another activation may have handled later ones."""
+        for item in pending.take_parked():
+            if isinstance(sender := item[1], ReplyTo) and sender.keeps_order:
+                sender.fail(cell.refusal())
+            else:
+                pending.park(item)
 
     def _begin(self, cell: GrainCell) -> PendingActivation | None:
         """Let requests wait for the next activation. Returns None if `cell` is not the activation of its identity any

@@ -354,6 +354,43 @@ def test_a_kept_message_is_not_lost_with_the_member_on_which_its_dead_letter_wai
     assert set(dead) == {"order"}
 
 
+@pytest.mark.parametrize("seed", range(4))
+def test_a_message_that_waited_at_a_grain_of_a_frozen_member_does_not_run_after_a_later_one(seed: int):
+    begun = list[int]()
+
+    class Reader(Grain):
+        async def wake(self) -> None: ...
+
+        async def on_receive(self, number: int) -> None:
+            begun.append(number)
+            if number == 3:
+                self.context.deactivate()  # so that the frozen member may start it again
+
+    async def story(sim: Simulation) -> None:
+        client = await kept_topics(sim)
+        cluster, run = client.cluster, client.process.run
+        publish = cluster.publisher().publish
+        await run(publish("news", 0))
+        for name in map(str, range(100)):
+            await run(cluster.grain(Reader, name).wake())
+            if (reader := sim.owner(name, "reader")) is not (topic := sim.owner("news", TOPIC_KIND)):
+                break
+        await run(cluster.subscribe("news", ClusterIdentity("reader", name)))
+        await run(publish("news", 1, wait_for="delivered"))
+        reader.pause(4)
+        await run(publish("news", 2))
+        await sim.sleep(0.1)
+        topic.pause(6)
+        await sim.sleep(3)
+        await run(publish("news", 3, wait_for="delivered"))
+        await sim.sleep(10)
+
+    store = MemorySubscriberStore()
+    Simulation(Stage(kinds=lambda _: [Reader], extensions=lambda _: [Topics(store)]), seed=seed).run(story)
+
+    assert begun == [1, 3]
+
+
 @pytest.mark.parametrize("is_kept", [False, True])
 def test_the_publishes_of_a_grain_keep_their_order_when_it_leaves_together_with_the_topic(is_kept):
     class Ticker(Grain):
