@@ -22,7 +22,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Sequence
 from functools import reduce
-from inspect import isawaitable, iscoroutinefunction
+from inspect import CORO_CREATED, getcoroutinestate, isawaitable, iscoroutine, iscoroutinefunction
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from dbgrains.actor.can_wait import Handling, handling_of
@@ -60,13 +60,34 @@ def _wrap(layer: ReceiveMiddleware, inner: Receive, handling: Handling) -> tuple
     # both                  async           may wait        made awaitable        may wait
     own = handling_of(layer)
     if own is Handling.MAY_WAIT:
-        following = inner if iscoroutinefunction(inner) else _awaitable(inner)
-        return (lambda context: layer(context, following)), Handling.MAY_WAIT
+        return _checked(layer, inner if iscoroutinefunction(inner) else _awaitable(inner)), own
+    if handling is Handling.MAY_WAIT:
+        return _checked(layer, inner), handling
     if own is Handling.PLAIN:
         return (lambda context: layer(context, inner)), handling
-    if handling is Handling.PLAIN:
-        return _finished(lambda context: layer(context, inner)), Handling.PLAIN
-    return _awaitable(lambda context: layer(context, inner)), Handling.MAY_WAIT
+    return _finished(lambda context: layer(context, inner)), Handling.PLAIN
+
+
+def _checked(layer: ReceiveMiddleware, inner: Receive) -> Callable[[Context], Coroutine[Any, Any, object]]:
+    """Return `inner` inside `layer`. A message fails if the layer has called `next`, and has not let it begin."""
+
+    async def checked(context: Context) -> object:
+        turns: list[Any] = []
+
+        def following(context: Context) -> object:
+            turns.append(inner(context))
+            return turns[-1]
+
+        result: Any = layer(context, following)
+        while result is not None and isawaitable(result):
+            result = await result
+        for turn in turns:
+            if iscoroutine(turn) and getcoroutinestate(turn) == CORO_CREATED:
+                turn.close()
+                raise TypeError(f"receive middleware {layer!r} must return or await what `next` returns")
+        return result
+
+    return checked
 
 
 def _awaitable(receive: Receive) -> Callable[[Context], Coroutine[Any, Any, object]]:

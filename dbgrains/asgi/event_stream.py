@@ -124,5 +124,10 @@ async def send_part(send: Send, part: bytes, *, more: bool) -> None:
         await send({"type": "http.response.body", "body": part, "more_body": more})
 
 
+def data_line(json: bytes) -> bytes:
+    """The line of an event that holds `json`. A `msgspec.Raw` in it may have line breaks, which would end that line."""
+    return b"data: " + json.translate(None, b"\r\n")
+
+
 def _failed(error: DbgrainsError) -> bytes:
     return b"event: error\ndata: " + to_json(http_body(error)) + b"\n\n"

@@ -21,7 +21,7 @@ from urllib.parse import unquote
 
 from dbgrains.asgi.callers import Callers, caller_of
 from dbgrains.asgi.disconnect import CLIENT_GONE, while_connected
-from dbgrains.asgi.event_stream import EventStream, send_part
+from dbgrains.asgi.event_stream import EventStream, data_line, send_part
 from dbgrains.asgi.foreign_page import is_foreign
 from dbgrains.asgi.grains import http_body, http_headers, http_status
 from dbgrains.asgi.lifespan import cluster_of
@@ -337,7 +337,7 @@ class _Call:
         items = StreamReader(self.requests, method, self._identity, message, self._timeout_s, for_client=True)
 
         async def event_of(item: Any) -> bytes:
-            return b"data: " + await write_answer(self._method, item)
+            return data_line(await write_answer(self._method, item))
 
         return EventStream(items, event_of, self._closing)
 
@@ -361,7 +361,7 @@ async def _event_of_message(message: KeptMessage | TopicGap | Position) -> bytes
     if isinstance(value, Unreadable):
         return event + b"event: unreadable\ndata: " + to_json(http_body(value.error))
     try:
-        return event + b"data: " + to_json(value)
+        return event + data_line(to_json(value))
     except Exception as error:  # noqa: BLE001  code of its class may raise anything, and the next messages must follow
         log.warning("message of a topic has no JSON", type=type(value).__qualname__, error=type(error).__name__)
         return event + b"event: unreadable\ndata: " + to_json(http_body(SerializationError("it has no form in JSON")))

@@ -111,11 +111,7 @@ class TypedJson:
             raise
 
     def answer(self, value: Any) -> bytes:
-        try:
-            return to_json(value)
-        except Exception as error:
-            text = f"{self.method.full_name}: its result has no JSON: {error}"
-            raise SerializationError(text, outcome=Outcome.RAN) from error
+        return _result_as_json(self.method, value)
 
 
 def _left_out(parameter: Parameter) -> Any:
@@ -151,7 +147,14 @@ class ProtoJson:
         return self.method.call((request,))
 
     def answer(self, value: Any) -> bytes:
+        return _result_as_json(self.method, value)
+
+
+def _result_as_json(method: GrainMethod, value: Any) -> bytes:
+    try:
         return to_json(value)
+    except Exception as error:
+        raise SerializationError(f"{method.full_name}: its result has no JSON: {error}", outcome=Outcome.RAN) from error
 
 
 def to_json(value: Any) -> bytes:

@@ -42,7 +42,7 @@ from dbgrains.actor.messages import POISON_PILL, PoisonPill, Stop, Terminated, T
 from dbgrains.actor.pid import LOCAL_ADDRESS, PID
 from dbgrains.errors import (
     ConfigError,
-    DbgrainsError,
+    MessageError,
     MessageTooLargeError,
     SerializationError,
     UnknownMessageTypeError,
@@ -246,7 +246,7 @@ class Serializers:
             else:
                 wire, encode = self.codecs.get(message.__class__) or self._find(message.__class__)
                 payload = encode(message)
-        except DbgrainsError:
+        except MessageError:
             raise
         except Exception as error:
             raise SerializationError(

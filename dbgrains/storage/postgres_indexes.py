@@ -126,7 +126,7 @@ class PostgresIndexes:
 
     async def add_to_indexes(self, record: FencedContext, version: int, index: IndexWrite) -> bool:
         place = self._place(record)
-        async with self.pool.connection() as connection, connection.transaction(isolation="read_committed"):
+        async with self.pool.transaction() as connection:
             done = await connection.execute(_ADD, *place, version, index.versions)
             if done == "UPDATE 0":
                 return False

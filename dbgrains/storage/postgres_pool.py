@@ -104,6 +104,16 @@ class PostgresPool:
         finally:
             await self.give_back(connection)
 
+    @asynccontextmanager
+    async def transaction(self) -> AsyncIterator[Any]:
+        """A connection in a transaction that the server ends if this member stands still in it.
+
+        Whatever the database's default is, each statement reads what others have written before it got its locks.
+        """
+        async with self.connection() as connection, connection.transaction(isolation="read_committed"):
+            await self.limit_idle_time(connection)
+            yield connection
+
     async def take(self) -> Any:
         pool = await self._opened()
         loop = asyncio.get_running_loop()

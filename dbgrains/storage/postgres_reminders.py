@@ -238,10 +238,7 @@ class PostgresReminderStore:
     @asynccontextmanager
     async def _queue(self, queue: int) -> AsyncIterator[tuple[Any, int]]:
         """A transaction that has the queue for itself, and the time of the reminders."""
-        pool = self.states.pool
-        # Whatever the database's default is: what is read has to be what others have written before the lock was free.
-        async with pool.connection() as connection, connection.transaction(isolation="read_committed"):
-            await pool.limit_idle_time(connection)
+        async with self.states.pool.transaction() as connection:
             server_us = await _lock(connection, self._cluster, queue)
             self._saw(server_us)
             yield connection, server_us + self.states.passed_us

@@ -214,7 +214,7 @@ class PostgresSubscriberStore:
 
     async def open(self, topic: str) -> OpenedTopic:
         place = self.place(topic)
-        async with self.pool.connection() as connection, connection.transaction(isolation="read_committed"):
+        async with self.pool.transaction() as connection:
             epoch, sequence = await connection.fetchrow(_OPEN, *place)
             await connection.execute(f"UPDATE dbgrains_topics SET sequence = 0 WHERE {_OF_TOPIC}", *place)
             rows = await connection.fetch(
@@ -229,7 +229,7 @@ class PostgresSubscriberStore:
         self, topic: str, epoch: int, added: Sequence[TopicSubscription], removed: Sequence[TopicSubscription]
     ) -> Changed:
         place = self.place(topic)
-        async with self.pool.connection() as connection, connection.transaction(isolation="read_committed"):
+        async with self.pool.transaction() as connection:
             found = await connection.fetchval(f"WITH {_LOCKED} SELECT epoch FROM known", *place)
             if found == epoch:
                 if removed:
@@ -255,7 +255,7 @@ class PostgresSubscriberStore:
 
     async def restore(self, topic: str, epoch: int, subscriptions: Sequence[TopicSubscription]) -> Changed:
         place = self.place(topic)
-        async with self.pool.connection() as connection, connection.transaction(isolation="read_committed"):
+        async with self.pool.transaction() as connection:
             await connection.execute(
                 "INSERT INTO dbgrains_topics (cluster, topic, epoch) VALUES ($1, $2, $3) ON CONFLICT DO NOTHING",
                 *place,

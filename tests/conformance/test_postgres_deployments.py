@@ -23,6 +23,7 @@ from dbgrains import (
     IdentityLookup,
     PartitionIdentityLookup,
     PostgresStateStore,
+    PostgresSubscriberStore,
     Reminders,
     SingleNodeIdentityLookup,
     State,
@@ -158,6 +159,32 @@ async def test_members_work_behind_pgbouncer_with_the_defaults(database: Any, pg
 
     assert sold == [8] * 20
     assert await database.fetchval("SELECT count(*) FROM outbox") == 20
+
+
+async def test_a_member_that_stands_still_behind_pgbouncer_keeps_its_topic_for_a_limited_time(
+    database: Any, pgbouncer: str, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr(postgres_pool, "IDLE_S", 1)
+    frozen, next_one = (PostgresSubscriberStore(database.dsn + pgbouncer) for _ in range(2))
+    stands_still = asyncio.Event()
+
+    async def stand_still(*_: Any) -> None:
+        stands_still.set()
+        await asyncio.Event().wait()
+
+    for store in (frozen, next_one):
+        await store.start("shop")
+    epoch = (await frozen.open("news")).epoch
+    monkeypatch.setattr(frozen, "_add", stand_still)
+    change = asyncio.create_task(frozen.change("news", epoch, [], []))
+    await stands_still.wait()
+
+    assert (await next_one.open("news")).epoch > epoch
+
+    change.cancel()
+    await asyncio.gather(change, return_exceptions=True)
+    for store in (frozen, next_one):
+        await store.stop()
 
 
 async def test_steps_that_hold_all_connections_can_read(database: Any):

@@ -16,7 +16,7 @@ from dbgrains.actor.pid import PID
 from dbgrains.actor.props import Props, SpawnCall
 from dbgrains.actor.system import ActorSystem
 from dbgrains.actor.turn import MAY_WAIT
-from dbgrains.errors import ActorFailedError, NoReplyError
+from dbgrains.errors import ActorFailedError, ConfigError, NoReplyError
 from tests.waiting import until
 
 
@@ -251,3 +251,50 @@ async def test_sender_middleware_gets_a_copy_that_it_may_change_and_send_later(s
     await until(lambda: len(got) == 3)
 
     assert (got, message) == ([[0, "stamp"], [1, "stamp"], [2, "stamp"]], [2])
+
+
+def forgets_to_return(context: Context, next: Any) -> object:
+    turn = next(context)
+    return None if context.message == "forget" else turn
+
+
+async def forgets_to_await(context: Context, next: Any) -> object:
+    turn = next(context)
+    return None if context.message == "forget" else await turn
+
+
+@pytest.mark.parametrize("middleware", [forgets_to_return, forgets_to_await])
+async def test_a_message_fails_if_middleware_has_called_next_and_dropped_its_result(system, middleware):
+    pid = system.root.spawn(Props.from_function(slow_echo).with_receive_middleware(middleware))
+
+    with pytest.raises(ActorFailedError, match=f"{middleware.__name__}.*must return or await"):
+        await system.root.request_async(pid, "forget")
+    assert await system.root.request_async(pid, "next") == "next"
+
+
+async def test_the_root_refuses_sender_middleware_that_would_never_be_awaited(system):
+    async def sign(context, target, envelope, next):
+        next(context, target, envelope)
+
+    with pytest.raises(ConfigError, match="with_sender_middleware"):
+        system.root.with_sender_middleware(sign)
+
+
+@pytest.mark.parametrize("way", ["send", "send_wait", "request_async", "request_future"])
+async def test_what_sender_middleware_changes_after_next_does_not_arrive(system, way):
+    got = []
+
+    def note(context):
+        got.append(context.message)
+        return "noted"
+
+    def change(context, target, envelope, next):
+        next(context, target, envelope)
+        envelope.message.append("late")
+
+    pid = system.root.spawn(Props.from_function(note, messages_only=True))
+    if sending := getattr(system.root.with_sender_middleware(change), way)(pid, ["early"]):
+        await sending
+
+    await until(lambda: got)
+    assert got == [["early"]]

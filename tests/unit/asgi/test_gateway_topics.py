@@ -118,6 +118,15 @@ async def test_a_page_gets_valid_json_of_each_message_or_goes_on_behind_it():
     assert lines[2:] == ['data: "3s"', 'data: [null, "?"]']
 
 
+async def test_json_with_line_breaks_stays_in_the_one_line_of_its_event():
+    async with served() as (cluster, url):
+        await cluster.publisher().publish("room/7", {"body": msgspec.Raw(b'{\r\n"text":\n"a\\nb"}')})
+
+        [line] = await first_lines(f"{url}/topics/room/7?after=first", 1)
+
+    assert json.loads(line.removeprefix("data: ")) == {"body": {"text": "a\nb"}}
+
+
 async def test_a_page_is_told_when_the_messages_after_its_position_are_gone():
     async with served() as (cluster, url):
         await cluster.publisher().publish("room/7", Said("new"))

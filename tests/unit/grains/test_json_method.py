@@ -10,10 +10,12 @@ from typing import Any, NamedTuple, Self, TypedDict
 
 import pydantic
 import pytest
+from google.protobuf import any_pb2
 
-from dbgrains import Grain
+from dbgrains import Grain, Outcome, SerializationError
 from dbgrains.grains.annotation_codec import NO_CALLER
-from dbgrains.grains.json_method import ArgumentsError, TypedJson
+from dbgrains.grains.generated import rpc
+from dbgrains.grains.json_method import ArgumentsError, ProtoJson, TypedJson
 
 
 class Tax(Enum):
@@ -98,3 +100,12 @@ def test_classes_that_name_themselves_and_enums_are_json_too():
     with pytest.raises(ArgumentsError, match="Invalid enum value") as caught:
         planned(visits=[{"name": "a", "tax": 0.5}])
     assert caught.value.path == "visits[0].tax"
+
+
+def test_a_protobuf_result_without_json_is_an_error_that_a_stream_can_send():
+    method = ProtoJson(rpc("feed", "Run", "run", None, any_pb2.Any, stream=True))
+
+    with pytest.raises(SerializationError, match=r"feed\.Run: its result has no JSON") as raised:
+        method.answer(any_pb2.Any(type_url="type.googleapis.com/not.Known"))
+
+    assert raised.value.outcome is Outcome.RAN

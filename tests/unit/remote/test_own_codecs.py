@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from dbgrains import PID, Cluster, ClusterKind, Props, SerializationError
+from dbgrains import PID, Cluster, ClusterKind, Grain, GrainError, Props, SerializationError
 from dbgrains.testing.cluster_fixture import cluster_of
 from tests.waiting import until
 
@@ -149,6 +149,64 @@ async def test_a_codec_that_returns_text_fails_only_its_own_message(scene: Scene
     await root.request_async(scene.pid, Price(3))
 
     assert scene.got == [1, 3]
+
+
+class Shop(Grain):
+    async def on_started(self) -> None:
+        self.price = Price(1)
+
+    async def on_receive(self, cents: int | None) -> Price:
+        return self.price if cents is None else Price(cents)
+
+
+class SlowShop(Shop):
+    async def on_receive(self, cents: int | None) -> Price:
+        await asyncio.sleep(0)
+        return await super().on_receive(cents)
+
+
+@pytest.mark.parametrize("kind", ["shop", "slow_shop"])
+async def test_a_caller_on_the_member_of_a_grain_gets_a_copy_of_its_answer(kind: str):
+    async with cluster_of(1, kinds=[Shop, SlowShop]) as cluster:
+        [member] = cluster.members
+        member.remote.serializers.add(16, Prices())
+        (await member.request("one", kind, None)).cents = 2
+
+        assert (await member.request("one", kind, None)).cents == 1
+
+
+@pytest.mark.parametrize("kind", ["shop", "slow_shop"])
+async def test_a_codec_that_raises_an_error_of_dbgrains_fails_only_its_own_answer(kind: str):
+    def encode(price: Price) -> bytes:
+        if price.cents < 0:
+            raise GrainError("a price is not negative")
+        return b"%d" % price.cents
+
+    async with cluster_of(1, client=True, kinds=[Shop, SlowShop]) as cluster:
+        for one in (*cluster.members, cluster.client):
+            one.remote.serializers.register(Price, encode=encode, decode=lambda payload: Price(int(payload)))
+
+        with pytest.raises(SerializationError, match="a price is not negative"):
+            await cluster.client.request("one", kind, -1)
+        assert (await cluster.client.request("one", kind, 2)).cents == 2
+
+
+async def test_a_subscriber_never_gets_the_publishers_object_in_the_place_of_one_that_cannot_be_decoded():
+    got = []
+
+    async def note(context: Any) -> None:
+        got.append(context.message.cents)
+
+    async with cluster_of(1, topics=True) as cluster:
+        [member] = cluster.members
+        member.remote.serializers.register(
+            Price, encode=lambda price: str(price.cents).encode(), decode=lambda payload: Price(int(payload))
+        )
+        await member.subscribe("prices", note)
+        prices = [Price(1), Price("no number"), Price(3)]
+        result = await member.publisher().publish_batch("prices", prices, wait_for="delivered")
+
+    assert (got, result.failed) == ([1, 3], 1)
 
 
 def offers_written_by(encode: Callable[[Price], Any], scene: Scene) -> type[Price]:
