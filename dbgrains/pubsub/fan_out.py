@@ -30,8 +30,9 @@ from dbgrains.pubsub.liveness import SubscriberLiveness
 from dbgrains.pubsub.losses import EndNotices
 from dbgrains.pubsub.messages import Content, Deliver, DeliveryReport, Publish, Published, Report, describe
 from dbgrains.pubsub.redelivery import Redelivery
-from dbgrains.pubsub.subscribers import CLIENT_PREFIX, LOCAL, PIECE, Recipients, Subscriber, Subscribers
+from dbgrains.pubsub.subscribers import LOCAL, PIECE, Recipients, Subscriber, Subscribers
 from dbgrains.pubsub.subscription import AT_LEAST_ONCE, TopicSubscription
+from dbgrains.remote.handshake import CLIENT_PREFIX
 
 if TYPE_CHECKING:
     from dbgrains.grains.cell import GrainCell

@@ -40,8 +40,9 @@ from dbgrains.pubsub.messages import Content, KeptBatch, PartialDelivery, descri
 from dbgrains.pubsub.redelivery import NOT_BEGUN, came_too_late, found_no_room, lacks_database
 from dbgrains.pubsub.rules import LOSSES_MAX, Position, Retry, after_failure
 from dbgrains.pubsub.searches import LONG_S
-from dbgrains.pubsub.subscribers import CLIENT_PREFIX, LOCAL
+from dbgrains.pubsub.subscribers import LOCAL
 from dbgrains.pubsub.subscription import AT_LEAST_ONCE
+from dbgrains.remote.handshake import CLIENT_PREFIX
 from dbgrains.sansio.limits import backoff_s
 
 if TYPE_CHECKING:

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Final
 from dbgrains.actor.pid import PID
 from dbgrains.pubsub.rules import batch_length
 from dbgrains.pubsub.subscription import AT_LEAST_ONCE, TopicSubscription
+from dbgrains.remote.handshake import CLIENT_PREFIX
 
 if TYPE_CHECKING:
     import asyncio
@@ -23,7 +24,6 @@ if TYPE_CHECKING:
 LOCAL: Final = ("", "")
 """The place of this process."""
 
-CLIENT_PREFIX: Final = "client:"
 
 PIECE: Final = 64
 """Subscribers that are looked at before the time is checked."""

@@ -44,6 +44,9 @@ class OwnSubscription:
     """The subscription as the topic knows it: for a moment under the actor's former name, after the process has joined
     again."""
 
+    former_id: str = ""
+    """The member id in the actor's former name, until the topic has answered that it knows the new one."""
+
     position: str = ""
     """The position after which it was subscribed, if the topic keeps its messages."""
 

@@ -559,9 +559,9 @@ class Topics:
         delivery = self._attached().delivery
         position = "" if own.subscription is None else delivery.position(topic, wanted.local_id) or own.position
         former = None if own.subscription is None else own.subscription.subscriber
-        headers = None
         if isinstance(former, PID) and former != wanted.subscriber:
-            headers = with_header(None, FORMER_HEADER, former.member_id)
+            own.former_id = former.member_id
+        headers = with_header(None, FORMER_HEADER, own.former_id) if own.former_id else None
         own.subscription, own.goes_on = wanted, bool(position)
         try:
             changed = await self._change(requests, topic, _subscribing(wanted, position or start), timeout_s, headers)
@@ -569,7 +569,7 @@ class Topics:
             if not position:
                 raise
             changed = await self._change(requests, topic, _subscribing(wanted, start), timeout_s, headers)
-        own.position = changed.position
+        own.position, own.former_id = changed.position, ""
 
     async def _actor_of(self, requests: Any, topic: str, handler: TopicHandler, timeout_s: float) -> PID:
         """The actor of a handler. One that is about to stop is unsubscribed, and another takes its place."""

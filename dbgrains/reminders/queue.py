@@ -33,7 +33,7 @@ from dbgrains.actor.failure_text import text_of
 from dbgrains.actor.gate import GatedHeaders
 from dbgrains.actor.messages import Restarting, Started, Stopped, Stopping
 from dbgrains.actor.task_set import TaskSet
-from dbgrains.errors import DbgrainsError
+from dbgrains.errors import DbgrainsError, Outcome, RequestTimeoutError
 from dbgrains.grains.idempotency_key import IDEMPOTENCY_HEADER
 from dbgrains.grains.method import CallMessage
 from dbgrains.logger import get_logger
@@ -63,6 +63,7 @@ from dbgrains.reminders.rules import (
 )
 from dbgrains.reminders.schedule import SECOND_US, from_us
 from dbgrains.reminders.store import PAGE_MAX, Place, ReminderChange, StoredReminder
+from dbgrains.reminders.store_clock import SET_BACK_US, loop_us
 from dbgrains.sansio.identity import ClusterIdentity, from_key_form
 
 if TYPE_CHECKING:
@@ -82,9 +83,6 @@ MOVED_AFTER_S: Final = 15.0
 
 PAUSE_S: Final = 0.5
 """Pause after the store did not answer, or while the lease is in doubt."""
-
-STEP_S: Final = 2.0
-"""Difference from which the store's clock counts as set back."""
 
 REREAD_S: Final = 30.0
 """Pause between two checks of what was read before."""
@@ -324,8 +322,8 @@ class QueueActor:
 
     def _was_set_back(self, now_us: int) -> bool:
         """True if the store's clock is behind what it has shown before. One late answer proves nothing, two do."""
-        ahead_us = now_us - round(asyncio.get_running_loop().time() * SECOND_US)
-        is_behind = self._ahead_us is not None and ahead_us < self._ahead_us - STEP_S * SECOND_US
+        ahead_us = now_us - loop_us()
+        is_behind = self._ahead_us is not None and ahead_us < self._ahead_us - SET_BACK_US
         if is_behind and not self._seems_set_back:
             self._seems_set_back = True
             return False
@@ -446,6 +444,14 @@ class QueueActor:
             log.error("reminder failed for good", **fields, attempts=plan.attempts)
         elif isinstance(error, MethodMissingError) and not progress.pauses:
             log.warning("reminder without a method", **fields)
+        elif plan.call is not None and isinstance(error, RequestTimeoutError) and error.outcome is Outcome.NOT_STARTED:
+            receiver = receiver_of(reminder, plan)
+            self._cell.system.summary.warning(
+                "stored call waited too long for its turn, and later ones may come first",
+                {"identity": receiver.identity},
+                kind=receiver.kind,
+                help="raise Reminders(call_timeout_s=)",
+            )
 
     async def _is_current(self, reminder: StoredReminder) -> bool:
         """False if the reminder has another version: its call was acknowledged, or it was set again or cancelled."""

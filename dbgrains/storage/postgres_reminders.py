@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Any, Final
 from dbgrains.errors import ConfigError
 from dbgrains.grains.state_store import ReminderWrite
 from dbgrains.reminders.store import PAGE_MAX, QUEUES_MIN, DuePage, ListPage, Place, ReminderChange, StoredReminder
+from dbgrains.reminders.store_clock import StoreClock
 from dbgrains.sansio.identity import shard_of
 
 if TYPE_CHECKING:
@@ -114,8 +115,7 @@ class PostgresReminderStore:
     def __init__(self, states: PostgresStateStore) -> None:
         self.states = states
         self._cluster = ""
-        self._ahead_us = 0
-        """Time on the server's clock less that of the event loop, as of the latest answer."""
+        self._clock = StoreClock()
         self._waiting: set[asyncio.Future[None]] = set()
 
     @property
@@ -124,7 +124,7 @@ class PostgresReminderStore:
 
     @property
     def now_us(self) -> int:
-        return _loop_us() + self._ahead_us + self.states.passed_us
+        return self._clock.now_us + self.states.passed_us
 
     @property
     def has_clock_per_member(self) -> bool:
@@ -139,7 +139,7 @@ class PostgresReminderStore:
     async def next_us(self) -> int | None:
         async with self.states.pool.connection() as connection:
             server_us, first_us = await connection.fetchrow(_FIRST, self._cluster)
-        self._saw(server_us)
+        self._clock.saw(server_us)
         return None if first_us is None else int(first_us)
 
     async def start(self, cluster: str) -> None:
@@ -220,7 +220,7 @@ class PostgresReminderStore:
 
     async def used(self, queues: Sequence[int]) -> Sequence[int]:
         async with self.states.pool.connection() as connection:
-            self._saw(await connection.fetchval(_NOW))
+            self._clock.saw(await connection.fetchval(_NOW))
             return [row["queue"] for row in await connection.fetch(_USED, self._cluster, queues)]
 
     def grains(self, kind: str) -> AsyncIterator[Sequence[str]]:
@@ -240,11 +240,8 @@ class PostgresReminderStore:
         """A transaction that has the queue for itself, and the time of the reminders."""
         async with self.states.pool.transaction() as connection:
             server_us = await _lock(connection, self._cluster, queue)
-            self._saw(server_us)
+            self._clock.saw(server_us)
             yield connection, server_us + self.states.passed_us
-
-    def _saw(self, server_us: int) -> None:
-        self._ahead_us = server_us - _loop_us()
 
     def __repr__(self) -> str:
         return f"PostgresReminderStore(cluster={self._cluster!r})"
@@ -296,7 +293,3 @@ async def _put(connection: Any, cluster: str, grain: str, name: str, change: Rem
 
 def _entry(row: Any) -> StoredReminder:
     return StoredReminder(row["grain"], row["name"], row["version"], row["due_us"], row["plan"], row["progress"])
-
-
-def _loop_us() -> int:
-    return round(asyncio.get_running_loop().time() * 1_000_000)

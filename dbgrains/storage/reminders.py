@@ -27,6 +27,7 @@ from dbgrains.redisio.opening import RedisAccess
 from dbgrains.redisio.scan import scan
 from dbgrains.redisio.url import Deployment, Password, RedisTls, parse_deployment
 from dbgrains.reminders.store import PAGE_MAX, QUEUES_MIN, DuePage, ListPage, Place, ReminderChange, StoredReminder
+from dbgrains.reminders.store_clock import StoreClock
 from dbgrains.sansio.identity import check_cluster_name, encoded, shard_of
 
 _SCRIPTS: Final = load_scripts(Path(__file__).parent / "reminder_scripts")
@@ -124,8 +125,7 @@ class RedisReminderStore:
         self._cluster = ""
         self._shards = 0
         self._keys = ReminderKeys("", 1)
-        self._ahead_us = 0
-        """Time on the server's clock less that of the event loop, as of the latest answer."""
+        self._clock = StoreClock()
 
     @property
     def queues(self) -> int:
@@ -138,7 +138,7 @@ class RedisReminderStore:
 
     @property
     def now_us(self) -> int:
-        return self._loop_us() + self._ahead_us
+        return self._clock.now_us
 
     async def start(self, cluster: str) -> None:
         if self._redis.client is not None:
@@ -174,7 +174,7 @@ class RedisReminderStore:
             self._keys.of(grain),
             [field, f"{grain}|{field}", plan, "" if due_us is None else due_us, delay_us, int(keep), progress],
         )
-        self._saw(now)
+        self._clock.saw(int(now))
         return _entry(grain, field, entry)
 
     async def cancel(self, grain: str, name: str) -> bool:
@@ -198,7 +198,7 @@ class RedisReminderStore:
     async def due(self, queue: int, place: Place, count: int) -> DuePage:
         last = "" if place.last is None else f"{place.last[0]}|{encoded(place.last[1])}"
         now, next_us, *found = await self._run("due", [self._keys.queue(queue)], [place.at_us, last, count])
-        self._saw(now)
+        self._clock.saw(int(now))
         members = [as_text(member) for member in found[::2]]
         moments = [int(moment) for moment in found[1::2]]
         entries = await self._read(queue, members)
@@ -221,7 +221,7 @@ class RedisReminderStore:
                 arguments += [field, f"{before.grain}|{field}", before.version, at_us, text]
             keys = [self._keys.queue(queue), self._keys.failed(queue)]
             keys += self._keys.reminders_of(queue, [change.before.grain for change in some])
-            self._saw(await self._run("change", keys, arguments, weight=len(some)))
+            self._clock.saw(int(await self._run("change", keys, arguments, weight=len(some))))
 
     async def page(self, queue: int, begin: int, *, failed: bool) -> ListPage:
         key = self._keys.failed(queue) if failed else self._keys.queue(queue)
@@ -235,7 +235,7 @@ class RedisReminderStore:
         for shard in sorted({queue % self._shards for queue in queues}):
             some = [queue for queue in queues if queue % self._shards == shard]
             now, *flags = await self._run("used", [self._keys.queue(queue) for queue in some])
-            self._saw(now)
+            self._clock.saw(int(now))
             found += [queue for queue, flag in zip(some, flags, strict=True) if flag]
         return found
 
@@ -274,14 +274,6 @@ class RedisReminderStore:
         if client is None:
             raise StorageUnavailableError("redis: the reminder store is not running")
         return client
-
-    def _saw(self, now_us: int) -> None:
-        # The answer has travelled since, so `now_us` is never ahead of the server.
-        self._ahead_us = int(now_us) - self._loop_us()
-
-    @staticmethod
-    def _loop_us() -> int:
-        return round(asyncio.get_running_loop().time() * 1_000_000)
 
     def __repr__(self) -> str:
         return f"RedisReminderStore({self._redis.deployment})"

@@ -121,3 +121,26 @@ def test_a_payment_whose_save_had_no_answer_is_not_undone_by_a_method_that_does_
 
     stage = Stage(kinds=lambda sim: [Account], extensions=lambda sim: [Reminders()])
     Simulation(stage, seed=1).run(story)
+
+
+def test_the_log_warns_when_calls_wait_for_a_busy_receiver_for_longer_than_they_may(caplog):
+    begun = []
+
+    class Printer(Grain):
+        async def queue(self) -> None:
+            for page in range(5):
+                await self.outbox.call(self.print, page)
+
+        async def print(self, page: int) -> None:
+            begun.append(page)
+            await asyncio.sleep(4)
+
+    async def story(sim: Simulation) -> None:
+        await sim.open_database()
+        member = await sim.add_member("one")
+        await member.process.run(member.cluster.grain(Printer, "1").queue())
+        await sim.until(lambda: len(set(begun)) == 5, 120)
+
+    Simulation(Stage(kinds=lambda _: [Printer], extensions=lambda _: [Reminders(call_timeout_s=10)])).run(story)
+
+    assert "stored call waited too long for its turn" in caplog.text

@@ -229,6 +229,27 @@ def test_a_publisher_goes_on_waiting_for_a_function_whose_member_joins_again():
     play(story)
 
 
+@pytest.mark.parametrize("topic", ["news", "kept"])
+def test_a_function_is_one_subscriber_after_its_client_has_joined_again(topic: str):
+    handled: list[int] = []
+
+    async def handler(context: Any) -> None:
+        handled.append(context.message)
+
+    async def story(sim: Simulation, client: Any) -> None:
+        member, former_id = sim.members[0], client.cluster.member_id
+        await client.process.run(client.cluster.subscribe(topic, handler, guarantee="at_least_once"))
+        member.process.loop.call_soon(member.cluster.block_list.block, former_id, "by the test")
+        await sim.sleep(5)
+
+        result = await member.process.run(member.cluster.publisher().publish(topic, 1, wait_for="delivered"))
+
+        assert client.cluster.member_id != former_id
+        assert (result.subscribers, result.failed, handled) == (1, 0, [1])
+
+    play(story)
+
+
 def test_a_producer_that_closes_waits_for_a_full_topic_also_after_a_retry():
     async def slow(context: Any) -> None:
         await asyncio.sleep(2)

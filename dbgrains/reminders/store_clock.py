@@ -1,0 +1,35 @@
+"""StoreClock: the time on the clock of the server that keeps reminders, as this process knows it."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Final
+
+from dbgrains.reminders.schedule import SECOND_US
+
+SET_BACK_US: Final = 2 * SECOND_US
+"""Difference from which the server's clock counts as set back. A smaller one comes from an answer that was late."""
+
+
+class StoreClock:
+    """Goes on with the event loop between two answers of the server. An answer has travelled, so this clock is never
+    ahead. A late one doesn't set it back: calls that are stored with the same delay must keep their order."""
+
+    def __init__(self) -> None:
+        self._ahead_us = 0
+        """Time on the server's clock less that of the event loop, as of the latest answer."""
+        self._least_us = 0
+
+    @property
+    def now_us(self) -> int:
+        return max(self._least_us, loop_us() + self._ahead_us)
+
+    def saw(self, server_us: int) -> None:
+        """Note the time in an answer of the server."""
+        shown_us = self.now_us
+        self._least_us = shown_us if shown_us - server_us < SET_BACK_US else 0
+        self._ahead_us = server_us - loop_us()
+
+
+def loop_us() -> int:
+    return round(asyncio.get_running_loop().time() * SECOND_US)
