@@ -106,6 +106,7 @@ class Timer:
             self._handle = loop.call_at(self._due_at, self._fire)
             if self._would_wait_for_room():
                 return
+        self._owner.system.in_timer = True
         try:
             if self._requests:
                 self._owner.request(self._target, self._message, headers=self._headers)
@@ -117,6 +118,8 @@ class Timer:
             if self._interval_s is None:
                 self._handle = self._owner.system.loop.call_later(FENCED_RETRY_S, self._fire)
                 self._active.add(self)
+        finally:
+            self._owner.system.in_timer = False
 
     def _would_wait_for_room(self) -> bool:
         """True if the message would stand in line before its owner's mailbox, where beats must not pile up."""

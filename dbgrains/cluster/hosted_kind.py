@@ -18,6 +18,7 @@ from collections import OrderedDict
 from enum import Enum
 from functools import partial
 from itertools import islice
+from math import inf
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from dbgrains.actor.future import Future
@@ -403,7 +404,8 @@ def deliver(item: Queued, cell: GrainCell, config: ClusterConfig) -> None:
         as_sent = headers.get(DIGEST_HEADER)
         digest = message.digest(as_sent) if isinstance(message, CallMessage) else as_sent
         queued_count = len(cell.box or ()) + cell.in_line
-        sender = cache.enter(key, sender, deadline, digest, queued_count, unsure_since(headers, deadline))
+        since = inf if getattr(cell.actor, "has_log_of_keys", False) else unsure_since(headers, deadline)
+        sender = cache.enter(key, sender, deadline, digest, queued_count, since)
         if sender is None:
             return
         deadline = None  # a later request with this key may wait longer

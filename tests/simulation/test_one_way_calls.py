@@ -618,6 +618,59 @@ def test_the_log_warns_of_what_an_ending_grain_sends_itself_but_not_of_its_timer
     assert [one["event"] for one in logs].count("message of a grain to itself is lost") == (0 if by_timer else 1)
 
 
+def test_the_log_warns_of_what_an_ending_grain_sends_itself_also_if_it_never_waits():
+    class Order(Grain):
+        async def close(self) -> None:
+            self.context.deactivate()
+            self.context.send(self.context.self, "closed")
+
+    async def story(sim: Simulation) -> None:
+        await sim.open_database()
+        await sim.add_member("a")
+        client = await sim.add_client("client")
+        await client.process.run(client.cluster.get("a", "order"))
+        await client.process.run(client.cluster.grain(Order, "a").close())
+        await sim.sleep(1)
+
+    with capture_logs() as logs:
+        Simulation(Stage(kinds=lambda _: [Order]), seed=1).run(story)
+
+    assert [one["event"] for one in logs].count("message of a grain to itself is lost") == 1
+
+
+def test_a_reentrant_one_way_method_may_be_called_back_while_its_member_leaves():
+    done = []
+
+    class Clerk(Grain):
+        async def check(self) -> None:
+            await self.context.grain(Till, "a").look()
+
+    class Till(Grain):
+        @oneway
+        @reentrant
+        async def add(self, number: int) -> None:
+            await asyncio.sleep(0.3)
+            await self.context.grain(Clerk, str(number)).check()
+            done.append(number)
+
+        @reentrant
+        async def look(self) -> None:
+            pass
+
+    async def story(sim: Simulation) -> None:
+        await sim.open_database()
+        for name in "ab":
+            await sim.add_member(name)
+        client = await sim.add_client("client")
+        for number in range(6):
+            await client.process.run(client.cluster.grain(Till, "a").add(number))
+        await sim.owner("a", "till").leave()
+
+    Simulation(Stage(kinds=lambda _: [Till, Clerk], config=ClusterConfig()), seed=1).run(story)
+
+    assert sorted(done) == list(range(6))
+
+
 def test_a_grain_may_call_others_while_its_member_is_still_joining(monkeypatch):
     await_reached = Node._await_reached
 

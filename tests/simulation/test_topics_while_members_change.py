@@ -7,7 +7,7 @@ import random
 from collections import defaultdict
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from typing import Any
 
@@ -322,6 +322,29 @@ def test_the_next_activation_knows_the_key_of_a_small_message_that_follows_large
         return first.sequence, again.sequence
 
     assert Simulation(KEEPING, seed=seed).run(story) == (41, 41)
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_a_publish_that_is_sent_again_is_found_although_others_have_used_many_keys_meanwhile(seed: int):
+    async def slow(context: Any) -> None:
+        await asyncio.sleep(0.5 if context.message == "order" else 0)
+
+    async def story(sim: Simulation) -> int:
+        client = await kept_topics(sim)
+        publish, other = client.cluster.publisher().publish, await sim.add_client("other")
+        await client.process.run(client.cluster.subscribe("news", slow))
+        order = client.spawn(publish("news", "order", idempotency_key="order", wait_for="delivered", timeout=30))
+        await sim.sleep(0.1)
+        kill_member_of(sim, "news")
+        client.process.pause(3)
+        await sim.sleep(2)
+        for number in range(10):
+            await other.process.run(other.cluster.publisher().publish("news", number, idempotency_key=str(number)))
+        await sim.until(order.done)
+        return order.result().sequence
+
+    stage = replace(KEEPING, config=replace(KEEPING.config, idempotency_count_max=2))
+    assert Simulation(stage, seed=seed).run(story) == 1
 
 
 def test_a_kept_message_is_not_lost_with_the_member_on_which_its_dead_letter_waits(seed: int):
