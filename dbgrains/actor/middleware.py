@@ -20,6 +20,7 @@ This module builds the chains. An actor without middleware has no chain.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Coroutine, Sequence
 from functools import reduce
 from inspect import CORO_CREATED, getcoroutinestate, isawaitable, iscoroutine, iscoroutinefunction
@@ -68,26 +69,38 @@ def _wrap(layer: ReceiveMiddleware, inner: Receive, handling: Handling) -> tuple
     return _finished(lambda context: layer(context, inner)), Handling.PLAIN
 
 
-def _checked(layer: ReceiveMiddleware, inner: Receive) -> Callable[[Context], Coroutine[Any, Any, object]]:
-    """Return `inner` inside `layer`. A message fails if the layer has called `next`, and has not let it begin."""
+def _checked(layer: ReceiveMiddleware, inner: Receive) -> Receive:
+    """Return `inner` inside `layer`. A message fails if the layer has called `next`, and has not let it begin.
 
-    async def checked(context: Context) -> object:
-        turns: list[Any] = []
+    The result is no `async def`, so that an outer plain layer sees what this one raises or answers at once.
+    """
+
+    def checked(context: Context) -> object:
+        turns: list[Coroutine[Any, Any, object]] = []
 
         def following(context: Context) -> object:
-            turns.append(inner(context))
-            return turns[-1]
+            if iscoroutine(turn := inner(context)):
+                turns.append(turn)
+            return turn
 
-        result: Any = layer(context, following)
-        while result is not None and isawaitable(result):
-            result = await result
-        for turn in turns:
-            if iscoroutine(turn) and getcoroutinestate(turn) == CORO_CREATED:
-                turn.close()
-                raise TypeError(f"receive middleware {layer!r} must return or await what `next` returns")
-        return result
+        result = layer(context, following)
+        is_direct = turns == [result] if iscoroutine(result) else not turns
+        return result if is_direct else _begun(layer, result, turns)
 
     return checked
+
+
+async def _begun(layer: ReceiveMiddleware, result: Any, turns: list[Coroutine[Any, Any, object]]) -> object:
+    """Return the response in the `result` of a layer. TypeError if one of the `turns` has not begun by then."""
+    while result is not None and isawaitable(result):
+        result = await result
+    for turn in turns:
+        if getcoroutinestate(turn) == CORO_CREATED:
+            await asyncio.sleep(0)  # the layer may have made a task of it
+        if getcoroutinestate(turn) == CORO_CREATED:
+            turn.close()
+            raise TypeError(f"receive middleware {layer!r} must return or await what `next` returns")
+    return result
 
 
 def _awaitable(receive: Receive) -> Callable[[Context], Coroutine[Any, Any, object]]:

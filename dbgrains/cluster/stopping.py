@@ -137,7 +137,7 @@ class ActivationStopper:
 
         On a leaving member it goes on while callers wait for its answers, and for `OWN_MESSAGES_S` with its messages to
         itself. A grain that is handed over goes on while it has one-way calls, so that later calls don't overtake them.
-        Both go on while interleaved methods run.
+        Within these times both also go on while interleaved methods run.
 
         It runs what is in its mailbox, its continuations and timers, and what is sent to its PID. New calls wait for
         the next activation, so that it comes to an end.
@@ -155,11 +155,12 @@ class ActivationStopper:
         until = pending.answers_until
         if until is None or self._system.clock.now() >= until:
             return False
-        if cell.has_interleaved_methods:
-            return True
         if self._activator.closed is None:
-            return cell.has_oneway_calls
-        return cell.is_awaited or (self._system.clock.now() < self.own_messages_until and cell.has_first_steps)
+            return cell.has_oneway_calls or cell.has_interleaved_methods
+        if cell.is_awaited:
+            return True
+        is_early = self._system.clock.now() < self.own_messages_until
+        return is_early and (cell.has_first_steps or cell.has_interleaved_methods)
 
     def _check_answers(
         self, pending: PendingActivation, cell: GrainCell, pause_s: float, held_since: float | None

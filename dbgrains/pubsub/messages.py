@@ -75,6 +75,13 @@ class Content:
             self._messages = [_decoded(serializers, wire, payload) for wire, payload in self._payloads]
         return self._messages
 
+    def as_received(self, serializers: Serializers | None) -> Sequence[Any]:
+        """`messages`, without objects that the publisher still has: only a codec of its own can copy some classes."""
+        messages = self.messages(serializers)
+        if serializers is not None and any(map(serializers.has_own_codec, set(map(type, messages)))):
+            return list(self.copies(serializers, 0, len(messages)))
+        return messages
+
     def copies(self, serializers: Serializers | None, start: int, stop: int) -> Iterator[Any]:
         """New objects for some of the messages, which their receiver may change. Each is made when it is asked for."""
         if self._payloads is None or serializers is None:
@@ -86,7 +93,8 @@ class Content:
         for place, (wire, payload) in enumerate(payloads, start):
             message = _decoded(serializers, wire, payload)
             if message.__class__ is Unreadable and self._messages is not None:
-                message = copied(self._messages[place])  # the publisher's object, which doesn't fit its annotations
+                original = self._messages[place]  # it doesn't fit its annotations
+                message = message if serializers.has_own_codec(original.__class__) else copied(original)
             yield message
 
     def payloads(self, serializers: Serializers) -> Sequence[Payload]:

@@ -241,8 +241,7 @@ class Publisher:
             )
         if self.serializers is None:
             return Content(messages, None)
-        is_shared = any(map(self.serializers.has_own_codec, set(map(type, messages))))  # `copied` can't copy those
-        content = Content(None if is_shared else messages, payloads)
+        content = Content(messages, payloads)
         size = content.size_bytes + MESSAGE_OVERHEAD_BYTES * count
         if size > self._bytes_max:
             raise MessageTooLargeError(

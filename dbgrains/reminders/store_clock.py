@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
+from functools import partial
 from typing import Final
 
 from dbgrains.reminders.schedule import SECOND_US
 
 SET_BACK_US: Final = 2 * SECOND_US
-"""Difference from which the server's clock counts as set back. A smaller one comes from an answer that was late."""
+"""Difference from which the server's clock counts as set back."""
 
 
 class StoreClock:
@@ -24,10 +26,12 @@ class StoreClock:
     def now_us(self) -> int:
         return max(self._least_us, loop_us() + self._ahead_us)
 
-    def saw(self, server_us: int) -> None:
-        """Note the time in an answer of the server."""
-        shown_us = self.now_us
-        self._least_us = shown_us if shown_us - server_us < SET_BACK_US else 0
+    def asking(self) -> Callable[[int], None]:
+        """Call this before a request. Give the result the time in the server's answer."""
+        return partial(self._saw, self.now_us)
+
+    def _saw(self, asked_us: int, server_us: int) -> None:
+        self._least_us = self.now_us if asked_us - server_us < SET_BACK_US else 0
         self._ahead_us = server_us - loop_us()
 
 

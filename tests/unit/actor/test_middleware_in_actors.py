@@ -272,6 +272,23 @@ async def test_a_message_fails_if_middleware_has_called_next_and_dropped_its_res
     assert await system.root.request_async(pid, "next") == "next"
 
 
+async def test_plain_middleware_catches_what_an_inner_one_raises_also_around_an_actor_that_may_wait(system):
+    def translate(context, next):
+        try:
+            return next(context)
+        except PermissionError:
+            return "denied"
+
+    def guard(context, next):
+        if context.message == "secret":
+            raise PermissionError
+        return next(context)
+
+    pid = system.root.spawn(Props.from_function(slow_echo).with_receive_middleware(translate, guard))
+
+    assert [await system.root.request_async(pid, one) for one in ("secret", "open")] == ["denied", "open"]
+
+
 async def test_the_root_refuses_sender_middleware_that_would_never_be_awaited(system):
     async def sign(context, target, envelope, next):
         next(context, target, envelope)

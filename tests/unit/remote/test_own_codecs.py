@@ -195,7 +195,7 @@ async def test_a_subscriber_never_gets_the_publishers_object_in_the_place_of_one
     got = []
 
     async def note(context: Any) -> None:
-        got.append(context.message.cents)
+        got.append(context.message)
 
     async with cluster_of(1, topics=True) as cluster:
         [member] = cluster.members
@@ -206,7 +206,22 @@ async def test_a_subscriber_never_gets_the_publishers_object_in_the_place_of_one
         prices = [Price(1), Price("no number"), Price(3)]
         result = await member.publisher().publish_batch("prices", prices, wait_for="delivered")
 
-    assert (got, result.failed) == ([1, 3], 1)
+    assert ([price.cents for price in got], result.failed) == ([1, 3], 1)
+
+
+async def test_a_publisher_that_cannot_decode_its_messages_may_not_use_one_key_for_two():
+    def refuse(payload: bytes) -> Price:
+        raise PermissionError("only subscribers have the key")
+
+    async with cluster_of(1, topics=True) as cluster:
+        [member] = cluster.members
+        member.remote.serializers.register(Price, encode=Prices().encode, decode=refuse)
+        await member.publisher().publish("prices", Price(1), idempotency_key="first")
+
+        with pytest.raises(GrainError) as raised:
+            await member.publisher().publish("prices", Price(2), idempotency_key="first")
+
+    assert raised.value.code == "idempotency_key_reused"
 
 
 def offers_written_by(encode: Callable[[Price], Any], scene: Scene) -> type[Price]:
