@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from dbgrains.actor.failure_text import failure_fields, repr_of
 from dbgrains.actor.isolation import is_failure
-from dbgrains.actor.message_copy import FIXED, copied
+from dbgrains.actor.message_copy import FIXED
 from dbgrains.actor.task_set import is_cancelled
 from dbgrains.config import BatchingProducerConfig
 from dbgrains.config.topics import BatchAction
@@ -637,7 +637,8 @@ class BatchingProducer:
         if handler is None:
             return PublishingErrorDecision.FAIL_BATCH_AND_STOP
         try:
-            messages = [copied(item.message) for item in items]  # a topic of this process may hold the originals
+            # A topic of this process may hold the originals.
+            messages = [self._publisher.copy_of(item.message, item.payload) for item in items]
             decision: object = handler(retries, error, PubSubBatch(self.topic, messages))
             if inspect.isawaitable(decision):
                 decision = await decision

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Coroutine, Iterable, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, TypeAlias
@@ -195,6 +196,13 @@ class Publisher:
             return _Encoded(copied(message), self.encoded(message), None)
         except MessageError as error:
             return _Encoded(message, None, error)
+
+    def copy_of(self, message: object, payload: Payload | None) -> object:
+        """A copy of a message as it was when it was taken. With a codec of its own only its bytes tell that."""
+        if payload is not None and self.serializers is not None and self.serializers.has_own_codec(message.__class__):
+            with suppress(Exception):  # a publisher need not be able to decode its messages
+                return self.serializers.decoder(payload[0])(payload[1])
+        return copied(message)
 
     def encoded(self, message: object) -> Payload | None:
         """A message as bytes; None in a process that is alone. Raises MessageError."""

@@ -24,6 +24,7 @@ from dbgrains.actor.slices import Slices
 from dbgrains.actor.task_set import TaskSet
 from dbgrains.config import REQUEST_TIMEOUT_S_MAX, Action, Right, check_count, check_part, check_positive
 from dbgrains.errors import (
+    ClusterNotRunningError,
     ConfigError,
     DbgrainsError,
     Outcome,
@@ -165,6 +166,8 @@ class Reminders:
         self, call: StoredCall, due_us: int | None, delay_us: int, *, holder: str = "", headers: Headers | None = None
     ) -> None:
         """Store a call with the grain `holder`, or else with its receiver. A client lets a member do it."""
+        if self.cluster.stopped.is_reached:
+            raise ClusterNotRunningError(f"outbox: cluster {self.cluster.name!r} has stopped; the call was not stored")
         progress = progress_of(self) if headers is None else Progress(headers=dict(headers))
         if self.cluster.is_client:
             await self._ask_to_store(StoreCall(call, due_us, delay_us, progress.headers))

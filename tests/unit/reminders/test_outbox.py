@@ -13,6 +13,7 @@ import pytest
 
 from dbgrains.cluster.cluster import Cluster
 from dbgrains.errors import (
+    ClusterNotRunningError,
     ConfigError,
     GrainError,
     Outcome,
@@ -489,3 +490,11 @@ async def test_a_call_whose_store_gives_no_answer_may_have_been_stored(monkeypat
             await cluster.outbox.call(cluster.grain(Account, "ann").receive_money, 1)
 
     assert raised.value.outcome is outcome
+
+
+async def test_the_outbox_of_a_cluster_that_has_stopped_takes_no_call():
+    async with Cluster("bank", kinds=[Account]) as cluster:
+        outbox, account = cluster.outbox, cluster.grain(Account, "ada")
+
+    with pytest.raises(ClusterNotRunningError, match="not stored"):
+        await outbox.call(account.receive_money, 1)

@@ -9,7 +9,17 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from dbgrains import PID, Cluster, ClusterKind, Grain, GrainError, Props, SerializationError
+from dbgrains import (
+    PID,
+    BatchingProducerConfig,
+    Cluster,
+    ClusterKind,
+    Grain,
+    GrainError,
+    Props,
+    PublishingErrorDecision,
+    SerializationError,
+)
 from dbgrains.testing.cluster_fixture import cluster_of
 from tests.waiting import until
 
@@ -149,6 +159,25 @@ async def test_a_codec_that_returns_text_fails_only_its_own_message(scene: Scene
     await root.request_async(scene.pid, Price(3))
 
     assert scene.got == [1, 3]
+
+
+async def test_the_error_handler_of_a_producer_gets_the_messages_as_they_were_produced(scene: Scene):
+    failed, price = [], Price(0)
+
+    async def refuse(_: Any) -> None:
+        raise ValueError("no price is right")
+
+    def note(retries: int, error: Exception, batch: Any) -> PublishingErrorDecision:
+        failed.extend(one.cents for one in batch.messages)
+        return PublishingErrorDecision.FAIL_BATCH_AND_CONTINUE
+
+    await scene.there.subscribe("offers", refuse)
+    config = BatchingProducerConfig(wait_for="delivered", on_error=note)
+    async with scene.here.batching_producer("offers", config) as producer:
+        for price.cents in range(3):
+            producer.produce(price)
+
+    assert failed == [0, 1, 2]
 
 
 class Shop(Grain):
