@@ -92,7 +92,9 @@ def _checked(layer: ReceiveMiddleware, inner: Receive) -> Receive:
 
 async def _begun(layer: ReceiveMiddleware, result: Any, turns: list[Coroutine[Any, Any, object]]) -> object:
     """Return the response in the `result` of a layer. TypeError if one of the `turns` has not begun by then."""
-    while result is not None and isawaitable(result):
+    if isawaitable(result):
+        result = await result
+    while iscoroutine(result):  # an `async def` may return what `next` gave it; a future is a response like any other
         result = await result
     for turn in turns:
         if getcoroutinestate(turn) == CORO_CREATED:

@@ -115,8 +115,8 @@ class ActivationStopper:
         self._doubt_began = self._doubt_seen = float("-inf")
         self.own_messages_until = float("-inf")
         self.count = 0
-        self._answering: set[PendingActivation] = set()
-        """Activations that go on to give their last answers. They are part of `count`."""
+        self._answering: dict[PendingActivation, float] = {}
+        """Activations that go on to give their last answers, and since when. They are part of `count`."""
 
     @property
     def room(self) -> int:
@@ -146,7 +146,7 @@ class ActivationStopper:
         if pending is None or pending.cell is not cell or not self._may_answer(pending, cell):
             return False
         if pending not in self._answering:
-            self._answering.add(pending)
+            self._answering[pending] = self._system.clock.now()
             self._tasks.made_progress()
             self._check_answers(pending, cell, ANSWERS_POLL_MIN_S, None)
         return True
@@ -172,11 +172,14 @@ class ActivationStopper:
         """
         if pending not in self._answering:
             return
+        now = self._system.clock.now()
         if not self._may_answer(pending, cell):
-            self._answering.remove(pending)
+            used_s = now - self._answering.pop(pending)
+            if self._activator.closed is None and cell.has_interleaved_methods:  # calls must not wait twice for them
+                left_s = max(self._timeout_s - used_s, self._timeout_s / 2)
+                pending.timer = self._system.loop.call_later(left_s, self._is_late, cell)
             cell.stop_cell()
             return
-        now = self._system.clock.now()
         if not pending.parked:
             held_since = None
         elif held_since is None:
@@ -190,7 +193,7 @@ class ActivationStopper:
 
     def _end_answers(self, pending: PendingActivation) -> None:
         pending.answers_until = None
-        self._answering.discard(pending)
+        self._answering.pop(pending, None)
 
     def drop(self, activation: Activation, reason: str) -> None:
         """Stop an activation at once, because its grant is lost."""

@@ -126,16 +126,31 @@ class Publisher:
         once, as long as it remembers it. Another message with that key fails with the code `idempotency_key_reused`,
         and so does `"delivered"` with the key of a publish that did not wait for that.
         """
-        return self._publish(topic, self.taken(message), wait_for, timeout, idempotency_key)
+        taken = self.taken(message)
+        digest = None if idempotency_key is None else self._early_digest([taken])
+        return self._publish(topic, taken, wait_for, timeout, idempotency_key, digest)
+
+    def _early_digest(self, taken: Sequence[object]) -> str | None:
+        """The digest of messages if the publisher still has some of them, and may change them. Otherwise None."""
+        if _Encoded not in map(type, taken):
+            return None
+        messages = [object_of(one) for one in taken if type(one) is not _Encoded or one.error is None]
+        return digest_of(messages, self.serializers)
 
     async def _publish(
-        self, topic: str, message: object, wait_for: WaitFor, timeout: float | None, idempotency_key: str | None
+        self,
+        topic: str,
+        message: object,
+        wait_for: WaitFor,
+        timeout: float | None,
+        idempotency_key: str | None,
+        digest: str | None,
     ) -> PublishResult:
         self._check(topic, wait_for)
         await self.turn()
         payload = self.encoded(message)
         content = self.content(topic, [object_of(message)], [] if payload is None else [payload])
-        return await self.send(topic, content, (), wait_for, timeout, idempotency_key, directly=True)
+        return await self.send(topic, content, (), wait_for, timeout, idempotency_key, directly=True, digest=digest)
 
     def publish_batch(
         self,
@@ -150,7 +165,9 @@ class Publisher:
 
         Those that cannot travel are named in the result's `refused`, and the others go.
         """
-        return self._publish_batch(topic, list(map(self.taken, messages)), wait_for, timeout, idempotency_key)
+        taken = list(map(self.taken, messages))
+        digest = None if idempotency_key is None else self._early_digest(taken)
+        return self._publish_batch(topic, taken, wait_for, timeout, idempotency_key, digest)
 
     async def _publish_batch(
         self,
@@ -159,6 +176,7 @@ class Publisher:
         wait_for: WaitFor,
         timeout: float | None,
         idempotency_key: str | None,
+        digest: str | None,
     ) -> PublishResult:
         self._check(topic, wait_for)
         await self.turn()
@@ -179,7 +197,9 @@ class Publisher:
                 raise ConfigError(f"publish_batch to {topic!r:.80}: got no messages; expected at least one")
             raise refused[0][1]
         content = self.content(topic, items, payloads)
-        return await self.send(topic, content, tuple(refused), wait_for, timeout, idempotency_key, directly=True)
+        return await self.send(
+            topic, content, tuple(refused), wait_for, timeout, idempotency_key, directly=True, digest=digest
+        )
 
     async def turn(self) -> None:
         """Wait until the process has time for another publish. `asyncio.gather` begins thousands in one iteration of
@@ -269,6 +289,7 @@ class Publisher:
         *,
         directly: bool = False,
         only_asks: bool = False,
+        digest: str | None = None,
     ) -> PublishResult:
         """Let the topic take a batch. `directly`: it comes from no producer, which has to wait for the answer, and may
         publish a part of the batch again with the same key. `only_asks`: see `ONLY_ASKS_HEADER`."""
@@ -285,7 +306,7 @@ class Publisher:
         if (
             directly
             and idempotency_key is not None
-            and (digest := digest_of(content.messages(self.serializers), self.serializers))
+            and (digest := digest or digest_of(content.messages(self.serializers), self.serializers))
         ):
             headers = with_header(headers, DIGEST_HEADER, digest)
         if only_asks:

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from dbgrains import Grain
+from dbgrains import ClusterConfig, Grain, reentrant
 from dbgrains.cluster import contract_check
 from dbgrains.testing.simulation.simulation import SimulatedMember, Simulation, Stage
 from dbgrains.testing.simulation.storm import quiet
@@ -116,3 +116,31 @@ def test_operators_are_told_when_grains_do_not_start_in_a_new_version():
     with logged() as lines:
         Simulation(Stage(kinds=lambda sim: [Broken if sim.members else Assistant])).run(story)
     assert lines.count("grains do not start in this version, older members run them") == 1
+
+
+def test_a_long_poll_holds_up_the_move_of_its_grain_for_no_longer_than_the_time_to_stop():
+    class Room(Grain):
+        @reentrant
+        async def poll(self) -> None:
+            await asyncio.sleep(60)
+
+    class NewRoom(Room, kind="room"):
+        async def name(self) -> None:
+            pass
+
+    async def story(sim: Simulation) -> float:
+        await sim.open_database()
+        await sim.add_member("older")
+        client = await sim.add_client("web")
+        poll = client.spawn(client.cluster.grain(Room, "a", timeout=90).poll())
+        await sim.sleep(1)
+        await sim.add_member("newer")
+        await sim.sleep(1)
+        began = sim.now
+        await client.process.run(client.cluster.grain(NewRoom, "a", timeout=30).name())
+        assert poll.exception() is not None
+        return sim.now - began
+
+    config = ClusterConfig()
+    stage = Stage(config=config, kinds=lambda sim: [NewRoom if sim.clients else Room])
+    assert Simulation(stage, seed=1).run(story) < config.activation_timeout_s + 2

@@ -289,6 +289,19 @@ async def test_plain_middleware_catches_what_an_inner_one_raises_also_around_an_
     assert [await system.root.request_async(pid, one) for one in ("secret", "open")] == ["denied", "open"]
 
 
+async def test_async_middleware_does_not_wait_for_a_future_that_is_the_response(system):
+    async def promise(context):
+        await asyncio.sleep(0)
+        return asyncio.get_running_loop().create_future()
+
+    async def passes(context, next):
+        return await next(context)
+
+    pid = system.root.spawn(Props.from_function(promise).with_receive_middleware(passes))
+
+    assert asyncio.isfuture(await system.root.request_async(pid, "promise"))
+
+
 async def test_the_root_refuses_sender_middleware_that_would_never_be_awaited(system):
     async def sign(context, target, envelope, next):
         next(context, target, envelope)

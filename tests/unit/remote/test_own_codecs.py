@@ -180,6 +180,21 @@ async def test_the_error_handler_of_a_producer_gets_the_messages_as_they_were_pr
     assert failed == [0, 1, 2]
 
 
+@pytest.mark.parametrize("in_batch", [False, True])
+async def test_the_key_of_a_publish_belongs_to_the_object_as_it_was_at_the_call(scene: Scene, in_batch: bool):
+    def publish(price: Price, key: str) -> Any:
+        if in_batch:
+            return scene.here.publisher().publish_batch("prices", [price], idempotency_key=key)
+        return scene.here.publisher().publish("prices", price, idempotency_key=key)
+
+    price = Price(0)
+    first, _ = await asyncio.gather(*[publish(price, str(price.cents)) for price.cents in range(2)])
+
+    assert (await publish(Price(0), "0")).sequence == first.sequence
+    with pytest.raises(GrainError, match="key"):
+        await publish(Price(1), "0")
+
+
 class Shop(Grain):
     async def on_started(self) -> None:
         self.price = Price(1)
