@@ -73,6 +73,9 @@ class Publishing:
     def taken(self, message: object) -> object:
         return copied(message)
 
+    def copy_of(self, message: object, payload: None) -> object:
+        return copied(message)
+
     def encoded(self, message: object) -> None:
         return None
 
