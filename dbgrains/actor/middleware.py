@@ -70,9 +70,9 @@ def _wrap(layer: ReceiveMiddleware, inner: Receive, handling: Handling) -> tuple
 
 
 def _checked(layer: ReceiveMiddleware, inner: Receive) -> Receive:
-    """Return `inner` inside `layer`. A message fails if the layer has called `next`, and has not let it begin.
+    """Return `inner` inside `layer`. A message fails if the layer calls `next` and drops the result.
 
-    The result is no `async def`, so that an outer plain layer sees what this one raises or answers at once.
+    The function is a plain `def`, so that an outer plain layer gets the errors and answers of this one directly.
     """
 
     def checked(context: Context) -> object:
@@ -84,14 +84,17 @@ def _checked(layer: ReceiveMiddleware, inner: Receive) -> Receive:
             return turn
 
         result = layer(context, following)
-        is_direct = turns == [result] if iscoroutine(result) else not turns
-        return result if is_direct else _begun(layer, result, turns)
+        if iscoroutine(result) and turns == [result]:  # the layer has returned what `next` gave it
+            return result
+        if not iscoroutine(result) and not turns:  # it has answered by itself
+            return result
+        return _await_and_check(layer, result, turns)
 
     return checked
 
 
-async def _begun(layer: ReceiveMiddleware, result: Any, turns: list[Coroutine[Any, Any, object]]) -> object:
-    """Return the response in the `result` of a layer. TypeError if one of the `turns` has not begun by then."""
+async def _await_and_check(layer: ReceiveMiddleware, result: Any, turns: list[Coroutine[Any, Any, object]]) -> object:
+    """Await what a layer has returned. Raises TypeError if it has dropped one of the `turns` that `next` gave it."""
     if isawaitable(result):
         result = await result
     while iscoroutine(result):  # an `async def` may return what `next` gave it; a future is a response like any other

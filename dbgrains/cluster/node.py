@@ -298,7 +298,7 @@ class Node:
             hello = Hello(
                 cluster=self.cluster_name,
                 member_id=self.member.id,
-                address=f"client:{self.member.id}" if self.is_client else "",
+                address=CLIENT_PREFIX + self.member.id if self.is_client else "",
                 settings=self._lookup.settings and f"{self._lookup.settings}; {self.config.lease.describe()}",
                 blocked=dict.fromkeys(self._earlier, joined_again(self.member.id)),
                 traces=system.propagation is not None and system.propagation.traces,

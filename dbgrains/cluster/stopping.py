@@ -137,7 +137,7 @@ class ActivationStopper:
 
         On a leaving member it goes on while callers wait for its answers, and for `OWN_MESSAGES_S` with its messages to
         itself. A grain that is handed over goes on while it has one-way calls, so that later calls don't overtake them.
-        Within these times both also go on while interleaved methods run.
+        Running `@reentrant` and `@readonly` methods keep it going too, within the same time limits.
 
         It runs what is in its mailbox, its continuations and timers, and what is sent to its PID. New calls wait for
         the next activation, so that it comes to an end.
@@ -175,7 +175,8 @@ class ActivationStopper:
         now = self._system.clock.now()
         if not self._may_answer(pending, cell):
             used_s = now - self._answering.pop(pending)
-            if self._activator.closed is None and cell.has_interleaved_methods:  # calls must not wait twice for them
+            if self._activator.closed is None and cell.has_interleaved_methods:
+                # New calls have waited for these methods already, so that time counts as part of the time to stop.
                 left_s = max(self._timeout_s - used_s, self._timeout_s / 2)
                 pending.timer = self._system.loop.call_later(left_s, self._is_late, cell)
             cell.stop_cell()

@@ -72,15 +72,16 @@ class Content:
         """The objects; an `Unreadable` in the place of each that cannot be decoded."""
         if self._messages is None:
             assert serializers is not None and self._payloads is not None
-            self._messages = [_decoded(serializers, wire, payload) for wire, payload in self._payloads]
+            self._messages = [decoded(serializers, wire, payload) for wire, payload in self._payloads]
         return self._messages
 
     def as_received(self, serializers: Serializers | None) -> Sequence[Any]:
-        """`messages`, without objects that the publisher still has: only a codec of its own can copy some classes."""
-        messages = self.messages(serializers)
-        if serializers is not None and any(map(serializers.has_own_codec, set(map(type, messages)))):
+        """The objects for subscribers. Those with a codec of their own are decoded: the publisher still has the
+        originals, and may change them."""
+        messages = self._messages
+        if messages and serializers is not None and any(map(serializers.has_own_codec, set(map(type, messages)))):
             return list(self.copies(serializers, 0, len(messages)))
-        return messages
+        return self.messages(serializers)
 
     def copies(self, serializers: Serializers | None, start: int, stop: int) -> Iterator[Any]:
         """New objects for some of the messages, which their receiver may change. Each is made when it is asked for."""
@@ -91,9 +92,9 @@ class Content:
 
     def _decoded_again(self, serializers: Serializers, payloads: Sequence[Payload], start: int) -> Iterator[Any]:
         for place, (wire, payload) in enumerate(payloads, start):
-            message = _decoded(serializers, wire, payload)
+            message = decoded(serializers, wire, payload)
             if message.__class__ is Unreadable and self._messages is not None:
-                original = self._messages[place]  # it doesn't fit its annotations
+                original = self._messages[place]  # the publisher's object, which doesn't fit its annotations
                 message = message if serializers.has_own_codec(original.__class__) else copied(original)
             yield message
 
@@ -149,7 +150,7 @@ def size_of_headers(headers: Headers | None) -> int:
     return 0 if headers is None else sum(len(name) + len(text.encode()) + 8 for name, text in headers.items())
 
 
-def _decoded(serializers: Serializers, wire: WireType, payload: bytes) -> Any:
+def decoded(serializers: Serializers, wire: WireType, payload: bytes) -> Any:
     try:
         return serializers.decoder(wire)(payload)
     except MessageError as error:

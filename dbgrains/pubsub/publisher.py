@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Coroutine, Iterable, Sequence
-from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, TypeAlias
@@ -28,7 +27,17 @@ from dbgrains.errors import (
 )
 from dbgrains.grains.idempotency_key import with_key
 from dbgrains.logger import get_logger
-from dbgrains.pubsub.messages import ONLY_ASKS_HEADER, TOPIC_KIND, Content, Payload, Publish, Published, PublishResult
+from dbgrains.pubsub.messages import (
+    ONLY_ASKS_HEADER,
+    TOPIC_KIND,
+    Content,
+    Payload,
+    Publish,
+    Published,
+    PublishResult,
+    Unreadable,
+    decoded,
+)
 from dbgrains.pubsub.rules import longest_s
 from dbgrains.remote.serializer import UnreadableMessageError
 from dbgrains.sansio.identity import check_topic
@@ -131,7 +140,8 @@ class Publisher:
         return self._publish(topic, taken, wait_for, timeout, idempotency_key, digest)
 
     def _early_digest(self, taken: Sequence[object]) -> str | None:
-        """The digest of messages if the publisher still has some of them, and may change them. Otherwise None."""
+        """The digest for a key, if a message has a codec of its own: such an object is not copied, and may change
+        before `send` runs. None for other messages, whose digest `send` makes."""
         if _Encoded not in map(type, taken):
             return None
         messages = [object_of(one) for one in taken if type(one) is not _Encoded or one.error is None]
@@ -218,10 +228,11 @@ class Publisher:
             return _Encoded(message, None, error)
 
     def copy_of(self, message: object, payload: Payload | None) -> object:
-        """A copy of a message as it was when it was taken. With a codec of its own only its bytes tell that."""
+        """A copy of a message as it was when it was taken. One with a codec of its own is decoded from its bytes."""
         if payload is not None and self.serializers is not None and self.serializers.has_own_codec(message.__class__):
-            with suppress(Exception):  # a publisher need not be able to decode its messages
-                return self.serializers.decoder(payload[0])(payload[1])
+            copy = decoded(self.serializers, *payload)
+            if copy.__class__ is not Unreadable:  # some publishers can only encode
+                return copy
         return copied(message)
 
     def encoded(self, message: object) -> Payload | None:

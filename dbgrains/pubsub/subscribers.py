@@ -24,7 +24,6 @@ if TYPE_CHECKING:
 LOCAL: Final = ("", "")
 """The place of this process."""
 
-
 PIECE: Final = 64
 """Subscribers that are looked at before the time is checked."""
 

@@ -82,7 +82,7 @@ class Outbox:
         if not isinstance(reference, GrainReference):
             raise ConfigError(
                 f"outbox: got {described(method)}; expected a method of a grain, without parentheses, as in "
-                "call(cluster.grain(Order, '4711').ship, 'express'); with a SyncCluster, of cluster.cluster.grain(...)"
+                "call(cluster.grain(Order, '4711').ship, 'express'). With a SyncCluster, use cluster.cluster.grain"
             )
         identity = reference.cluster_identity
         return stored_call(key_form(identity.kind, identity.identity), recorded_call(method, args, kwargs), method)

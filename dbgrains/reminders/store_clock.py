@@ -14,23 +14,24 @@ SET_BACK_US: Final = 2 * SECOND_US
 
 
 class StoreClock:
-    """Goes on with the event loop between two answers of the server. An answer has travelled, so this clock is never
-    ahead. A late one doesn't set it back: calls that are stored with the same delay must keep their order."""
+    """Between two answers of the server it runs with the clock of the event loop. It is never ahead of the server,
+    because answers take time. A late answer doesn't set it back: calls with the same delay must keep their order."""
 
     def __init__(self) -> None:
         self._ahead_us = 0
         """Time on the server's clock less that of the event loop, as of the latest answer."""
         self._least_us = 0
+        """A time that this clock has shown already; 0 after the server's clock was set back."""
 
     @property
     def now_us(self) -> int:
         return max(self._least_us, loop_us() + self._ahead_us)
 
-    def asking(self) -> Callable[[int], None]:
-        """Call this before a request. Give the result the time in the server's answer."""
-        return partial(self._saw, self.now_us)
+    def begin_request(self) -> Callable[[int], None]:
+        """Call this before a request. Returns a function: call that with the time in the server's answer."""
+        return partial(self._note_answer, self.now_us)
 
-    def _saw(self, asked_us: int, server_us: int) -> None:
+    def _note_answer(self, asked_us: int, server_us: int) -> None:
         self._least_us = self.now_us if asked_us - server_us < SET_BACK_US else 0
         self._ahead_us = server_us - loop_us()
 

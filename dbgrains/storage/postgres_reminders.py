@@ -138,9 +138,9 @@ class PostgresReminderStore:
 
     async def next_us(self) -> int | None:
         async with self.states.pool.connection() as connection:
-            saw = self._clock.asking()
+            note_answer = self._clock.begin_request()
             server_us, first_us = await connection.fetchrow(_FIRST, self._cluster)
-        saw(server_us)
+        note_answer(server_us)
         return None if first_us is None else int(first_us)
 
     async def start(self, cluster: str) -> None:
@@ -221,8 +221,8 @@ class PostgresReminderStore:
 
     async def used(self, queues: Sequence[int]) -> Sequence[int]:
         async with self.states.pool.connection() as connection:
-            saw = self._clock.asking()
-            saw(await connection.fetchval(_NOW))
+            note_answer = self._clock.begin_request()
+            note_answer(await connection.fetchval(_NOW))
             return [row["queue"] for row in await connection.fetch(_USED, self._cluster, queues)]
 
     def grains(self, kind: str) -> AsyncIterator[Sequence[str]]:
@@ -241,9 +241,9 @@ class PostgresReminderStore:
     async def _queue(self, queue: int) -> AsyncIterator[tuple[Any, int]]:
         """A transaction that has the queue for itself, and the time of the reminders."""
         async with self.states.pool.transaction() as connection:
-            saw = self._clock.asking()
+            note_answer = self._clock.begin_request()
             server_us = await _lock(connection, self._cluster, queue)
-            saw(server_us)
+            note_answer(server_us)
             yield connection, server_us + self.states.passed_us
 
     def __repr__(self) -> str:

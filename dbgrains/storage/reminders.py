@@ -169,13 +169,13 @@ class RedisReminderStore:
         self, grain: str, name: str, plan: str, progress: str = "{}", *, due_us: int | None, delay_us: int, keep: bool
     ) -> StoredReminder:
         field = encoded(name)
-        saw = self._clock.asking()
+        note_answer = self._clock.begin_request()
         now, entry = await self._run(
             "set",
             self._keys.of(grain),
             [field, f"{grain}|{field}", plan, "" if due_us is None else due_us, delay_us, int(keep), progress],
         )
-        saw(int(now))
+        note_answer(int(now))
         return _entry(grain, field, entry)
 
     async def cancel(self, grain: str, name: str) -> bool:
@@ -198,9 +198,9 @@ class RedisReminderStore:
 
     async def due(self, queue: int, place: Place, count: int) -> DuePage:
         last = "" if place.last is None else f"{place.last[0]}|{encoded(place.last[1])}"
-        saw = self._clock.asking()
+        note_answer = self._clock.begin_request()
         now, next_us, *found = await self._run("due", [self._keys.queue(queue)], [place.at_us, last, count])
-        saw(int(now))
+        note_answer(int(now))
         members = [as_text(member) for member in found[::2]]
         moments = [int(moment) for moment in found[1::2]]
         entries = await self._read(queue, members)
@@ -223,8 +223,8 @@ class RedisReminderStore:
                 arguments += [field, f"{before.grain}|{field}", before.version, at_us, text]
             keys = [self._keys.queue(queue), self._keys.failed(queue)]
             keys += self._keys.reminders_of(queue, [change.before.grain for change in some])
-            saw = self._clock.asking()
-            saw(int(await self._run("change", keys, arguments, weight=len(some))))
+            note_answer = self._clock.begin_request()
+            note_answer(int(await self._run("change", keys, arguments, weight=len(some))))
 
     async def page(self, queue: int, begin: int, *, failed: bool) -> ListPage:
         key = self._keys.failed(queue) if failed else self._keys.queue(queue)
@@ -237,9 +237,9 @@ class RedisReminderStore:
         found: list[int] = []
         for shard in sorted({queue % self._shards for queue in queues}):
             some = [queue for queue in queues if queue % self._shards == shard]
-            saw = self._clock.asking()
+            note_answer = self._clock.begin_request()
             now, *flags = await self._run("used", [self._keys.queue(queue) for queue in some])
-            saw(int(now))
+            note_answer(int(now))
             found += [queue for queue, flag in zip(some, flags, strict=True) if flag]
         return found
 

@@ -638,39 +638,6 @@ def test_the_log_warns_of_what_an_ending_grain_sends_itself_also_if_it_never_wai
     assert [one["event"] for one in logs].count("message of a grain to itself is lost") == 1
 
 
-def test_a_reentrant_one_way_method_may_be_called_back_while_its_member_leaves():
-    done = []
-
-    class Clerk(Grain):
-        async def check(self) -> None:
-            await self.context.grain(Till, "a").look()
-
-    class Till(Grain):
-        @oneway
-        @reentrant
-        async def add(self, number: int) -> None:
-            await asyncio.sleep(0.3)
-            await self.context.grain(Clerk, str(number)).check()
-            done.append(number)
-
-        @reentrant
-        async def look(self) -> None:
-            pass
-
-    async def story(sim: Simulation) -> None:
-        await sim.open_database()
-        for name in "ab":
-            await sim.add_member(name)
-        client = await sim.add_client("client")
-        for number in range(6):
-            await client.process.run(client.cluster.grain(Till, "a").add(number))
-        await sim.owner("a", "till").leave()
-
-    Simulation(Stage(kinds=lambda _: [Till, Clerk], config=ClusterConfig()), seed=1).run(story)
-
-    assert sorted(done) == list(range(6))
-
-
 def test_a_grain_may_call_others_while_its_member_is_still_joining(monkeypatch):
     await_reached = Node._await_reached
 
@@ -698,7 +665,8 @@ def test_a_grain_may_call_others_while_its_member_is_still_joining(monkeypatch):
     Simulation(Stage(kinds=lambda _: [Order, Audit], config=ClusterConfig()), seed=1).run(story)
 
 
-def test_one_way_calls_that_are_called_back_succeed_while_their_member_leaves():
+def called_back_while_leaving(clerks: list[str], *, each_s: float, is_reentrant: bool, after_s: float) -> list[int]:
+    """The numbers of the one-way calls that have ended `after_s` after the leave. Each asks a clerk, who calls back."""
     checked: list[int] = []
 
     class Clerk(Grain):
@@ -707,29 +675,41 @@ def test_one_way_calls_that_are_called_back_succeed_while_their_member_leaves():
 
     class Till(Grain):
         @oneway
+        @(reentrant if is_reentrant else lambda method: method)
         async def add(self, number: int) -> None:
-            await asyncio.sleep(0.05)
-            await self.context.grain(Clerk, "a").check()
+            await asyncio.sleep(each_s)
+            await self.context.grain(Clerk, clerks[number]).check()
             checked.append(number)
 
         @reentrant
         async def look(self) -> None:
             pass
 
-    async def story(sim: Simulation) -> None:
+    async def story(sim: Simulation) -> list[int]:
         await sim.open_database()
         for name in "ab":
             await sim.add_member(name)
         client = await sim.add_client("client")
 
         async def add() -> None:
-            for number in range(15):
+            for number in range(len(clerks)):
                 await client.cluster.grain(Till, "a").add(number)
 
         await client.process.run(add())
         await sim.owner("a", "till").leave()
-        await sim.sleep(20)
+        await sim.sleep(after_s)
+        return list(checked)
 
-        assert checked == list(range(15))
+    return Simulation(Stage(kinds=lambda _: [Till, Clerk], config=ClusterConfig()), seed=1).run(story)
 
-    Simulation(Stage(kinds=lambda _: [Till, Clerk], config=ClusterConfig()), seed=1).run(story)
+
+def test_one_way_calls_that_are_called_back_succeed_while_their_member_leaves():
+    checked = called_back_while_leaving(["a"] * 15, each_s=0.05, is_reentrant=False, after_s=20)
+
+    assert checked == list(range(15))
+
+
+def test_a_reentrant_one_way_method_may_be_called_back_while_its_member_leaves():
+    done = called_back_while_leaving(list("012345"), each_s=0.3, is_reentrant=True, after_s=0)
+
+    assert sorted(done) == list(range(6))
