@@ -23,7 +23,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Coroutine, Sequence
 from functools import reduce
-from inspect import CORO_CREATED, getcoroutinestate, isawaitable, iscoroutine, iscoroutinefunction
+from inspect import CORO_CLOSED, CORO_CREATED, getcoroutinestate, isawaitable, iscoroutine, iscoroutinefunction
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from dbgrains.actor.can_wait import Handling, handling_of
@@ -97,7 +97,8 @@ async def _await_and_check(layer: ReceiveMiddleware, result: Any, turns: list[Co
     """Await what a layer has returned. Raises TypeError if it has dropped one of the `turns` that `next` gave it."""
     if isawaitable(result):
         result = await result
-    while iscoroutine(result):  # an `async def` may return what `next` gave it; a future is a response like any other
+    # An `async def` may return what `next` gave it, or a future of that. After the turn, a future is the response.
+    while iscoroutine(result) or (isawaitable(result) and any(getcoroutinestate(one) != CORO_CLOSED for one in turns)):
         result = await result
     for turn in turns:
         if getcoroutinestate(turn) == CORO_CREATED:

@@ -178,7 +178,7 @@ class ActivationStopper:
             if self._activator.closed is None and cell.has_interleaved_methods:
                 # New calls have waited for these methods already, so that time counts as part of the time to stop.
                 left_s = max(self._timeout_s - used_s, self._timeout_s / 2)
-                pending.timer = self._system.loop.call_later(left_s, self._is_late, cell)
+                self._system.loop.call_later(left_s, self._methods_are_late, cell)
             cell.stop_cell()
             return
         if not pending.parked:
@@ -326,6 +326,11 @@ class ActivationStopper:
                 "on_stopping is left out", member=self._system.id, kind=cell.kind, identity=cell.identity,
                 help="the grain has lost its lease and must not save; what it has opened is to be closed in on_stopped",
             )  # fmt: skip
+
+    def _methods_are_late(self, cell: GrainCell) -> None:
+        """Cancel only interleaved methods: other turns and `on_stopping` have their usual time."""
+        if cell.end_waits_for_methods:
+            self._is_late(cell)
 
     def _is_late(self, cell: GrainCell) -> None:
         if cell.actor is None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Coroutine, Iterable, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, TypeAlias
@@ -144,7 +145,11 @@ class Publisher:
         before `send` runs. None for other messages, whose digest `send` makes."""
         if _Encoded not in map(type, taken):
             return None
-        messages = [object_of(one) for one in taken if type(one) is not _Encoded or one.error is None]
+        messages: list[object] = []
+        for one in taken:
+            with suppress(MessageError):  # a message that is refused doesn't count
+                self.encoded(one)
+                messages.append(object_of(one))
         return digest_of(messages, self.serializers)
 
     async def _publish(

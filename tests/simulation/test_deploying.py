@@ -118,17 +118,24 @@ def test_operators_are_told_when_grains_do_not_start_in_a_new_version():
     assert lines.count("grains do not start in this version, older members run them") == 1
 
 
-def test_a_long_poll_holds_up_the_move_of_its_grain_for_no_longer_than_the_time_to_stop():
+def move_during_a_poll(*, poll_s: float, save_s: float) -> tuple[float, BaseException | None, bool]:
+    """The time that the move takes, the error of the poll, and whether `on_stopping` has come to its end."""
+    saved = asyncio.Event()
+
     class Room(Grain):
         @reentrant
         async def poll(self) -> None:
-            await asyncio.sleep(60)
+            await asyncio.sleep(poll_s)
+
+        async def on_stopping(self) -> None:
+            await asyncio.sleep(save_s)
+            saved.set()
 
     class NewRoom(Room, kind="room"):
         async def name(self) -> None:
             pass
 
-    async def story(sim: Simulation) -> float:
+    async def story(sim: Simulation) -> tuple[float, BaseException | None, bool]:
         await sim.open_database()
         await sim.add_member("older")
         client = await sim.add_client("web")
@@ -138,9 +145,20 @@ def test_a_long_poll_holds_up_the_move_of_its_grain_for_no_longer_than_the_time_
         await sim.sleep(1)
         began = sim.now
         await client.process.run(client.cluster.grain(NewRoom, "a", timeout=30).name())
-        assert poll.exception() is not None
-        return sim.now - began
+        return sim.now - began, poll.exception(), saved.is_set()
 
-    config = ClusterConfig()
-    stage = Stage(config=config, kinds=lambda sim: [NewRoom if sim.clients else Room])
-    assert Simulation(stage, seed=1).run(story) < config.activation_timeout_s + 2
+    stage = Stage(config=ClusterConfig(), kinds=lambda sim: [NewRoom if sim.clients else Room])
+    return Simulation(stage, seed=1).run(story)
+
+
+def test_a_long_poll_holds_up_the_move_of_its_grain_for_no_longer_than_the_time_to_stop():
+    took_s, error, _ = move_during_a_poll(poll_s=60, save_s=0)
+
+    assert error is not None
+    assert took_s < ClusterConfig().activation_timeout_s + 2
+
+
+def test_on_stopping_is_not_cancelled_when_the_time_for_the_polls_of_a_moving_grain_is_over():
+    _, error, has_saved = move_during_a_poll(poll_s=11, save_s=3)
+
+    assert (error, has_saved) == (None, True)

@@ -302,6 +302,15 @@ async def test_async_middleware_does_not_wait_for_a_future_that_is_the_response(
     assert asyncio.isfuture(await system.root.request_async(pid, "promise"))
 
 
+async def test_async_middleware_may_return_a_future_of_the_turn(system):
+    async def shields(context, next):
+        return asyncio.shield(next(context))
+
+    pid = system.root.spawn(Props.from_function(slow_echo).with_receive_middleware(shields))
+
+    assert [await system.root.request_async(pid, one) for one in (1, 2)] == [1, 2]
+
+
 async def test_the_root_refuses_sender_middleware_that_would_never_be_awaited(system):
     async def sign(context, target, envelope, next):
         next(context, target, envelope)

@@ -195,6 +195,15 @@ async def test_the_key_of_a_publish_belongs_to_the_object_as_it_was_at_the_call(
         await publish(Price(1), "0")
 
 
+async def test_the_key_of_a_batch_belongs_only_to_the_messages_that_were_accepted(scene: Scene):
+    publish_batch = scene.here.publisher().publish_batch
+    first = await publish_batch("prices", [Price(1), object()], idempotency_key="first")
+
+    again = await publish_batch("prices", [Price(1)], idempotency_key="first")
+
+    assert (len(first.refused), again.sequence) == (1, first.sequence)
+
+
 class Shop(Grain):
     async def on_started(self) -> None:
         self.price = Price(1)
