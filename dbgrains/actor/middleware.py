@@ -44,7 +44,7 @@ def compose_receive(
     """
     if not middleware:
         return receive, handling
-    if handling is Handling.ASYNC_CANNOT_WAIT:
+    if handling is Handling.ASYNC_CANNOT_WAIT and handling_of(middleware[-1]) is not Handling.MAY_WAIT:
         receive, handling = _finished(receive), Handling.PLAIN
     for layer in reversed(middleware):
         receive, handling = _wrap(layer, receive, handling)
@@ -112,7 +112,9 @@ async def _await_and_check(layer: ReceiveMiddleware, result: Any, turns: list[Co
 def _awaitable(receive: Receive) -> Callable[[Context], Coroutine[Any, Any, object]]:
     async def awaitable(context: Context) -> object:
         result: Any = receive(context)
-        while result is not None and isawaitable(result):
+        if result is not None and isawaitable(result):
+            result = await result
+        while iscoroutine(result):  # a future is the response
             result = await result
         return result
 

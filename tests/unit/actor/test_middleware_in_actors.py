@@ -289,15 +289,21 @@ async def test_plain_middleware_catches_what_an_inner_one_raises_also_around_an_
     assert [await system.root.request_async(pid, one) for one in ("secret", "open")] == ["denied", "open"]
 
 
-async def test_async_middleware_does_not_wait_for_a_future_that_is_the_response(system):
+@pytest.mark.parametrize("layers", [1, 2])
+@pytest.mark.parametrize("waits", [False, True])
+async def test_async_middleware_does_not_wait_for_a_future_that_is_the_response(system, layers, waits):
     async def promise(context):
-        await asyncio.sleep(0)
         return asyncio.get_running_loop().create_future()
+
+    async def late_promise(context):
+        await asyncio.sleep(0)
+        return await promise(context)
 
     async def passes(context, next):
         return await next(context)
 
-    pid = system.root.spawn(Props.from_function(promise).with_receive_middleware(passes))
+    props = Props.from_function(late_promise if waits else promise, messages_only=True)
+    pid = system.root.spawn(props.with_receive_middleware(*[passes] * layers))
 
     assert asyncio.isfuture(await system.root.request_async(pid, "promise"))
 
