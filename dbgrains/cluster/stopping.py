@@ -333,8 +333,13 @@ class ActivationStopper:
             self._is_late(cell)
 
     def _is_late(self, cell: GrainCell) -> None:
+        """Cancel what keeps `cell` from stopping. The next step of its stop gets the same time."""
         if cell.actor is None:
             return  # the cell was cut off, and has cleaned up since
+        pending = cell.hosted.pending.get(cell.identity)
+        if pending is not None and pending.cell is cell and not pending.dropped:
+            pending.end_timer()
+            pending.timer = self._system.loop.call_later(self._timeout_s, self._is_late, cell)
         self.summary.warning(
             "grain does not stop, its turn is cancelled",
             {"identity": cell.identity},
@@ -343,7 +348,7 @@ class ActivationStopper:
             after_s=self._timeout_s,
         )
         late = f"{cell.describe()} did not stop within {self._timeout_s:g} s"
-        cell.cancel_turn(RequestCancelledError(late, outcome=Outcome.MAY_HAVE_RUN))
+        cell.cancel_awaited(RequestCancelledError(late, outcome=Outcome.MAY_HAVE_RUN))
 
     async def _release(self, pending: PendingActivation, cell: GrainCell) -> None:
         try:
@@ -497,7 +502,7 @@ def _cancel_turns(activator: Activator, reason: str) -> None:
                 member=activator.system.id,
                 kind=cell.kind,
             )
-        cell.cancel_turn(
+        cell.cancel_awaited(
             RequestCancelledError(
                 f"member {activator.system.id} leaves ({reason}) and the turn of {cell.describe()} took too long",
                 outcome=Outcome.MAY_HAVE_RUN,

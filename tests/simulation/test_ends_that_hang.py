@@ -1,0 +1,75 @@
+"""Whatever hangs while a grain ends, its next activation gets the calls that wait."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from dbgrains import ClusterConfig, Grain, Props, reentrant
+from dbgrains.testing.simulation.simulation import Simulation, Stage
+
+
+@pytest.mark.parametrize(
+    "hanging",
+    [
+        ["method", "on_stopping"],
+        ["on_stopping", "on_stopped"],
+        ["child"],
+        ["grandchild"],
+        ["method", "on_stopping", "child", "grandchild", "on_stopped"],
+    ],
+    ids=" and ".join,
+)
+def test_each_step_that_holds_up_the_end_of_a_grain_is_cancelled_after_its_time(hanging: list[str]):
+    cancelled = []
+
+    async def step(name: str) -> None:
+        if name in hanging and name not in cancelled:
+            try:
+                await asyncio.Event().wait()
+            finally:
+                cancelled.append(name)
+
+    async def worker(context) -> None:
+        if context.message == "child":
+            context.send(context.spawn(props), "grandchild")
+        await step(context.message)
+
+    props = Props.from_function(worker, messages_only=True)
+
+    class Job(Grain):
+        @reentrant
+        async def work(self) -> None:
+            self.context.send(self.context.spawn(props), "child")
+            await step("method")
+
+        async def end(self) -> int:
+            self.context.deactivate()
+            return self.context.token
+
+        async def token(self) -> int:
+            return self.context.token
+
+        async def on_stopping(self) -> None:
+            await step("on_stopping")
+
+        async def on_stopped(self) -> None:
+            await step("on_stopped")
+
+    async def story(sim: Simulation) -> None:
+        await sim.open_database()
+        member = await sim.add_member("only")
+        job = member.cluster.grain(Job, "one", timeout=100)
+        work = member.process.spawn(job.work())
+        await sim.sleep(1)
+        first = await member.process.run(job.end())
+        began = sim.now
+
+        assert await member.process.run(job.token()) > first
+        assert cancelled == hanging
+        assert sim.now - began == pytest.approx(len(hanging) * config.activation_timeout_s, abs=1)
+        assert (work.exception() is not None) == ("method" in hanging)
+
+    config = ClusterConfig()
+    Simulation(Stage(config=config, kinds=lambda sim: [Job]), seed=1).run(story)
