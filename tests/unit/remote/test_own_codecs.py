@@ -218,14 +218,36 @@ class SlowShop(Shop):
         return await super().on_receive(cents)
 
 
-@pytest.mark.parametrize("kind", ["shop", "slow_shop"])
-async def test_a_caller_on_the_member_of_a_grain_gets_a_copy_of_its_answer(kind: str):
-    async with cluster_of(1, kinds=[Shop, SlowShop]) as cluster:
+ANSWERS: dict[str, Callable[[Any, Price], Any]] = {
+    "return": lambda context, price: price,
+    "respond": lambda context, price: context.respond(price),
+    "kept sender": lambda context, price: context.sender.reply(price),
+    "callback": lambda context, price: context.reenter_after(asyncio.sleep(0), lambda _: price),
+}
+
+
+@pytest.mark.parametrize("way", ANSWERS)
+@pytest.mark.parametrize("kind", ["quick", "slow", "plain"])
+async def test_a_caller_on_the_member_of_a_grain_gets_a_copy_of_its_answer(kind: str, way: str):
+    price = Price(1)
+
+    class Quick(Grain):
+        async def on_receive(self, message: str) -> Any:
+            return ANSWERS[way](self.context, price)
+
+    class Slow(Grain):
+        async def on_receive(self, message: str) -> Any:
+            await asyncio.sleep(0)
+            return ANSWERS[way](self.context, price)
+
+    plain = Props.from_function(lambda context: ANSWERS[way](context, price), messages_only=True)
+    async with cluster_of(1, kinds=[Quick, Slow, ClusterKind("plain", plain)]) as cluster:
         [member] = cluster.members
         member.remote.serializers.add(16, Prices())
-        (await member.request("one", kind, None)).cents = 2
+        for _ in range(2):  # the first call waits for the start, and the second runs at once
+            (await member.request("one", kind, "price")).cents += 1
 
-        assert (await member.request("one", kind, None)).cents == 1
+        assert price.cents == 1
 
 
 @pytest.mark.parametrize("kind", ["shop", "slow_shop"])
