@@ -13,7 +13,7 @@ from typing import Any, Final, Generic, TypeVar
 
 from dbgrains.actor.failure_text import failure_fields, repr_of
 from dbgrains.actor.isolation import is_failure
-from dbgrains.actor.task_set import TaskSet, is_cancelled
+from dbgrains.actor.task_set import TaskSet, ends_task
 from dbgrains.logger import get_logger
 
 _log = get_logger(__name__)
@@ -74,11 +74,16 @@ class Callback(Generic[E]):
                 try:
                     await coroutine
                 except BaseException as error:
-                    if is_cancelled() or not is_failure(error):
+                    if ends_task(error):
                         raise
                     self._failed(error)
+                while self._task is not None and self._task.uncancel():  # see `ends_task`
+                    pass
         finally:
             self._task = None
+            if self._queue:
+                handler = repr_of(self._function)
+                _log.warning("event handler cancelled: events dropped", handler=handler, count=len(self._queue))
             self.forget_waiting()
 
     def _failed(self, error: BaseException) -> None:

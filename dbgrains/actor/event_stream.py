@@ -11,6 +11,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
 from dbgrains.actor.callback import QUEUE_MAX, Callback
+from dbgrains.actor.cell import Cell
 from dbgrains.actor.dead_letter import DeadLetterProcess
 from dbgrains.actor.failure_text import failure_fields, repr_of
 from dbgrains.actor.isolation import is_failure
@@ -28,13 +29,13 @@ _log = get_logger(__name__)
 E = TypeVar("E")
 
 CLOSE_GRACE_S: Final = 0.5
-"""Time for cancelled handlers to end."""
+"""Time for the events that wait at the end, and then for cancelled handlers to end."""
 
 
 class Subscription(Generic[E]):
     """Subscription of one handler. `unsubscribe` ends it."""
 
-    __slots__ = ("_callback", "_events", "_handler", "_stream", "_where")
+    __slots__ = ("_callback", "_cell", "_events", "_handler", "_stream", "_where")
 
     def __init__(
         self,
@@ -48,6 +49,8 @@ class Subscription(Generic[E]):
         self._events = events
         self._handler = handler
         self._where = where
+        process = stream._system.registry.resolve(handler) if isinstance(handler, PID) else None
+        self._cell = process if isinstance(process, Cell) else None
         self._callback = None if isinstance(handler, PID) else Callback(handler, stream.tasks, queue_max)
 
     @property
@@ -80,7 +83,7 @@ class Subscription(Generic[E]):
 
     def _post(self, subscriber: PID, event: E) -> None:
         process = self._stream._system.registry.resolve(subscriber)
-        if isinstance(process, DeadLetterProcess):
+        if isinstance(process, DeadLetterProcess) or (self._cell is not None and self._cell.is_stopped):
             self.unsubscribe()  # the actor has stopped; a new one with this name must subscribe itself
         else:
             process.post_user(copied(event))
@@ -139,9 +142,10 @@ class EventStream:
                 subscription._publish(event)
 
     async def close(self) -> None:
-        """Remove all subscriptions, and cancel the async handlers that still run."""
-        for subscription in list(self._subscriptions):
-            subscription.unsubscribe()
+        """Remove all subscriptions. Async handlers get a short time for their last events, and are cancelled then."""
+        self._subscriptions.clear()
+        self._by_type.clear()
+        await self.tasks.idle(CLOSE_GRACE_S)
         if stuck := await self.tasks.close(CLOSE_GRACE_S):
             _log.error("event handlers did not stop after cancellation; no longer waited for", count=stuck)
 

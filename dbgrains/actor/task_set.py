@@ -15,6 +15,7 @@ from types import coroutine
 from typing import Any, TypeVar
 
 from dbgrains.actor.failure_text import failure_fields
+from dbgrains.actor.isolation import is_failure
 from dbgrains.actor.turn import as_coroutine
 from dbgrains.logger import Logger
 
@@ -28,6 +29,14 @@ def is_cancelled(task: asyncio.Task[Any] | None = None) -> bool:
     """
     task = task or asyncio.current_task()
     return task is not None and (task.cancelling() > 0 or getattr(task, "_must_cancel", False))
+
+
+def ends_task(error: BaseException) -> bool:
+    """True if `error`, raised by code of the user, must end the current task.
+
+    `is_cancelled` alone doesn't tell: before Python 3.13 a TaskGroup with a failed task leaves a cancellation counted.
+    """
+    return not is_failure(error) or (isinstance(error, asyncio.CancelledError) and is_cancelled())
 
 
 def task_for_started(work: Coroutine[Any, Any, T], name: str, context: Context) -> asyncio.Task[T]:

@@ -95,6 +95,9 @@ class Timer:
         self._active.discard(self)
 
     def _fire(self) -> None:
+        if self._owner.system.shutdown_event.is_set():  # the system doesn't know the timers of each root context
+            self.cancel()
+            return
         # Set the next timer before sending: the message may run at once, and may cancel this timer.
         if self._interval_s is None:
             self._handle = None

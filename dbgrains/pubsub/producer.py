@@ -23,9 +23,8 @@ from math import inf
 from typing import TYPE_CHECKING, Any, Final
 
 from dbgrains.actor.failure_text import failure_fields, repr_of
-from dbgrains.actor.isolation import is_failure
 from dbgrains.actor.message_copy import FIXED
-from dbgrains.actor.task_set import is_cancelled
+from dbgrains.actor.task_set import ends_task
 from dbgrains.config import BatchingProducerConfig
 from dbgrains.config.topics import BatchAction
 from dbgrains.config.topics import PublishingErrorHandler as PublishingErrorHandler
@@ -643,7 +642,7 @@ class BatchingProducer:
             if inspect.isawaitable(decision):
                 decision = await decision
         except BaseException as failure:  # a handler is foreign code, and may await a task that was cancelled
-            if is_cancelled() or not is_failure(failure):
+            if ends_task(failure):
                 raise
             log.error("on_error failed, the producer stops", topic=self.topic, **failure_fields(failure))
             return PublishingErrorDecision.FAIL_BATCH_AND_STOP

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 from structlog.testing import capture_logs
 
+from dbgrains.actor.messages import Started
 from dbgrains.actor.props import Props
 from dbgrains.actor.system import ActorSystem
 from dbgrains.errors import ConfigError
@@ -181,3 +182,60 @@ async def test_a_subscription_whose_arguments_are_swapped_is_refused_and_other_e
     system.event_stream.publish(Event(1))
 
     assert events == [Event(1)]
+
+
+async def test_an_actor_does_not_get_the_events_of_earlier_ones_with_its_name(system: ActorSystem) -> None:
+    heard = []
+
+    def audit(context: Any) -> str:
+        if isinstance(context.message, Started):
+            system.event_stream.subscribe(Event, context.self)
+        elif isinstance(context.message, Event):
+            heard.append(context.message)
+        return "ok"
+
+    await system.root.stop_and_wait(system.root.spawn_named(Props.from_function(audit), "audit"))
+    pid = system.root.spawn_named(Props.from_function(audit), "audit")
+    await system.root.request_async(pid, "started?")
+    system.event_stream.publish(Event(7))
+    await system.root.request_async(pid, "done?")
+
+    assert heard == [Event(7)]
+
+
+async def test_a_task_group_that_fails_in_a_handler_costs_no_later_event(system: ActorSystem) -> None:
+    heard = []
+
+    async def fail() -> None:
+        raise ValueError("one task fails")
+
+    async def handler(event: Event) -> None:
+        heard.append(event.number)
+        if event.number == 1:
+            async with asyncio.TaskGroup() as group:
+                group.create_task(fail())
+        if event.number == 2:
+            raise asyncio.CancelledError
+
+    system.event_stream.subscribe(Event, handler)
+    for number in range(4):
+        system.event_stream.publish(Event(number))
+
+    await until(lambda: heard == [0, 1, 2, 3])
+
+
+async def test_at_shutdown_a_handler_gets_its_last_events_and_those_behind_one_that_hangs_are_warned_of() -> None:
+    heard = []
+
+    async def handler(event: Event) -> None:
+        await (asyncio.Event().wait() if event.number == 3 else asyncio.sleep(0))
+        heard.append(event.number)
+
+    with capture_logs() as logs:
+        async with ActorSystem() as system:
+            system.event_stream.subscribe(Event, handler)
+            for number in range(6):
+                system.event_stream.publish(Event(number))
+
+    assert heard == [0, 1, 2]
+    assert [log["count"] for log in logs if log["event"] == "event handler cancelled: events dropped"] == [2]

@@ -32,3 +32,13 @@ async def test_an_error_by_the_sender_of_an_envelope_invites_no_second_run():
             await system.root.request_async(pid, "order")
 
     assert (raised.value.outcome, raised.value.retryable) == (Outcome.RAN, False)
+
+
+async def test_the_headers_of_an_answer_arrive_as_they_were_when_it_was_given(system) -> None:
+    def answer(context) -> None:
+        context.sender.reply("done", headers := {"place": "1"})
+        headers["place"] = "2"
+
+    asked = system.root.request_future(system.root.spawn(Props.from_function(answer, messages_only=True)), "go")
+
+    assert (await asked, asked.headers) == ("done", {"place": "1"})

@@ -297,3 +297,10 @@ async def test_a_full_mailbox_loses_no_message_of_an_actor_to_itself_and_gathers
 
     await until(lambda: "once" in seen)
     assert seen == [0, 1, 2, 3, 4, "once"]
+
+
+async def test_a_timer_of_a_root_context_with_headers_ends_with_the_system() -> None:
+    async with ActorSystem() as system:
+        timer = system.root.with_headers({"tenant": "a"}).timers.send_repeatedly(0.001, system.pid_of("nobody"), 1)
+
+    await until(lambda: not timer.is_active)
