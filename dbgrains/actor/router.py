@@ -178,8 +178,9 @@ class PoolActor(GroupActor):
             return None
         answer = super().receive(context)
         match context.message:
-            case RemoveRoutee(pid) if any(child.id == pid.id for child in context.children):
-                context.poison(pid)
+            case RemoveRoutee(pid) if context.system.registry.is_local(pid):
+                if any(child.id == pid.id for child in context.children):
+                    context.poison(pid)
             case Started() | Terminated() if self.cell.is_retiring:
                 self._stop_when_alone(context)
         return answer

@@ -87,6 +87,12 @@ class Hello:
     """This process has joined, and may still have to give way to members that find it. It is sent as `joining`, except
     to a peer that it accepts: that one fits the only cluster that is known."""
 
+    dialled: str = ""
+    """The address to which this process has opened the stream. Empty in an answer, and from older releases."""
+
+    number: int = 0
+    """Larger than that of each stream that this process has opened before."""
+
     lane: Lane = Lane.DATA
     protocol_min: int = PROTOCOL_MIN
     protocol_max: int = PROTOCOL_MAX
@@ -104,6 +110,11 @@ class Hello:
     def is_member(self) -> bool:
         """True if this process has joined, and is no client."""
         return not self.joining and not self.is_client
+
+    def replaces(self, other: Hello) -> bool:
+        """True if this hello and `other` are of one process and lane, and that has given up the stream of `other`."""
+        is_same_way = (self.dialled, self.expected_member_id) == (other.dialled, other.expected_member_id)
+        return is_same_way and self.number > other.number
 
     def was(self, member_id: str) -> bool:
         """True if this process was `member_id` before it joined again. Its actors live on under the new member id."""
@@ -361,6 +372,8 @@ def _to_wire(hello: Hello, *, accepts: bool = False) -> WireHello:
         lane=hello.lane.name,
         message_bytes_max=hello.message_bytes_max,
         traces=hello.traces,
+        dialled=hello.dialled,
+        number=hello.number,
         joining=hello.joining or (hello.expects_members and not accepts),
         blocked=[Blocked(member_id=member_id, reason=reason) for member_id, reason in hello.blocked.items()],
         part=[] if accepts else sorted(hello.part),
@@ -379,6 +392,8 @@ def _from_wire(wire: WireHello) -> Hello:
         message_bytes_max=wire.message_bytes_max,
         traces=wire.traces or wire.joins_traces,
         joining=wire.joining,
+        dialled=wire.dialled,
+        number=wire.number,
         lane=Lane.SYSTEM if int(wire.lane) == Lane.SYSTEM.value else Lane.DATA,
         # Members keep no more entries than this, and millions would block the event loop. Ignoring the rest does no
         # harm: the peer refuses the members that it blocks itself.

@@ -18,6 +18,7 @@ from typing import TypeAlias
 from dbgrains.actor.messages import Terminated, TerminatedWhy, Unwatch
 from dbgrains.actor.pid import PID
 from dbgrains.actor.process import Process
+from dbgrains.actor.watching import may_be_of_one_process
 
 PeerKey: TypeAlias = tuple[str, str]
 """(address, member id); the id may be empty when only the address was named."""
@@ -44,14 +45,22 @@ class RemoteWatches:
     def no_longer_watching(self, watched: PID, watcher: PID) -> PID:
         """Remove the watch of a local watcher. Returns the present PID of the watched actor."""
         address, pair = watched.address, (watched.id, watcher.id)
-        for key in [key for key, watches in self._watching.items() if key[0] == address and pair in watches]:
-            self._forget(key, pair)
-            watched = PID(address, watched.id, key[1])
-        return watched
+        present = watched
+        for key, watches in list(self._watching.items()):
+            if key[0] != address or pair not in watches:
+                continue
+            if key[1] == watched.member_id or may_be_of_one_process(watches[pair][0], watched):
+                self._forget(key, pair)
+                present = PID(address, watched.id, key[1])
+        return present
 
     def is_watching(self, key: PeerKey) -> bool:
         """True if an actor here watches an actor at that peer."""
         return key in self._watching
+
+    def is_watched(self, key: PeerKey) -> bool:
+        """True if an actor at that peer watches an actor here."""
+        return key in self._watched
 
     def follow(self, key: PeerKey, member_id: str) -> list[tuple[PID, PID]]:
         """Move the watches on a peer to the member id under which its process goes on. Returns pairs of watched and

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 
+import pytest
+
 from dbgrains.actor.context import Context
 from dbgrains.actor.messages import Lifecycle, Stopping, Terminated, TerminatedWhy, Unwatch, Watch
 from dbgrains.actor.pid import PID
@@ -219,3 +221,27 @@ async def test_a_watch_while_the_actor_is_stopping_is_answered_when_it_has_stopp
     await until(lambda: actor.heard)
 
     assert actor.heard == [Terminated(target)]
+
+
+@pytest.mark.parametrize("unwatches", [False, True])
+async def test_the_end_of_an_actor_does_not_use_up_the_watch_on_its_successor(system: ActorSystem, unwatches) -> None:
+    heard = []
+
+    async def replace(context: Context) -> object:
+        if isinstance(context.message, Terminated):
+            heard.append(context.message.why)
+        elif context.message == "replace":
+            context.watch(first := context.spawn_named(Props.from_function(echo), "db"))
+            await context.stop_and_wait(first)
+            if unwatches:
+                context.unwatch(first)
+            context.watch(second := context.spawn_named(Props.from_function(echo), "db"))
+            return second
+        return len(heard)
+
+    parent = system.root.spawn(Props.from_function(replace))
+    child = await system.root.request_async(parent, "replace")
+    before = await system.root.request_async(parent, "count")
+    await system.root.stop_and_wait(child)
+
+    assert (before, await system.root.request_async(parent, "count")) == ((0, 1) if unwatches else (1, 2))

@@ -489,6 +489,29 @@ async def test_a_new_stream_does_not_overtake_what_has_arrived_on_the_broken_one
     assert [message[0] for message in messages] == list(range(13))
 
 
+async def test_what_a_broken_stream_brings_after_the_next_one_has_opened_does_not_follow_later_messages(peers: Peers):
+    a, b = await peers.start("a"), await peers.start("b")
+    recorder, messages = b.recorder()
+    a.system.root.send(recorder, 1)
+    await until(lambda: messages)
+    link = a.remote._endpoints.data[b.address, b.id].link
+    old = link._connection._stream
+    old.is_held = True  # as in a slow proxy
+    a.system.root.send(recorder, 2)
+    await until(lambda: old.ends[1].unread)
+    link.close("no answer")
+    await until(lambda: a.remote._endpoints.data[b.address, b.id].link is not link)
+    a.system.root.send(recorder, 3)
+    await until(lambda: 3 in messages)
+
+    old.is_held = False
+    old.ends[1].read()
+    a.system.root.send(recorder, 4)
+
+    await until(lambda: 4 in messages)
+    assert messages == [1, 3, 4]
+
+
 async def test_messages_wait_in_order_for_a_peer_that_comes_later(peers: Peers):
     a = await peers.start("a", reconnect_min_s=0.01, reconnect_max_s=0.02)
     for number in range(100):

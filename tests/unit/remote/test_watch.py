@@ -9,6 +9,10 @@ import pytest
 from dbgrains.actor.actor_cell import ActorCell
 from dbgrains.actor.messages import Started, Terminated, TerminatedWhy
 from dbgrains.actor.pid import PID
+from dbgrains.actor.props import Props
+from dbgrains.actor.router import AddRoutee, GetRoutees, RemoveRoutee, RoundRobin, group, pool
+from dbgrains.errors import UnreachableError
+from dbgrains.remote.events import EndpointTerminated
 from dbgrains.remote.handshake import Hello, joined_again
 from tests.peers import Peer, Peers
 from tests.waiting import until
@@ -279,3 +283,65 @@ async def test_a_new_member_watches_the_actor_of_a_client_that_has_not_found_it_
 
     await until(lambda: learned)
     assert learned == [Terminated(target, TerminatedWhy.STOPPED)]
+
+
+async def test_a_watch_goes_on_when_only_the_watched_process_has_given_the_other_up(peers: Peers, monkeypatch):
+    a, b = await peers.start("a"), await peers.start("b", unreachable_after_s=0.05, reconnect_min_s=0.02)
+    given_up = []
+    b.system.event_stream.subscribe(EndpointTerminated, given_up.append)
+    target = b.echo()
+
+    async def refuse(address: str) -> None:
+        raise UnreachableError(f"{address} cannot be reached: a firewall")
+
+    with monkeypatch.context() as firewall:
+        firewall.setattr(b.remote._endpoints.parts.transport, "connect", refuse)
+        _, learned = watcher(a, target)
+        await until(lambda: given_up)
+    await until(lambda: watches_of(b))
+    await b.system.root.stop_and_wait(target)
+
+    await until(lambda: learned)
+    assert [end.who for end in learned] == [target]
+
+
+@pytest.mark.parametrize("unwatches", [False, True])
+async def test_the_end_of_a_process_is_not_taken_for_that_of_the_next_one_at_its_address(peers: Peers, unwatches):
+    a, b = await peers.start("a"), await peers.start("b")
+    new = b.echo()
+    old = PID(new.address, new.id, "b.before")
+    learned = []
+
+    def watch_both(context: ActorCell) -> None:
+        if isinstance(context.message, Started):
+            context.watch(old)
+            context.watch(new)
+            if unwatches:
+                context.unwatch(old)
+        elif isinstance(context.message, Terminated):
+            learned.append(context.message.who)
+
+    a.spawn("watcher", watch_both)
+    router = a.system.root.spawn(group([old, new], RoundRobin()))
+
+    async def has_only_the_new_one() -> bool:
+        return (await a.system.root.request_async(router, GetRoutees())).pids == (new,)
+
+    await until(has_only_the_new_one)
+    await until(lambda: watches_of(b) == 2)
+    await b.system.root.stop_and_wait(new)
+
+    await until(lambda: new in learned)
+    assert learned == ([new] if unwatches else [old, new])
+
+
+async def test_a_pool_does_not_stop_a_removed_routee_of_another_process_that_has_the_name_of_a_child(peers: Peers):
+    a, b = await peers.start("a"), await peers.start("b")
+    props = pool(Props.from_function(lambda context: "alive", messages_only=True), 1, RoundRobin())
+    here, there = (peer.system.root.spawn_named(props, "workers") for peer in (a, b))
+    [foreign] = (await b.system.root.request_async(there, GetRoutees())).pids
+
+    await a.system.root.request_async(here, AddRoutee(foreign))
+    await a.system.root.request_async(here, RemoveRoutee(foreign))
+
+    assert await a.system.root.request_async(foreign, "still there?") == "alive"
