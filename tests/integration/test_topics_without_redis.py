@@ -2,7 +2,17 @@
 
 from __future__ import annotations
 
-from dbgrains import ClusterConfig, MemorySubscriberStore, PartitionIdentityLookup, RequestError, Topics, TopicsConfig
+from dbgrains import (
+    PID,
+    Cluster,
+    ClusterConfig,
+    MemorySubscriberStore,
+    PartitionIdentityLookup,
+    RequestError,
+    Topics,
+    TopicsConfig,
+)
+from dbgrains.pubsub.subscription import TopicSubscription
 from dbgrains.testing.cluster_fixture import cluster_of
 from dbgrains.testing.fake_consul import FakeConsul
 from tests.conformance.consul_site import ConsulSite
@@ -44,3 +54,20 @@ async def test_actors_are_subscribed_again_when_the_member_with_their_topic_has_
         await cluster.leave(leaving)
 
         await until(lambda: all_get(Chat("after")))
+
+
+async def test_an_actor_gets_nothing_of_the_topics_of_the_one_that_had_its_id_in_an_earlier_process():
+    store, got = MemorySubscriberStore(), []
+
+    async def page_of_eve(context) -> None:
+        got.append(context.message)
+
+    left_by_a_killed_process = TopicSubscription(PID("local", "topic-handler-$1"))
+    await store.start("shop")
+    opened = await store.open("inbox/ada")
+    await store.change("inbox/ada", opened.epoch, [left_by_a_killed_process], [])
+    async with Cluster("shop", extensions=[Topics(store)]) as cluster:
+        assert await cluster.subscribe("inbox/eve", page_of_eve) == left_by_a_killed_process.subscriber
+        result = await cluster.publisher().publish("inbox/ada", "for ada only", wait_for="delivered")
+
+    assert (result.subscribers, got) == (0, [])
