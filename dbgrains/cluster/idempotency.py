@@ -377,7 +377,8 @@ def digest_of(messages: Sequence[Any], serializers: Serializers | None = None) -
 
     def comparable(message: Any) -> Any:
         unknown: list[object] = []
-        content = _comparable(message, unknown, is_message=True)
+        name = None if serializers is None else serializers.wire_type_of(message.__class__)
+        content = [name or message.__class__.__module__, _comparable(message, unknown, is_message=True)]
         if unknown and serializers is not None and serializers.has_own_codec(message.__class__):
             encoded = serializers.encode(message)  # only the codec knows which data these objects have
             if encoded == serializers.encode(message):
@@ -435,9 +436,9 @@ def _comparable(value: Any, unknown: list[object], *, is_message: bool = False) 
     elif isinstance(value, bytearray | memoryview):
         content = bytes(value)
     elif hasattr(value, "SerializeToString"):
-        content = value.SerializeToString(deterministic=True)
+        content = [value.DESCRIPTOR.full_name, value.SerializeToString(deterministic=True)]
     elif names := field_names(value):
-        content = [part(getattr(value, name)) for name in names]
+        content = [[name, part(getattr(value, name))] for name in names]
         if _has_other_attributes(value, names):
             unknown.append(value)
     else:
@@ -449,7 +450,7 @@ def _comparable(value: Any, unknown: list[object], *, is_message: bool = False) 
             if state is None:
                 unknown.append(value)
             content = part(state)
-    return [cls.__name__, content]
+    return [cls.__qualname__, content]
 
 
 def _has_other_attributes(value: Any, fields: Collection[str]) -> bool:

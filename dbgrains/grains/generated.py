@@ -278,7 +278,7 @@ class _Request:
 
     def in_order(self, payload: bytes) -> bytes:
         try:
-            return payload if self.cls is None else self._unpack(payload).SerializeToString(deterministic=True)
+            return payload if self.cls is None else self._unpack(payload).SerializePartialToString(deterministic=True)
         except DecodeError:
             return payload
 

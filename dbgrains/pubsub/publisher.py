@@ -12,7 +12,7 @@ from weakref import WeakSet
 
 from dbgrains.actor.failure_text import text_of
 from dbgrains.actor.gate import with_header
-from dbgrains.actor.message_copy import FIXED, copied
+from dbgrains.actor.message_copy import FIXED, copied, is_fixed
 from dbgrains.actor.messages import Lifecycle, PoisonPill
 from dbgrains.cluster.idempotency import DIGEST_HEADER, digest_of
 from dbgrains.config import REQUEST_TIMEOUT_S_MAX, check_positive
@@ -69,7 +69,7 @@ _unreadable: Final[WeakSet[type]] = WeakSet()
 
 
 class _Encoded(NamedTuple):
-    """A message that was encoded at once: `copied` doesn't know the data of a class with a codec of its own."""
+    """A message that was encoded at once: `copied` shares objects of plain classes, which a codec may write."""
 
     message: object
     payload: Payload | None
@@ -141,8 +141,8 @@ class Publisher:
         return self._publish(topic, taken, wait_for, timeout, idempotency_key, digest)
 
     def _early_digest(self, taken: Sequence[object]) -> str | None:
-        """The digest for a key, if a message has a codec of its own: such an object is not copied, and may change
-        before `send` runs. None for other messages, whose digest `send` makes."""
+        """The digest for a key, if a message was encoded at once: parts of it may be shared, and change before `send`
+        runs. None for other messages, whose digest `send` makes."""
         if _Encoded not in map(type, taken):
             return None
         messages: list[object] = []
@@ -225,7 +225,7 @@ class Publisher:
         """A message as it is now, for `encoded` and `object_of` at a later time."""
         if message.__class__ in FIXED:
             return message
-        if self.serializers is None or not self.serializers.has_own_codec(message.__class__):
+        if self.serializers is None or is_fixed(message):
             return copied(message)
         try:
             return _Encoded(copied(message), self.encoded(message), None)

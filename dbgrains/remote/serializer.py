@@ -225,6 +225,12 @@ class Serializers:
                 self._find(cls)
         return cls in self._with_own_codec
 
+    def wire_type_of(self, cls: type) -> WireType | None:
+        """The name under which messages of this class travel; None if they can't."""
+        with suppress(Exception):  # as above
+            return (self.codecs.get(cls) or self._find(cls))[0]
+        return None
+
     def _copy_by_codecs(self) -> None:
         """Not from the start, so that other applications pay nothing for it."""
         if self._system is not None:

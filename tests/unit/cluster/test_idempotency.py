@@ -7,7 +7,7 @@ import re
 from array import array
 from collections import OrderedDict
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, make_dataclass
 from datetime import timedelta, timezone
 from decimal import Decimal
 from types import MappingProxyType
@@ -17,6 +17,7 @@ import attrs
 import msgspec
 import pydantic
 import pytest
+from google.protobuf.descriptor_pb2 import UninterpretedOption
 from structlog.testing import capture_logs
 
 from dbgrains.actor.process import ReplyTo
@@ -32,6 +33,7 @@ from dbgrains.errors import (
     Outcome,
     OverloadedError,
 )
+from dbgrains.grains.generated import _Request
 from dbgrains.grains.idempotency_key import KEY_CHARACTERS_MAX, check_key
 from dbgrains.remote.serializer import Serializers
 
@@ -316,6 +318,20 @@ class Login(pydantic.BaseModel):
 )
 def test_messages_have_the_same_digest_only_if_they_are_equal(make):
     assert digest_of([make(0)]) == digest_of([make(0)]) != digest_of([make(1)])
+
+
+def test_messages_of_two_classes_with_one_name_have_different_digests():
+    order, invoice, other = (make_dataclass("Created", [name]) for name in ("order_id", "invoice_id", "order_id"))
+    other.__module__ = "shipping"
+
+    assert len({digest_of([cls(7)]) for cls in (order, invoice, other)}) == 3
+    assert digest_of([Pay(order(7))]) != digest_of([Pay(invoice(7))])
+
+
+def test_a_keyed_request_without_a_required_field_can_be_compared():
+    part = UninterpretedOption.NamePart(name_part="a").SerializePartialToString()
+
+    assert _Request("Shelf.Put", UninterpretedOption.NamePart).in_order(part) == part
 
 
 def test_messages_with_a_codec_differ_also_by_the_plain_objects_in_them():

@@ -5,8 +5,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from types import SimpleNamespace
-from typing import Any, NamedTuple
+from typing import Annotated, Any, NamedTuple
 
+import pydantic
 import pytest
 
 from dbgrains import (
@@ -311,3 +312,18 @@ def offers_written_by(encode: Callable[[Price], Any], scene: Scene) -> type[Pric
         else:
             member.remote.serializers.add(17, offers)
     return offer
+
+
+async def test_a_plain_object_that_a_field_of_a_model_writes_is_published_as_it_was_at_the_call(scene: Scene):
+    written = pydantic.PlainValidator(lambda one: one), pydantic.PlainSerializer(lambda one: one.cents, return_type=int)
+    offer = pydantic.create_model("Offer", cents=(Annotated[Price, *written], ...))
+    for member in (scene.here, scene.there):
+        member.remote.serializers.register(offer)
+    publish, price, publishes = scene.here.publisher().publish, Price(0), []
+    for price.cents in range(3):
+        publishes.append(publish("prices", offer(cents=price), wait_for="delivered"))
+
+    for one in publishes:
+        await one
+
+    assert scene.got == [0, 1, 2]
