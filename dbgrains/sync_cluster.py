@@ -106,6 +106,8 @@ class ClusterThread:
         if running is None:
             raise self._closed(Outcome.MAY_HAVE_RUN if has_begun else Outcome.NOT_STARTED)
         try:
+            if (error := running.exception()) is not None:  # `result` takes an error whose length is 0 for none
+                raise error
             return running.result()
         except CancelledError:
             if self.is_over:

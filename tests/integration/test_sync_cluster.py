@@ -572,3 +572,15 @@ def test_a_cluster_of_one_process_does_not_start_a_grain_that_is_still_stopping(
         may_end.set()
         closing.result()
         assert grain.ping() == "here"
+
+
+def test_an_error_whose_length_is_zero_is_raised(cluster: SyncCluster):
+    class ProblemsError(Exception):
+        def __len__(self) -> int:
+            return 0
+
+    async def fail() -> None:
+        raise ProblemsError
+
+    with pytest.raises(ProblemsError):
+        cluster.run(fail())
