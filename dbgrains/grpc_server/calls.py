@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-from collections.abc import Awaitable, Callable, Iterator, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
 from contextlib import aclosing, contextmanager
 from functools import partial
 from typing import Any, Final, TypeAlias, TypeVar
@@ -81,7 +81,7 @@ class Calls:
 
     def handler(self, service: ServedService) -> grpc.GenericRpcHandler[Any, Any]:
         handlers = {
-            name: grpc.unary_stream_rpc_method_handler(partial(self._run, self._stream, method))
+            name: grpc.unary_stream_rpc_method_handler(partial(self._run_stream, method))
             if method.grains.is_stream
             else grpc.unary_unary_rpc_method_handler(partial(self._run, self._call, method))
             for name, method in service.methods.items()
@@ -110,6 +110,13 @@ class Calls:
             self._failures.add("call of a grpc client failed", str(context.peer()), what, stack=traceback_of(error))
         await context.abort(*status_of(failure, method.service))
         raise AssertionError("gRPC's abort always raises")
+
+    async def _run_stream(self, method: ServedMethod, payload: bytes, context: Context) -> AsyncIterator[bytes]:
+        """A generator, as interceptors expect it. It writes its items itself, to see a cancellation while they wait."""
+        await self._run(self._stream, method, payload, context)
+        nothing: tuple[bytes, ...] = ()
+        for item in nothing:
+            yield item
 
     async def _names_of(self, context: Context) -> tuple[str, ...]:
         """The names of a caller, in its certificate or by `authenticate`."""

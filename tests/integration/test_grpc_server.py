@@ -476,3 +476,24 @@ async def test_mistakes_are_told_before_the_member_joins(kitchen):
         second = GrpcServer([kitchen.Oven], GrpcServerConfig(port=first.port))
         with pytest.raises(ConfigError, match="address already in use"):
             await Cluster("kitchen", kinds=[kitchen.Oven], extensions=[second]).start_member()
+
+
+async def test_an_interceptor_may_iterate_over_the_handler_of_a_stream(kitchen):
+    class Passing(aio.ServerInterceptor):
+        async def intercept_service(self, continuation, details):
+            handler = await continuation(details)
+
+            async def stream(request, context):
+                async for item in handler.unary_stream(request, context):
+                    yield item
+
+            return grpc.unary_stream_rpc_method_handler(stream)
+
+    server = GrpcServer([kitchen.Oven], GrpcServerConfig(port=0), interceptors=[Passing()])
+    async with (
+        Cluster("k", kinds=[kitchen.Oven], extensions=[server]),
+        aio.insecure_channel(f"127.0.0.1:{server.port}") as channel,
+    ):
+        slices = [one async for one in Caller(channel, kitchen).call("Slices", kitchen.Cake(name="pie", count=3))]
+
+    assert len(slices) == 3
