@@ -407,6 +407,8 @@ def deliver(item: Queued, cell: GrainCell, config: ClusterConfig) -> None:
         since = inf if getattr(cell.actor, "has_log_of_keys", False) else unsure_since(headers, deadline)
         sender = cache.enter(key, sender, deadline, digest, queued_count, since)
         if sender is None:
+            if getattr(headers, "cell", None) is not cell:  # calls of a grain to itself don't keep it
+                cell.note_use()
             return
         deadline = None  # a later request with this key may wait longer
     cell.post_user(message, sender, headers, deadline)

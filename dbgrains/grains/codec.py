@@ -276,10 +276,11 @@ def with_own_defaults(function: Callable[..., Any]) -> Callable[..., Any]:
 
     Python makes one object per default, so a list there would be shared by all grains of this process.
     """
-    defaults: tuple[Any, ...] = getattr(function, "__defaults__", None) or ()
+    written = inspect.unwrap(function)  # a decorator has none of the defaults
+    defaults: tuple[Any, ...] = getattr(written, "__defaults__", None) or ()
     if not any(map(_is_mutable, defaults)):
         return function
-    first = function.__code__.co_argcount - len(defaults)
+    first = written.__code__.co_argcount - len(defaults)
 
     def call(*args: Any) -> Any:
         return function(*args, *map(deepcopy, defaults[max(0, len(args) - first) :]))

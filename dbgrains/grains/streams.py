@@ -6,6 +6,9 @@ item is sent before the reader has asked: a slow reader makes the generator wait
 reader that ends early says so (`StreamCancel`); one that says nothing for `READER_TIMEOUT_S` is taken for gone. So one
 that works on its items for longer tells now and then that it is there: by a `StreamNext` that is no request.
 
+The generator begins with the first `StreamNext`. A reader that leaves before it has got `StreamOpened` can't cancel the
+stream, and a generator that ran for it would take items that are meant for the next reader.
+
 The generator runs beside the turns of its grain, like a `@reentrant` method: whatever it shares with them may change at
 each of its awaits and yields.
 
@@ -120,8 +123,9 @@ class StreamSource:
         self._error: DbgrainsError | None = None
         self._reader: ReplyTo | None = None
         self._poll: asyncio.TimerHandle | None = None
-        self._room: asyncio.Future[None] | None = None
         loop = context.system.loop
+        self._room: asyncio.Future[None] = loop.create_future()
+        """Done when the generator may begin, or go on."""
         self._idle: asyncio.TimerHandle | None = loop.call_later(READER_TIMEOUT_S, self.close)
         self._task = loop.create_task(self._run(generator), name=f"dbgrains stream {turn.method}")
         self._task.add_done_callback(self._ended)
@@ -138,6 +142,8 @@ class StreamSource:
             self._idle.cancel()
             self._idle = None
         self._reader = reader
+        if not self._items:
+            self._make_room()
         self._serve()
         if self._reader is not None:
             self._poll = self._context.system.loop.call_later(wait_s, self._answer, [])
@@ -163,6 +169,7 @@ class StreamSource:
         assert result is not None
         try:
             async with aclosing(generator):
+                await self._room
                 async for item in generator:
                     # Not `cancelling()`: before Python 3.13 a TaskGroup with a failed task leaves that set.
                     if self._is_closed:  # the generator has swallowed the cancellation
@@ -202,8 +209,7 @@ class StreamSource:
             taken.append(self._items.popleft())
             size_bytes += len(taken[-1])
         self._bytes -= size_bytes
-        if self._room is not None and not self._room.done():
-            self._room.set_result(None)
+        self._make_room()
         if not taken and self._error is not None:
             reader = self._take_reader()
             if reader is not None:
@@ -211,6 +217,10 @@ class StreamSource:
             self._forget()
         else:
             self._answer(taken)
+
+    def _make_room(self) -> None:
+        if not self._room.done():
+            self._room.set_result(None)
 
     def _answer(self, payloads: list[bytes]) -> None:
         reader = self._take_reader()

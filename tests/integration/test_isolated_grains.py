@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import decimal
+import functools
 import sys
 from collections.abc import AsyncIterator
 from contextvars import ContextVar
@@ -174,6 +175,24 @@ async def test_each_call_has_default_arguments_of_its_own(cluster: Cluster, cls:
         assert await cluster.grain(cls, identity).collect("tea") == ["tea"]
         assert await cluster.grain(cls, identity).collect_by_name("tea") == ["tea"]
         assert await cluster.grain(cls, identity).collect("tea", ["milk"]) == ["milk", "tea"]
+
+
+async def test_a_method_under_a_decorator_has_default_arguments_of_its_own() -> None:
+    def logged(method):
+        @functools.wraps(method)
+        async def wrapper(*args, **kwargs):
+            return await method(*args, **kwargs)
+
+        return wrapper
+
+    class Cart(Grain):
+        @logged
+        async def collect(self, item: str, into: list[str] = []) -> list[str]:  # noqa: B006
+            into.append(item)
+            return into
+
+    async with Cluster("shop", kinds=[Cart]) as shop:
+        assert [await shop.grain(Cart, name).collect(name) for name in ("ann", "bob")] == [["ann"], ["bob"]]
 
 
 @pytest.mark.parametrize("method", ["stop_all", "stop_all_in_a_task"])

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
-from contextlib import suppress
+from contextlib import aclosing, suppress
 
 import pytest
 
@@ -294,3 +294,81 @@ def test_grains_that_work_by_one_way_calls_to_each_other_do_not_delay_their_memb
 
     assert Simulation(Stage(kinds=lambda _: [Job], config=ClusterConfig())).run(story) < 1
     assert sorted(steps) == sorted([*range(101)] * len(names))
+
+
+@pytest.mark.parametrize("after_s", [0.0001, 0.0003, 0.0005, 0.001, 0.002, 0.003, 0.005])
+def test_a_stream_that_is_left_while_it_opens_takes_no_items_from_the_next_reader(after_s):
+    class Jobs(Grain):
+        async def on_started(self) -> None:
+            self.queue = asyncio.Queue()
+
+        async def put(self, numbers: list[int]) -> None:
+            for number in numbers:
+                self.queue.put_nowait(number)
+
+        async def feed(self) -> AsyncIterator[int]:
+            while True:
+                yield await self.queue.get()
+
+    async def work(jobs):
+        await jobs.put([])
+        async with aclosing(jobs.feed()) as items:
+            with suppress(TimeoutError):
+                await asyncio.wait_for(anext(items), after_s)
+        await asyncio.sleep(1)
+        await jobs.put([1, 2])
+        async with aclosing(jobs.feed()) as items, asyncio.timeout(5):
+            return [await anext(items), await anext(items)]
+
+    async def story(sim):
+        await sim.open_database()
+        await sim.add_member("a")
+        client = await sim.add_client("web")
+        return await client.process.run(work(client.cluster.grain(Jobs, "one")))
+
+    assert Simulation(Stage(kinds=lambda _: [Jobs], config=ClusterConfig()), seed=1).run(story) == [1, 2]
+
+
+def test_a_stream_that_hangs_while_it_is_closed_does_not_cost_its_grain_the_last_save():
+    saved = []
+
+    class Feed(Grain):
+        async def end(self) -> None:
+            self.context.deactivate()
+
+        async def on_stopping(self) -> None:
+            saved.append(self.context.token)
+
+        async def feed(self) -> AsyncIterator[int]:
+            try:
+                yield self.context.token
+                await asyncio.Event().wait()
+            finally:
+                await asyncio.sleep(15)
+
+    async def work(cluster):
+        feed = cluster.grain(Feed, "one", timeout=60)
+        token = await anext(items := feed.feed())
+        await feed.end()
+        await feed.end()
+        await items.aclose()
+        return token
+
+    assert play(Feed, work) == saved[0]
+
+
+def test_a_grain_is_not_idle_while_a_call_is_repeated_with_its_key():
+    paid = []
+
+    class Till(Grain):
+        async def pay(self) -> None:
+            paid.append(1)
+
+    async def work(cluster):
+        for _ in range(20):
+            await cluster.grain(Till, "one", idempotency_key="once").pay()
+            await asyncio.sleep(1)
+
+    play(Till.kind(idle_timeout_s=5), work)
+
+    assert paid == [1]
