@@ -54,6 +54,13 @@ class Callback(Generic[E]):
         while self._queue:
             self._queue.popleft().close()
 
+    def give_up(self) -> None:
+        """Drop the events that wait, with a warning."""
+        if self._queue:
+            handler = repr_of(self._function)
+            _log.warning("event handler cancelled: events dropped", handler=handler, count=len(self._queue))
+            self.forget_waiting()
+
     def _enqueue(self, coroutine: Any) -> None:
         if len(self._queue) >= self._queue_max:
             coroutine.close()
@@ -81,10 +88,7 @@ class Callback(Generic[E]):
                     pass
         finally:
             self._task = None
-            if self._queue:
-                handler = repr_of(self._function)
-                _log.warning("event handler cancelled: events dropped", handler=handler, count=len(self._queue))
-            self.forget_waiting()
+            self.give_up()
 
     def _failed(self, error: BaseException) -> None:
         _log.warning("event handler failed", handler=repr_of(self._function), **failure_fields(error))

@@ -143,9 +143,12 @@ class EventStream:
 
     async def close(self) -> None:
         """Remove all subscriptions. Async handlers get a short time for their last events, and are cancelled then."""
+        callbacks = [one._callback for one in self._subscriptions if one._callback is not None]
         self._subscriptions.clear()
         self._by_type.clear()
         await self.tasks.idle(CLOSE_GRACE_S)
+        for callback in callbacks:
+            callback.give_up()
         if stuck := await self.tasks.close(CLOSE_GRACE_S):
             _log.error("event handlers did not stop after cancellation; no longer waited for", count=stuck)
 

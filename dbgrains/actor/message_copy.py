@@ -76,25 +76,32 @@ def is_fixed(value: Any) -> bool:
 
 def copied(message: T) -> T:
     """The message for one receiver: a copy, unless it can't change."""
-    if message.__class__ in FIXED or is_fixed(message):
-        return message
+    return message if message.__class__ in FIXED else copied_and_shared(message)[0]
+
+
+def copied_and_shared(message: T) -> tuple[T, bool]:
+    """The result of `copied`, and whether it shares an object with `message` that may change."""
+    if is_fixed(message):
+        return message, False
     copier = _Copier(copies_all_keys=True)
     copy_: T = copier.copy_all(message)
     if copier.keyed and not all(key in one for one in copier.keyed for key in one):
         # The hash of a key has changed when its parts were replaced, as that of a pair of objects with `eq=False`.
         copy_ = _Copier(copies_all_keys=False).copy_all(message)
-    return copy_
+    return copy_, copier.shares
 
 
 class _Copier:
     """Copies one message, level by level: its data may be nested more deeply than Python lets functions be."""
 
-    __slots__ = ("_copies", "_copies_all_keys", "_shallow", "keyed")
+    __slots__ = ("_copies", "_copies_all_keys", "_shallow", "keyed", "shares")
 
     def __init__(self, *, copies_all_keys: bool) -> None:
         self._copies_all_keys = copies_all_keys
         self.keyed: list[Any] = []
         """The sets and dicts whose keys were copied."""
+        self.shares = False
+        """True if an object that may change was not copied."""
         self._copies: dict[int, tuple[Any, Any]] = {}
         """Original and copy, by the id of the original: a part may stand in several places, or contain itself."""
         self._shallow: list[tuple[Callable[[Any], None], Any]] = []
@@ -124,6 +131,8 @@ class _Copier:
             cls: Any = type(value)
             _tell_shared(cls)
             new = value
+        if new is value and not self.shares:
+            self.shares = not isinstance(value, tuple) and not is_fixed(value)  # the items of a tuple tell it
         self._copies[id(value)] = value, new
         return new
 

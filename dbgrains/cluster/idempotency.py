@@ -450,7 +450,9 @@ def _comparable(value: Any, unknown: list[object], *, is_message: bool = False) 
             if state is None:
                 unknown.append(value)
             content = part(state)
-    return [cls.__qualname__, content]
+    # The module of a message is left out: `digest_of` names that by its wire type, which stays when the class moves.
+    is_named_part = not is_message and (isinstance(value, Enum) or bool(field_names(value)))
+    return [cls.__module__ if is_named_part else "", cls.__qualname__, content]
 
 
 def _has_other_attributes(value: Any, fields: Collection[str]) -> bool:

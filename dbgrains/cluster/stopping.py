@@ -224,6 +224,15 @@ class ActivationStopper:
         if pending.timer is None:
             pending.timer = self._system.loop.call_later(self._timeout_s, self._is_late, cell)
 
+    def renew_time(self, cell: GrainCell) -> None:
+        """Give the next step of an end that has begun the whole time for stopping."""
+        pending = cell.hosted.pending.get(cell.identity)
+        if pending is None or pending.cell is not cell or pending.phase is not PendingPhase.STOPPING:
+            return
+        if pending.timer is not None and not pending.dropped:
+            pending.end_timer()
+            pending.timer = self._system.loop.call_later(self._timeout_s, self._is_late, cell)
+
     async def lease_decided(self, cell: GrainCell) -> None:
         """Wait while it is uncertain whether `cell` may still act, so that its last save is not lost needlessly.
 
@@ -336,10 +345,7 @@ class ActivationStopper:
         """Cancel what keeps `cell` from stopping. The next step of its stop gets the same time."""
         if cell.actor is None:
             return  # the cell was cut off, and has cleaned up since
-        pending = cell.hosted.pending.get(cell.identity)
-        if pending is not None and pending.cell is cell and not pending.dropped:
-            pending.end_timer()
-            pending.timer = self._system.loop.call_later(self._timeout_s, self._is_late, cell)
+        self.renew_time(cell)
         self.summary.warning(
             "grain does not stop, its turn is cancelled",
             {"identity": cell.identity},

@@ -271,12 +271,18 @@ class TypedValue:
                 raise SerializationError(f"{self._method}: its result: {error}") from error
 
 
+PASSES_ARGUMENTS_ON: Final = "__dbgrains_passes_arguments_on__"
+"""Attribute of a wrapper that gives its arguments to its method as they are. Its value is that wrapper, because
+`functools.wraps` copies it to the wrappers around."""
+
+
 def with_own_defaults(function: Callable[..., Any]) -> Callable[..., Any]:
     """Give each call of a method defaults of its own.
 
     Python makes one object per default, so a list there would be shared by all grains of this process.
     """
-    written = inspect.unwrap(function)  # a decorator has none of the defaults
+    # A decorator of the application may fill in the arguments that are missing, so it must not get more.
+    written = inspect.unwrap(function, stop=lambda one: getattr(one, PASSES_ARGUMENTS_ON, None) is not one)
     defaults: tuple[Any, ...] = getattr(written, "__defaults__", None) or ()
     if not any(map(_is_mutable, defaults)):
         return function

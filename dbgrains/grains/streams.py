@@ -438,6 +438,7 @@ def _take_opened(reference: weakref.ref[StreamReader], exchange: asyncio.Task[An
     if reader._exchange is exchange and type(exchange.result()) is StreamOpened:
         reader._exchange = None
         reader._take(exchange)
+        reader._exchange = reader._ask()  # the generator begins
 
 
 def _show_presence(reference: weakref.ref[StreamReader]) -> None:

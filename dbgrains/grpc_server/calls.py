@@ -115,7 +115,7 @@ class Calls:
         """A generator, as interceptors expect it. It writes its items itself, to see a cancellation while they wait."""
         await self._run(self._stream, method, payload, context)
         nothing: tuple[bytes, ...] = ()
-        for item in nothing:
+        for item in nothing:  # only a function with `yield` is a generator
             yield item
 
     async def _names_of(self, context: Context) -> tuple[str, ...]:

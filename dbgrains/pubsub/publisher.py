@@ -12,7 +12,7 @@ from weakref import WeakSet
 
 from dbgrains.actor.failure_text import text_of
 from dbgrains.actor.gate import with_header
-from dbgrains.actor.message_copy import FIXED, copied, is_fixed
+from dbgrains.actor.message_copy import FIXED, copied, copied_and_shared
 from dbgrains.actor.messages import Lifecycle, PoisonPill
 from dbgrains.cluster.idempotency import DIGEST_HEADER, digest_of
 from dbgrains.config import REQUEST_TIMEOUT_S_MAX, check_positive
@@ -225,10 +225,11 @@ class Publisher:
         """A message as it is now, for `encoded` and `object_of` at a later time."""
         if message.__class__ in FIXED:
             return message
-        if self.serializers is None or is_fixed(message):
-            return copied(message)
+        copy, is_shared = copied_and_shared(message)
+        if self.serializers is None or not (is_shared or self.serializers.has_own_codec(message.__class__)):
+            return copy
         try:
-            return _Encoded(copied(message), self.encoded(message), None)
+            return _Encoded(copy, self.encoded(message), None)
         except MessageError as error:
             return _Encoded(message, None, error)
 

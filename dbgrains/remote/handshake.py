@@ -112,7 +112,7 @@ class Hello:
         return not self.joining and not self.is_client
 
     def replaces(self, other: Hello) -> bool:
-        """True if this hello and `other` are of one process and lane, and that has given up the stream of `other`."""
+        """True if this stream takes the place of the one of `other`. Both must be of one process, and on one lane."""
         is_same_way = (self.dialled, self.expected_member_id) == (other.dialled, other.expected_member_id)
         return is_same_way and self.number > other.number
 

@@ -35,23 +35,34 @@ class RemoteWatches:
         """
         self._find = find
         self._keep_connected = keep_connected
-        self._watching: dict[PeerKey, dict[tuple[str, str], tuple[PID, PID]]] = defaultdict(dict)
+        self._watching: dict[PeerKey, dict[tuple[str, str], tuple[list[PID], PID]]] = defaultdict(dict)
+        """By the ids of the watched actor and its watcher: the PIDs under which it is watched, and the watcher."""
         self._watched: dict[PeerKey, set[tuple[PID, str]]] = defaultdict(set)
 
     def watching(self, watched: PID, watcher: PID) -> None:
         """A local `watcher` watches a remote actor."""
-        self._watching[watched.address, watched.member_id][watched.id, watcher.id] = watched, watcher
+        self._add((watched.address, watched.member_id), (watched.id, watcher.id), [watched], watcher)
 
-    def no_longer_watching(self, watched: PID, watcher: PID) -> PID:
-        """Remove the watch of a local watcher. Returns the present PID of the watched actor."""
+    def _add(self, key: PeerKey, pair: tuple[str, str], watched: list[PID], watcher: PID) -> None:
+        earlier, _ = self._watching[key].get(pair, ([], None))
+        self._watching[key][pair] = list(dict.fromkeys(earlier + watched)), watcher
+
+    def no_longer_watching(self, watched: PID, watcher: PID) -> PID | None:
+        """Remove the watch of a local watcher.
+
+        Returns the present PID of the watched actor, or None if the watcher still watches it under another one.
+        """
         address, pair = watched.address, (watched.id, watcher.id)
         present = watched
-        for key, watches in list(self._watching.items()):
-            if key[0] != address or pair not in watches:
-                continue
-            if key[1] == watched.member_id or may_be_of_one_process(watches[pair][0], watched):
+        for key in [key for key, watches in self._watching.items() if key[0] == address and pair in watches]:
+            pids, _ = self._watching[key][pair]
+            others = [pid for pid in pids if not may_be_of_one_process(pid, watched)]
+            if not others:
                 self._forget(key, pair)
                 present = PID(address, watched.id, key[1])
+            elif others != pids:
+                pids[:] = others
+                return None
         return present
 
     def is_watching(self, key: PeerKey) -> bool:
@@ -67,28 +78,22 @@ class RemoteWatches:
         watcher, to be sent again.
         """
         moved = self._watching.pop(key, {})
-        if moved:
-            new = key[0], member_id
-            self._watching[new] = moved | self._watching.get(new, {})
-        return [(PID(key[0], watched.id, member_id), watcher) for watched, watcher in moved.values()]
+        for pair, (pids, watcher) in moved.items():
+            self._add((key[0], member_id), pair, pids, watcher)
+        return [(PID(key[0], id, member_id), watcher) for (id, _), (_, watcher) in moved.items()]
 
     def all(self) -> list[tuple[PID, PID]]:
         """All pairs of a watched actor elsewhere, with its present PID, and its watcher here."""
         return [
-            (PID(address, watched.id, member_id), watcher)
+            (PID(address, id, member_id), watcher)
             for (address, member_id), watches in self._watching.items()
-            for watched, watcher in watches.values()
+            for (id, _), (_, watcher) in watches.items()
         ]
 
-    def ended(self, who: PID, watcher_id: str) -> PID | None:
-        """Remove the watch on a remote actor that has ended. Returns the PID that was watched, or None if it wasn't
-        watched.
-        """
-        for key in ((who.address, who.member_id), (who.address, "")):
-            found = self._forget(key, (who.id, watcher_id))
-            if found is not None:
-                return found
-        return None
+    def ended(self, who: PID, watcher_id: str) -> list[PID]:
+        """Remove the watch on a remote actor that has ended. Returns the PIDs under which it was watched."""
+        pair = who.id, watcher_id
+        return self._forget((who.address, who.member_id), pair) or self._forget((who.address, ""), pair)
 
     def watched_by(self, watcher: PID, target: str) -> None:
         """A remote `watcher` watches a local actor."""
@@ -113,10 +118,10 @@ class RemoteWatches:
         """Tell the watchers here that a peer's address is terminated: its actors may still run, but their end won't be
         noticed.
         """
-        for watched, watcher in self._watching.pop(key, {}).values():
-            process = self._find(watcher.id)
-            if process is not None:
-                process.post_system(Terminated(watched, TerminatedWhy.ADDRESS_TERMINATED))
+        for pids, watcher in self._watching.pop(key, {}).values():
+            if (process := self._find(watcher.id)) is not None:
+                for pid in pids:
+                    process.post_system(Terminated(pid, TerminatedWhy.ADDRESS_TERMINATED))
         self.watchers_gone(key)
 
     def watchers_gone(self, key: PeerKey) -> None:
@@ -131,11 +136,11 @@ class RemoteWatches:
             if process is not None:
                 process.post_system(Unwatch(watcher))
 
-    def _forget(self, key: PeerKey, pair: tuple[str, str]) -> PID | None:
+    def _forget(self, key: PeerKey, pair: tuple[str, str]) -> list[PID]:
         watches = self._watching.get(key)
         if watches is None:
-            return None
-        found = watches.pop(pair, None)
+            return []
+        pids, _ = watches.pop(pair, ([], None))
         if not watches:
             del self._watching[key]
-        return None if found is None else found[0]
+        return pids

@@ -22,6 +22,7 @@ from typing import Any, Final, Self, TypeVar, overload
 from dbgrains.config import described
 from dbgrains.errors import ReminderOutdatedError, StateError, StateFencedError
 from dbgrains.grains.atomic_step import ATOMIC_STEP, AtomicStep
+from dbgrains.grains.codec import PASSES_ARGUMENTS_ON
 from dbgrains.grains.context import GrainBase
 from dbgrains.grains.effects import Operation
 from dbgrains.grains.interleaving import TurnMode
@@ -323,4 +324,5 @@ def atomic(what: Any) -> Any:
                 await context.system.cluster.reminders.of(context).acknowledge()
             return await what(self, *args, **kwargs)
 
+    setattr(method, PASSES_ARGUMENTS_ON, method)
     return method

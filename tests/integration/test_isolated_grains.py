@@ -13,7 +13,7 @@ from decimal import Decimal
 import pytest
 import pytest_asyncio
 
-from dbgrains import Cluster, Grain, GrainError, SingleNodeIdentityLookup, reentrant
+from dbgrains import Cluster, Grain, GrainError, SingleNodeIdentityLookup, State, atomic, reentrant
 
 LANGUAGE: ContextVar[str] = ContextVar("LANGUAGE", default="en")
 
@@ -177,22 +177,30 @@ async def test_each_call_has_default_arguments_of_its_own(cluster: Cluster, cls:
         assert await cluster.grain(cls, identity).collect("tea", ["milk"]) == ["milk", "tea"]
 
 
-async def test_a_method_under_a_decorator_has_default_arguments_of_its_own() -> None:
-    def logged(method):
+async def test_an_atomic_method_has_default_arguments_of_its_own_and_another_decorator_may_fill_them_in() -> None:
+    def with_bag(method):
         @functools.wraps(method)
-        async def wrapper(*args, **kwargs):
-            return await method(*args, **kwargs)
+        async def wrapper(self, item):
+            return await method(self, item, into=["bag"])
 
         return wrapper
 
     class Cart(Grain):
-        @logged
+        count = State(int, default=0)
+
+        @atomic
         async def collect(self, item: str, into: list[str] = []) -> list[str]:  # noqa: B006
             into.append(item)
             return into
 
+        @with_bag
+        @atomic
+        async def pack(self, item: str, into: list[str] = []) -> list[str]:  # noqa: B006
+            return [*into, item]
+
     async with Cluster("shop", kinds=[Cart]) as shop:
         assert [await shop.grain(Cart, name).collect(name) for name in ("ann", "bob")] == [["ann"], ["bob"]]
+        assert await shop.grain(Cart, "ann").pack("tea") == ["bag", "tea"]
 
 
 @pytest.mark.parametrize("method", ["stop_all", "stop_all_in_a_task"])

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from dbgrains import ClusterConfig, Grain, Props, reentrant
+from dbgrains import ClusterConfig, Grain, Props, Stopping, reentrant
 from dbgrains.testing.simulation.simulation import Simulation, Stage
 
 
@@ -73,3 +73,30 @@ def test_each_step_that_holds_up_the_end_of_a_grain_is_cancelled_after_its_time(
 
     config = ClusterConfig()
     Simulation(Stage(config=config, kinds=lambda sim: [Job]), seed=1).run(story)
+
+
+def test_a_child_has_time_to_save_after_a_slow_on_stopping():
+    saved = asyncio.Event()
+
+    async def child(context) -> None:
+        if isinstance(context.message, Stopping):
+            await asyncio.sleep(3)
+            saved.set()
+
+    class Job(Grain):
+        async def end(self) -> None:
+            self.context.spawn(Props.from_function(child))
+            self.context.deactivate()
+
+        async def on_stopping(self) -> None:
+            await asyncio.sleep(9)
+
+    async def story(sim: Simulation) -> None:
+        await sim.open_database()
+        member = await sim.add_member("only")
+        await member.process.run(member.cluster.grain(Job, "one").end())
+        await sim.sleep(13)
+
+    Simulation(Stage(config=ClusterConfig(), kinds=lambda sim: [Job]), seed=1).run(story)
+
+    assert saved.is_set()

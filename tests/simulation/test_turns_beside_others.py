@@ -372,3 +372,28 @@ def test_a_grain_is_not_idle_while_a_call_is_repeated_with_its_key():
     play(Till.kind(idle_timeout_s=5), work)
 
     assert paid == [1]
+
+
+def test_a_stream_begins_although_its_first_anext_has_timed_out():
+    class Room(Grain):
+        async def on_started(self) -> None:
+            self.listeners = []
+            await asyncio.sleep(2)
+
+        async def say(self, text: str) -> None:
+            for queue in self.listeners:
+                queue.put_nowait(text)
+
+        async def listen(self) -> AsyncIterator[str]:
+            self.listeners.append(queue := asyncio.Queue())
+            yield await queue.get()
+
+    async def work(cluster):
+        room = cluster.grain(Room, "one")
+        with suppress(TimeoutError):
+            await asyncio.wait_for(anext(items := room.listen()), 1)
+        await asyncio.sleep(3)
+        await room.say("hello")
+        return await asyncio.wait_for(anext(items), 1)
+
+    assert play(Room, work) == "hello"

@@ -325,7 +325,7 @@ def test_messages_of_two_classes_with_one_name_have_different_digests():
     other.__module__ = "shipping"
 
     assert len({digest_of([cls(7)]) for cls in (order, invoice, other)}) == 3
-    assert digest_of([Pay(order(7))]) != digest_of([Pay(invoice(7))])
+    assert len({digest_of([Pay(cls(7))]) for cls in (order, invoice, other)}) == 3
 
 
 def test_a_keyed_request_without_a_required_field_can_be_compared():

@@ -285,7 +285,8 @@ async def test_a_new_member_watches_the_actor_of_a_client_that_has_not_found_it_
     assert learned == [Terminated(target, TerminatedWhy.STOPPED)]
 
 
-async def test_a_watch_goes_on_when_only_the_watched_process_has_given_the_other_up(peers: Peers, monkeypatch):
+@pytest.mark.parametrize("ends_meanwhile", [False, True])
+async def test_a_watch_goes_on_when_only_the_watched_process_has_given_the_other_up(peers, monkeypatch, ends_meanwhile):
     a, b = await peers.start("a"), await peers.start("b", unreachable_after_s=0.05, reconnect_min_s=0.02)
     given_up = []
     b.system.event_stream.subscribe(EndpointTerminated, given_up.append)
@@ -297,8 +298,9 @@ async def test_a_watch_goes_on_when_only_the_watched_process_has_given_the_other
     with monkeypatch.context() as firewall:
         firewall.setattr(b.remote._endpoints.parts.transport, "connect", refuse)
         _, learned = watcher(a, target)
-        await until(lambda: given_up)
-    await until(lambda: watches_of(b))
+        if ends_meanwhile:
+            await b.system.root.stop_and_wait(target)
+        await until(lambda: len(given_up) > 1)
     await b.system.root.stop_and_wait(target)
 
     await until(lambda: learned)
@@ -345,3 +347,24 @@ async def test_a_pool_does_not_stop_a_removed_routee_of_another_process_that_has
     await a.system.root.request_async(here, RemoveRoutee(foreign))
 
     assert await a.system.root.request_async(foreign, "still there?") == "alive"
+
+
+@pytest.mark.parametrize("unwatches_the_old", [False, True])
+async def test_an_actor_that_is_watched_under_two_member_ids_ends_under_both(peers: Peers, unwatches_the_old):
+    a, b = await peers.start("a", reconnect_min_s=0.01), await peers.start("b")
+    old = b.echo()
+    router = a.system.root.spawn(group([old], RoundRobin()))
+    await until(lambda: watches_of(b) == 1)
+    await b.remote.rejoin(Hello(member_id="b.second", blocked={old.member_id: joined_again("b.second")}))
+    await until(lambda: watches_of(b) == 1)
+    new = PID(old.address, old.id, "b.second")
+    await a.system.root.request_async(router, AddRoutee(new))
+    if unwatches_the_old:
+        await a.system.root.request_async(router, RemoveRoutee(old))
+
+    await a.system.root.stop_and_wait(new)
+
+    async def is_empty() -> bool:
+        return not (await a.system.root.request_async(router, GetRoutees())).pids
+
+    await until(is_empty)
