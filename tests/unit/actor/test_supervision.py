@@ -12,9 +12,10 @@ import pytest
 import structlog
 
 from dbgrains.actor.context import Context
-from dbgrains.actor.messages import STARTED, Lifecycle
+from dbgrains.actor.messages import STARTED, Lifecycle, Started, Stopping, Terminated
 from dbgrains.actor.pid import PID
 from dbgrains.actor.props import Props
+from dbgrains.actor.router import RoundRobin, pool
 from dbgrains.actor.supervisor import (
     AllForOne,
     AlwaysRestart,
@@ -517,3 +518,63 @@ def test_a_child_that_a_restarted_parent_spawns_in_its_constructor_can_escalate(
         assert await system.root.request_async(parent, "ask") == "here"
 
     in_virtual_time(story)
+
+
+async def test_a_parent_that_is_resumed_does_not_resume_a_child_that_waits_for_its_restart(system: ActorSystem):
+    class Account:
+        cents = 100
+
+        def receive(self, context):
+            if context.message == "move":
+                self.cents -= 10
+                raise OSError("half done")
+            return self.cents
+
+    def parent(context):
+        if context.message == "fail":
+            raise ValueError("of the parent")
+        return context.spawn(Props.from_producer(Account))
+
+    props = Props.from_function(parent, messages_only=True).with_supervisor(ExponentialBackoff(first_s=0.1))
+    pid = system.root.spawn(props.with_guardian_supervisor(OneForOne(lambda error: Directive.RESUME)))
+    child = await system.root.request_async(pid, "spawn")
+    for target, message in ((child, "move"), (pid, "fail")):
+        with pytest.raises(ActorFailedError):
+            await system.root.request_async(target, message)
+
+    assert await system.root.request_async(child, "cents?") == 100
+
+
+async def test_after_a_restart_a_parent_does_not_hear_of_the_end_of_its_earlier_children(system: ActorSystem):
+    def parent(context):
+        if isinstance(context.message, Started | Terminated):
+            context.watch(context.spawn(Props.from_function(lambda _: None)))
+        elif context.message == "fail":
+            raise ValueError("once")
+        return len(context.children)
+
+    pid = system.root.spawn(Props.from_function(parent))
+    system.root.send(pid, "fail")
+
+    assert await system.root.request_async(pid, "children?") == 1
+
+
+async def test_what_is_sent_to_a_pool_while_it_restarts_reaches_its_new_routees(system: ActorSystem):
+    is_stopping, may_stop = asyncio.Event(), asyncio.Event()
+
+    async def worker(context):
+        if isinstance(context.message, Stopping):
+            is_stopping.set()
+            await may_stop.wait()
+        elif context.message == "fail":
+            raise ValueError("once")
+        return context.message
+
+    workers = pool(Props.from_function(worker), 2, RoundRobin())
+    pid = system.root.spawn(workers.with_supervisor(OneForOne(lambda error: Directive.ESCALATE)))
+    system.root.send(pid, "fail")
+    await is_stopping.wait()
+    asked = [system.root.request_future(pid, number) for number in range(4)]
+    may_stop.set()
+
+    assert [await one for one in asked] == [0, 1, 2, 3]
