@@ -1072,3 +1072,53 @@ async def test_a_request_keeps_its_deadline_in_a_turn_of_a_router(peers: Peers):
     assert held.requests[0][1].waits_until is not None
     held.requests[0][1].reply("done")
     assert await answer == "done"
+
+
+async def test_a_stop_that_is_sent_again_does_not_end_the_next_actor_with_that_name(peers: Peers):
+    a, b = await peers.start("a"), await peers.start("b")
+    target = b.echo()
+    await until(lambda: a.remote.is_connected(b.address, b.id, Lane.SYSTEM))
+    endpoint = a.remote._endpoints.system[b.address, b.id]
+    endpoint.link._connection.deliver = lambda frame: None  # the acknowledgement is lost
+    a.system.root.stop(target)
+    await until(lambda: b.system.registry.get(target.id) is None)
+    b.echo()
+
+    peers.network.break_streams("a")
+    await until(lambda: not endpoint.outbox.calls)
+
+    assert await a.ask(target, "alive").answer() == "alive"
+
+
+async def test_many_refused_requests_in_one_frame_do_not_close_a_stream_that_is_read(peers: Peers):
+    a, b = await peers.start("a"), await peers.start("b", outbox_count_max=50)
+    recorder, messages = b.recorder()
+    for _ in range(128):
+        a.ask(b.pid("nobody"), 1)
+    for number in range(500):
+        a.system.root.send(recorder, number)
+
+    await until(lambda: len(messages) == 500)
+    assert b.remote.statistics.connections_lost == a.remote.statistics.connections_lost == 0
+
+
+async def test_a_client_opens_the_lane_for_messages_with_that_for_watches(peers: Peers):
+    client, b = await peers.start_client("c1"), await peers.start("b")
+
+    client.system.root.stop(b.pid("nobody"))
+
+    await until(lambda: {link.peer.lane for link in b.remote._parts.links} == set(Lane))
+
+
+async def test_a_client_that_only_receives_is_not_idle(peers: Peers):
+    client, b = await peers.start_client("c1"), await peers.start("b")
+    recorder, messages = client.recorder()
+    await client.ask(b.echo(), "hello").answer()
+
+    for number in range(4):
+        b.system.root.send(recorder, number)
+        await until(lambda number=number: number in messages)
+        client.remote._endpoints._idle_timer.cancel()
+        client.remote._endpoints._check_idle()
+
+    assert client.remote.has_peers
