@@ -179,6 +179,8 @@ class KeptTopic:
         self._positions: Mapping[str, Position] = {}
         self._starts: dict[str, Position] = {}
         """Positions at which new subscribers begin."""
+        self._asked: dict[str, int] = {}
+        """For those that have named a position, its number."""
         self._unwritten: deque[HeldPublish] = deque()
         self._unwritten_count = self._unwritten_bytes = 0
         self._is_writing = False
@@ -640,7 +642,8 @@ class KeptTopic:
         before = self._before
         if position == BEFORE_ALL or position.epoch > self.kept_epoch:
             return Position(self.kept_epoch if self._first > before.sequence else 0, self._first - 1)
-        if position < before:
+        has_expired = not before.epoch and position.epoch < self.kept_epoch and position.sequence < before.sequence
+        if position < before or has_expired:
             return Position(position.epoch, min(position.sequence, before.sequence - 1))
         if position.epoch < self.kept_epoch:
             return Position(self.kept_epoch, before.sequence)
@@ -662,6 +665,7 @@ class KeptTopic:
         positions may not be stored then, and the next activation would bring them all that is kept."""
         for key, start in starts.items():
             self._starts[key] = await self._place_of(start)
+            self._asked[key] = Position.of(start).sequence if start[:1].isdigit() else 0
             self.move(key, self._starts[key])
             self.move(NEW + key, self._starts[key])
         if starts:
@@ -679,7 +683,7 @@ class KeptTopic:
     def subscribe(self, subscription: TopicSubscription) -> None:
         """Add a subscriber, or change the guarantee of a known one."""
         key = subscription.key
-        start = self._starts.pop(key, None)
+        start, asked = self._starts.pop(key, None), self._asked.pop(key, 0)
         if (known := self.by_key.get(key)) is not None:
             known.change(subscription)
             return
@@ -687,6 +691,7 @@ class KeptTopic:
         if start is None and self._positions.get(key) == BEFORE_ALL:  # it has lost what has expired since
             after = BEFORE_ALL
         self.by_key[key] = reader = Reader(self, subscription, after, self._runtime)
+        reader.asked_for = asked
         reader.is_new = start is not None or NEW + key in self._positions
         reader.failed_at = self._positions.get(FAILED + key, BEFORE_ALL).sequence
         reader.wake()

@@ -72,6 +72,8 @@ class Reader:
         """The epoch of that message, or of the next ones when they are being handed over."""
         self.is_new = False
         """True until its process knows that it has subscribed anew: any activation of the topic may tell it."""
+        self.asked_for = 0
+        """The number in the position that it has given as `start`, until the first messages for it are read."""
         self.failed_at = 0
         """The number of the last message that an at-least-once subscriber was done with and had not handled."""
         self._stored = 0
@@ -209,6 +211,13 @@ class Reader:
         batches = await self._topic.after(self.cursor)
         self.epoch, last = (batches[0].last.epoch, batches[0].first - 1) if batches else (self._topic.kept_epoch, last)
         self.position = min(self.position, last)  # the database may have lost messages that it has got
+        if last < self.asked_for:
+            self._runtime.summary.warning(
+                "topic messages may be missing",
+                {"topic": self._topic.topic, "subscriber": self.key},
+                reason="the numbers of the topic have begun anew since its `start`: all had expired, or were lost",
+            )
+        self.asked_for = 0
         self._miss(last)
         if self._call_chain is not None:  # calls that wait for different publishes have deliveries of their own
             batches = batches[:1]

@@ -20,7 +20,7 @@ from dbgrains.actor.cell import Cell
 from dbgrains.actor.pid import PID
 from dbgrains.actor.props import Props
 from dbgrains.errors import ConfigError, NoMemberForKindError, Outcome, RequestTimeoutError
-from dbgrains.grains.cell import OWN_KINDS
+from dbgrains.grains.cell import OWN_KINDS, GrainCell
 from dbgrains.pubsub.subscription import TopicSubscription
 from dbgrains.sansio.identity import ClusterIdentity, check_name
 
@@ -28,7 +28,6 @@ if TYPE_CHECKING:
     from dbgrains.actor.slices import Slices
     from dbgrains.actor.system import ActorSystem
     from dbgrains.cluster.cluster import Cluster
-    from dbgrains.grains.cell import GrainCell
     from dbgrains.pubsub.rules import TopicGap
     from dbgrains.pubsub.subscription import TopicHandler
 
@@ -53,13 +52,20 @@ class OwnSubscription:
     goes_on: bool = False
     """True if the actor was subscribed again where it was. The topic may take that for a new subscription."""
 
+    cell: Cell | None = None
+    """The actor that was subscribed, if another one may get its name."""
+
     on_gap: Callback[TopicGap] | None = None
     turn: asyncio.Lock = field(default_factory=asyncio.Lock)
     changes: int = 0
     """Changes that are under way or wait."""
 
+    @property
+    def has_stopped(self) -> bool:
+        return self.cell is not None and self.cell.is_stopped
+
     def forget(self) -> None:
-        self.subscription = self.on_gap = None
+        self.subscription = self.on_gap = self.cell = None
 
 
 class OwnSubscriptions:
@@ -90,6 +96,11 @@ class OwnSubscriptions:
     def has_any(self, local_id: str) -> bool:
         """True if this actor is subscribed to any topic, or about to be."""
         return local_id in self._actors
+
+    def has_stopped(self, topic: str, local_id: str) -> bool:
+        """True if the actor that was subscribed has stopped, even if another one has its id now."""
+        own = self._actors.get(local_id, {}).get(topic)
+        return own is not None and own.has_stopped
 
     def goes_on(self, topic: str, local_id: str) -> bool:
         """True if this actor must not be given again what it got under its last subscription."""
@@ -129,6 +140,12 @@ class OwnSubscriptions:
 
     def __repr__(self) -> str:
         return f"OwnSubscriptions({len(self)})"
+
+
+def named_actor(system: ActorSystem, local_id: str) -> Cell | None:
+    """The actor with this id. None for a grain, and for a generated id, which no later actor gets."""
+    actor = system.registry.get(local_id)
+    return actor if isinstance(actor, Cell) and not isinstance(actor, GrainCell) and "$" not in local_id else None
 
 
 async def _turn_of(own: OwnSubscription, name: str, timeout_s: float) -> float:

@@ -84,6 +84,7 @@ from dbgrains.pubsub.subscriptions import (
     handler_name,
     is_handler,
     is_own,
+    named_actor,
     subscriber_of,
     wait_for_host,
 )
@@ -466,7 +467,10 @@ class Topics:
         who = subscriber_of(subscriber, runtime.cluster)
         check_reachable(who, runtime.cluster)
         if is_own(who, runtime.cluster):
+            if runtime.own.has_stopped(topic, who.id):
+                timeout_s = await self._unsubscribe_stopped(topic, who.id, timeout_s)
             async with runtime.own.change(topic, who.id, timeout_s) as (own, left_s):
+                own.cell = named_actor(runtime.system, who.id)
                 if on_gap is not None:
                     own.on_gap = Callback(on_gap, runtime.system.event_stream.tasks)
                 who = await self._subscribe_own(requests, topic, who, guarantee, own, left_s, place)
@@ -483,6 +487,17 @@ class Topics:
                 f"on_gap: {who} is not an actor of this process; listen to TopicGap on its own event stream"
             )
         return who
+
+    async def _unsubscribe_stopped(self, topic: str, local_id: str, timeout_s: float) -> float:
+        """Unsubscribe an actor that has stopped, before another one gets its messages. Returns the time left."""
+        runtime = self._attached()
+        until = runtime.system.now() + timeout_s
+        async with runtime.own.change(topic, local_id, timeout_s) as (own, left_s):
+            if own.subscription is not None and own.has_stopped:
+                await self._change(runtime.cluster, topic, ChangeSubscription(own.subscription, True, True), left_s)
+                own.forget()
+                runtime.delivery.forget(topic, local_id)
+        return max(LEFT_MIN_S, until - runtime.system.now())
 
     async def _subscribe_starting(
         self, requests: Any, topic: str, change: ChangeSubscription, timeout_s: float
@@ -755,11 +770,13 @@ class Topics:
             for one in subscriptions:
                 if not runtime.slices.has_room():
                     await runtime.slices.room()
-                if runtime.system.registry.get(one.local_id) is not None:
+                if runtime.own.has_stopped(topic, one.local_id):
+                    await self._unsubscribe_stopped(topic, one.local_id, timeout_s)
+                elif runtime.system.registry.get(one.local_id) is not None:
                     present.append(one)
-                    continue
-                async with runtime.own.change(topic, one.local_id, timeout_s) as (own, _):
-                    own.forget()
+                else:
+                    async with runtime.own.change(topic, one.local_id, timeout_s) as (own, _):
+                        own.forget()
             for one in await self._find_missing(topic, present):
                 async with runtime.own.change(topic, one.local_id, timeout_s) as (own, left_s):
                     known = own.subscription

@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 from redis.asyncio import Redis
+from structlog.testing import capture_logs
 
 from dbgrains import (
     BatchingProducerConfig,
@@ -506,3 +507,30 @@ async def test_a_longer_keep_counts_without_another_publish(valkey_url: str, ear
     async with Redis.from_url(valkey_url) as client:
         for key in ("{dg:longer:T:kept}:M", "{dg:longer:T:kept}:P"):
             assert 2 * 3600 < await client.ttl(key) <= 3 * 3600
+
+
+@pytest.mark.parametrize("is_killed", [False, True])
+async def test_a_start_before_messages_that_have_expired_with_their_log_is_reported(valkey_url: str, is_killed: bool):
+    store, name, got = RedisSubscriberStore(valkey_url), f"start-{is_killed:d}", []
+    await store.start(name)
+    try:
+        epoch = (await store.open("kept")).epoch
+        await store.log.append("kept", epoch, StoredBatch(Position(epoch, 7), 7, 1, b"seven"), 0.001)
+        if not is_killed:
+            await store.close("kept", epoch, 7)
+        while await store.log.read("kept", Position(0, 0), 1):
+            await asyncio.sleep(0)
+    finally:
+        await store.stop()
+
+    async def note(context) -> None:
+        got.append(context.message)
+
+    topics = Topics(RedisSubscriberStore(valkey_url), QUICK, keep=KEEP)
+    async with Cluster(name, remote=RemoteConfig.bind_to_localhost(), extensions=[topics]) as cluster:
+        with capture_logs() as logs:
+            await cluster.subscribe("kept", note, guarantee="at_least_once", start=f"{epoch}-2")
+            await cluster.publisher().publish("kept", 8, wait_for="delivered")
+
+        assert (got, cluster.pubsub.statistics().failed) == ([8], 0 if is_killed else 5)
+        assert is_killed == any(log["event"] == "topic messages may be missing" for log in logs)

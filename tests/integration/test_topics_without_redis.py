@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+from datetime import timedelta
+from functools import partial
+
 from dbgrains import (
     PID,
     Cluster,
     ClusterConfig,
     MemorySubscriberStore,
     PartitionIdentityLookup,
+    Props,
     RequestError,
     Topics,
     TopicsConfig,
@@ -71,3 +75,23 @@ async def test_an_actor_gets_nothing_of_the_topics_of_the_one_that_had_its_id_in
         result = await cluster.publisher().publish("inbox/ada", "for ada only", wait_for="delivered")
 
     assert (result.subscribers, got) == (0, [])
+
+
+async def test_the_next_actor_with_a_name_has_only_its_own_subscriptions_and_its_own_start():
+    def page(got: list) -> Props:
+        return Props.from_function(lambda context: got.append(context.message), messages_only=True)
+
+    first, second = [], []
+    async with Cluster("shop", extensions=[Topics(keep={"orders": timedelta(days=1)})]) as cluster:
+        root, publish = cluster.system.root, partial(cluster.publisher().publish, wait_for="delivered")
+        pid = root.spawn_named(page(first), "page")
+        for topic in ("orders", "inbox/ada"):
+            await cluster.subscribe(topic, pid)
+        await publish("orders", "tea")
+        await root.stop_and_wait(pid)
+
+        await cluster.subscribe("orders", root.spawn_named(page(second), "page"), start="first")
+        await publish("inbox/ada", "for ada only")
+        await publish("orders", "milk")
+
+    assert (first, second) == (["tea"], ["tea", "milk"])
