@@ -229,8 +229,10 @@ class GrainClient(GrainReference):
         return f"<grain {self._contract.kind}/{self._identity!r:.80}>"
 
 
-def _with_idempotency_key(requests: Any, key: str) -> Callable[..., Awaitable[Any]]:
+def _with_idempotency_key(requests: Any, key: object) -> Callable[..., Awaitable[Any]]:
     """`requests.send_request` with an idempotency key, which each method completes with its own name."""
+    if isinstance(key, bool) or callable(key):  # a number or a UUID is taken as its text
+        check_key(key)
     check_key(f"{key}")  # now, because with the name an empty one would look valid, and stand for all calls
 
     def request(identity: str, kind: str, message: CallMessage, timeout: float | None = None) -> Awaitable[Any]:

@@ -326,6 +326,8 @@ class StreamReader:
                 raise StreamLostError(f"{self._name}: it has failed before") from self._error
             if self._is_over:
                 raise StopAsyncIteration
+            if self._loop not in (None, asyncio.get_running_loop()):
+                raise StreamLostError(f"{self._name}: reading has begun on another event loop, and can't go on here")
             if self._exchange is None:
                 self._exchange = self._ask()
             exchange = self._exchange

@@ -7,6 +7,7 @@ import copy
 import gc
 import multiprocessing
 import threading
+import uuid
 from collections.abc import AsyncIterator, Iterator
 from concurrent.futures import CancelledError, ThreadPoolExecutor
 from contextlib import suppress
@@ -584,3 +585,28 @@ def test_an_error_whose_length_is_zero_is_raised(cluster: SyncCluster):
 
     with pytest.raises(ProblemsError):
         cluster.run(fail())
+
+
+def test_an_async_stream_that_is_read_on_after_the_end_of_its_cluster_is_lost():
+    class Feed(Grain):
+        async def items(self) -> AsyncIterator[int]:
+            yield 1
+            await asyncio.Event().wait()
+
+    async def read() -> int:
+        streams.append(streams[0] if streams else shop.cluster.grain(Feed, "one").items())
+        return await anext(streams[0])
+
+    streams = []
+    with SyncCluster("shop", kinds=[Feed]) as shop:
+        assert shop.run(read()) == 1
+        shop.close()
+
+        with pytest.raises(StreamLostError, match="another event loop"):
+            shop.run(read())
+
+
+@pytest.mark.parametrize("key", [False, uuid.uuid4])
+def test_a_key_that_would_be_the_same_for_all_calls_by_mistake_is_refused(cluster: SyncCluster, key):
+    with pytest.raises(TypeError, match="idempotency_key must be str"):
+        cluster.cluster.grain(Counter, "one", idempotency_key=key)
