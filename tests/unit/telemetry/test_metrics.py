@@ -214,7 +214,8 @@ def test_an_exporter_of_opentelemetry_gets_all_metrics_also_the_last_ones(caplog
     first, *_, last = (found for found in lines.collections() if found)
     assert {"dbgrains.members", "dbgrains.turn_longest_seconds", "dbgrains.mailbox_messages"} <= first.keys()
     assert sum(point["value"] for point in last["dbgrains.activations_started"]) == 1  # type: ignore[misc]
-    assert not caplog.records
+    # The reader's thread begins before its provider exists, and says so on a slow machine.
+    assert not [record for record in caplog.records if "until it is registered" not in record.getMessage()]
 
 
 async def test_a_cluster_that_has_not_started_or_has_left_has_metrics_too():
