@@ -578,3 +578,37 @@ async def test_what_is_sent_to_a_pool_while_it_restarts_reaches_its_new_routees(
     may_stop.set()
 
     assert [await one for one in asked] == [0, 1, 2, 3]
+
+
+async def test_a_resume_reaches_an_actor_that_has_yet_to_decide_about_its_own_child(system: ActorSystem):
+    class Node:
+        def receive(self, context):
+            if context.message == "fail":
+                raise ValueError("once")
+            return context.spawn(Props.from_producer(Node)) if context.message == "spawn" else "alive"
+
+        def handle_failure(self, supervisor, child, stats, reason, message):
+            supervisor.restart_children(reason, child)
+
+    top = Props.from_function(lambda context: context.spawn(Props.from_producer(Node)), messages_only=True)
+    top = top.with_supervisor(OneForOne(lambda error: Directive.ESCALATE))
+    pid = system.root.spawn(top.with_guardian_supervisor(OneForOne(lambda error: Directive.RESUME)))
+    middle = await system.root.request_async(pid, "spawn")
+    low = await system.root.request_async(middle, "spawn")
+    for one in (middle, low):
+        system.root.send(one, "fail")
+
+    assert [await system.root.request_async(one, "hello", 2.0) for one in (middle, low)] == ["alive", "alive"]
+
+
+async def test_a_pool_that_waits_for_its_restart_keeps_its_messages_for_the_new_routees(system: ActorSystem):
+    workers = pool(Props.from_function(lambda context: 12 // context.message, messages_only=True), 2, RoundRobin())
+    workers = workers.with_supervisor(OneForOne(lambda error: Directive.ESCALATE))
+    pid = system.root.spawn(workers.with_guardian_supervisor(ExponentialBackoff(first_s=0.1)))
+    with pytest.raises(ActorFailedError):
+        await system.root.request_async(pid, 0)
+    await system.root.request_async(system.root.spawn(Props.from_function(lambda _: "ok")), "let the pool decide")
+
+    asked = [system.root.request_future(pid, number) for number in (1, 2, 3, 4)]
+
+    assert [await one for one in asked] == [12, 6, 4, 3]
