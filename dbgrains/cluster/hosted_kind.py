@@ -417,10 +417,10 @@ def deliver(item: Queued, cell: GrainCell, config: ClusterConfig) -> None:
 def refuse(item: Queued, error: DbgrainsError, system: ActorSystem) -> None:
     """Answer a request with an error; a message without a waiting caller becomes a dead letter."""
     message, sender, headers, _ = item
-    if isinstance(sender, ReplyTo):
+    if isinstance(sender, ReplyTo) and not sender.hides_errors:
         sender.fail(error)
     else:
-        system.dead_letters.add(system.pid_of("@place"), message, sender, headers)
+        system.dead_letters.add(system.pid_of("@place"), message, sender, headers, error)
 
 
 class ActivationTasks(TaskSet):

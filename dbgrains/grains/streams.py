@@ -331,7 +331,11 @@ class StreamReader:
             if self._exchange is None:
                 self._exchange = self._ask()
             exchange = self._exchange
-            await asyncio.wait((exchange,))
+            try:
+                await asyncio.wait((exchange,))
+            except asyncio.CancelledError:
+                del self  # the error's traceback keeps this frame, and a reader closes itself only when it is dropped
+                raise
             if self._exchange is exchange:  # otherwise another reader has taken what it brought
                 self._exchange = None
                 self._take(exchange)

@@ -91,7 +91,7 @@ class Hello:
     """The address to which this process has opened the stream. Empty in an answer, and from older releases."""
 
     number: int = 0
-    """Larger than that of each stream that this process has opened before."""
+    """Larger than that of each earlier stream of this process. 0 from older releases."""
 
     lane: Lane = Lane.DATA
     protocol_min: int = PROTOCOL_MIN

@@ -8,7 +8,18 @@ from contextlib import aclosing, suppress
 
 import pytest
 
-from dbgrains import ClusterConfig, ClusterKind, Grain, GrainError, Props, Started, Stopped, oneway, reentrant
+from dbgrains import (
+    ClusterConfig,
+    ClusterKind,
+    DeadLetter,
+    Grain,
+    GrainError,
+    Props,
+    Started,
+    Stopped,
+    oneway,
+    reentrant,
+)
 from dbgrains.actor.batching_mailbox import batching
 from dbgrains.errors import DbgrainsError, RequestTimeoutError, StreamLostError
 from dbgrains.testing.simulation.simulation import Simulation, Stage
@@ -397,3 +408,56 @@ def test_a_stream_begins_although_its_first_anext_has_timed_out():
         return await asyncio.wait_for(anext(items), 1)
 
     assert play(Room, work) == "hello"
+
+
+def test_the_stream_of_a_task_that_was_cancelled_is_closed_although_the_task_is_kept():
+    closed = asyncio.Event()
+
+    class Feed(Grain):
+        async def items(self) -> AsyncIterator[int]:
+            try:
+                yield 1
+                await asyncio.Event().wait()
+            finally:
+                closed.set()
+
+    async def read(feed):
+        async for _ in feed.items():
+            pass
+
+    async def work(cluster):
+        task = asyncio.create_task(read(cluster.grain(Feed, "one")))
+        await asyncio.sleep(1)
+        task.cancel()
+        await asyncio.sleep(1)
+        return task.cancelled(), closed.is_set()
+
+    assert play(Feed, work) == (True, True)
+
+
+def test_a_request_that_was_forwarded_and_answered_is_a_dead_letter_if_its_grain_does_not_start():
+    starts, dead = [], []
+
+    class Audit(Grain):
+        async def on_started(self) -> None:
+            starts.append(1)
+            if len(starts) > 1:
+                raise ValueError("no database")
+
+        async def on_receive(self, message: str) -> None:
+            self.context.deactivate()
+
+        async def on_stopping(self) -> None:
+            await asyncio.sleep(1)
+
+    async def work(cluster):
+        cluster.system.event_stream.subscribe(DeadLetter, lambda letter: dead.append(letter.message))
+        root, audit = cluster.system.root, await cluster.get("one", "audit")
+        front = root.spawn(Props.from_function(lambda context: context.forward(audit) or "ok", messages_only=True))
+        root.send(audit, "end")
+        assert await root.request_async(front, "order") == "ok"
+        await asyncio.sleep(3)
+
+    play(Audit, work)
+
+    assert dead == ["order"]

@@ -13,7 +13,7 @@ from dbgrains.actor.props import Props
 from dbgrains.actor.router import AddRoutee, GetRoutees, RemoveRoutee, RoundRobin, group, pool
 from dbgrains.errors import UnreachableError
 from dbgrains.remote.events import EndpointTerminated
-from dbgrains.remote.handshake import Hello, joined_again
+from dbgrains.remote.handshake import Hello, Lane, joined_again
 from tests.peers import Peer, Peers
 from tests.waiting import until
 
@@ -368,3 +368,31 @@ async def test_an_actor_that_is_watched_under_two_member_ids_ends_under_both(pee
         return not (await a.system.root.request_async(router, GetRoutees())).pids
 
     await until(is_empty)
+
+
+async def test_an_end_that_is_sent_again_is_not_taken_for_that_of_the_next_actor_with_that_name(peers: Peers):
+    a, b = await peers.start("a"), await peers.start("b")
+    target, learned = b.echo(), []
+
+    def watch(context: ActorCell) -> str:
+        if isinstance(context.message, Terminated):
+            learned.append(context.message)
+        elif context.message == "watch":
+            context.watch(target)
+        return "ok"
+
+    pid = a.spawn("watcher", watch)
+    await a.system.root.request_async(pid, "watch")
+    await until(lambda: watches_of(b) and b.remote.is_connected(a.address, a.id, Lane.SYSTEM))
+    endpoint = b.remote._endpoints.system[a.address, a.id]
+    endpoint.link._connection.deliver = lambda frame: None  # the acknowledgement is lost
+    await b.system.root.stop_and_wait(target)
+    await until(lambda: learned)
+    b.echo()
+    await a.system.root.request_async(pid, "watch")
+
+    peers.network.break_streams("b")
+    await until(lambda: not endpoint.outbox.calls)
+    await a.system.root.request_async(pid, "settle")
+
+    assert len(learned) == 1
