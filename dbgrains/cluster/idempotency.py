@@ -375,10 +375,14 @@ def key_of_caller(names: Sequence[str], method: str, key: str) -> str:
 def digest_of(messages: Sequence[Any], serializers: Serializers | None = None) -> str | None:
     """Digest of messages, equal for equal ones in all processes. None if one of them can't be compared."""
 
+    def name_of(cls: type) -> str:
+        # One module can have another name in each process, such as `__main__`.
+        return f"{cls.__module__}.{cls.__qualname__}" if serializers is None else cls.__qualname__
+
     def comparable(message: Any) -> Any:
         unknown: list[object] = []
-        name = None if serializers is None else serializers.wire_type_of(message.__class__)
-        content = [name or message.__class__.__module__, _comparable(message, unknown, is_message=True)]
+        wire_type = None if serializers is None else serializers.wire_type_of(message.__class__)
+        content = [wire_type, _comparable(message, unknown, name_of, is_message=True)]
         if unknown and serializers is not None and serializers.has_own_codec(message.__class__):
             encoded = serializers.encode(message)  # only the codec knows which data these objects have
             if encoded == serializers.encode(message):
@@ -404,7 +408,7 @@ def _warn_not_compared(module: str, name: str) -> None:
     )
 
 
-def _comparable(value: Any, unknown: list[object], *, is_message: bool = False) -> Any:
+def _comparable(value: Any, unknown: list[object], name_of: Callable[[type], str], *, is_message: bool = False) -> Any:
     """The names of the classes in `value` and their content, as lists of single values.
 
     Of an object that is no data, such as an event or a connection in a message, only the class counts.
@@ -414,7 +418,7 @@ def _comparable(value: Any, unknown: list[object], *, is_message: bool = False) 
     content: Any
     if value is None or cls in (str, int, float, bool, bytes):
         return value
-    part = partial(_comparable, unknown=unknown)
+    part = partial(_comparable, unknown=unknown, name_of=name_of)
     if isinstance(value, list | tuple | deque | dict | set | frozenset) and _has_other_attributes(value, ()):
         unknown.append(value)
     if isinstance(value, complex | range | type):
@@ -450,9 +454,7 @@ def _comparable(value: Any, unknown: list[object], *, is_message: bool = False) 
             if state is None:
                 unknown.append(value)
             content = part(state)
-    # The module of a message is left out: `digest_of` names that by its wire type, which stays when the class moves.
-    is_named_part = not is_message and (isinstance(value, Enum) or bool(field_names(value)))
-    return [cls.__module__ if is_named_part else "", cls.__qualname__, content]
+    return [name_of(cls), content]
 
 
 def _has_other_attributes(value: Any, fields: Collection[str]) -> bool:

@@ -692,6 +692,7 @@ class KeptTopic:
             after = BEFORE_ALL
         self.by_key[key] = reader = Reader(self, subscription, after, self._runtime)
         reader.asked_for = asked
+        reader.check_start(self.sequence)  # now as well: the topic may end before its next message
         reader.is_new = start is not None or NEW + key in self._positions
         reader.failed_at = self._positions.get(FAILED + key, BEFORE_ALL).sequence
         reader.wake()

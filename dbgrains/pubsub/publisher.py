@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Coroutine, Iterable, Sequence
+from collections.abc import Coroutine, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -79,6 +79,12 @@ class _Encoded(NamedTuple):
 def object_of(taken: object) -> object:
     """Return the message in a result of `Publisher.taken`."""
     return taken.message if type(taken) is _Encoded else taken
+
+
+def _is_one_message(given: object) -> bool:
+    """True for what would fall apart as a batch: into letters, keys, or the fields of a model of pydantic."""
+    iterate = getattr(type(given), "__iter__", None)
+    return isinstance(given, str | bytes | Mapping) or getattr(iterate, "__qualname__", "") == "BaseModel.__iter__"
 
 
 def _warn_of_unreadable(cls: type, error: UnreadableMessageError) -> None:
@@ -180,6 +186,11 @@ class Publisher:
 
         Those that cannot travel are named in the result's `refused`, and the others go.
         """
+        if _is_one_message(messages):
+            raise ConfigError(
+                f"publish_batch to {topic!r:.80}: got a {type(messages).__name__}; expected a list of messages. "
+                "For one message use publish"
+            )
         taken = list(map(self.taken, messages))
         digest = None if idempotency_key is None else self._early_digest(taken)
         return self._publish_batch(topic, taken, wait_for, timeout, idempotency_key, digest)

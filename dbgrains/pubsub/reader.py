@@ -113,6 +113,16 @@ class Reader:
     def _is_behind(self) -> bool:
         return not self._removed and not self._topic.is_ending and self.position < self._topic.sequence
 
+    def check_start(self, last: int) -> None:
+        """Warn once if the number of its `start` is larger than `last`, after which the topic goes on."""
+        if last < self.asked_for:
+            self.asked_for = 0
+            self._runtime.summary.warning(
+                "topic messages may be missing",
+                {"topic": self._topic.topic, "subscriber": self.key},
+                reason="the numbers of the topic have begun anew since its `start`: all had expired, or were lost",
+            )
+
     def wake(self) -> None:
         """Go on reading, if there is anything new."""
         if self._task is None and self._is_behind:
@@ -211,12 +221,7 @@ class Reader:
         batches = await self._topic.after(self.cursor)
         self.epoch, last = (batches[0].last.epoch, batches[0].first - 1) if batches else (self._topic.kept_epoch, last)
         self.position = min(self.position, last)  # the database may have lost messages that it has got
-        if last < self.asked_for:
-            self._runtime.summary.warning(
-                "topic messages may be missing",
-                {"topic": self._topic.topic, "subscriber": self.key},
-                reason="the numbers of the topic have begun anew since its `start`: all had expired, or were lost",
-            )
+        self.check_start(last)
         self.asked_for = 0
         self._miss(last)
         if self._call_chain is not None:  # calls that wait for different publishes have deliveries of their own

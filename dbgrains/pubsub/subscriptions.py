@@ -145,7 +145,8 @@ class OwnSubscriptions:
 def named_actor(system: ActorSystem, local_id: str) -> Cell | None:
     """The actor with this id. None for a grain, and for a generated id, which no later actor gets."""
     actor = system.registry.get(local_id)
-    return actor if isinstance(actor, Cell) and not isinstance(actor, GrainCell) and "$" not in local_id else None
+    is_generated = "$" in local_id and local_id.rpartition("$")[2].isdecimal()
+    return actor if isinstance(actor, Cell) and not isinstance(actor, GrainCell) and not is_generated else None
 
 
 async def _turn_of(own: OwnSubscription, name: str, timeout_s: float) -> float:

@@ -494,7 +494,8 @@ class Topics:
         until = runtime.system.now() + timeout_s
         async with runtime.own.change(topic, local_id, timeout_s) as (own, left_s):
             if own.subscription is not None and own.has_stopped:
-                await self._change(runtime.cluster, topic, ChangeSubscription(own.subscription, True, True), left_s)
+                change = ChangeSubscription(own.subscription, remove=True, gone=True)
+                await self._change(runtime.cluster, topic, change, left_s)
                 own.forget()
                 runtime.delivery.forget(topic, local_id)
         return max(LEFT_MIN_S, until - runtime.system.now())

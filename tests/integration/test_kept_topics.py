@@ -530,7 +530,7 @@ async def test_a_start_before_messages_that_have_expired_with_their_log_is_repor
     async with Cluster(name, remote=RemoteConfig.bind_to_localhost(), extensions=[topics]) as cluster:
         with capture_logs() as logs:
             await cluster.subscribe("kept", note, guarantee="at_least_once", start=f"{epoch}-2")
-            await cluster.publisher().publish("kept", 8, wait_for="delivered")
+        await cluster.publisher().publish("kept", 8, wait_for="delivered")
 
         assert (got, cluster.pubsub.statistics().failed) == ([8], 0 if is_killed else 5)
         assert is_killed == any(log["event"] == "topic messages may be missing" for log in logs)

@@ -5,10 +5,14 @@ from __future__ import annotations
 from datetime import timedelta
 from functools import partial
 
+import pydantic
+import pytest
+
 from dbgrains import (
     PID,
     Cluster,
     ClusterConfig,
+    ConfigError,
     MemorySubscriberStore,
     PartitionIdentityLookup,
     Props,
@@ -77,21 +81,29 @@ async def test_an_actor_gets_nothing_of_the_topics_of_the_one_that_had_its_id_in
     assert (result.subscribers, got) == (0, [])
 
 
-async def test_the_next_actor_with_a_name_has_only_its_own_subscriptions_and_its_own_start():
+@pytest.mark.parametrize("name", ["page", "page$1-a"])
+async def test_the_next_actor_with_a_name_has_only_its_own_subscriptions_and_its_own_start(name):
     def page(got: list) -> Props:
         return Props.from_function(lambda context: got.append(context.message), messages_only=True)
 
     first, second = [], []
     async with Cluster("shop", extensions=[Topics(keep={"orders": timedelta(days=1)})]) as cluster:
         root, publish = cluster.system.root, partial(cluster.publisher().publish, wait_for="delivered")
-        pid = root.spawn_named(page(first), "page")
+        pid = root.spawn_named(page(first), name)
         for topic in ("orders", "inbox/ada"):
             await cluster.subscribe(topic, pid)
         await publish("orders", "tea")
         await root.stop_and_wait(pid)
 
-        await cluster.subscribe("orders", root.spawn_named(page(second), "page"), start="first")
+        await cluster.subscribe("orders", root.spawn_named(page(second), name), start="first")
         await publish("inbox/ada", "for ada only")
         await publish("orders", "milk")
 
     assert (first, second) == (["tea"], ["tea", "milk"])
+
+
+@pytest.mark.parametrize("message", ["tea", b"tea", {"id": 7}, pydantic.create_model("Order", id=(int, 7))()], ids=repr)
+async def test_one_message_in_the_place_of_a_batch_is_refused_and_not_taken_apart(message):
+    async with Cluster("shop", extensions=[Topics()]) as cluster:
+        with pytest.raises(ConfigError, match="expected a list of messages"):
+            await cluster.publisher().publish_batch("orders", message)

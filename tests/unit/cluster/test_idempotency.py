@@ -328,6 +328,13 @@ def test_messages_of_two_classes_with_one_name_have_different_digests():
     assert len({digest_of([Pay(cls(7))]) for cls in (order, invoice, other)}) == 3
 
 
+def test_between_processes_a_digest_does_not_depend_on_the_name_of_a_module():
+    in_script, imported = (make_dataclass("Line", ["name"]) for _ in range(2))
+    in_script.__module__ = "__main__"
+
+    assert digest_of([Pay(in_script("tea"))], Serializers()) == digest_of([Pay(imported("tea"))], Serializers())
+
+
 def test_a_keyed_request_without_a_required_field_can_be_compared():
     part = UninterpretedOption.NamePart(name_part="a").SerializePartialToString()
 
