@@ -63,7 +63,7 @@ def test_a_call_that_was_interrupted_before_it_began_does_not_run_with_changed_a
 
         def interrupted(work):
             running = run_later(work)
-            running.result = interrupt
+            running.exception = interrupt
             return running
 
         thread.run_later = interrupted
