@@ -218,6 +218,8 @@ class AtomicBlock:
             self._session.messages.complete(self._changes)
         saves = list(self._changes.saves)  # the write drops those that another has stored
         try:
+            if self._outer is None and error is None and self._changes.elsewhere:
+                await self._change_elsewhere()
             if self._outer is not None:
                 await self._end_part(commits=error is None)
             elif self._transaction is not None:
@@ -240,6 +242,16 @@ class AtomicBlock:
                 self._outer.acknowledges = True
             elif self.acknowledges and isinstance(self._turn, Turn):
                 self._turn.is_acknowledged = True
+
+    async def _change_elsewhere(self) -> None:
+        try:
+            for change in self._changes.elsewhere:
+                await change()
+        except BaseException:
+            self._has_raised = True
+            if self._transaction is not None:
+                await self._session.finish(self._transaction, None)
+            raise
 
     def _failed(self, error: BaseException, saves: list[ValueSave[Any]]) -> None:
         self._session.messages.note_failed(self._message_calls)

@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, Protocol
 
@@ -40,7 +40,19 @@ class ListChange:
 class Changes:
     """Changes that take effect together. Of two for the same value or entry the later one counts."""
 
-    __slots__ = ("_saved", "forgets", "handled", "index", "lists", "maps", "reminders", "saves", "size", "values")
+    __slots__ = (
+        "_saved",
+        "elsewhere",
+        "forgets",
+        "handled",
+        "index",
+        "lists",
+        "maps",
+        "reminders",
+        "saves",
+        "size",
+        "values",
+    )
 
     def __init__(
         self,
@@ -62,6 +74,8 @@ class Changes:
         self.reminders = dict(reminders or {})
         self.index = dict(index or {})
         self.saves = list(saves)
+        self.elsewhere: list[Callable[[], Awaitable[None]]] = []
+        """Changes in other places, which an atomic step makes just before its write. They can't be taken back."""
         self.handled: list[tuple[str, Position, int]] = []
         """The calls of `on_receive` that these changes note: name of the note, message, and number of the call."""
         self._saved = [] if saved is None else [saved]
@@ -98,6 +112,7 @@ class Changes:
             )
         self.saves += later.saves
         self.handled += later.handled
+        self.elsewhere += later.elsewhere
         self._saved += later._saved
         self.size += later.size
 

@@ -36,9 +36,11 @@ async def forget(grain: Any) -> None:
             f"states of {session.what}: {session.store!r} can't forget a grain; expected `forgets_grains`, and a "
             "`write` that knows `Write.forgets`"
         )
-    for topic in () if session is None else session.topics:
-        await cluster.pubsub.unsubscribe(context.cluster, topic, context.cluster_identity)
-    await _cancel_reminders(context, session)
+
+    async def forget_elsewhere() -> None:
+        for topic in () if session is None else session.topics:
+            await cluster.pubsub.unsubscribe(context.cluster, topic, context.cluster_identity)
+        await _cancel_reminders(context, session)
 
     def forgotten() -> None:
         grain.__dbgrains_is_forgotten__ = True
@@ -49,11 +51,17 @@ async def forget(grain: Any) -> None:
         context.deactivate()
 
     if session is None:
+        await forget_elsewhere()
         forgotten()
         return
     cls: Any = type(grain)
     maps = {one.name: MapWrite(clears=True) for one in declarations_of(cls) if not one.is_value}
-    await session.save(Changes(maps=maps, forgets=True, saved=forgotten))
+    changes = Changes(maps=maps, forgets=True, saved=forgotten)
+    if session.step is None:
+        await forget_elsewhere()
+    else:
+        changes.elsewhere.append(forget_elsewhere)  # not now: the block may still raise
+    await session.save(changes)
 
 
 async def _cancel_reminders(context: Any, session: StateSession | None) -> None:

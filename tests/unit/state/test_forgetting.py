@@ -322,3 +322,33 @@ async def test_a_forgotten_grain_gets_no_messages_of_topics_to_which_it_has_subs
 
         assert result.subscribers == 1
         assert [await stays.has_read(), await leaves.has_read()] == [["hello"], []]
+
+
+class Customer(Grain):
+    email = State(str, default="")
+    got: ClassVar[list[object]] = []
+
+    async def join(self) -> None:
+        await self.context.cluster.subscribe("news", self)
+
+    async def leave(self, fails: bool) -> None:
+        async with atomic(self):
+            await self.forget()
+            if fails:
+                raise GrainError("open invoices")
+
+    async def on_receive(self, message: object) -> None:
+        self.got.append(message)
+
+
+@pytest.mark.parametrize("fails", [False, True])
+async def test_a_grain_is_unsubscribed_only_if_the_block_that_forgets_it_ends_well(fails: bool):
+    Customer.got.clear()
+    async with Cluster("shop", kinds=[Customer]) as cluster:
+        await cluster.grain(Customer, "ada").join()
+        with suppress(GrainError):
+            await cluster.grain(Customer, "ada").leave(fails)
+
+        await cluster.publisher().publish("news", "offer", wait_for="delivered")
+
+    assert Customer.got == ["offer"] * fails  # and no `Stopping`, although `on_stopping` is left out
