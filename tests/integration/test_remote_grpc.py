@@ -408,3 +408,31 @@ async def test_what_was_sent_before_a_shutdown_arrives_although_the_receiver_is_
     await sender.system.shutdown()
 
     assert sizes == [300_000] * 6
+
+
+async def test_an_actor_is_watched_under_another_name_of_its_host(peers: Peers):
+    a, b = await peers.start("a"), await peers.start("b")
+    target = b.echo()
+
+    await a.system.root.stop_and_wait(PID(b.address.replace("127.0.0.1", "localhost"), target.id), 5.0)
+
+    assert b.system.registry.get(target.id) is None
+
+
+async def test_a_client_that_knows_a_process_by_two_names_keeps_both_streams(peers: Peers):
+    client, b = await peers.start_client("c1"), await peers.start("b")
+    names = [PID(b.address.replace("127.0.0.1", host), "echo") for host in ("127.0.0.1", "localhost")]
+    b.echo()
+
+    assert [await client.ask(pid, "hello").answer() for pid in names * 10] == ["hello"] * 20
+    assert client.remote.statistics.connections_lost == 0
+
+
+async def test_a_stop_just_before_shutdown_arrives(peers: Peers):
+    a, b = await peers.start("a"), await peers.start("b")
+    target = b.echo()
+
+    a.system.root.stop(target)
+    await a.system.shutdown()
+
+    await until(lambda: b.system.registry.get(target.id) is None)
