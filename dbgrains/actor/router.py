@@ -134,7 +134,7 @@ class GroupActor:
                 return self.listed()
             case BroadcastMessage(message):
                 self._pass_on(cell.broadcast, message)
-            case Terminated(pid):
+            case Terminated(pid) if context.message is not cell.posted_end:
                 cell.remove_routee(pid)
             case Stopping() | Stopped():
                 cell.routees = Routees()

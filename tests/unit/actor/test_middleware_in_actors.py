@@ -343,3 +343,13 @@ async def test_what_sender_middleware_changes_after_next_does_not_arrive(system,
 
     await until(lambda: got)
     assert got == [["early"]]
+
+
+async def test_an_answer_of_sender_middleware_is_a_copy(system):
+    cached = [1]
+    root = system.root.with_sender_middleware(lambda context, target, envelope, next: envelope.sender.reply(cached))
+
+    (await root.request_async(system.pid_of("prices"), "all")).append(2)
+    (await root.request_future(system.pid_of("prices"), "all")).append(3)
+
+    assert cached == [1]

@@ -11,15 +11,15 @@ import pytest
 from dbgrains.actor.context import Context
 from dbgrains.actor.dead_letter import DeadLetter
 from dbgrains.actor.mailbox import bounded
-from dbgrains.actor.messages import Started, Stopped
+from dbgrains.actor.messages import Started, Stopped, Terminated
 from dbgrains.actor.pid import PID
 from dbgrains.actor.props import Props
 from dbgrains.actor.router import AddRoutee, BroadcastMessage, GetRoutees, RemoveRoutee, RouteeList, group, pool
 from dbgrains.actor.router_cell import RouterCell
 from dbgrains.actor.routing import Broadcast, ConsistentHash, RandomChoice, RoundRobin, Routees
-from dbgrains.actor.supervisor import Directive, OneForOne
+from dbgrains.actor.supervisor import Directive, ExponentialBackoff, OneForOne
 from dbgrains.actor.system import ActorSystem
-from dbgrains.errors import ActorFailedError, ConfigError, MessageError, NoReplyError, NotHereError
+from dbgrains.errors import ActorFailedError, ConfigError, MessageError, NoReplyError, NotHereError, QueueTimeoutError
 from tests.waiting import until
 
 
@@ -472,3 +472,41 @@ async def test_an_error_by_a_kept_sender_invites_no_second_run(system: ActorSyst
         await ask(system, system.root.spawn(pool(Props.from_function(work), 1, RoundRobin())), by)
 
     assert (raised.value.outcome.name, raised.value.retryable) == ("RAN", False)
+
+
+async def test_an_end_that_is_sent_to_a_router_before_its_start_reaches_the_routees(system: ActorSystem):
+    got, end = [], Terminated(system.pid_of("player"))
+    routee = system.root.spawn(Props.from_function(lambda context: got.append(context.message), messages_only=True))
+
+    def lobby(context):
+        router = context.spawn(group([routee], Broadcast()))
+        for message in (AddRoutee(routee), end, "next"):
+            context.send(router, message)
+
+    system.root.send(system.root.spawn(Props.from_function(lobby, messages_only=True)), "go")
+
+    await until(lambda: "next" in got)
+    assert got == [end, "next"]
+
+
+async def test_each_receiver_has_headers_of_its_own(system: ActorSystem):
+    got = []
+    props = Props.from_function(lambda context: got.append(context.headers.pop("token", None)), messages_only=True)
+    router, root = system.root.spawn(pool(props, 2, Broadcast())), system.root.with_headers({"token": "t"})
+
+    for target in (router, *[system.root.spawn(props)] * 2):
+        root.send(target, "work")
+
+    await until(lambda: len(got) == 4)
+    assert got == ["t"] * 4
+
+
+async def test_send_wait_raises_if_its_pool_waits_longer_for_a_restart(system: ActorSystem):
+    workers = pool(Props.from_function(lambda context: 1 // context.message, messages_only=True), 1, Broadcast())
+    workers = workers.with_supervisor(OneForOne(lambda error: Directive.ESCALATE))
+    pid = system.root.spawn(workers.with_guardian_supervisor(ExponentialBackoff(first_s=60.0, max_s=60.0)))
+    with pytest.raises(ActorFailedError):
+        await system.root.request_async(pid, 0)
+
+    with pytest.raises(QueueTimeoutError, match="nothing was sent"):
+        await system.root.send_wait(pid, 1, timeout=0.05)
