@@ -375,13 +375,10 @@ def key_of_caller(names: Sequence[str], method: str, key: str) -> str:
 def digest_of(messages: Sequence[Any], serializers: Serializers | None = None) -> str | None:
     """Digest of messages, equal for equal ones in all processes. None if one of them can't be compared."""
 
-    def name_of(cls: type) -> str:
-        # One module can have another name in each process, such as `__main__`.
-        return f"{cls.__module__}.{cls.__qualname__}" if serializers is None else cls.__qualname__
-
     def comparable(message: Any) -> Any:
         unknown: list[object] = []
         wire_type = None if serializers is None else serializers.wire_type_of(message.__class__)
+        name_of = _name_here if wire_type is None else _name_everywhere
         content = [wire_type, _comparable(message, unknown, name_of, is_message=True)]
         if unknown and serializers is not None and serializers.has_own_codec(message.__class__):
             encoded = serializers.encode(message)  # only the codec knows which data these objects have
@@ -397,6 +394,15 @@ def digest_of(messages: Sequence[Any], serializers: Serializers | None = None) -
         for cls in set(map(type, messages)):
             _warn_not_compared(cls.__module__, cls.__qualname__)
         return None
+
+
+def _name_here(cls: type) -> str:
+    return f"{cls.__module__}.{cls.__qualname__}"
+
+
+def _name_everywhere(cls: type) -> str:
+    """For a message that travels: a module can have another name in each process, such as `__main__`."""
+    return f"{cls.__qualname__} {cls.__struct_config__.tag}" if issubclass(cls, msgspec.Struct) else cls.__qualname__
 
 
 @lru_cache(maxsize=4096)  # once

@@ -82,9 +82,11 @@ def object_of(taken: object) -> object:
 
 
 def _is_one_message(given: object) -> bool:
-    """True for what would fall apart as a batch: into letters, keys, or the fields of a model of pydantic."""
+    """True for what would fall apart as a batch: into letters, keys, or the fields of a model or a NamedTuple."""
     iterate = getattr(type(given), "__iter__", None)
-    return isinstance(given, str | bytes | Mapping) or getattr(iterate, "__qualname__", "") == "BaseModel.__iter__"
+    is_model = getattr(iterate, "__qualname__", "") == "BaseModel.__iter__"
+    is_named_tuple = isinstance(given, tuple) and hasattr(given, "_fields")
+    return is_model or is_named_tuple or isinstance(given, str | bytes | bytearray | memoryview | Mapping)
 
 
 def _warn_of_unreadable(cls: type, error: UnreadableMessageError) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from datetime import timedelta
 from functools import partial
+from urllib.parse import urlsplit
 
 import pydantic
 import pytest
@@ -102,7 +103,9 @@ async def test_the_next_actor_with_a_name_has_only_its_own_subscriptions_and_its
     assert (first, second) == (["tea"], ["tea", "milk"])
 
 
-@pytest.mark.parametrize("message", ["tea", b"tea", {"id": 7}, pydantic.create_model("Order", id=(int, 7))()], ids=repr)
+@pytest.mark.parametrize(
+    "message", ["tea", b"tea", {"id": 7}, urlsplit("a:b"), pydantic.create_model("Order", id=(int, 7))()], ids=repr
+)
 async def test_one_message_in_the_place_of_a_batch_is_refused_and_not_taken_apart(message):
     async with Cluster("shop", extensions=[Topics()]) as cluster:
         with pytest.raises(ConfigError, match="expected a list of messages"):

@@ -328,11 +328,20 @@ def test_messages_of_two_classes_with_one_name_have_different_digests():
     assert len({digest_of([Pay(cls(7))]) for cls in (order, invoice, other)}) == 3
 
 
-def test_between_processes_a_digest_does_not_depend_on_the_name_of_a_module():
-    in_script, imported = (make_dataclass("Line", ["name"]) for _ in range(2))
-    in_script.__module__ = "__main__"
+def test_the_digest_of_a_message_that_travels_depends_on_tags_and_not_on_the_names_of_modules():
+    def digest(module: str, tag: str) -> str | None:
+        line = msgspec.defstruct("Line", [("name", str)], module=module, tag=tag)
+        order, serializers = msgspec.defstruct("Order", [("line", line)], module=module), Serializers()
+        serializers.register(order, "Order")
+        return digest_of([order(line("tea"))], serializers)
 
-    assert digest_of([Pay(in_script("tea"))], Serializers()) == digest_of([Pay(imported("tea"))], Serializers())
+    assert digest("__main__", "bought") == digest("shop", "bought") != digest("shop", "returned")
+
+
+def test_the_digest_of_a_message_that_is_not_registered_depends_on_its_module():
+    one, other = (msgspec.defstruct("Cancel", [("id", int)], module=module) for module in ("orders", "shipping"))
+
+    assert digest_of([one(7)], Serializers()) != digest_of([other(7)], Serializers())
 
 
 def test_a_keyed_request_without_a_required_field_can_be_compared():
