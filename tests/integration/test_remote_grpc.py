@@ -419,13 +419,18 @@ async def test_an_actor_is_watched_under_another_name_of_its_host(peers: Peers):
     assert b.system.registry.get(target.id) is None
 
 
-async def test_a_client_that_knows_a_process_by_two_names_keeps_both_streams(peers: Peers):
+@pytest.mark.parametrize("member_id", [False, True])
+async def test_a_client_that_knows_a_process_by_two_names_keeps_both_streams(peers: Peers, member_id: bool):
     client, b = await peers.start_client("c1"), await peers.start("b")
-    names = [PID(b.address.replace("127.0.0.1", host), "echo") for host in ("127.0.0.1", "localhost")]
+    names = [PID(b.address.replace("127.0.0.1", host), "echo", b.id * member_id) for host in ("127.0.0.1", "localhost")]
     b.echo()
 
     assert [await client.ask(pid, "hello").answer() for pid in names * 10] == ["hello"] * 20
     assert client.remote.statistics.connections_lost == 0
+
+    client.remote._endpoints._remove((names[0].address, names[0].member_id), "idle", None)
+
+    await until(lambda: any(one.link and one.link.peer.dialled == names[1].address for one in b.remote._data.values()))
 
 
 async def test_a_stop_just_before_shutdown_arrives(peers: Peers):
