@@ -301,6 +301,9 @@ class AtomicBlock:
             finally:
                 self._outer._connecting.release()
         if commits and self._changes.size:
+            if self._session.step is None:  # this block has outlasted the outer one
+                for change in self._changes.elsewhere:
+                    await change()
             await self._session.save(self._changes)
 
 

@@ -267,7 +267,8 @@ class DeclaredStateLoader:
     async def note_topic(self, grain: Any, topic: str, *, is_subscribed: bool) -> None:
         """Note that a grain has subscribed itself to a topic, or ended that. The next activation notes it otherwise."""
         session = session_of(grain)
-        if session is not None and (topic in session.topics) is not is_subscribed:
+        # A step may have changed the note already, which `topics` doesn't show yet.
+        if session is not None and (session.step is not None or (topic in session.topics) is not is_subscribed):
             with suppress(DbgrainsError):
                 await session.note_topic(topic, is_subscribed=is_subscribed)
 

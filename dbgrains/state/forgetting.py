@@ -38,7 +38,8 @@ async def forget(grain: Any) -> None:
         )
 
     async def forget_elsewhere() -> None:
-        for topic in () if session is None else session.topics:
+        context.check_gate()
+        for topic in () if session is None else session.topics | session.topics_of_steps:
             await cluster.pubsub.unsubscribe(context.cluster, topic, context.cluster_identity)
         await _cancel_reminders(context, session)
 

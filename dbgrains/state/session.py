@@ -128,6 +128,8 @@ class StateSession:
         """Notes about calls that an outbox makes to this grain."""
         self.messages = MessageNotes(self, {})
         """Notes about messages of topics."""
+        self.topics_of_steps: frozenset[str] = frozenset()
+        """Topics to which the grain has subscribed within atomic steps. That counts also if a step is not saved."""
         self.topics: frozenset[str] = frozenset()
         """Topics to which the grain has subscribed itself."""
         self.on_first_save: Callable[[], Awaitable[None]] | None = None
@@ -169,6 +171,8 @@ class StateSession:
         def saved() -> None:
             self.topics = self.topics | {topic} if is_subscribed else self.topics - {topic}
 
+        if is_subscribed and self.step is not None:
+            self.topics_of_steps |= {topic}
         await self.save(Changes(values={SUBSCRIBED + encoded(topic): b"" if is_subscribed else None}, saved=saved))
 
     async def load(self) -> StoredValues:

@@ -331,6 +331,19 @@ class Customer(Grain):
     async def join(self) -> None:
         await self.context.cluster.subscribe("news", self)
 
+    async def join_in_a_step_that_fails(self) -> None:
+        with suppress(GrainError):
+            async with atomic(self):
+                await self.join()
+                raise GrainError("no address")
+
+    async def join_again(self) -> None:
+        await self.join()
+        async with atomic(self):
+            await self.context.cluster.unsubscribe("news", self)
+            await self.join()
+        self.context.deactivate()
+
     async def leave(self, fails: bool) -> None:
         async with atomic(self):
             await self.forget()
@@ -352,3 +365,12 @@ async def test_a_grain_is_unsubscribed_only_if_the_block_that_forgets_it_ends_we
         await cluster.publisher().publish("news", "offer", wait_for="delivered")
 
     assert Customer.got == ["offer"] * fails  # and no `Stopping`, although `on_stopping` is left out
+
+
+@pytest.mark.parametrize("way", ["join_in_a_step_that_fails", "join_again"])
+async def test_a_grain_that_has_subscribed_within_a_step_is_unsubscribed_when_it_is_forgotten(way: str):
+    async with Cluster("shop", kinds=[Customer]) as cluster:
+        await getattr(cluster.grain(Customer, "ada"), way)()
+        await cluster.grain(Customer, "ada").leave(False)
+
+        assert (await cluster.publisher().publish("news", "offer")).subscribers == 0
