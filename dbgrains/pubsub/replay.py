@@ -103,7 +103,7 @@ async def replay(
             found: KeptMessages = await requests.request(topic, TOPIC_KIND, ReadKept(start, wait_s), wait_s + ANSWER_S)
         except DbgrainsError as error:
             away_since = away_since or loop.time()
-            if not error.retryable or loop.time() - away_since > AWAY_S:
+            if not error.retryable or loop.time() - away_since > AWAY_S or _has_caller_given_up(requests):
                 raise
             await asyncio.sleep(PAUSE_S)
             continue
@@ -121,6 +121,13 @@ async def replay(
                 for number, value in enumerate(values, batch.first)
             ]
         start = found.position
+
+
+def _has_caller_given_up(requests: Any) -> bool:
+    """True if a turn of a grain reads, and its caller waits no longer. Each further request would be refused."""
+    cell = getattr(requests, "context", None)
+    turn = None if cell is None else cell.current_turn()
+    return turn is not None and turn.waits_until is not None and turn.waits_until <= requests.system.now()
 
 
 def _gap_between(topic: str, start: str, found: KeptMessages) -> TopicGap | None:

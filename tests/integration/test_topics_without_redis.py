@@ -14,6 +14,7 @@ from dbgrains import (
     Cluster,
     ClusterConfig,
     ConfigError,
+    Grain,
     MemorySubscriberStore,
     PartitionIdentityLookup,
     Props,
@@ -110,3 +111,18 @@ async def test_one_message_in_the_place_of_a_batch_is_refused_and_not_taken_apar
     async with Cluster("shop", extensions=[Topics()]) as cluster:
         with pytest.raises(ConfigError, match="expected a list of messages"):
             await cluster.publisher().publish_batch("orders", message)
+
+
+async def test_a_method_that_reads_a_topic_ends_when_its_caller_has_given_up():
+    class Inbox(Grain):
+        async def wait_for_mail(self) -> None:
+            await anext(self.context.cluster.messages("mail"))
+
+        async def ping(self) -> str:
+            return "pong"
+
+    async with Cluster("shop", kinds=[Inbox], extensions=[Topics(keep={"mail": timedelta(days=1)})]) as cluster:
+        with pytest.raises(RequestError):
+            await cluster.grain(Inbox, "ada", timeout=0.2).wait_for_mail()
+
+        assert await cluster.grain(Inbox, "ada", timeout=10.0).ping() == "pong"
