@@ -88,7 +88,8 @@ async def _export(address: Address, path: Path, kind: str, postgres: str) -> Exp
     place = _place(address, postgres)
     await place.open(is_new=False)
     try:
-        with ExportWriter(path, Head(FORMAT, address.cluster, kind)) as writer:
+        source = "--postgres" if postgres else "Redis" if address.program is None else "--program"
+        with ExportWriter(path, Head(FORMAT, address.cluster, kind, source)) as writer:
             found = await export_grains(place, writer, kind, program=address.program, tell=_progress("exported"))
             writer.finish(found.changing)
             return found

@@ -33,6 +33,8 @@ class Head(msgspec.Struct, frozen=True, omit_defaults=True):
     cluster: str
     kind: str = ""
     """The kind whose grains are in the file; empty for all."""
+    source: str = ""
+    """Where they were read. An export that goes on from another source would leave out parts of the first grains."""
 
 
 class ExportedReminder(msgspec.Struct, frozen=True):
@@ -213,7 +215,8 @@ def _head(path: Path, line: bytes) -> Head:
 
 
 def _described(head: Head) -> str:
-    return f"cluster {head.cluster!r}" + (f", kind {head.kind!r}" if head.kind else "")
+    kind = f", kind {head.kind!r}" if head.kind else ""
+    return f"cluster {head.cluster!r}{kind}" + (f", read from {head.source:.40}" if head.source else "")
 
 
 def _short(grain: str) -> bytes:

@@ -60,6 +60,14 @@ def test_an_export_goes_on_only_with_a_file_of_its_own_that_is_not_complete(path
         ExportWriter(path, Head(FORMAT, "bank"))
 
 
+def test_an_export_that_was_stopped_does_not_go_on_from_another_source(tmp_path: Path):
+    with ExportWriter(tmp_path / "shop.jsonl", Head(FORMAT, "shop", source="Redis")) as writer:
+        writer.write(ExportedGrain("cart", "ada", 3, {}))
+
+    with pytest.raises(ConfigError, match="read from Redis; expected another file name"):
+        ExportWriter(tmp_path / "shop.jsonl", Head(FORMAT, "shop", source="--program"))
+
+
 def test_an_export_goes_on_after_there_was_no_more_room(tmp_path: Path):
     path, limits = tmp_path / "carts.jsonl", resource.getrlimit(resource.RLIMIT_FSIZE)
     carts = [ExportedGrain("cart", identity, 3, {"total": b"7" * 30_000}) for identity in ("ada", "bob")]
