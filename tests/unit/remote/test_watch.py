@@ -396,3 +396,19 @@ async def test_an_end_that_is_sent_again_is_not_taken_for_that_of_the_next_actor
     await a.system.root.request_async(pid, "settle")
 
     assert len(learned) == 1
+
+
+async def test_a_client_keeps_the_idle_stream_over_which_it_will_hear_of_an_end(peers: Peers):
+    client, b = await peers.start_client("c1"), await peers.start("b")
+    target = b.echo()
+    client.remote.connect(b.address, b.id)
+    await until(lambda: client.remote.is_connected(b.address, b.id, Lane.SYSTEM))
+    _, learned = watcher(client, PID(b.address, target.id))
+    await until(lambda: watches_of(b))
+    for _ in range(2):
+        client.remote._endpoints._idle_timer.cancel()
+        client.remote._endpoints._check_idle()
+
+    await b.system.root.stop_and_wait(target)
+
+    await until(lambda: learned)
