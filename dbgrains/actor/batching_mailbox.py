@@ -49,9 +49,11 @@ class BatchReply(ReplyTo):
     It is never `abandoned`: a batch also holds messages without a waiting caller, and these must run.
     """
 
-    __slots__ = ("_askers", "_is_answered", "_waiting", "answer")
+    __slots__ = ("_askers", "_has_sends", "_is_answered", "_waiting", "answer")
 
-    def __init__(self, waiting: Sequence[ReplyTo], askers: Sequence[PID]) -> None:
+    def __init__(self, waiting: Sequence[ReplyTo], askers: Sequence[PID], *, has_sends: bool = False) -> None:
+        self._has_sends = has_sends
+        """True if the batch also has messages for which no caller waits."""
         self._waiting = waiting
         self._askers = askers
         """Actors that get the answer as a message."""
@@ -82,6 +84,10 @@ class BatchReply(ReplyTo):
     @property
     def is_answered(self) -> bool:
         return all(sender.is_answered for sender in self._waiting)
+
+    @property
+    def hides_errors(self) -> bool:
+        return self._has_sends or any(sender.hides_errors for sender in self._waiting)
 
     @property
     def callers(self) -> Sequence[ReplyTo]:
@@ -134,7 +140,7 @@ class BatchingMailbox(MailboxWrapper):
             envelopes.append(Envelope(message, sender, headers, deadline))
         if not envelopes:
             return None
-        reply = BatchReply(waiting, askers) if waiting or askers else None
+        reply = BatchReply(waiting, askers, has_sends=len(waiting) < len(envelopes)) if waiting or askers else None
         return MessageBatch(tuple(envelopes)), reply, _common_headers(envelopes), None
 
     def push_front(self, item: Queued) -> None:

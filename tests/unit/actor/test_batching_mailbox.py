@@ -19,6 +19,7 @@ from dbgrains.actor.system import ActorSystem
 from dbgrains.errors import (
     ActorFailedError,
     ConfigError,
+    DbgrainsError,
     NoReplyError,
     NotHereError,
     Outcome,
@@ -337,3 +338,22 @@ async def test_a_forwarded_batch_runs_although_the_caller_of_its_request_has_giv
     await system.root.poison_and_wait(writer)
 
     assert collector.batches == [[1, 2]]
+
+
+async def test_a_forwarded_batch_that_is_refused_is_a_dead_letter_if_it_has_sends_beside_a_request(system):
+    may_go_on = asyncio.Event()
+
+    async def write(context):
+        await may_go_on.wait()
+
+    writer = system.root.spawn(Props.from_function(write).with_mailbox(bounded(1, "error")))
+    system.root.send(writer, "fills the mailbox")
+    front = Props.from_function(lambda context: context.forward(writer), messages_only=True)
+    pid = system.root.spawn(front.with_mailbox(batching(10)))
+    system.root.send(pid, "sent")
+
+    with pytest.raises(DbgrainsError, match="is full"):
+        await system.root.request_future(pid, "asked")
+    may_go_on.set()
+
+    assert system.dead_letters.count == 1

@@ -280,3 +280,25 @@ async def test_all_turns_for_one_request_give_one_answer(system: ActorSystem, ha
     await until(lambda: answers and cell_of(system, pid).is_idle and not cell_of(system, pid)._rare.reentering)
 
     assert (answer, answers) == ("first", ["first"])
+
+
+async def test_requests_that_an_actor_has_sent_run_although_it_stops_before_their_callbacks(system):
+    got, may_go_on = [], asyncio.Event()
+
+    async def slow(context):
+        await may_go_on.wait()
+        got.append(context.message)
+        return "done"
+
+    def ask(context):
+        for number in range(3):
+            context.reenter_after(context.request_future(receiver, number), lambda _: None)
+        context.respond("sent")
+
+    receiver = system.root.spawn(Props.from_function(slow, messages_only=True))
+    asker = system.root.spawn(Props.from_function(ask, messages_only=True))
+    await system.root.request_async(asker, "go")
+    await system.root.poison_and_wait(asker)
+    may_go_on.set()
+
+    await until(lambda: got == [0, 1, 2])
