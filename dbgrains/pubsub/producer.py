@@ -41,6 +41,7 @@ from dbgrains.errors import (
     TopicOverloadedError,
     WrongLoopError,
 )
+from dbgrains.grains.atomic_step import ATOMIC_STEP
 from dbgrains.grains.effects import Operation, note_effect
 from dbgrains.grains.turns import running_turn
 from dbgrains.logger import get_logger
@@ -351,6 +352,7 @@ class BatchingProducer:
         """None while no message waits, so that a producer that is never closed leaves nothing behind."""
         self._context = copy_context()
         """Context of each sender. A batch has messages of many callers, and belongs to the turn of none of them."""
+        self._context.run(ATOMIC_STEP.set, None)  # it may outlast the step that makes it
 
     # --- for users ----------------------------------------------------------------------------------------
 

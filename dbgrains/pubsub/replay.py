@@ -12,12 +12,13 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, Final
 
-from dbgrains.errors import ConfigError, DbgrainsError
+from dbgrains.errors import ConfigError, DbgrainsError, RequestTimeoutError
 from dbgrains.grains.page_reader import PageReader
 from dbgrains.pubsub.messages import FIRST, TOPIC_KIND, KeptMessages, ReadKept, Unreadable
 from dbgrains.pubsub.rules import Position, TopicGap
 
 if TYPE_CHECKING:
+    from dbgrains.grains.cell import GrainCell
     from dbgrains.remote.serializer import Serializers
 
 WAIT_S: Final = 20.0
@@ -54,7 +55,31 @@ class MessageReader(PageReader[Any]):
     is_raw = False
     """True: it also gives gaps and the first position. A message that can't be decoded has an `Unreadable` value."""
 
+    cell: GrainCell | None = None
+    """The activation in whose name it reads."""
+
     async def __anext__(self) -> Any:
+        left_s = self._time_of_caller_s()
+        if left_s is None:
+            return await self._next_message()
+        limit = asyncio.timeout(left_s)
+        try:
+            async with limit:
+                return await self._next_message()
+        except TimeoutError:
+            if not limit.expired():
+                raise
+            raise RequestTimeoutError(f"{self._what}: none came before the caller of this turn gave up") from None
+
+    def _time_of_caller_s(self) -> float | None:
+        """The time that is left if this task holds the turn of a grain. Other calls of that grain wait for it."""
+        cell = self.cell
+        if cell is None or not cell.system.workers.is_worker(asyncio.current_task()):
+            return None
+        turn = cell.current_turn()
+        return None if turn is None or turn.waits_until is None else max(0.0, turn.waits_until - cell.system.now())
+
+    async def _next_message(self) -> Any:
         message = await super().__anext__()
         if self.is_raw:
             return message
@@ -103,7 +128,7 @@ async def replay(
             found: KeptMessages = await requests.request(topic, TOPIC_KIND, ReadKept(start, wait_s), wait_s + ANSWER_S)
         except DbgrainsError as error:
             away_since = away_since or loop.time()
-            if not error.retryable or loop.time() - away_since > AWAY_S or _has_caller_given_up(requests):
+            if not error.retryable or loop.time() - away_since > AWAY_S:
                 raise
             await asyncio.sleep(PAUSE_S)
             continue
@@ -121,13 +146,6 @@ async def replay(
                 for number, value in enumerate(values, batch.first)
             ]
         start = found.position
-
-
-def _has_caller_given_up(requests: Any) -> bool:
-    """True if a turn of a grain reads, and its caller waits no longer. Each further request would be refused."""
-    cell = getattr(requests, "context", None)
-    turn = None if cell is None else cell.current_turn()
-    return turn is not None and turn.waits_until is not None and turn.waits_until <= requests.system.now()
 
 
 def _gap_between(topic: str, start: str, found: KeptMessages) -> TopicGap | None:

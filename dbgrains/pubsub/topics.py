@@ -671,7 +671,9 @@ class Topics:
         runtime = self._attached()
         place = start_text(start) if after is None else start_text(after, "after")
         batches = replay(requests, topic, place, runtime.serializers, runtime.delivery.gap)
-        return MessageReader(f"messages of {topic!r:.80}", batches)
+        reader = MessageReader(f"messages of {topic!r:.80}", batches)
+        reader.cell = requests.context if isinstance(requests, GrainRequests) else None
+        return reader
 
     def is_subscribed(self, local_id: str) -> bool:
         """True if an actor of this process is subscribed to a topic."""

@@ -173,6 +173,8 @@ class StateSession:
 
         if is_subscribed and self.step is not None:
             self.topics_of_steps |= {topic}
+        elif not is_subscribed:
+            self.topics_of_steps -= {topic}
         await self.save(Changes(values={SUBSCRIBED + encoded(topic): b"" if is_subscribed else None}, saved=saved))
 
     async def load(self) -> StoredValues:

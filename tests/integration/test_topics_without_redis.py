@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+from contextlib import suppress
 from datetime import timedelta
 from functools import partial
 from urllib.parse import urlsplit
@@ -11,6 +13,7 @@ import pytest
 
 from dbgrains import (
     PID,
+    BatchingProducerConfig,
     Cluster,
     ClusterConfig,
     ConfigError,
@@ -18,9 +21,12 @@ from dbgrains import (
     MemorySubscriberStore,
     PartitionIdentityLookup,
     Props,
+    PublishingErrorDecision,
     RequestError,
+    State,
     Topics,
     TopicsConfig,
+    atomic,
 )
 from dbgrains.pubsub.subscription import TopicSubscription
 from dbgrains.testing.cluster_fixture import cluster_of
@@ -115,8 +121,11 @@ async def test_one_message_in_the_place_of_a_batch_is_refused_and_not_taken_apar
 
 async def test_a_method_that_reads_a_topic_ends_when_its_caller_has_given_up():
     class Inbox(Grain):
-        async def wait_for_mail(self) -> None:
-            await anext(self.context.cluster.messages("mail"))
+        async def on_started(self) -> None:
+            self.mail = self.context.cluster.messages("mail", start="first")
+
+        async def wait_for_mail(self) -> str:
+            return (await anext(self.mail)).value
 
         async def ping(self) -> str:
             return "pong"
@@ -126,3 +135,52 @@ async def test_a_method_that_reads_a_topic_ends_when_its_caller_has_given_up():
             await cluster.grain(Inbox, "ada", timeout=0.2).wait_for_mail()
 
         assert await cluster.grain(Inbox, "ada", timeout=10.0).ping() == "pong"
+        await cluster.publisher().publish("mail", "hello")
+        assert await cluster.grain(Inbox, "ada").wait_for_mail() == "hello"
+
+
+async def test_a_task_that_follows_a_topic_goes_on_when_the_caller_of_its_turn_has_given_up():
+    got, may_end = [], asyncio.Event()
+
+    class Follower(Grain):
+        async def begin(self) -> None:
+            self.task = asyncio.create_task(self._follow())
+            await may_end.wait()
+
+        async def _follow(self) -> None:
+            got.append((await anext(self.context.cluster.messages("mail", start="first"))).value)
+
+    async with Cluster("shop", kinds=[Follower], extensions=[Topics(keep={"mail": timedelta(days=1)})]) as cluster:
+        with pytest.raises(RequestError):
+            await cluster.grain(Follower, "ada", timeout=0.2).begin()
+        await cluster.publisher().publish("mail", "hello")
+        may_end.set()
+
+        await until(lambda: got == ["hello"])
+
+
+async def test_on_error_of_a_producer_may_save_after_the_step_that_made_it_has_failed():
+    class Feed(Grain):
+        errors = State(int, default=0)
+
+        async def send(self) -> int:
+            async def count(*_) -> PublishingErrorDecision:
+                await self.errors.save(1)
+                return PublishingErrorDecision.FAIL_BATCH_AND_CONTINUE
+
+            config = BatchingProducerConfig(wait_for="delivered", on_error=count)
+            with suppress(ValueError):
+                async with atomic(self):
+                    producer = self.context.cluster.batching_producer("news", config)
+                    raise ValueError("no stock")
+            async with producer:
+                await asyncio.gather(producer.produce("offer"), return_exceptions=True)
+            return self.errors.value
+
+    async def fail(context) -> None:
+        raise ValueError("no mail server")
+
+    async with Cluster("shop", kinds=[Feed]) as cluster:
+        await cluster.subscribe("news", fail)
+
+        assert await cluster.grain(Feed, "one").send() == 1
