@@ -34,7 +34,7 @@ class Head(msgspec.Struct, frozen=True, omit_defaults=True):
     kind: str = ""
     """The kind whose grains are in the file; empty for all."""
     source: str = ""
-    """Where they were read. An export that goes on from another source would leave out parts of the first grains."""
+    """Source of the grains. An export that goes on from another one would leave out parts of the first grains."""
 
 
 class ExportedReminder(msgspec.Struct, frozen=True):

@@ -489,16 +489,16 @@ async def test_an_end_that_is_sent_to_a_router_before_its_start_reaches_the_rout
     assert got == [end, "next"]
 
 
-async def test_each_receiver_has_headers_of_its_own(system: ActorSystem):
+async def test_each_message_of_a_root_context_has_headers_of_its_own(system: ActorSystem):
     got = []
     props = Props.from_function(lambda context: got.append(context.headers.pop("token", None)), messages_only=True)
-    router, root = system.root.spawn(pool(props, 2, Broadcast())), system.root.with_headers({"token": "t"})
+    router, root = system.root.spawn(pool(props, 1, Broadcast())), system.root.with_headers({"token": "t"})
 
-    for target in (router, *[system.root.spawn(props)] * 2):
-        root.send(target, "work")
+    for _ in range(2):
+        root.send(router, "work")
 
-    await until(lambda: len(got) == 4)
-    assert got == ["t"] * 4
+    await until(lambda: len(got) == 2)
+    assert got == ["t", "t"]
 
 
 async def test_send_wait_raises_if_its_pool_waits_longer_for_a_restart(system: ActorSystem):

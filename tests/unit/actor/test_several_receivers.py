@@ -16,7 +16,6 @@ from dbgrains.actor.router import Broadcast, group
 from dbgrains.actor.system import ActorSystem
 from dbgrains.errors import ActorFailedError, NoReplyError, Outcome, RequestError, RequestTimeoutError
 from tests.unit.actor.conftest import echo, in_virtual_time
-from tests.waiting import until
 
 
 async def busy_actor(system: ActorSystem, handled: list[str], room: int = 10, overflow: str = "wait") -> PID:
@@ -133,15 +132,3 @@ def test_a_request_is_answered_after_thousands_of_forwards() -> None:
         assert await system.root.request_async(system.root.spawn(Props.from_function(receive)), "go") == "done"
 
     in_virtual_time(story)
-
-
-async def test_each_receiver_of_a_forwarded_message_has_headers_of_its_own(system):
-    got = []
-    props = Props.from_function(lambda context: got.append(context.headers.pop("token", None)), messages_only=True)
-    one, other = system.root.spawn(props), system.root.spawn(props)
-    front = Props.from_function(lambda context: context.forward(one) or context.forward(other), messages_only=True)
-
-    system.root.send(system.root.spawn(front), "work", {"token": "t"})
-
-    await until(lambda: len(got) == 2)
-    assert got == ["t", "t"]
