@@ -245,8 +245,7 @@ class AtomicBlock:
 
     async def _change_elsewhere(self) -> None:
         try:
-            for change in self._changes.elsewhere:
-                await change()
+            await self._changes.change_elsewhere()
         except BaseException:
             self._has_raised = True
             if self._transaction is not None:
@@ -302,8 +301,7 @@ class AtomicBlock:
                 self._outer._connecting.release()
         if commits and self._changes.size:
             if self._session.step is None:  # this block has outlasted the outer one
-                for change in self._changes.elsewhere:
-                    await change()
+                await self._changes.change_elsewhere()
             await self._session.save(self._changes)
 
 

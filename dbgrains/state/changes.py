@@ -116,6 +116,10 @@ class Changes:
         self._saved += later._saved
         self.size += later.size
 
+    async def change_elsewhere(self) -> None:
+        for change in self.elsewhere:
+            await change()
+
     def _forget(self) -> None:
         """Leave out what was to be stored for the grain.
 
