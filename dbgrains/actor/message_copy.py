@@ -132,7 +132,7 @@ class _Copier:
             _tell_shared(cls)
             new = value
         if new is value and not self.shares:
-            self.shares = not isinstance(value, tuple) and not is_fixed(value)  # the items of a tuple tell it
+            self.shares = not isinstance(value, tuple) and not is_fixed(value)  # each item was checked
         self._copies[id(value)] = value, new
         return new
 

@@ -225,7 +225,7 @@ class ActivationStopper:
             pending.timer = self._system.loop.call_later(self._timeout_s, self._is_late, cell)
 
     def renew_time(self, cell: GrainCell) -> None:
-        """Give the next step of an end that has begun the whole time for stopping."""
+        """Start the time limit again if `cell` is stopping, so that its next step has the full time."""
         pending = cell.hosted.pending.get(cell.identity)
         if pending is None or pending.cell is not cell or pending.phase is not PendingPhase.STOPPING:
             return

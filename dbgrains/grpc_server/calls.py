@@ -112,7 +112,7 @@ class Calls:
         raise AssertionError("gRPC's abort always raises")
 
     async def _run_stream(self, method: ServedMethod, payload: bytes, context: Context) -> AsyncIterator[bytes]:
-        """A generator, as interceptors expect it. It writes its items itself, to see a cancellation while they wait."""
+        """A generator, which interceptors expect. It yields nothing: `_stream` writes the items, and can be ended."""
         await self._run(self._stream, method, payload, context)
         nothing: tuple[bytes, ...] = ()
         for item in nothing:  # only a function with `yield` is a generator

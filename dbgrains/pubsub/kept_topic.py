@@ -180,7 +180,7 @@ class KeptTopic:
         self._starts: dict[str, Position] = {}
         """Positions at which new subscribers begin."""
         self._asked: dict[str, int] = {}
-        """For those that have named a position, its number."""
+        """The message number in the `start` of each new subscriber; 0 if its `start` is no position."""
         self._unwritten: deque[HeldPublish] = deque()
         self._unwritten_count = self._unwritten_bytes = 0
         self._is_writing = False
