@@ -1122,3 +1122,18 @@ async def test_a_client_that_only_receives_is_not_idle(peers: Peers):
         client.remote._endpoints._check_idle()
 
     assert client.remote.has_peers
+
+
+async def test_an_answered_request_whose_connection_is_lost_is_a_warning(peers: Peers):
+    a, b = await peers.start("a"), await peers.start("b")
+    far, held = b.pid("far"), Held()
+    b.system.registry.add("far", held)
+    router = a.system.root.spawn(group([a.echo(), far], Broadcast()))
+    assert await a.system.root.request_async(router, "news") == "news"
+    await until(lambda: held.requests)
+
+    with capture_logs() as logs:
+        for link in list(b.remote._parts.links):
+            link.close("cut")
+
+        await until(lambda: any(line["event"] == "forwarded request may not have run" for line in logs))
