@@ -24,7 +24,7 @@ from dbgrains.actor.props import Props, SpawnCall
 from dbgrains.actor.router_cell import CatchUp, RetirePool, RouterCell, RouterManagement
 from dbgrains.actor.routing import Broadcast, ConsistentHash, RandomChoice, RoundRobin, Routees, Strategy
 from dbgrains.config import check_count
-from dbgrains.errors import MessageError
+from dbgrains.errors import ConfigError, MessageError
 
 if TYPE_CHECKING:
     from dbgrains.actor.context import Context
@@ -100,6 +100,11 @@ def pool(props: Props, size: int, strategy: Strategy) -> Props:
 
 def _props(actor_for: Callable[[Any], GroupActor], strategy: Strategy, *, owns_routees: bool) -> Props:
     def spawn_router(call: SpawnCall) -> PID:
+        if call.props.mailbox is not Mailbox:
+            raise ConfigError(
+                f"router {call.id}: its Props have a mailbox, but messages wait at the routees. Call `with_mailbox` on "
+                "the Props of the routees"
+            )
         return start_cell(RouterCell(call, strategy, owns_routees=owns_routees), call.parent)
 
     # A request waits for room only if the Props have a mailbox. Here it waits for room at the routee.

@@ -510,3 +510,10 @@ async def test_send_wait_raises_if_its_pool_waits_longer_for_a_restart(system: A
 
     with pytest.raises(QueueTimeoutError, match="nothing was sent"):
         await system.root.send_wait(pid, 1, timeout=0.05)
+
+
+async def test_a_mailbox_for_the_router_itself_is_refused(system: ActorSystem) -> None:
+    props = pool(Props.from_function(lambda _: None), 2, RoundRobin()).with_mailbox(bounded(3))
+
+    with pytest.raises(ConfigError, match="Props of the routees"):
+        system.root.spawn(props)
