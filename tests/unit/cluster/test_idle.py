@@ -58,7 +58,13 @@ async def waiting(context: Context) -> object:
     return await quick(context)
 
 
-@pytest.mark.parametrize("receive", [quick, waiting])
+async def asking(context: Context) -> object:
+    if context.message == "begin":
+        context.timers.request_repeatedly(1.0, context.self, "look after yourself")
+    return 1
+
+
+@pytest.mark.parametrize("receive", [quick, waiting, asking])
 def test_messages_of_a_grain_to_itself_and_timeouts_do_not_keep_it(receive: Any) -> None:
     async def story(system: ActorSystem) -> None:
         pid = system.root.spawn(Props.from_function(receive, messages_only=True))
