@@ -142,11 +142,10 @@ class OwnSubscriptions:
         return f"OwnSubscriptions({len(self)})"
 
 
-def named_actor(system: ActorSystem, local_id: str) -> Cell | None:
-    """The actor with this id. None for a grain, and for a generated id, which no later actor gets."""
+def plain_actor(system: ActorSystem, local_id: str) -> Cell | None:
+    """The actor with this id. None for a grain, whose subscriptions outlast its activation."""
     actor = system.registry.get(local_id)
-    is_generated = "$" in local_id and local_id.rpartition("$")[2].isdecimal()
-    return actor if isinstance(actor, Cell) and not isinstance(actor, GrainCell) and not is_generated else None
+    return actor if isinstance(actor, Cell) and not isinstance(actor, GrainCell) else None
 
 
 async def _turn_of(own: OwnSubscription, name: str, timeout_s: float) -> float:

@@ -84,7 +84,7 @@ from dbgrains.pubsub.subscriptions import (
     handler_name,
     is_handler,
     is_own,
-    named_actor,
+    plain_actor,
     subscriber_of,
     wait_for_host,
 )
@@ -470,7 +470,7 @@ class Topics:
             if runtime.own.has_stopped(topic, who.id):
                 timeout_s = await self._unsubscribe_stopped(topic, who.id, timeout_s)
             async with runtime.own.change(topic, who.id, timeout_s) as (own, left_s):
-                own.cell = named_actor(runtime.system, who.id)
+                own.cell = plain_actor(runtime.system, who.id)
                 if on_gap is not None:
                     own.on_gap = Callback(on_gap, runtime.system.event_stream.tasks)
                 who = await self._subscribe_own(requests, topic, who, guarantee, own, left_s, place)

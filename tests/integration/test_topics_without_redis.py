@@ -89,7 +89,7 @@ async def test_an_actor_gets_nothing_of_the_topics_of_the_one_that_had_its_id_in
     assert (result.subscribers, got) == (0, [])
 
 
-@pytest.mark.parametrize("name", ["page", "page$1-a"])
+@pytest.mark.parametrize("name", ["page", "page$1"])
 async def test_the_next_actor_with_a_name_has_only_its_own_subscriptions_and_its_own_start(name):
     def page(got: list) -> Props:
         return Props.from_function(lambda context: got.append(context.message), messages_only=True)
