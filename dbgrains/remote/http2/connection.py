@@ -450,6 +450,10 @@ class Http2Connection:
         """Begin a new count of rare frames. Returns True if anything came since the last call."""
         # A part of what our messages allowed is kept, because the answers to them may still be under way.
         self.rare_frames_left = min(max(self.rare_frames_left, RARE_FRAMES_MAX), 10 * RARE_FRAMES_MAX)
+        for stream in self.streams.values():
+            # A sign of life for a peer on a slow line, whose ping waits behind its data.
+            if stream.uncredited - stream.held_bytes > _COPY_BYTES_MAX:
+                self.credit(stream)
         was_heard, self.was_heard = self.was_heard, False
         return was_heard
 

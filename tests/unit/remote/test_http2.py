@@ -480,3 +480,13 @@ def test_frames_that_come_in_single_bytes_are_not_copied_each_time():
         server.connection.receive(bytes((byte,)))
 
     assert [len(message) for message in server.receivers[0].messages] == [200_000]
+
+
+def test_a_peer_whose_large_message_arrives_slowly_gets_signs_of_life():
+    server = server_with_a_stream()
+    server.connection.receive(frame(DATA, 0, 1, struct.pack(">BI", 0, 900_000) + bytes(99_995)))
+    server.take()
+
+    server.connection.tick()
+
+    assert list(frames(server.take())) == [(WINDOW_UPDATE, 0, 1, (100_000).to_bytes(4, "big"))]
