@@ -45,6 +45,9 @@ def export(
     An export that was stopped goes on when it is repeated. With --program the file also has the values as JSON.
     """
     found = carry_out(lambda: _export(address, out, kind, postgres), as_json=as_json)
+    is_kind_missing = bool(kind) and not found.grains and not found.changing
+    if is_kind_missing:
+        say(f"No grain of kind {kind!r} has saved anything. Check the name of the kind.", stderr=True)
     if as_json:
         show_json({"grains": found.grains, "changing": found.changing})
     else:
@@ -56,7 +59,7 @@ def export(
         stderr=True,
     )
     _name_database("read", address, postgres)
-    sys.exit(EXIT_BAD_NEWS if found.changing else EXIT_GOOD)
+    sys.exit(EXIT_BAD_NEWS if found.changing or is_kind_missing else EXIT_GOOD)
 
 
 @looks_at_cluster()

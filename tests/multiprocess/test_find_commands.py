@@ -135,6 +135,9 @@ async def test_grains_that_a_released_version_has_stored_move_to_another_redis(r
         await store_all("open", old.url, version=unpack(released, tmp_path))
 
         written = await run("export", "--out", file, "--redis", old.url, "--cluster", stored_orders.NAME)
+        mistyped = ("--kind", "Order", "--out", f"{file}.none", "--redis", old.url, "--cluster", stored_orders.NAME)
+        code, _, errors = await run("export", *mistyped)
+        assert (code, "No grain of kind 'Order'" in errors) == (1, True)
         moved = await run("import", file, "--redis", new.url, "--cluster", stored_orders.NAME, "--json")
         again = await run("import", file, "--redis", new.url, "--cluster", stored_orders.NAME)
 
