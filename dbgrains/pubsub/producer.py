@@ -450,8 +450,11 @@ class BatchingProducer:
         """Publish what waits, within `timeout` seconds; what is left then fails. None: as `close_timeout_s` says.
 
         A batch that waits to be published again is tried at once; if that fails, `on_error` is asked as before. When
-        this is cancelled the time is over. Closing twice is once.
+        this is cancelled the time is over. Closing twice is once. In `on_error` this stops the producer at once.
         """
+        if asyncio.current_task() in self._running_tasks():  # it would wait for itself
+            self._stop(None)
+            return
         timeout_s = self.config.close_timeout_s if timeout is None else timeout
         if timeout_s is None:
             self._stalls_at = min(self._stalls_at, self._loop.time() + self._timeout_s + CLOSE_GRACE_S)

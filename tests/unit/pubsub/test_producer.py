@@ -261,6 +261,24 @@ async def test_the_error_handler_may_be_a_plain_function(publishing: Publishing)
     assert publishing.attempts == [[1], [1]]
 
 
+async def test_an_error_handler_that_closes_its_producer_does_not_wait_for_itself(publishing: Publishing):
+    publishing.fails_always = ValueError("always")
+    closed = asyncio.Event()
+
+    async def close(retries, error, batch):
+        await producer.aclose(60)
+        closed.set()
+        return D.RETRY_BATCH_IMMEDIATELY
+
+    producer = producer_to(publishing, on_error=close)
+    produced = producer.produce(1)
+
+    with pytest.raises(ProducerStoppedError):
+        await asyncio.wait_for(produced, 5)
+    assert closed.is_set()
+    assert publishing.attempts == [[1]]
+
+
 async def test_the_error_handler_gets_copies_of_the_messages(publishing: Publishing):
     publishing.errors = [ValueError("once")]
 
