@@ -29,7 +29,7 @@ from dbgrains.asgi.openapi import describe
 from dbgrains.asgi.protocols import Receive, Scope, Send, is_http
 from dbgrains.asgi.refusal import Refused
 from dbgrains.cluster.cluster import Cluster
-from dbgrains.cluster.idempotency import DIGEST_HEADER, key_of_caller
+from dbgrains.cluster.idempotency import DIGEST_HEADER
 from dbgrains.config import (
     REQUEST_TIMEOUT_S_MAX,
     Action,
@@ -53,7 +53,7 @@ from dbgrains.grains.annotation_codec import in_name_of
 from dbgrains.grains.client import CallsOfAnotherClass, contract_of
 from dbgrains.grains.exact_values import as_shown
 from dbgrains.grains.generated import ServiceActor, ServiceBase, ServiceClient
-from dbgrains.grains.idempotency_key import with_key
+from dbgrains.grains.idempotency_key import key_of_caller, with_key
 from dbgrains.grains.json_method import ArgumentsError, JsonMethod, json_method, to_json
 from dbgrains.grains.json_thread import read_call, write_answer
 from dbgrains.grains.public_text import is_only_for_the_log

@@ -17,7 +17,6 @@ Of a key that begins with `WHILE_RUNNING` no answer is remembered: only requests
 from __future__ import annotations
 
 import asyncio
-import json
 import re
 from array import array
 from collections import OrderedDict, deque
@@ -39,7 +38,6 @@ from dbgrains.actor.process import Headers, ReplyTo, comes_from_a_turn, has_chan
 from dbgrains.errors import DbgrainsError, GrainError, NoReplyError, Outcome, OverloadedError, RequestError
 from dbgrains.grains.annotation_codec import dump
 from dbgrains.grains.exact_values import exact
-from dbgrains.grains.idempotency_key import KEY_CHARACTERS_MAX, check_key
 from dbgrains.logger import get_logger
 from dbgrains.remote.private_fields import field_names
 from dbgrains.remote.serializer import Serializers
@@ -357,19 +355,6 @@ def _used_otherwise() -> GrainError:
 def _size_of(reply: Any) -> int:
     payload = getattr(reply, "payload", reply)
     return len(payload) if isinstance(payload, bytes | str) else 0
-
-
-def key_of_caller(names: Sequence[str], method: str, key: str) -> str:
-    """The key for a call of a method that comes from outside of the cluster. ConfigError if `key` is no valid one.
-
-    One key belongs to one caller: another one that chooses the same must not get its answer. Callers without a name
-    can't be told apart.
-    """
-    check_key(key)
-    if not names and len(plain := f"{method}:{key}") <= KEY_CHARACTERS_MAX:
-        return plain
-    own = sha256(json.dumps([sorted(names), key]).encode()).hexdigest()
-    return f"{method}@{own}"
 
 
 def digest_of(messages: Sequence[Any], serializers: Serializers | None = None) -> str | None:

@@ -18,7 +18,7 @@ from dbgrains.config import REQUEST_TIMEOUT_S_MAX, check_count, check_positive
 from dbgrains.errors import ConfigError
 from dbgrains.grains.annotation_codec import in_name_of
 from dbgrains.grains.codec import TypedArguments, sharing_test
-from dbgrains.grains.idempotency_key import check_key, with_key
+from dbgrains.grains.idempotency_key import check_key, key_of_caller, with_key
 from dbgrains.grains.page_reader import PageReader
 from dbgrains.grains.state_index import identity_in
 from dbgrains.grains.streams import RequestSender, StreamReader
@@ -233,10 +233,10 @@ def _with_idempotency_key(requests: Any, key: object) -> Callable[..., Awaitable
     """`requests.send_request` with an idempotency key, which each method completes with its own name."""
     if isinstance(key, bool) or callable(key):  # a number or a UUID is taken as its text
         check_key(key)
-    check_key(f"{key}")  # now, because with the name an empty one would look valid, and stand for all calls
+    text = check_key(f"{key}")
 
     def request(identity: str, kind: str, message: CallMessage, timeout: float | None = None) -> Awaitable[Any]:
-        headers = with_key(None, f"{message.method.name}:{key}")
+        headers = with_key(None, key_of_caller((), message.method.name, text))
         answer: Awaitable[Any] = requests.send_request(identity, kind, message, timeout, headers)
         return answer
 

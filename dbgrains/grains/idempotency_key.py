@@ -5,7 +5,10 @@
 
 from __future__ import annotations
 
+import json
+from collections.abc import Sequence
 from contextlib import suppress
+from hashlib import sha256
 from math import inf
 from typing import Final
 
@@ -27,6 +30,19 @@ KEY_CHARACTERS_MAX: Final = 256
 def with_key(headers: Headers | None, key: str | None) -> Headers | None:
     """Return the headers for a call with this key; None: it has no key."""
     return headers if key is None else with_header(headers, IDEMPOTENCY_HEADER, check_key(key))
+
+
+def key_of_caller(names: Sequence[str], method: str, key: str) -> str:
+    """The key for a call of a method, by a caller with these names. ConfigError if `key` is no valid one.
+
+    One key belongs to one caller: another one that chooses the same must not get its answer. Callers without a name
+    can't be told apart.
+    """
+    check_key(key)
+    if not names and len(plain := f"{method}:{key}") <= KEY_CHARACTERS_MAX:
+        return plain
+    own = sha256(json.dumps([sorted(names), key]).encode()).hexdigest()
+    return f"{method}@{own}"
 
 
 def unsure_since(headers: Headers, deadline: float | None) -> float:

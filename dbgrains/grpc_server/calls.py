@@ -19,7 +19,6 @@ from google.protobuf.message import DecodeError
 
 from dbgrains.actor.failure_text import summary_of, traceback_of
 from dbgrains.cluster.cluster import Cluster
-from dbgrains.cluster.idempotency import key_of_caller
 from dbgrains.config import REQUEST_TIMEOUT_S_MAX, Action, Names
 from dbgrains.config.access import listed
 from dbgrains.errors import (
@@ -30,6 +29,7 @@ from dbgrains.errors import (
     RequestError,
     RequestTimeoutError,
 )
+from dbgrains.grains.idempotency_key import key_of_caller
 from dbgrains.grains.json_method import ArgumentsError
 from dbgrains.grains.method import CallMessage
 from dbgrains.grains.public_text import is_only_for_the_log

@@ -28,7 +28,8 @@ def test_a_burst_of_calls_with_keys_runs_in_order(method: str):
             await self.ask(number)
 
     async def burst(cluster: Any) -> None:
-        grains = [cluster.grain(Ledger, "shop", idempotency_key=str(number)) for number in range(COUNT)]
+        longest_keys = (f"{number:>256}" for number in range(COUNT))
+        grains = [cluster.grain(Ledger, "shop", idempotency_key=key) for key in longest_keys]
         await asyncio.gather(*(getattr(grain, method)(number) for number, grain in enumerate(grains)))
 
     async def story(simulation: Simulation) -> None:
