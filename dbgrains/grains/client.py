@@ -221,6 +221,10 @@ class GrainClient(GrainReference):
         return ClusterIdentity(self._contract.kind, self._identity)
 
     @property
+    def _has_key(self) -> bool:
+        return self._request != self._requests.send_request
+
+    @property
     def _limit_s(self) -> float:
         timeout_s: float = self._timeout_s or self._requests.system.cluster.config.request_timeout_s
         return timeout_s

@@ -149,6 +149,11 @@ def call_of(cluster: Cluster, kind: str, method: str, due_us: int, call: StoredC
         )
     if call is None:
         return found.call((from_us(due_us),) if takes_due(found) else ())
+    if found.oneway or found.is_stream:
+        raise SerializationError(
+            f"{found.full_name} is a stream or @oneway now, so nobody would know whether this stored call has "
+            "succeeded. Let it return when it is done, as before"
+        )
     present = names_of_parameters(found)
     moved = [one for one in call.parameters if one in present and call.parameters.index(one) != present.index(one)]
     if moved:

@@ -18,7 +18,7 @@ from dbgrains.actor.propagation import headers_for_later
 from dbgrains.config import described
 from dbgrains.errors import ConfigError
 from dbgrains.grains.atomic_step import step_of
-from dbgrains.grains.client import GrainReference, own_reference, recorded_call
+from dbgrains.grains.client import GrainClient, GrainReference, own_reference, recorded_call
 from dbgrains.grains.codec import TypedArguments
 from dbgrains.grains.context import GrainBase
 from dbgrains.grains.effects import Operation
@@ -83,6 +83,11 @@ class Outbox:
             raise ConfigError(
                 f"outbox: got {described(method)}; expected a method of a grain, without parentheses, as in "
                 "call(cluster.grain(Order, '4711').ship, 'express'). With a SyncCluster, use cluster.cluster.grain"
+            )
+        if isinstance(reference, GrainClient) and reference._has_key:
+            raise ConfigError(
+                f"outbox: {reference!r} has an idempotency_key, but each stored call is a new one; expected a "
+                "reference without it. Pass the key as an argument, and let the method save that it has seen it"
             )
         identity = reference.cluster_identity
         return stored_call(key_form(identity.kind, identity.identity), recorded_call(method, args, kwargs), method)

@@ -33,7 +33,7 @@ from dbgrains.actor.failure_text import text_of
 from dbgrains.actor.gate import GatedHeaders
 from dbgrains.actor.messages import Restarting, Started, Stopped, Stopping
 from dbgrains.actor.task_set import TaskSet
-from dbgrains.errors import DbgrainsError, Outcome, RequestTimeoutError
+from dbgrains.errors import DbgrainsError, NoMemberForKindError, Outcome, RequestTimeoutError
 from dbgrains.grains.idempotency_key import IDEMPOTENCY_HEADER
 from dbgrains.grains.method import CallMessage
 from dbgrains.logger import get_logger
@@ -444,6 +444,9 @@ class QueueActor:
             log.error("reminder failed for good", **fields, attempts=plan.attempts)
         elif isinstance(error, MethodMissingError) and not progress.pauses:
             log.warning("reminder without a method", **fields)
+        elif isinstance(error, NoMemberForKindError):
+            about = {"identity": (receiver := receiver_of(reminder, plan)).identity}
+            self._cell.system.summary.warning("stored call waits for a member with its kind", about, kind=receiver.kind)
         elif plan.call is not None and isinstance(error, RequestTimeoutError) and error.outcome is Outcome.NOT_STARTED:
             receiver = receiver_of(reminder, plan)
             self._cell.system.summary.warning(

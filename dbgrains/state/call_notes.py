@@ -54,6 +54,8 @@ class CallNotes:
         self._notes = {name: value for name, value in stored.items() if name.startswith(PREFIX)}
         self._steps: dict[Any, set[str]] = {}
         """The names of the steps so far, by the turn in which their call runs."""
+        self._running: set[str] = set()
+        """Notes of the steps that run now. One that ran beside another outlasts the attempt in which that failed."""
         self._looks_in_s = 0.0
         """Time until the next look for calls that are gone; 0 while there is none."""
         if self._notes:
@@ -84,19 +86,31 @@ class CallNotes:
         names = self._steps.setdefault(self._session.context.current_turn(), set())
         if name in names:
             raise ConfigError(f"{text}: this call has a step of that name already; give each one its own")
-        names.add(name)
         note = f"{_name_of(call)} {encoded(name)}"
+        if note in self._running:
+            raise GrainError(f"{text}: it still runs from an earlier attempt of this call", code="step_still_runs")
+        names.add(name)
+        self._running.add(note)
+        try:
+            return await self._result_of(note, partial(function, *args, **kwargs), codec, text)
+        except BaseException:
+            names.discard(name)  # the method may try it again
+            raise
+        finally:
+            self._running.remove(note)
+
+    async def _result_of(self, note: str, step: Callable[[], Awaitable[Any]], codec: StateCodec, text: str) -> Any:
         await self._session.settle_note(note)
         if (kept := self._notes.get(note)) is not None:
             if kept[:1] == _NO_RESULT:
                 raise GrainError(kept[1:].decode(), code="step_without_result")
             return codec.decode(kept[1:])
-        result = await function(*args, **kwargs)
+        result = await step()
         try:
             payload, result = codec.encode_and_copy(result)
             if len(payload) > RESULT_BYTES_MAX:
                 raise TypeError(f"{text}: the result has {len(payload):,} bytes; expected at most {RESULT_BYTES_MAX:,}")
-        except TypeError as error:
+        except Exception as error:  # also of a validator
             why = f"{error}. The step has run, and is not repeated; give it another name to let it run again"
             await self._save({note: _NO_RESULT + why.encode()})
             raise GrainError(why, code="step_without_result") from error

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import re
 from collections.abc import AsyncIterator
+from contextlib import suppress
+from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from typing import Any
@@ -205,6 +207,7 @@ async def test_what_could_never_be_called_is_refused_at_once(cluster: Cluster):
         (outbox.call, (print,), ConfigError, "expected a method of a grain"),
         (outbox.call, (ada.stream,), ConfigError, "a stream or @oneway"),
         (outbox.call, (ada.tell,), ConfigError, "a stream or @oneway"),
+        (outbox.call, (cluster.grain(Journal, "ada", idempotency_key="k").note, "x"), ConfigError, "idempotency_key"),
         (outbox.call, (ada.note,), TypeError, "what"),
         (outbox.call, (ada.note, 5), SerializationError, "'what'"),
         (outbox.call, (ada.note, "x" * 300_000), ConfigError, "300,0.. bytes"),
@@ -296,11 +299,18 @@ class WithoutGiver(Grain, kind="transfer"):
         SEEN.append("confused")
 
 
+class WithoutAnswer(Grain, kind="transfer"):
+    @oneway
+    async def move(self, giver: str, taker: str = "nobody") -> None:
+        SEEN.append("nobody hears of an error")
+
+
 @pytest.mark.parametrize(
     ("changed", "given", "text"),
     [
         (Turned, ["ada", "bob"], "'giver' has another place now: (taker, giver)"),
         (WithoutGiver, ["ada"], "'taker' has another place now: (taker)"),
+        (WithoutAnswer, ["ada"], "@oneway now"),
     ],
 )
 async def test_a_call_stored_for_other_parameters_is_not_made_with_them_confused(
@@ -344,11 +354,41 @@ async def wrong_type() -> int:
     return "text"  # type: ignore[return-value]
 
 
+@dataclass
+class Receipt:
+    number: int
+
+    def __post_init__(self):
+        if "receipt" in RUNS:
+            raise RuntimeError("can't be made twice")
+        RUNS.append("receipt")
+
+
+async def unreadable() -> Receipt:
+    return Receipt(1)
+
+
+async def fails_once() -> int:
+    RUNS.append("fails once")
+    if RUNS.count("fails once") == 1:
+        raise ConnectionError("no answer")
+    return 1
+
+
+async def slow(may_end: asyncio.Event) -> int:
+    RUNS.append("slow")
+    await may_end.wait()
+    return 2
+
+
 class Worker(Grain):
     """Runs steps as `asked`, and fails until it has run `attempts` times."""
 
     result = State(list[int], default_factory=list)
     tries = 0
+
+    def __init__(self):
+        self.may_end = asyncio.Event()
 
     async def begin(self, asked: str, attempts: int = 1) -> None:
         await self.outbox.call(self.work, asked, attempts)
@@ -370,6 +410,17 @@ class Worker(Grain):
                 await self.outbox.step("one", large)
             case "wrong type":
                 await self.outbox.step("one", wrong_type)
+            case "unreadable":
+                await self.outbox.step("one", unreadable)
+            case "tries again":
+                with suppress(ConnectionError):
+                    await self.outbox.step("one", fails_once)
+                await self.result.save([await self.outbox.step("one", fails_once), self.tries])
+            case "together":
+                if self.tries == attempts:
+                    self.may_end.set()
+                steps = self.outbox.step("one", fails_once), self.outbox.step("two", slow, self.may_end)
+                await self.result.save(list(await asyncio.gather(*steps)))
             case "atomic":
                 async with atomic(self):
                     await self.outbox.step("one", double, 2)
@@ -394,6 +445,29 @@ async def test_steps_run_once_although_their_method_runs_again(workers: Cluster)
     await workers.reminders.pass_time(timedelta(minutes=1))
 
     assert (await worker.found(), RUNS) == ([4, 4], [2, 2])
+
+
+async def test_a_step_that_has_raised_may_be_tried_again_in_the_same_attempt(workers: Cluster):
+    worker = workers.grain(Worker, "x")
+    await worker.begin("tries again")
+    await workers.reminders.pass_time(timedelta(minutes=1))
+
+    assert await worker.found() == [1, 1]
+
+
+async def test_a_step_that_outlasts_its_attempt_does_not_run_twice(workers: Cluster):
+    worker = workers.grain(Worker, "x")
+    await worker.begin("together", 3)
+    await workers.reminders.pass_time(timedelta(minutes=5))
+
+    assert (await worker.found(), RUNS.count("slow")) == ([1, 2], 1)
+
+
+async def test_a_call_to_a_kind_that_no_member_has_waits_with_a_warning(workers: Cluster, caplog):
+    await workers.outbox.call(workers.grain(Account, "ada").receive_money, 5)
+
+    await until(lambda: "stored call waits for a member with its kind" in caplog.text)
+    assert len(await workers.reminders.store.of_grain("account/ada")) == 1
 
 
 async def test_results_are_forgotten_after_their_call(workers: Cluster, monkeypatch: pytest.MonkeyPatch):
@@ -430,6 +504,7 @@ async def test_results_are_forgotten_although_those_of_older_calls_that_have_fai
         ("untyped", "no type for its result", []),
         ("large", "2,000,0.. bytes; expected at most 1,000,000. The step has run, and is not repeated", ["large"]),
         ("wrong type", "must be int, got 'text'.* is not repeated", ["wrong type"]),
+        ("unreadable", "can't be made twice.* is not repeated", ["receipt"]),
         ("atomic", "within an atomic step", []),
     ],
 )
