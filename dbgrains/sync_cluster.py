@@ -16,6 +16,7 @@ import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Iterator
 from concurrent.futures import CancelledError, Future
 from contextlib import suppress
+from contextvars import Context, copy_context
 from functools import partial
 from inspect import isawaitable
 from multiprocessing.util import Finalize, is_exiting
@@ -41,8 +42,10 @@ log = get_logger(__name__)
 class ClusterThread:
     """One `Cluster` on an event loop in a thread of its own, from its start to its end."""
 
-    def __init__(self, cluster: Cluster) -> None:
+    def __init__(self, cluster: Cluster, context: Context) -> None:
+        """`context` has the context variables with which turns begin."""
         self.cluster = cluster
+        self._context = context.copy()
         self.process: int | None = None
         """The process in which it was started; None before."""
         self.is_over = False
@@ -60,7 +63,9 @@ class ClusterThread:
     def start(self) -> None:
         """Begin to join. `wait_until_joined` tells what came of it."""
         self._loop = loop_factory()()
-        self._thread = threading.Thread(target=self._serve, name=f"cluster {self.cluster.name}", daemon=True)
+        self._thread = threading.Thread(
+            target=self._context.run, args=(self._serve,), name=f"cluster {self.cluster.name}", daemon=True
+        )
         # Also called at the end of processes that multiprocessing has forked; `atexit` is not.
         self._at_exit = Finalize(None, self.close, exitpriority=10)
         with self._lock:
@@ -216,11 +221,14 @@ class SyncCluster:
         client: bool = False,
         **options: Any,
     ) -> None:
+        # Each cluster after a `close` reads them again.
+        options = {name: tuple(value) if isinstance(value, Iterator) else value for name, value in options.items()}
         self._make: Callable[[], Cluster] = partial(
             Cluster, name, kinds=tuple(kinds), redis=redis, client=client, **options
         )
         self._is_client = client
-        self._thread = ClusterThread(self._make())  # now, so that wrong arguments are told here
+        self._context = copy_context()
+        self._thread = ClusterThread(self._make(), self._context)  # now, so that wrong arguments are told here
         self._locks: dict[int, threading.Lock] = {}
         """The lock for changes of `_thread`, by process: a thread may have held that of the parent during a fork."""
 
@@ -291,7 +299,7 @@ class SyncCluster:
                 # The next cluster would not know the grains that still stop in this one, and start them a second time.
                 raise ClusterNotRunningError(f"cluster {thread.cluster.name!r} is leaving; call again when it has left")
             if is_inherited or thread.is_over:
-                thread = self._thread = ClusterThread(self._make_another(is_inherited))
+                thread = self._thread = ClusterThread(self._make_another(is_inherited), self._context)
             if starts and thread.process is None:
                 if is_exiting() and not (self._is_client or will_be_closed):
                     raise ClusterNotRunningError(

@@ -11,7 +11,9 @@ import uuid
 from collections.abc import AsyncIterator, Iterator
 from concurrent.futures import CancelledError, ThreadPoolExecutor
 from contextlib import suppress
+from dataclasses import dataclass
 from datetime import timedelta
+from decimal import ROUND_HALF_UP, Decimal, localcontext
 from inspect import CORO_CLOSED, getcoroutinestate
 from typing import Any
 
@@ -610,3 +612,29 @@ def test_an_async_stream_that_is_read_on_after_the_end_of_its_cluster_is_lost():
 def test_a_key_that_would_be_the_same_for_all_calls_by_mistake_is_refused(cluster: SyncCluster, key):
     with pytest.raises(TypeError, match="idempotency_key must be str"):
         cluster.cluster.grain(Counter, "one", idempotency_key=key)
+
+
+def test_turns_begin_with_the_context_variables_of_the_moment_in_which_the_cluster_was_made():
+    class Till(Grain):
+        async def rounded(self, price: Decimal) -> Decimal:
+            return price.quantize(Decimal("0.01"))
+
+    with localcontext(rounding=ROUND_HALF_UP):
+        cluster = SyncCluster("test", kinds=[Till])
+
+    for _ in range(2):
+        with cluster:
+            assert cluster.grain(Till, "one").rounded(Decimal("2.665")) == Decimal("2.67")
+
+
+def test_a_generator_of_message_types_counts_for_each_cluster_after_a_close():
+    @dataclass
+    class Order:
+        number: int
+
+    parts = {"provider": InMemoryProvider(InMemoryAgent()), "lookup": PartitionIdentityLookup()}
+    cluster = SyncCluster("test", kinds=[Counter], messages=(one for one in [Order]), **parts)
+
+    for _ in range(2):
+        with cluster:
+            assert cluster.cluster.remote.serializers.encode(Order(1))
