@@ -154,6 +154,11 @@ class CallsOfAnotherClass:
         system: ActorSystem = self._requests.system
         return system
 
+    @property
+    def context(self) -> Any:
+        """The activation in whose name the calls are made; None outside of grains."""
+        return getattr(self._requests, "context", None)
+
     def grain(self, cls: type[G], identity: str) -> G:
         grain: G = self._requests.grain(cls, identity)
         return grain

@@ -117,7 +117,7 @@ class StreamSource:
         self._is_closed = False
         self._context = context
         self._method = method
-        self._turn = turn
+        self.turn = turn
         self._items: deque[bytes] = deque()
         self._bytes = 0
         self._error: DbgrainsError | None = None
@@ -164,7 +164,7 @@ class StreamSource:
         self._forget()
 
     async def _run(self, generator: AsyncGenerator[Any, None]) -> None:
-        CURRENT_TURN.set(self._turn)
+        CURRENT_TURN.set(self.turn)
         result = self._method.result
         assert result is not None
         try:
@@ -174,16 +174,18 @@ class StreamSource:
                     # Not `cancelling()`: before Python 3.13 a TaskGroup with a failed task leaves that set.
                     if self._is_closed:  # the generator has swallowed the cancellation
                         break
-                    payload = result.pack(item)
+                    try:
+                        payload = result.pack(item)
+                    except SerializationError as error:
+                        error.outcome = Outcome.RAN
+                        self._error = error
+                        break
                     self._items.append(payload)
                     self._bytes += len(payload)
                     self._serve()
                     while len(self._items) >= ITEMS_MAX or self._bytes >= BYTES_MAX:
                         self._room = self._context.system.loop.create_future()
                         await self._room
-        except SerializationError as error:
-            error.outcome = Outcome.RAN
-            self._error = error
         except BaseException as error:
             if isinstance(error, asyncio.CancelledError) and self._task.cancelling():
                 raise
@@ -196,7 +198,7 @@ class StreamSource:
             self._error = _lost(self._context)
             self._context.stop_after(error)
         self.is_over = True
-        self._context.running_turns.end_interleaved(self._turn)
+        self._context.running_turns.end_interleaved(self.turn)
         self._serve()
 
     def _serve(self) -> None:
@@ -373,7 +375,10 @@ class StreamReader:
             # A quiet source answers after half of the time.
             message = StreamNext(opened.stream, int(min(self._timeout_s, left_s) * 500))
             reader = self._requests.system.root if cell is None else cell
-            exchange = reader.request_async(_source_of(opened), message, self._timeout_s)
+            source = _source_of(opened)
+            if cell is not None and source == cell.self:
+                source = cell.self  # by this object a grain knows its own messages, which are no use of it
+            exchange = reader.request_async(source, message, self._timeout_s)
         assert self._loop is not None
         self._asked_at = self._loop.time()
         task = self._loop.create_task(exchange, name=f"dbgrains reader of {self._method.full_name}")

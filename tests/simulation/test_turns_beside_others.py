@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator
 from contextlib import aclosing, suppress
 
 import pytest
 
 from dbgrains import (
+    ActorSystem,
+    Cluster,
     ClusterConfig,
     ClusterKind,
     DeadLetter,
@@ -18,11 +21,13 @@ from dbgrains import (
     Started,
     Stopped,
     oneway,
+    readonly,
     reentrant,
 )
 from dbgrains.actor.batching_mailbox import batching
-from dbgrains.errors import DbgrainsError, RequestTimeoutError, StreamLostError
+from dbgrains.errors import DbgrainsError, RequestTimeoutError, SerializationError, StreamLostError
 from dbgrains.testing.simulation.simulation import Simulation, Stage
+from dbgrains.testing.virtual_clock import VirtualClock, run
 
 
 def play(kind, work):
@@ -461,3 +466,117 @@ def test_a_request_that_was_forwarded_and_answered_is_a_dead_letter_if_its_grain
     play(Audit, work)
 
     assert dead == ["order"]
+
+
+@pytest.mark.parametrize("method", ["write", "tell"])
+def test_a_call_that_waits_for_a_readonly_method_keeps_its_place_while_the_lease_has_lapsed(seed, method):
+    writes = []
+
+    class Document(Grain):
+        @readonly
+        async def read_until_lapse(self) -> None:
+            while self.context.may_act:
+                await asyncio.sleep(0.01)
+
+        async def write(self, number: int) -> None:
+            writes.append(number)
+
+        @oneway
+        async def tell(self, number: int) -> None:
+            writes.append(number)
+
+    async def story(sim):
+        await sim.open_database()
+        member, client = await sim.add_member("a"), await sim.add_client("c")
+        document = client.cluster.grain(Document, "d", timeout=10)
+        await client.process.run(document.write(0))
+
+        async def calls():
+            await asyncio.gather(document.read_until_lapse(), *map(getattr(document, method), (1, 2, 3)))
+
+        member.link.is_cut = True
+        calling = client.spawn(calls())
+        await sim.until(lambda: not member.active("document")["d"].may_act)
+        await sim.sleep(0.2)
+        member.link.is_cut = False
+        await sim.until(lambda: calling.done() and len(writes) == 4)
+
+    Simulation(Stage(kinds=lambda _: [Document], config=ClusterConfig()), seed=seed).run(story)
+
+    assert writes == [0, 1, 2, 3]
+
+
+def test_a_grain_stops_reading_a_stream_by_its_interface_when_its_caller_has_given_up():
+    class FeedInterface(Grain, ABC, kind="feed"):
+        @abstractmethod
+        async def items(self) -> AsyncIterator[int]:
+            yield 0
+
+    class Feed(Grain):
+        async def items(self) -> AsyncIterator[int]:
+            yield 1
+            await asyncio.sleep(1000)
+
+        async def read(self) -> None:
+            async for _ in self.context.grain(FeedInterface, "source").items():
+                pass
+
+        async def ping(self) -> str:
+            return "pong"
+
+    async def work(cluster):
+        with pytest.raises(DbgrainsError):
+            await cluster.grain(Feed, "reader", timeout=1).read()
+        return await cluster.grain(Feed, "reader", timeout=5).ping()
+
+    assert play(Feed, work) == "pong"
+
+
+@pytest.mark.parametrize("has_lease", [True, False])
+def test_a_grain_that_reads_only_its_own_stream_is_idle(has_lease):
+    ended, read = [], []
+
+    class Clock(Grain):
+        async def begin(self) -> None:
+            self.context.timers.send_repeatedly(1, self.context.self, "tick")
+
+        async def items(self) -> AsyncIterator[int]:
+            yield 1
+
+        async def on_receive(self, message) -> None:
+            self.reading = asyncio.create_task(self._read())
+
+        async def _read(self) -> None:
+            await asyncio.sleep(0.1)
+            read.extend([item async for item in self.context.grain(Clock, "one").items()])
+
+        async def on_stopped(self) -> None:
+            ended.append(True)
+
+    async def work(cluster):
+        await cluster.grain(Clock, "one").begin()
+        await asyncio.sleep(30)
+        return list(ended)
+
+    async def alone():
+        async with Cluster("test", kinds=[kind], system=ActorSystem("test", clock=VirtualClock())) as cluster:
+            return await work(cluster)
+
+    kind = Clock.kind(idle_timeout_s=5)
+
+    assert (play(kind, work) if has_lease else run(alone())) == [True]
+    assert len(read) >= 4
+
+
+def test_a_serialization_error_of_the_code_of_a_stream_is_a_failure_of_its_method():
+    class Feed(Grain):
+        async def items(self) -> AsyncIterator[int]:
+            yield 1
+            raise SerializationError("of another call")
+
+    async def work(cluster):
+        with pytest.raises(GrainError, match="SerializationError: of another call"):
+            async for _ in cluster.grain(Feed, "one").items():
+                pass
+
+    play(Feed, work)
