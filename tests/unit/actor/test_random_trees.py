@@ -157,9 +157,12 @@ class Node:
         """Cell of the actor, with a gate of its own, with the gate of its parent, or without one."""
         self.busy = False
         self.watched: set[PID] = set()
+        self.former_children: set[PID] = set()
+        """A restart stops them without a `Terminated`."""
         predecessor = world.nodes.get(self.id)
         if predecessor is not None:  # what a restarted actor watches, it goes on watching
             self.watched = predecessor.watched
+            self.former_children = {pid for pid in self.watched if world.parents.get(pid.id) == self.id}
         world.nodes[self.id] = self
 
     def enter(self, context: Context) -> None:
@@ -363,7 +366,7 @@ async def test_whatever_happens_turns_lives_orders_and_answers_are_as_promised(s
         assert kept, f"promised a later answer, got {spy.answers[0]!r} ({context})"
     for id, node in world.nodes.items():
         if _lives(system, PID("local", id)):
-            unheard = [pid for pid in node.watched if not _lives(system, pid)]
+            unheard = [pid for pid in node.watched - node.former_children if not _lives(system, pid)]
             assert not unheard, f"{id} did not hear of {unheard} ({context})"
     await system.shutdown()
     assert world.broken == [], context
