@@ -147,13 +147,13 @@ def call_of(cluster: Cluster, kind: str, method: str, due_us: int, call: StoredC
         raise MethodMissingError(
             f"kind {kind!r} has no method {name!r} on member {cluster.member_id}; add it again, or cancel the reminder"
         )
-    if call is None:
-        return found.call((from_us(due_us),) if takes_due(found) else ())
     if found.oneway or found.is_stream:
         raise SerializationError(
             f"{found.full_name} is a stream or @oneway now, so nobody would know whether this stored call has "
             "succeeded. Let it return when it is done, as before"
         )
+    if call is None:
+        return found.call((from_us(due_us),) if takes_due(found) else ())
     present = names_of_parameters(found)
     moved = [one for one in call.parameters if one in present and call.parameters.index(one) != present.index(one)]
     if moved:

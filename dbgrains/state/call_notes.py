@@ -54,8 +54,8 @@ class CallNotes:
         self._notes = {name: value for name, value in stored.items() if name.startswith(PREFIX)}
         self._steps: dict[Any, set[str]] = {}
         """The names of the steps so far, by the turn in which their call runs."""
-        self._running: set[str] = set()
-        """Notes of the steps that run now. One that ran beside another outlasts the attempt in which that failed."""
+        self._running: dict[str, asyncio.Event] = {}
+        """The ends of running steps, by their notes. A step outlasts its attempt if one beside it fails."""
         self._looks_in_s = 0.0
         """Time until the next look for calls that are gone; 0 while there is none."""
         if self._notes:
@@ -86,18 +86,15 @@ class CallNotes:
         names = self._steps.setdefault(self._session.context.current_turn(), set())
         if name in names:
             raise ConfigError(f"{text}: this call has a step of that name already; give each one its own")
-        note = f"{_name_of(call)} {encoded(name)}"
-        if note in self._running:
-            raise GrainError(f"{text}: it still runs from an earlier attempt of this call", code="step_still_runs")
         names.add(name)
-        self._running.add(note)
+        note = f"{_name_of(call)} {encoded(name)}"
+        while note in self._running:
+            await self._running[note].wait()
+        self._running[note] = asyncio.Event()
         try:
             return await self._result_of(note, partial(function, *args, **kwargs), codec, text)
-        except BaseException:
-            names.discard(name)  # the method may try it again
-            raise
         finally:
-            self._running.remove(note)
+            self._running.pop(note).set()
 
     async def _result_of(self, note: str, step: Callable[[], Awaitable[Any]], codec: StateCodec, text: str) -> Any:
         await self._session.settle_note(note)
@@ -112,7 +109,7 @@ class CallNotes:
                 raise TypeError(f"{text}: the result has {len(payload):,} bytes; expected at most {RESULT_BYTES_MAX:,}")
         except Exception as error:  # also of a validator
             why = f"{error}. The step has run, and is not repeated; give it another name to let it run again"
-            await self._save({note: _NO_RESULT + why.encode()})
+            await self._save({note: _NO_RESULT + why.encode(errors="backslashreplace")})
             raise GrainError(why, code="step_without_result") from error
         await self._save({note: _RESULT + payload})
         return result

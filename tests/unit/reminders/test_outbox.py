@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import re
 from collections.abc import AsyncIterator
-from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from functools import partial
@@ -360,7 +359,7 @@ class Receipt:
 
     def __post_init__(self):
         if "receipt" in RUNS:
-            raise RuntimeError("can't be made twice")
+            raise RuntimeError("can't be made twice \udc80")
         RUNS.append("receipt")
 
 
@@ -412,13 +411,9 @@ class Worker(Grain):
                 await self.outbox.step("one", wrong_type)
             case "unreadable":
                 await self.outbox.step("one", unreadable)
-            case "tries again":
-                with suppress(ConnectionError):
-                    await self.outbox.step("one", fails_once)
-                await self.result.save([await self.outbox.step("one", fails_once), self.tries])
             case "together":
                 if self.tries == attempts:
-                    self.may_end.set()
+                    asyncio.get_running_loop().call_later(0.01, self.may_end.set)
                 steps = self.outbox.step("one", fails_once), self.outbox.step("two", slow, self.may_end)
                 await self.result.save(list(await asyncio.gather(*steps)))
             case "atomic":
@@ -447,17 +442,9 @@ async def test_steps_run_once_although_their_method_runs_again(workers: Cluster)
     assert (await worker.found(), RUNS) == ([4, 4], [2, 2])
 
 
-async def test_a_step_that_has_raised_may_be_tried_again_in_the_same_attempt(workers: Cluster):
-    worker = workers.grain(Worker, "x")
-    await worker.begin("tries again")
-    await workers.reminders.pass_time(timedelta(minutes=1))
-
-    assert await worker.found() == [1, 1]
-
-
 async def test_a_step_that_outlasts_its_attempt_does_not_run_twice(workers: Cluster):
     worker = workers.grain(Worker, "x")
-    await worker.begin("together", 3)
+    await worker.begin("together", 2)
     await workers.reminders.pass_time(timedelta(minutes=5))
 
     assert (await worker.found(), RUNS.count("slow")) == ([1, 2], 1)
