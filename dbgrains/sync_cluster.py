@@ -16,13 +16,14 @@ import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Iterator
 from concurrent.futures import CancelledError, Future
 from contextlib import suppress
-from contextvars import Context, copy_context
+from contextvars import Context
 from functools import partial
 from inspect import isawaitable
 from multiprocessing.util import Finalize, is_exiting
 from types import TracebackType
 from typing import Any, Concatenate, Final, Generic, ParamSpec, Self, TypeVar, cast
 
+from dbgrains.actor.isolation import StartContext
 from dbgrains.cluster.cluster import Cluster
 from dbgrains.errors import ClusterNotRunningError, ConfigError, DbgrainsError, Outcome, StreamLostError, WrongLoopError
 from dbgrains.grains.client import GrainReference, contract_of
@@ -45,7 +46,7 @@ class ClusterThread:
     def __init__(self, cluster: Cluster, context: Context) -> None:
         """`context` has the context variables with which turns begin."""
         self.cluster = cluster
-        self._context = context.copy()
+        self._context = context
         self.process: int | None = None
         """The process in which it was started; None before."""
         self.is_over = False
@@ -227,8 +228,8 @@ class SyncCluster:
             Cluster, name, kinds=tuple(kinds), redis=redis, client=client, **options
         )
         self._is_client = client
-        self._context = copy_context()
-        self._thread = ClusterThread(self._make(), self._context)  # now, so that wrong arguments are told here
+        self._start_context = StartContext()
+        self._thread = ClusterThread(self._make(), self._start_context.new())  # now, to refuse wrong arguments
         self._locks: dict[int, threading.Lock] = {}
         """The lock for changes of `_thread`, by process: a thread may have held that of the parent during a fork."""
 
@@ -299,7 +300,7 @@ class SyncCluster:
                 # The next cluster would not know the grains that still stop in this one, and start them a second time.
                 raise ClusterNotRunningError(f"cluster {thread.cluster.name!r} is leaving; call again when it has left")
             if is_inherited or thread.is_over:
-                thread = self._thread = ClusterThread(self._make_another(is_inherited), self._context)
+                thread = self._thread = ClusterThread(self._make_another(is_inherited), self._start_context.new())
             if starts and thread.process is None:
                 if is_exiting() and not (self._is_client or will_be_closed):
                     raise ClusterNotRunningError(
