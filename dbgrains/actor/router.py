@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 
 from dbgrains.actor.actor_cell import start_cell
 from dbgrains.actor.mailbox import Mailbox
-from dbgrains.actor.messages import Lifecycle, Started, Stopped, Stopping, Terminated
+from dbgrains.actor.messages import Restarting, Started, Stopped, Stopping, Terminated
 from dbgrains.actor.pid import PID
 from dbgrains.actor.process import Headers, ReplyTo, Sender
 from dbgrains.actor.props import Props, SpawnCall
@@ -143,7 +143,7 @@ class GroupActor:
                 cell.remove_routee(pid)
             case Stopping() | Stopped():
                 cell.routees = Routees()
-            case Lifecycle():
+            case Restarting():
                 pass
             case message:  # posted before the router had started
                 self._pass_on(cell.route, message)

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
+import inspect
 import types
 import typing
 from collections.abc import Callable, Mapping
@@ -146,8 +147,14 @@ def _collections_of(cls: type) -> Mapping[str, tuple[str, Any]]:
     return {
         name: (attribute, annotation)
         for name, attribute, found in fields
-        if _collection(annotation := _without_none(found)) is not None
+        if _collection(annotation := _without_none(found)) is not None and not _has_setter(cls, attribute)
     }
+
+
+def _has_setter(cls: type, attribute: str) -> bool:
+    """True if code of the class runs when the attribute is set. It must not see an empty collection first."""
+    found = inspect.getattr_static(cls, attribute, None)
+    return hasattr(found, "__set__") and not inspect.ismemberdescriptor(found)
 
 
 def _without_none(annotation: Any) -> Any:

@@ -12,6 +12,7 @@ from dbgrains import (
     Grain,
     GrainError,
     Props,
+    Started,
     State,
     Topics,
     cancellable,
@@ -67,6 +68,11 @@ class Account(Grain):
     async def send_and_fail(self, how: str) -> None:
         if how == "produce":
             self.context.cluster.batching_producer("payments").produce("add")
+        elif how == "spawn":
+            account = await self.context.cluster.get("a", "account")
+            self.context.spawn(
+                Props.from_function(lambda child: isinstance(child.message, Started) and child.send(account, "add"))
+            )
         elif waiting := getattr(self.context, how)(await self.context.cluster.get("a", "account"), "add"):
             await waiting
         await self.fail()
@@ -170,6 +176,7 @@ def as_client(seed, program, *, members="a", desk=Desk):
         lambda shop: shop.grain(Account, "front", idempotency_key="k").send_and_fail("send"),
         lambda shop: shop.grain(Account, "front", idempotency_key="k").send_and_fail("send_wait"),
         lambda shop: shop.grain(Account, "front", idempotency_key="k").send_and_fail("produce"),
+        lambda shop: shop.grain(Account, "front", idempotency_key="k").send_and_fail("spawn"),
         lambda shop: shop.request("a", "account", "gather", idempotency_key="k"),
         lambda shop: shop.request("p", "payer", "pay", idempotency_key="k"),
         lambda shop: shop.request("p", "payer", "pay later", idempotency_key="k"),

@@ -11,7 +11,7 @@ import pytest
 from dbgrains.actor.context import Context
 from dbgrains.actor.dead_letter import DeadLetter
 from dbgrains.actor.mailbox import bounded
-from dbgrains.actor.messages import Started, Stopped, Terminated
+from dbgrains.actor.messages import ReceiveTimeout, Started, Stopped, Terminated
 from dbgrains.actor.pid import PID
 from dbgrains.actor.props import Props
 from dbgrains.actor.router import AddRoutee, BroadcastMessage, GetRoutees, RemoveRoutee, RouteeList, group, pool
@@ -517,3 +517,16 @@ async def test_a_mailbox_for_the_router_itself_is_refused(system: ActorSystem) -
 
     with pytest.raises(ConfigError, match="Props of the routees"):
         system.root.spawn(props)
+
+
+async def test_a_router_takes_no_lifecycle_message_of_an_actor_that_forwards_everything(system: ActorSystem) -> None:
+    got = []
+    router = system.root.spawn(pool(Props.from_function(lambda context: got.append(context.message)), 1, RoundRobin()))
+    before = await system.root.request_async(router, GetRoutees())
+    proxy = system.root.spawn(Props.from_function(lambda context: context.forward(router)))
+
+    system.root.send(proxy, ReceiveTimeout())
+    await system.root.poison_and_wait(proxy)
+
+    assert await system.root.request_async(router, GetRoutees()) == before
+    await until(lambda: [type(message) for message in got] == [Started, ReceiveTimeout])

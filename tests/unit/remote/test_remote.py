@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Callable
+from dataclasses import dataclass
 
 import pytest
 from structlog.testing import capture_logs
@@ -1137,3 +1138,34 @@ async def test_an_answered_request_whose_connection_is_lost_is_a_warning(peers: 
             link.close("cut")
 
         await until(lambda: any(line["event"] == "forwarded request may not have run" for line in logs))
+
+
+async def test_an_answered_request_that_is_forwarded_again_and_then_refused_is_a_warning(peers: Peers):
+    a, b = await peers.start("a"), await peers.start("b")
+    far = b.system.root.spawn(Props.from_function(lambda context: context.forward(b.pid("gone")), messages_only=True))
+    near = a.system.root.spawn(Props.from_function(lambda context: context.forward(far) or "taken", messages_only=True))
+
+    with capture_logs() as logs:
+        assert await a.system.root.request_async(near, "news") == "taken"
+
+        await until(lambda: any(line["event"] == "forwarded request may not have run" for line in logs))
+
+
+async def test_a_field_with_a_setter_is_set_once_also_in_a_large_message(peers: Peers):
+    class WriteOnce:
+        def __get__(self, order, cls=None):
+            return () if order is None else order.__dict__["written"]
+
+        def __set__(self, order, items):
+            order.__dict__.setdefault("written", items)
+
+    @dataclass
+    class Order:
+        items: list[int] = WriteOnce()  # noqa: RUF009
+
+    a, b = await peers.start("a"), await peers.start("b")
+    for peer in (a, b):
+        peer.remote.serializers.register(Order, "test.Order")
+    far = b.system.root.spawn(Props.from_function(lambda context: len(context.message.items), messages_only=True))
+
+    assert await a.system.root.request_async(far, Order(list(range(100_000)))) == 100_000

@@ -1,0 +1,99 @@
+"""Grains that are plain actors: what they answer, and requests that are forwarded to them."""
+
+import asyncio
+
+import pytest
+
+from dbgrains import ClusterConfig, ClusterKind, GrainError, Props
+from dbgrains.actor.batching_mailbox import batching
+from dbgrains.errors import FencedError
+from dbgrains.testing.simulation.simulation import Simulation, Stage
+
+
+def actor(receive):
+    return Props.from_function(receive, messages_only=True)
+
+
+def play(props, work):
+    """Run `work(cluster, link to the database)` on a member that has `props` as the kind "desk"."""
+
+    async def story(sim):
+        await sim.open_database()
+        member = await sim.add_member("a")
+        task = member.spawn(work(member.cluster, member.link))
+        await sim.until(task.done, 200)
+        member.link.is_cut = False
+        return task.result()
+
+    return Simulation(Stage(kinds=lambda _: [ClusterKind("desk", props)], config=ClusterConfig())).run(story)
+
+
+def test_an_answered_request_that_a_grain_without_its_lease_refuses_is_a_dead_letter():
+    got = []
+
+    async def work(cluster, link):
+        root, desk = cluster.system.root, await cluster.get("one", "desk")
+        between = root.spawn(actor(lambda context: context.forward(desk)))
+        front = root.spawn(actor(lambda context: context.forward(between) or "taken"))
+        link.is_cut = True
+        for number in range(30):
+            assert await root.request_async(front, number) == "taken"
+            await asyncio.sleep(0.5)
+        link.is_cut = False
+        await asyncio.sleep(30)
+        return cluster.system.dead_letters.count
+
+    dead_count = play(actor(lambda context: got.append(context.message)), work)
+
+    assert 0 < dead_count == 30 - len(got)
+
+
+def test_a_request_that_was_answered_is_no_cycle_when_it_is_forwarded_to_the_grain_that_asked():
+    got = []
+
+    def answer_and_forward(context):
+        context.send(context.sender, "taken")
+        context.forward(context.parent)
+
+    async def receive(context):
+        if context.message == "work":
+            return await context.request_async(context.spawn(actor(answer_and_forward)), "job")
+        return got.append(context.message)
+
+    async def work(cluster, _):
+        assert await cluster.request("one", "desk", "work") == "taken"
+        await asyncio.sleep(1)
+
+    play(actor(receive), work)
+
+    assert got == ["job"]
+
+
+def test_the_details_of_an_error_that_a_handler_gives_to_its_sender_are_a_copy():
+    seen = [1]
+
+    def receive(context):
+        context.sender.fail(GrainError("no", details={"seen": seen}))
+        seen.append(2)
+
+    async def work(cluster, _):
+        with pytest.raises(GrainError) as raised:
+            await cluster.request("one", "desk", "job")
+        return raised.value.details
+
+    assert play(actor(receive), work) == {"seen": [1]}
+
+
+def test_a_grain_without_its_lease_can_not_answer_one_request_of_a_batch():
+    def receive(context):
+        context.sender.begins()  # keeps the senders
+        asyncio.get_running_loop().call_later(12, context.message.envelopes[0].sender.reply, "written")
+
+    async def work(cluster, link):
+        desk = await cluster.get("one", "desk")
+        answer = cluster.system.root.request_future(desk, "job", 60)
+        link.is_cut = True
+        with pytest.raises(FencedError):
+            await answer
+
+    play(actor(receive).with_mailbox(batching(9)), work)
