@@ -254,6 +254,8 @@ class QueueActor:
         is_further = False
         async with self._lock:
             page = await self._store.due(self._queue, self._place, PAGE_MAX)
+            if not self._cell.may_act:  # its calls would fail and be put off, so that later ones came first
+                return 0.0
             if self._was_set_back(page.now_us):
                 log.warning("the clock of the reminders was set back", queue=self._queue, now=str(from_us(page.now_us)))
                 self._begin_anew()

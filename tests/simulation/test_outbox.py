@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+from datetime import timedelta
 from typing import Any
 
 import pytest
 
+from dbgrains.config import ClusterConfig
 from dbgrains.errors import DbgrainsError
 from dbgrains.grains.grain import Grain
 from dbgrains.reminders.extension import Reminders
@@ -144,3 +146,29 @@ def test_the_log_warns_when_calls_wait_for_a_busy_receiver_for_longer_than_they_
     Simulation(Stage(kinds=lambda _: [Printer], extensions=lambda _: [Reminders(call_timeout_s=10)])).run(story)
 
     assert "stored call waited too long for its turn" in caplog.text
+
+
+def test_calls_that_are_read_while_the_lease_has_lapsed_keep_their_order():
+    lines = []
+
+    class Book(Grain):
+        async def plan(self) -> None:
+            for number in range(100):
+                await self.outbox.call_later(timedelta(seconds=2 + number / 10), self.write, number)
+
+        async def write(self, number: int) -> None:
+            lines.append(number)
+
+    async def story(simulation):
+        await simulation.open_database()
+        member = await simulation.add_member("a")
+        await member.process.run(member.cluster.grain(Book, "one").plan())
+        await simulation.sleep(3)
+        simulation.primary.stall()
+        await simulation.sleep(4)
+        simulation.primary.resume()
+        await simulation.until(lambda: len(set(lines)) == 100)
+
+    Simulation(Stage(kinds=lambda _: [Book], config=ClusterConfig(), extensions=lambda _: [Reminders()])).run(story)
+
+    assert list(dict.fromkeys(lines)) == list(range(100))
