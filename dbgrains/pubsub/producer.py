@@ -450,7 +450,8 @@ class BatchingProducer:
         """Publish what waits, within `timeout` seconds; what is left then fails. None: as `close_timeout_s` says.
 
         A batch that waits to be published again is tried at once; if that fails, `on_error` is asked as before. When
-        this is cancelled the time is over. Closing twice is once. In `on_error` this stops the producer at once.
+        this is cancelled the time is over. Closing twice is once. If `on_error` awaits this, without a task in
+        between, the producer stops at once.
         """
         if asyncio.current_task() in self._running_tasks():  # it would wait for itself
             self._stop(None)
