@@ -18,7 +18,7 @@ from dbgrains.actor.mailbox import Envelope, Mailbox, MailboxFactory, Queued, Se
 from dbgrains.actor.mailbox_wrapper import MailboxWrapper
 from dbgrains.actor.messages import Lifecycle, PoisonPill
 from dbgrains.actor.pid import PID
-from dbgrains.actor.process import Headers, ReplyTo, has_given_up, turn_not_reached
+from dbgrains.actor.process import Headers, ReplyTo, Sender, has_given_up, turn_not_reached
 from dbgrains.actor.turn import PassedOnReply
 from dbgrains.config import check_count
 from dbgrains.errors import DbgrainsError
@@ -41,6 +41,10 @@ class MessageBatch:
 
     def __len__(self) -> int:
         return len(self.envelopes)
+
+
+def with_senders(batch: MessageBatch, change: Callable[[Sender], Sender]) -> MessageBatch:
+    return MessageBatch(tuple(one._replace(sender=change(one.sender)) for one in batch.envelopes))
 
 
 class BatchReply(ReplyTo):
@@ -71,7 +75,7 @@ class BatchReply(ReplyTo):
 
     def fail(self, error: DbgrainsError) -> None:
         for sender in self._waiting:
-            sender.fail(error)
+            sender.fail(error.again())
 
     def begins(self) -> None:
         for sender in self._waiting:

@@ -97,7 +97,10 @@ class Context(Protocol):
         """Answer the current message. Only the first answer counts. Without a sender nothing happens."""
 
     def forward(self, target: PID) -> None:
-        """Send the current message to `target`, which answers the original sender."""
+        """Send the current message to `target`, which answers the original sender.
+
+        Does nothing for `Started`, `Stopping`, `Stopped` and `Restarting`: `target` would take them for its own.
+        """
 
     def capture(self) -> CapturedContext:
         """Keep message, sender and headers for a later turn."""

@@ -58,6 +58,9 @@ class ReceiveTimeout(Lifecycle):
     __slots__ = ()
 
 
+STARTS_AND_ENDS = (Started, Stopping, Stopped, Restarting)
+
+
 class NotInfluenceReceiveTimeout:
     """Base class or mixin for messages that do not restart the receive timeout."""
 

@@ -130,7 +130,7 @@ def _collection(annotation: Any) -> Collection | None:
 def _collections_of(cls: type) -> Mapping[str, tuple[str, Any]]:
     """The fields of a class that may be large collections, by their names in the payload: attribute and type.
 
-    Empty for all other classes, and for one whose `__post_init__` may need the whole object.
+    Empty for all other classes, and for one whose `__post_init__` or setters may need the whole object.
     """
     if hasattr(cls, "__post_init__"):
         return {}
@@ -144,15 +144,17 @@ def _collections_of(cls: type) -> Mapping[str, tuple[str, Any]]:
         except NameError:  # of a class within a function, which msgspec finds
             return {}
         fields = [(field.name, field.name, hints[field.name]) for field in dataclasses.fields(cls) if field.init]
+    if any(_has_setter(cls, attribute) for _, attribute, _ in fields):
+        return {}
     return {
         name: (attribute, annotation)
         for name, attribute, found in fields
-        if _collection(annotation := _without_none(found)) is not None and not _has_setter(cls, attribute)
+        if _collection(annotation := _without_none(found)) is not None
     }
 
 
 def _has_setter(cls: type, attribute: str) -> bool:
-    """True if code of the class runs when the attribute is set. It must not see an empty collection first."""
+    """True if code of the class runs when the attribute is set."""
     found = inspect.getattr_static(cls, attribute, None)
     return hasattr(found, "__set__") and not inspect.ismemberdescriptor(found)
 

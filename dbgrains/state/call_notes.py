@@ -83,13 +83,16 @@ class CallNotes:
         text = f"outbox.step({name!r:.80}) of {self._session.what}"
         codec = StateCodec(f"{text}: the result", _result_type(function, text), self._session.context)
         self._steps = {turn: names for turn, names in self._steps.items() if not turn.is_over}
-        names = self._steps.setdefault(self._session.context.current_turn(), set())
+        turn = self._session.context.current_turn()
+        names = self._steps.setdefault(turn, set())
         if name in names:
             raise ConfigError(f"{text}: this call has a step of that name already; give each one its own")
         names.add(name)
         note = f"{_name_of(call)} {encoded(name)}"
         while note in self._running:
             await self._running[note].wait()
+            if turn.is_over:
+                raise GrainError(f"{text} was not run: this attempt of its call has ended while an earlier one ran it")
         self._running[note] = asyncio.Event()
         try:
             return await self._result_of(note, partial(function, *args, **kwargs), codec, text)

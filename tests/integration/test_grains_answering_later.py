@@ -124,18 +124,13 @@ async def test_extensions_see_methods_that_answer_later(desks: ModuleType, desk_
     assert counted == {("sign", "ok"): 1, ("ask", "error"): 1}
 
 
-@pytest.mark.parametrize("method", ["sign", "hold"])
-async def test_an_error_after_the_answer_is_logged(desks: ModuleType, desk_type: type[Any], method: str, caplog):
+async def test_an_error_after_the_answer_is_logged(desks: ModuleType, desk_type: type[Any], caplog):
     class Desk(desk_type):
         def sign_reenter(self, respond, on_error):
             respond(Int32Value(value=2))
             raise GrainError("after the answer")
 
-        async def hold(self):
-            self.context.respond(Int32Value(value=2))
-            raise GrainError("after the answer")
-
     async with Cluster("test", kinds=[desks.DeskActor.kind(lambda context, _: Desk(context))]) as cluster:
-        assert (await getattr(desks.get_desk(cluster, "one"), method)()).value == 2
+        assert (await desks.get_desk(cluster, "one").sign()).value == 2
 
     assert "after the answer" in caplog.text

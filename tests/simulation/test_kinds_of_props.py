@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from dbgrains import ClusterConfig, ClusterKind, GrainError, Props
+from dbgrains import ClusterConfig, ClusterKind, GrainError, Props, Started
 from dbgrains.actor.batching_mailbox import batching
 from dbgrains.errors import FencedError
 from dbgrains.testing.simulation.simulation import Simulation, Stage
@@ -97,3 +97,45 @@ def test_a_grain_without_its_lease_can_not_answer_one_request_of_a_batch():
             await answer
 
     play(actor(receive).with_mailbox(batching(9)), work)
+
+
+def test_each_caller_of_a_batch_gets_details_of_its_own():
+    def receive(context):
+        context.sender.fail(GrainError("no", details={"seen": []}))
+
+    async def work(cluster, _):
+        desk = await cluster.get("one", "desk")
+        answers = [cluster.system.root.request_future(desk, number) for number in range(2)]
+        first, second = await asyncio.gather(*answers, return_exceptions=True)
+        first.details["seen"].append("first")
+        return second.details
+
+    assert play(actor(receive).with_mailbox(batching(9)), work) == {"seen": []}
+
+
+def test_a_batch_that_a_grain_has_forwarded_is_answered_after_that_grain_has_ended():
+    async def write(context):
+        await asyncio.sleep(1)
+        context.message.envelopes[0].sender.reply("written")
+
+    def receive(context):
+        context.forward(context.system.root.spawn(actor(write)))
+        context.deactivate()
+
+    assert (
+        play(actor(receive).with_mailbox(batching(9)), lambda cluster, _: cluster.request("a", "desk", 1)) == "written"
+    )
+
+
+def test_a_grain_does_not_get_the_start_and_the_end_of_an_actor_that_forwards_everything():
+    got = []
+
+    async def work(cluster, _):
+        root, desk = cluster.system.root, await cluster.get("one", "desk")
+        proxy = root.spawn(Props.from_function(lambda context: context.forward(desk)))
+        root.send(proxy, "job")
+        await root.poison_and_wait(proxy)
+        await asyncio.sleep(1)
+        return list(got)
+
+    assert play(Props.from_function(lambda context: got.append(type(context.message))), work) == [Started, str]

@@ -172,3 +172,33 @@ def test_calls_that_are_read_while_the_lease_has_lapsed_keep_their_order():
     Simulation(Stage(kinds=lambda _: [Book], config=ClusterConfig(), extensions=lambda _: [Reminders()])).run(story)
 
     assert list(dict.fromkeys(lines)) == list(range(100))
+
+
+def test_a_step_that_has_waited_for_an_earlier_attempt_does_not_run_after_its_own_attempt():
+    attempts, charges = [], []
+
+    async def reserve() -> None:
+        raise ConnectionError("no answer")
+
+    async def charge() -> None:
+        charges.append(len(attempts))
+        await asyncio.sleep(60)
+        raise ConnectionError("no answer")
+
+    class Order(Grain):
+        paid = State(bool, default=False)
+
+        async def fulfil(self) -> None:
+            attempts.append(None)
+            if len(attempts) < 3:
+                await asyncio.gather(self.outbox.step("reserve", reserve), self.outbox.step("charge", charge))
+
+    async def story(simulation):
+        await simulation.open_database()
+        member = await simulation.add_member("a")
+        await member.process.run(member.cluster.outbox.call(member.cluster.grain(Order, "one").fulfil))
+        await simulation.sleep(100)
+
+    Simulation(Stage(kinds=lambda _: [Order], config=ClusterConfig(), extensions=lambda _: [Reminders()])).run(story)
+
+    assert (len(attempts), charges) == (3, [1])

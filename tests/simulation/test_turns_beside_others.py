@@ -580,3 +580,26 @@ def test_a_serialization_error_of_the_code_of_a_stream_is_a_failure_of_its_metho
                 pass
 
     play(Feed, work)
+
+
+@pytest.mark.parametrize("how", ["method", "beside", "message"])
+def test_an_error_that_a_grain_raises_after_its_answer_is_logged(how, caplog):
+    class Desk(Grain):
+        async def method(self) -> int:
+            await asyncio.sleep(1)
+            self.context.respond(1)
+            raise GrainError("after the answer")
+
+        @reentrant
+        async def beside(self) -> int:
+            return await self.method()
+
+        async def on_receive(self, message):
+            await self.method()
+
+    async def work(cluster):
+        desk = cluster.grain(Desk, "one")
+        return await (cluster.request("one", "desk", "job") if how == "message" else getattr(desk, how)())
+
+    assert play(Desk, work) == 1
+    assert "after the answer" in caplog.text
