@@ -118,7 +118,8 @@ async def _parts(place: GrainPlace, name: str, program: Any) -> AsyncIterator[Ex
     identity = from_key_form(name)
     reader = StateReader(identity, None, place.states)
     stored = await place.states.look(reader)  # before all else: the check at the end sees only steps after this one
-    reminders = await place.reminders.of_grain(name)
+    # An import gives overdue calls the moment at which it writes them, so the file has them in their order.
+    reminders = sorted(await place.reminders.of_grain(name), key=lambda one: (one.due_us, one.name))
     if not stored.version and not reminders:
         return
     check_whole(str(identity), stored)

@@ -477,3 +477,15 @@ async def test_a_failed_call_is_listed_after_an_import_that_was_stopped(tmp_path
     page = await place.reminders.page(shard_of("cart/ada", place.reminders.queues), 0, failed=True)
     await place.close()
     assert [one.name for one in stored] == [one.name for one in page.reminders] == ["pay"]
+
+
+async def test_an_export_has_the_calls_of_a_grain_in_the_order_in_which_they_are_due(tmp_path, valkey):
+    name, path = f"order-{uuid.uuid4().hex[:8]}", tmp_path / "carts.jsonl"
+    async with in_redis(name, valkey.url) as cluster:
+        for hours in range(20, 0, -1):
+            await cluster.outbox.call_later(timedelta(hours=hours), cluster.grain(Cart, "ada").remind)
+
+    await exported(redis_place(name, valkey.url), path, name)
+
+    due = [call.due_us for part in read_export(path) for call in part.reminders]
+    assert (len(due), due) == (20, sorted(due))
