@@ -26,7 +26,7 @@ from typing import Any, Concatenate, Final, Generic, ParamSpec, Self, TypeVar, c
 from dbgrains.actor.isolation import StartContext
 from dbgrains.cluster.cluster import Cluster
 from dbgrains.errors import ClusterNotRunningError, ConfigError, DbgrainsError, Outcome, StreamLostError, WrongLoopError
-from dbgrains.grains.client import GrainReference, contract_of
+from dbgrains.grains.client import GrainReference, attribute_of, contract_of
 from dbgrains.grains.kind import HasClusterKind
 from dbgrains.logger import get_logger
 from dbgrains.member_process import loop_factory
@@ -355,7 +355,7 @@ class SyncGrain(GrainReference, Generic[G]):
         Does the same as `counter.increment(2)`, but type checkers know the arguments and the result. If the grain has a
         method `call`, anything but a function of its class is an argument for that.
         """
-        name = getattr(method, "__name__", None)
+        name = attribute_of(self._class, method, self._contract)
         if "call" in self._contract.methods and getattr(self._class, str(name), None) is not method:
             given = () if method is _NOT_GIVEN else (method,)
             result: T = self._call("call", *given, *args, **kwargs)

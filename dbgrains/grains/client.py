@@ -136,6 +136,14 @@ def contract_of(cls: Any) -> GrainContract:
     return contract
 
 
+def attribute_of(cls: type, method: Any, contract: GrainContract) -> str:
+    """The name by which `cls` has a method. Its `__name__` is that of another one after `b = decorator(a)`."""
+    function, name = getattr(method, "__func__", method), str(getattr(method, "__name__", ""))
+    if getattr(cls, name, None) is function:
+        return name
+    return next((one for one in contract.methods if getattr(cls, one, None) is function), name)
+
+
 class CallsOfAnotherClass:
     """Sends the calls of a grain class whose kind this process knows from another class.
 

@@ -22,6 +22,7 @@ from dbgrains.actor.propagation import headers_for_later
 from dbgrains.config import check_count, described
 from dbgrains.errors import ConfigError, ReminderOutdatedError
 from dbgrains.grains.atomic_step import AtomicStep, step_of
+from dbgrains.grains.client import attribute_of
 from dbgrains.grains.state_store import ReminderWrite
 from dbgrains.reminders.calls import FORGET, CallId, calling_outbox, calling_reminder, check_method
 from dbgrains.reminders.rules import ATTEMPTS, Missed, Next, Plan, Progress, after_success, goes_on
@@ -302,7 +303,7 @@ class GrainReminders:
         """The name of a method of this grain. ConfigError when a reminder can't call it."""
         contract = self._context.hosted.kind.contract
         grain = getattr(method, "__self__", None)
-        name = getattr(method, "__name__", "")
+        name = attribute_of(type(grain), method, contract)
         if getattr(grain, "context", None) is not self._context or not name:
             raise ConfigError(
                 f"{text}: got {described(method)}; expected a method of this grain, without parentheses: self.renew"

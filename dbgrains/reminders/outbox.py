@@ -18,7 +18,7 @@ from dbgrains.actor.propagation import headers_for_later
 from dbgrains.config import described
 from dbgrains.errors import ConfigError
 from dbgrains.grains.atomic_step import step_of
-from dbgrains.grains.client import GrainClient, GrainReference, own_reference, recorded_call
+from dbgrains.grains.client import GrainClient, GrainReference, attribute_of, own_reference, recorded_call
 from dbgrains.grains.codec import TypedArguments
 from dbgrains.grains.context import GrainBase
 from dbgrains.grains.effects import Operation
@@ -166,7 +166,7 @@ class GrainOutbox(Outbox):
         if not isinstance(grain, GrainBase) or isinstance(grain, GrainReference):
             return super()._stored_call(method, args, kwargs)
         context: Any = self._context
-        name = method.__name__
+        name = attribute_of(type(grain), method, context.hosted.kind.contract)
         if grain.context is not self._context:
             raise ConfigError(f"outbox: got {described(method)}; expected a method of this grain, or of a reference")
         known = context.hosted.kind.contract.methods

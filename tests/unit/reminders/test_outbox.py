@@ -7,7 +7,7 @@ import re
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
-from functools import partial
+from functools import partial, wraps
 from typing import Any
 
 import pytest
@@ -560,3 +560,29 @@ async def test_the_outbox_of_a_cluster_that_has_stopped_takes_no_call():
 
     with pytest.raises(ClusterNotRunningError, match="not stored"):
         await outbox.call(account.receive_money, 1)
+
+
+async def test_a_method_that_wraps_another_one_is_called_and_not_the_one_whose_name_it_has():
+    def in_cents(method):
+        @wraps(method)
+        async def wrapper(self, amount: int = 2) -> None:
+            await method(self, 100 * amount)
+
+        return wrapper
+
+    class Till(Grain):
+        async def add_cents(self, amount: int = 2) -> None:
+            SEEN.append(amount)
+
+        add_euros = in_cents(add_cents)
+
+        async def plan(self) -> None:
+            await self.outbox.call(self.add_euros, 5)
+            await self.reminders.set("later", self.add_euros, after=SECOND)
+
+    SEEN.clear()
+    async with Cluster("test", kinds=[Till]) as cluster:
+        await cluster.grain(Till, "one").plan()
+        await cluster.reminders.pass_time(2 * SECOND)
+
+    assert SEEN == [500, 200]
