@@ -12,6 +12,7 @@ import decimal
 import enum
 import sys
 import uuid
+import weakref
 from array import array
 from collections import ChainMap, Counter, OrderedDict, UserDict, UserList, defaultdict, deque
 from collections.abc import Callable, ItemsView, Iterable, KeysView, ValuesView
@@ -76,7 +77,11 @@ def is_fixed(value: Any) -> bool:
 
 def copied(message: T) -> T:
     """The message for one receiver: a copy, unless it can't change."""
-    return message if message.__class__ in FIXED else copied_and_shared(message)[0]
+    try:
+        return message if message.__class__ in FIXED else copied_and_shared(message)[0]
+    except ReferenceError:  # a weak proxy whose object is gone
+        _tell_shared(weakref.ProxyType)
+        return message
 
 
 def copied_and_shared(message: T) -> tuple[T, bool]:

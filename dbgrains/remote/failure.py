@@ -215,7 +215,7 @@ def _read_details(details: bytes) -> dict[str, Any] | None:
 
 
 def _ms(seconds: float) -> int:
-    return min(max(0, round(seconds * 1000)), 2**32 - 1)
+    return round(min(max(0, seconds * 1000), 2**32 - 1))
 
 
 def _last(text: str) -> str:

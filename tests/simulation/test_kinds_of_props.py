@@ -1,12 +1,15 @@
 """Grains that are plain actors: what they answer, and requests that are forwarded to them."""
 
 import asyncio
+import decimal
+import weakref
+from contextvars import ContextVar
 
 import pytest
 
-from dbgrains import ClusterConfig, ClusterKind, GrainError, Props, Started
+from dbgrains import ActorSystem, ClusterConfig, ClusterKind, GrainError, Props, Started
 from dbgrains.actor.batching_mailbox import batching
-from dbgrains.errors import FencedError
+from dbgrains.errors import DbgrainsError, FencedError
 from dbgrains.testing.simulation.simulation import Simulation, Stage
 
 
@@ -139,3 +142,47 @@ def test_a_grain_does_not_get_the_start_and_the_end_of_an_actor_that_forwards_ev
         return list(got)
 
     assert play(Props.from_function(lambda context: got.append(type(context.message))), work) == [Started, str]
+
+
+def test_a_forwarded_batch_with_plain_sends_that_a_grain_without_its_lease_refuses_is_a_dead_letter():
+    async def work(cluster, link):
+        root, desk = cluster.system.root, await cluster.get("one", "desk")
+        front = root.spawn(actor(lambda context: context.forward(desk)).with_mailbox(batching(9)))
+        root.send(desk, "busy")
+        root.send(front, "plain")
+        answer = root.request_future(front, "request", 60)
+        await asyncio.sleep(0.1)
+        link.is_cut = True
+        with pytest.raises(DbgrainsError):
+            await answer
+        return cluster.system.dead_letters.count
+
+    async def receive(context):
+        await asyncio.sleep(6)
+
+    assert play(actor(receive), work) == 1
+
+
+def test_an_answer_with_a_weak_proxy_whose_object_is_gone_does_not_block_its_grain():
+    async def receive(context):
+        await asyncio.sleep(0)
+        return (weakref.proxy(set()),) if context.message == "proxy" else "next"
+
+    async def work(cluster, _):
+        root, desk = cluster.system.root, await cluster.get("one", "desk")
+        await root.request_async(desk, "proxy")
+        return await root.request_async(desk, "go on")
+
+    assert play(actor(receive), work) == "next"
+
+
+def test_a_variable_that_holds_settings_of_decimal_does_not_change_those_of_turns():
+    money = ContextVar("money")
+
+    async def work():
+        money.set(decimal.Context(prec=2))
+        async with ActorSystem("test") as system:
+            pid = system.root.spawn(actor(lambda _: (decimal.getcontext().prec, money.get().prec)))
+            return await system.root.request_async(pid, "tell")
+
+    assert asyncio.run(work()) == (28, 2)

@@ -69,13 +69,16 @@ class Http2Protocol(asyncio.Protocol):
             try:
                 await asyncio.wait({self.closed}, timeout=CLOSE_GRACE_S)
             finally:
-                self._transport.abort()  # also when the caller is cancelled
+                self._abort_socket()  # also when the caller is cancelled
             await self.closed
 
     def abort(self, reason: str) -> None:
         """End the connection now."""
         self._lost(reason)
-        if self._transport is not None:
+        self._abort_socket()
+
+    def _abort_socket(self) -> None:
+        if self._transport is not None and not self.closed.done():
             self._transport.abort()
 
     # --- called by the event loop -------------------------------------------------------------------------
@@ -131,7 +134,7 @@ class Http2Protocol(asyncio.Protocol):
         self._lost(reason)
         if self._transport.can_write_eof():
             self._transport.write_eof()
-        asyncio.get_running_loop().call_later(CLOSE_GRACE_S, self._transport.abort)
+        asyncio.get_running_loop().call_later(CLOSE_GRACE_S, self._abort_socket)
 
     # --- silence ------------------------------------------------------------------------------------------
 
@@ -161,7 +164,7 @@ class Http2Protocol(asyncio.Protocol):
         self._transport.close()
         if not self.closed.done():
             # The transport waits for the peer to read, however long that takes.
-            asyncio.get_running_loop().call_later(CLOSE_GRACE_S, self._transport.abort)
+            asyncio.get_running_loop().call_later(CLOSE_GRACE_S, self._abort_socket)
         self._lost(reason)
 
     def _lost(self, reason: str) -> None:

@@ -26,11 +26,13 @@ from dbgrains.errors import (
     ConfigError,
     ConnectionLostError,
     FencedError,
+    GrainError,
     MessageTooLargeError,
     NoReplyError,
     NotHereError,
     Outcome,
     OverloadedError,
+    RequestError,
     RequestTimeoutError,
     SerializationError,
     UnknownMessageTypeError,
@@ -1169,3 +1171,40 @@ async def test_a_field_with_a_setter_is_set_once_also_in_a_large_message(peers: 
     far = b.system.root.spawn(Props.from_function(lambda context: len(context.message.items), messages_only=True))
 
     assert await a.system.root.request_async(far, Order(list(range(100_000)))) == 100_000
+
+
+@pytest.mark.parametrize(
+    "error",
+    [
+        OverloadedError("busy", retry_after_s=math.inf),
+        OverloadedError("busy", retry_after_s="5"),
+        GrainError("busy", code=404),
+    ],
+    ids=["infinite", "text for a number", "number for a text"],
+)
+async def test_an_error_with_odd_fields_reaches_its_caller_and_its_actor_goes_on(peers: Peers, error):
+    def receive(context):
+        return context.sender.fail(error) if context.message == "fail" else "next"
+
+    a, b = await peers.start("a"), await peers.start("b")
+    far = b.system.root.spawn(Props.from_function(receive, messages_only=True))
+
+    with pytest.raises(RequestError, match="busy"):
+        await a.system.root.request_async(far, "fail")
+    assert await a.system.root.request_async(far, "go on") == "next"
+
+
+async def test_a_process_that_shuts_down_warns_of_messages_that_it_has_not_read(peers: Peers):
+    a, b = await peers.start("a"), await peers.start("b", drain_timeout_s=0.05)
+    far, got = b.recorder()
+    a.system.root.send(far, "first")
+    await until(lambda: got)
+    for link in b.remote._parts.links:
+        link._pause()  # as when its turns take all the time
+    a.system.root.send(far, "unread")
+
+    with capture_logs() as logs:
+        await b.system.shutdown()
+
+    assert got == ["first"]
+    assert "messages of a peer were not read before shutdown" in [line["event"] for line in logs]
