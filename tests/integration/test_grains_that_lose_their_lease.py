@@ -26,6 +26,7 @@ from dbgrains import (
     reentrant,
 )
 from dbgrains.actor.gate import Gate
+from dbgrains.actor.turn import PARKED
 from dbgrains.cluster import stopping
 from dbgrains.cluster.interfaces import Admission, Extension, Granted
 from dbgrains.grains.cell import GrainCell
@@ -170,7 +171,8 @@ async def test_a_one_way_call_with_a_key_runs_once_though_its_lease_was_in_doubt
 
         lookup.gate.shut()
         go.set()
-        await until(lambda: not cell.running_turns.waiting_count)
+        await until(lambda: not cell.running_turns.interleaved and cell._status & PARKED)
+        assert "noted" not in Basket.log
         lookup.gate.extend(1.0)
         await until(lambda: "noted" in Basket.log)
         await diary.note()
