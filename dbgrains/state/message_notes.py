@@ -25,6 +25,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from dbgrains.actor.turn import PassedOnReply
 from dbgrains.grains.turns import original_of
 from dbgrains.logger import get_logger
+from dbgrains.pubsub.messages import TOPIC_HEADER
 from dbgrains.pubsub.rules import Position
 from dbgrains.sansio.identity import encoded
 from dbgrains.state.changes import Changes
@@ -149,6 +150,8 @@ class MessageNotes:
         self._call = 0
         """Calls of the method so far in the turn with these headers. A subclass may make several. Turns of
         `on_receive` never run beside each other, so one count is enough."""
+        self._earlier: dict[str | None, tuple[object, int]] = {}
+        """Headers and count of the last message of other topics: a callback of `reenter_after` may go on with it."""
         self._failed: dict[int, MessageCall] = {}
         """The calls of that turn that have failed, by their numbers."""
         self._has_warned_of_forward = False
@@ -161,8 +164,12 @@ class MessageNotes:
         """Number a call of the method. Another attempt of a failed call gets the number of that one."""
         headers = self._session.context.headers
         if headers is not self._headers:
-            if original_of(headers) is not original_of(self._headers):  # subscribers that forward one delivery share it
-                self._call = 0
+            if self._headers is not None:
+                self._earlier[self._headers.get(TOPIC_HEADER)] = original_of(self._headers), self._call
+            earlier, count = self._earlier.pop(headers.get(TOPIC_HEADER), (None, 0))
+            if len(self._earlier) > TOPICS_MAX:
+                del self._earlier[next(iter(self._earlier))]
+            self._call = count if earlier is original_of(headers) else 0
             self._headers, self._failed = headers, {}
         for call in self._failed.values():
             if _are_equal(call.arguments, arguments):

@@ -184,3 +184,34 @@ async def test_on_error_of_a_producer_may_save_after_the_step_that_made_it_has_f
         await cluster.subscribe("news", fail)
 
         assert await cluster.grain(Feed, "one").send() == 1
+
+
+async def test_an_atomic_receiver_goes_on_with_a_message_in_a_callback_although_another_topic_came_between():
+    async def priced(order: str) -> int:
+        await both_came.wait()
+        return len(order)
+
+    class Till(Grain):
+        total = State(int, default=0)
+
+        @atomic
+        async def on_receive(self, message):
+            if isinstance(message, int):
+                return await self.total.save(self.total.value + message)
+            came.append(message)
+            if len(came) == 2:
+                both_came.set()
+            return self.context.reenter_after(priced(message), lambda price: self.on_receive(price.result()))
+
+        async def sum(self) -> int:
+            return self.total.value
+
+    came, both_came = [], asyncio.Event()
+    async with Cluster("shop", kinds=[Till], extensions=[Topics(keep={"*": timedelta(days=1)})]) as cluster:
+        till, publish = cluster.grain(Till, "one"), partial(cluster.publisher().publish, wait_for="delivered")
+        for topic in ("north", "south"):
+            await cluster.subscribe(topic, till, guarantee="at_least_once")
+
+        await asyncio.gather(publish("north", "tea"), publish("south", "milk"))
+
+        assert await till.sum() == 7
