@@ -128,7 +128,7 @@ def _place(address: Address, postgres: str) -> GrainPlace:
     if isinstance(program.states, PostgresStateStore):
         return PostgresPlace(program.states, reminders)
     storage = getattr(program.lookup, "storage", None)
-    if isinstance(storage, RedisIdentityStorage):
+    if program.states is None and isinstance(storage, RedisIdentityStorage):
         return RedisPlace(program.name, storage, reminders, program.config.lease, tell_wait=_waiting())
     raise ConfigError(f"cluster {program.name!r} keeps its states neither in Redis nor in PostgreSQL")
 
