@@ -356,11 +356,11 @@ class SyncGrain(GrainReference, Generic[G]):
         method `call`, anything but a function of its class is an argument for that.
         """
         name = attribute_of(self._class, method, self._contract)
-        if "call" in self._contract.methods and getattr(self._class, str(name), None) is not method:
+        if "call" in self._contract.methods and (not name or getattr(self._class, name, None) is not method):
             given = () if method is _NOT_GIVEN else (method,)
             result: T = self._call("call", *given, *args, **kwargs)
         else:
-            result = self._method(str(name))(*args, **kwargs)
+            result = self._method(name)(*args, **kwargs)
         return result
 
     def __getattr__(self, name: str) -> Callable[..., Any]:

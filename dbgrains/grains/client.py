@@ -139,9 +139,9 @@ def contract_of(cls: Any) -> GrainContract:
 def attribute_of(cls: type, method: Any, contract: GrainContract) -> str:
     """The name by which `cls` has a method. Its `__name__` is that of another one after `b = decorator(a)`."""
     function, name = getattr(method, "__func__", method), str(getattr(method, "__name__", ""))
-    if getattr(cls, name, None) is function:
-        return name
-    return next((one for one in contract.methods if getattr(cls, one, None) is function), name)
+    found = [one for base in cls.__mro__ for one, value in vars(base).items() if value is function and callable(value)]
+    found = [one for one in found if one in contract.methods] or found
+    return name if name in found or not found else found[0]
 
 
 class CallsOfAnotherClass:

@@ -177,6 +177,8 @@ class GrainOutbox(Outbox):
             )
         if isinstance(found.arguments, TypedArguments):
             message = recorded_call(getattr(own_reference(grain), name), args, kwargs)
+        elif (count := len(args) + len(kwargs)) != found.arguments.required_count:
+            raise TypeError(f"outbox: {found.full_name} takes {found.arguments.required_count} arguments; got {count}")
         else:
             message = found.call((*args, *kwargs.values()))
         return stored_call(key_form(context.kind, context.identity), message, method)

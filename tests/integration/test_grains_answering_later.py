@@ -16,6 +16,7 @@ from google.protobuf.wrappers_pb2 import Int32Value
 from dbgrains import Cluster, GrainError, SingleNodeIdentityLookup
 from dbgrains.codegen.command import Job, write
 from dbgrains.telemetry.call_metrics import CallMetrics
+from tests.waiting import until
 
 PROTO = """
 syntax = "proto3";
@@ -134,3 +135,22 @@ async def test_an_error_after_the_answer_is_logged(desks: ModuleType, desk_type:
         assert (await desks.get_desk(cluster, "one").sign()).value == 2
 
     assert "after the answer" in caplog.text
+
+
+async def test_a_grain_stores_a_call_to_its_own_method_that_answers_later(desks: ModuleType, desk_type: type[Any]):
+    signed = []
+
+    class Desk(desk_type):
+        def sign_reenter(self, respond, on_error):
+            signed.append(True)
+            respond(Int32Value(value=2))
+
+        async def hold(self):
+            with pytest.raises(TypeError, match="takes 0 arguments; got 1"):
+                await self.context.outbox.call(self.sign, "surplus")
+            await self.context.outbox.call(self.sign)
+            return Int32Value()
+
+    async with Cluster("test", kinds=[desks.DeskActor.kind(lambda context, _: Desk(context))]) as cluster:
+        await desks.get_desk(cluster, "one").hold()
+        await until(lambda: signed)

@@ -638,3 +638,12 @@ def test_a_generator_of_message_types_counts_for_each_cluster_after_a_close():
     for _ in range(2):
         with cluster:
             assert cluster.cluster.remote.serializers.encode(Order(1))
+
+
+def test_none_is_an_argument_for_a_method_that_is_named_call():
+    class Phone(Grain):
+        async def call(self, number: str | None) -> str:
+            return number or "nobody"
+
+    with SyncCluster("test", kinds=[Phone]) as cluster:
+        assert cluster.grain(Phone, "one").call(None) == "nobody"

@@ -575,8 +575,11 @@ async def test_a_method_that_wraps_another_one_is_called_and_not_the_one_whose_n
             SEEN.append(amount)
 
         add_euros = in_cents(add_cents)
+        _hidden = in_cents(add_cents)
 
         async def plan(self) -> None:
+            with pytest.raises(ConfigError, match="'_hidden' can't be called"):
+                await self.outbox.call(self._hidden, 5)
             await self.outbox.call(self.add_euros, 5)
             await self.reminders.set("later", self.add_euros, after=SECOND)
 
