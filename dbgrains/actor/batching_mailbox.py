@@ -18,10 +18,10 @@ from dbgrains.actor.mailbox import Envelope, Mailbox, MailboxFactory, Queued, Se
 from dbgrains.actor.mailbox_wrapper import MailboxWrapper
 from dbgrains.actor.messages import Lifecycle, PoisonPill
 from dbgrains.actor.pid import PID
-from dbgrains.actor.process import Headers, ReplyTo, Sender, has_given_up, turn_not_reached
+from dbgrains.actor.process import Headers, ReplyTo, has_given_up, turn_not_reached
 from dbgrains.actor.turn import PassedOnReply
 from dbgrains.config import check_count
-from dbgrains.errors import DbgrainsError
+from dbgrains.errors import DbgrainsError, GrainError
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,6 +30,7 @@ class MessageBatch:
 
     The answer of the turn (`context.respond`, or a return value) answers every request in the batch. To answer a single
     request, use the sender of its envelope. A request without an answer fails like that of any turn.
+    In a grain these senders answer only while that grain may act, also after `forward`.
     """
 
     envelopes: tuple[Envelope, ...]
@@ -41,10 +42,6 @@ class MessageBatch:
 
     def __len__(self) -> int:
         return len(self.envelopes)
-
-
-def with_senders(batch: MessageBatch, change: Callable[[Sender], Sender]) -> MessageBatch:
-    return MessageBatch(tuple(one._replace(sender=change(one.sender)) for one in batch.envelopes))
 
 
 class BatchReply(ReplyTo):
@@ -75,7 +72,7 @@ class BatchReply(ReplyTo):
 
     def fail(self, error: DbgrainsError) -> None:
         for sender in self._waiting:
-            sender.fail(error.again())
+            sender.fail(error.again() if isinstance(error, GrainError) else error)  # details of its own
 
     def begins(self) -> None:
         for sender in self._waiting:

@@ -8,7 +8,7 @@ Each handler and actor gets a copy: also a plain function may keep an event, or 
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, cast
 
 from dbgrains.actor.callback import QUEUE_MAX, Callback
 from dbgrains.actor.cell import Cell
@@ -49,6 +49,11 @@ class Subscription(Generic[E]):
         self._events = events
         self._handler = handler
         self._where = where
+        try:
+            issubclass(object, events)
+        except TypeError:  # a Protocol with attributes, which one event of a class may have and the next may lack
+            self._events = cast("type[E]", object)
+            self._where = lambda event: isinstance(event, events) and (where is None or where(event))
         process = stream._system.registry.resolve(handler) if isinstance(handler, PID) else None
         self._cell = process if isinstance(process, Cell) else None
         self._callback = None if isinstance(handler, PID) else Callback(handler, stream.tasks, queue_max)

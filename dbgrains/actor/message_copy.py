@@ -12,7 +12,6 @@ import decimal
 import enum
 import sys
 import uuid
-import weakref
 from array import array
 from collections import ChainMap, Counter, OrderedDict, UserDict, UserList, defaultdict, deque
 from collections.abc import Callable, ItemsView, Iterable, KeysView, ValuesView
@@ -79,8 +78,8 @@ def copied(message: T) -> T:
     """The message for one receiver: a copy, unless it can't change."""
     try:
         return message if message.__class__ in FIXED else copied_and_shared(message)[0]
-    except ReferenceError:  # a weak proxy whose object is gone
-        _tell_shared(weakref.ProxyType)
+    except Exception:  # noqa: BLE001  a proxy may raise when it is looked at; that must not end a turn halfway
+        _tell_shared(cast("Any", type(message)))
         return message
 
 

@@ -88,12 +88,14 @@ def _checked(layer: ReceiveMiddleware, inner: Receive) -> Receive:
             return result
         if not iscoroutine(result) and not turns:  # it has answered by itself
             return result
-        return _await_and_check(layer, result, turns)
+        return _await_and_check(context, layer, result, turns)
 
     return checked
 
 
-async def _await_and_check(layer: ReceiveMiddleware, result: Any, turns: list[Coroutine[Any, Any, object]]) -> object:
+async def _await_and_check(
+    context: Context, layer: ReceiveMiddleware, result: Any, turns: list[Coroutine[Any, Any, object]]
+) -> object:
     """Await what a layer has returned. Raises TypeError if it has dropped one of the `turns` that `next` gave it."""
     if isawaitable(result):
         result = await result
@@ -106,6 +108,11 @@ async def _await_and_check(layer: ReceiveMiddleware, result: Any, turns: list[Co
         if getcoroutinestate(turn) == CORO_CREATED:
             turn.close()
             raise TypeError(f"receive middleware {layer!r} must return or await what `next` returns")
+        if getcoroutinestate(turn) != CORO_CLOSED:
+            await asyncio.sleep(0)  # the layer may have cancelled its task
+        if getcoroutinestate(turn) != CORO_CLOSED:
+            about = {"middleware": repr(layer), "help": "await or cancel it: `context` belongs to the next message now"}
+            context.system.summary.warning("receive middleware has left a handler running", about)
     return result
 
 

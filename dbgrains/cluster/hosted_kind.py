@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import OrderedDict
+from collections.abc import Sequence
 from enum import Enum
 from functools import partial
 from itertools import islice
@@ -135,19 +136,21 @@ class HostedKind:
         failure = self.failures.get(identity)
         return failure.error.again() if failure is not None and now < failure.until else None
 
-    def may_start_again(self, identity: str, oldest: Queued, loop: asyncio.AbstractEventLoop) -> bool:
-        """True if an activation that has ended may be followed at once by another one, which runs `oldest` first.
+    def may_start_again(self, identity: str, waiting: Sequence[Queued], loop: asyncio.AbstractEventLoop) -> bool:
+        """True if an activation that has ended may be followed at once by another one, for the `waiting` calls.
 
-        False after `STARTS_WITHOUT_TURN_MAX` activations in a row that were given this request and ended before they
+        False after `STARTS_WITHOUT_TURN_MAX` activations in a row that were given the oldest one and ended before they
         ran it.
         """
-        message, sender, _, _ = oldest
+        message, sender, _, _ = waiting[0]
         request = message if sender is None else sender
         before = self.starts_without_turn.pop(identity, None)
-        number = 1 if before is None or before.request is not request else before.number + 1
+        # Several messages may be one object, or have one sender. If fewer wait than before, one has run.
+        is_new = before is None or before.request is not request or len(waiting) < before.waiting_count
+        number = 1 if before is None or is_new else before.number + 1
         if number > STARTS_WITHOUT_TURN_MAX:
             return False
-        starts = self.starts_without_turn[identity] = StartsWithoutTurn(request, number)
+        starts = self.starts_without_turn[identity] = StartsWithoutTurn(request, number, len(waiting))
         loop.call_later(START_WITHOUT_TURN_S, self._forget_starts_without_turn, identity, starts)
         return True
 
@@ -211,6 +214,7 @@ class StartsWithoutTurn(NamedTuple):
     """The request's sender, or its message if there is no sender."""
 
     number: int
+    waiting_count: int
 
 
 class PendingPhase(Enum):

@@ -116,18 +116,19 @@ def test_each_caller_of_a_batch_gets_details_of_its_own():
     assert play(actor(receive).with_mailbox(batching(9)), work) == {"seen": []}
 
 
-def test_a_batch_that_a_grain_has_forwarded_is_answered_after_that_grain_has_ended():
+def test_the_child_of_a_grain_without_its_lease_can_not_answer_a_batch_that_was_forwarded_to_it():
     async def write(context):
-        await asyncio.sleep(1)
+        await asyncio.sleep(12)
         context.message.envelopes[0].sender.reply("written")
 
-    def receive(context):
-        context.forward(context.system.root.spawn(actor(write)))
-        context.deactivate()
+    async def work(cluster, link):
+        answer = cluster.system.root.request_future(await cluster.get("one", "desk"), "job", 60)
+        await asyncio.sleep(0.1)
+        link.is_cut = True
+        with pytest.raises(FencedError):
+            await answer
 
-    assert (
-        play(actor(receive).with_mailbox(batching(9)), lambda cluster, _: cluster.request("a", "desk", 1)) == "written"
-    )
+    play(actor(lambda context: context.forward(context.spawn(actor(write)))).with_mailbox(batching(9)), work)
 
 
 def test_a_grain_does_not_get_the_start_and_the_end_of_an_actor_that_forwards_everything():
@@ -163,14 +164,17 @@ def test_a_forwarded_batch_with_plain_sends_that_a_grain_without_its_lease_refus
     assert play(actor(receive), work) == 1
 
 
-def test_an_answer_with_a_weak_proxy_whose_object_is_gone_does_not_block_its_grain():
+@pytest.mark.parametrize("is_bare", [True, False])
+def test_an_answer_with_a_weak_proxy_whose_object_is_gone_does_not_block_its_grain(is_bare):
+    proxy = weakref.proxy(set())
+
     async def receive(context):
         await asyncio.sleep(0)
-        return (weakref.proxy(set()),) if context.message == "proxy" else "next"
+        return (proxy if is_bare else (proxy,)) if context.message == "proxy" else "next"
 
     async def work(cluster, _):
         root, desk = cluster.system.root, await cluster.get("one", "desk")
-        await root.request_async(desk, "proxy")
+        root.request_future(desk, "proxy")
         return await root.request_async(desk, "go on")
 
     assert play(actor(receive), work) == "next"
@@ -186,3 +190,29 @@ def test_a_variable_that_holds_settings_of_decimal_does_not_change_those_of_turn
             return await system.root.request_async(pid, "tell")
 
     assert asyncio.run(work()) == (28, 2)
+
+
+class Unreadable:
+    @property
+    def payload(self):
+        raise ValueError("no JSON")
+
+
+@pytest.mark.parametrize("message", ["job", Unreadable()], ids=["one constant", "a property that raises"])
+def test_a_grain_that_ends_after_each_message_gets_all_that_wait(message):
+    got = []
+
+    async def receive(context):
+        await asyncio.sleep(0)
+        got.append(context.message)
+        context.deactivate()
+
+    async def work(cluster, _):
+        desk = await cluster.get("one", "desk")
+        for _ in range(40):
+            cluster.system.root.send(desk, message)
+        await asyncio.sleep(10)
+
+    play(actor(receive), work)
+
+    assert len(got) == 40

@@ -603,3 +603,19 @@ def test_an_error_that_a_grain_raises_after_its_answer_is_logged(how, caplog):
 
     assert play(Desk, work) == 1
     assert "after the answer" in caplog.text
+
+
+def test_an_error_of_a_grain_whose_caller_has_given_up_is_logged(caplog):
+    class Desk(Grain):
+        async def sign(self) -> None:
+            await asyncio.sleep(2)
+            raise GrainError("too late to be heard")
+
+    async def work(cluster):
+        with pytest.raises(RequestTimeoutError):
+            await cluster.grain(Desk, "one", timeout=1).sign()
+        await asyncio.sleep(2)
+
+    play(Desk, work)
+
+    assert "too late to be heard" in caplog.text

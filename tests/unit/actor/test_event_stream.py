@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import dataclass
-from typing import Any
+from types import SimpleNamespace
+from typing import Any, Protocol, runtime_checkable
 
 import pytest
 from structlog.testing import capture_logs
@@ -239,3 +240,17 @@ async def test_at_shutdown_a_handler_gets_its_last_events_and_those_behind_one_t
 
     assert heard == [0, 1, 2]
     assert [log["count"] for log in logs if log["event"] == "event handler cancelled: events dropped"] == [2]
+
+
+async def test_a_protocol_with_attributes_is_asked_for_each_event(system: ActorSystem) -> None:
+    @runtime_checkable
+    class HasUser(Protocol):
+        user: str
+
+    got = []
+    system.event_stream.subscribe(HasUser, lambda event: got.append(event.user))
+
+    for fields in ({}, {"user": "ada"}, {}, {"user": "bob"}):
+        system.event_stream.publish(SimpleNamespace(**fields))
+
+    assert got == ["ada", "bob"]

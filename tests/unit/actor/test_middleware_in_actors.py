@@ -353,3 +353,26 @@ async def test_an_answer_of_sender_middleware_is_a_copy(system):
     (await root.request_future(system.pid_of("prices"), "all")).append(3)
 
     assert cached == [1]
+
+
+@pytest.mark.parametrize("shields", [True, False])
+async def test_middleware_that_leaves_its_handler_running_is_a_warning(system: ActorSystem, shields, caplog) -> None:
+    may_end = asyncio.Event()
+
+    async def receive(context):
+        await may_end.wait()
+
+    async def impatient(context, next):
+        if isinstance(context.message, Lifecycle):
+            return await next(context)
+        try:
+            return await asyncio.wait_for(asyncio.shield(next(context)) if shields else next(context), 0.01)
+        except TimeoutError:
+            return "too slow"
+
+    pid = system.root.spawn(Props.from_function(receive, messages_only=True).with_receive_middleware(impatient))
+
+    assert await system.root.request_async(pid, "job") == "too slow"
+    assert ("has left a handler running" in caplog.text) == shields
+    may_end.set()
+    await system.root.stop_and_wait(pid)

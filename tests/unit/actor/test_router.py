@@ -519,11 +519,11 @@ async def test_a_mailbox_for_the_router_itself_is_refused(system: ActorSystem) -
         system.root.spawn(props)
 
 
-async def test_a_router_takes_no_lifecycle_message_of_an_actor_that_forwards_everything(system: ActorSystem) -> None:
+async def test_a_router_takes_no_lifecycle_message_of_an_actor_that_passes_everything_on(system: ActorSystem) -> None:
     got = []
     router = system.root.spawn(pool(Props.from_function(lambda context: got.append(context.message)), 1, RoundRobin()))
     before = await system.root.request_async(router, GetRoutees())
-    proxy = system.root.spawn(Props.from_function(lambda context: context.forward(router)))
+    proxy = system.root.spawn(Props.from_function(lambda context: context.send(router, context.message)))
 
     system.root.send(proxy, ReceiveTimeout())
     await system.root.poison_and_wait(proxy)

@@ -1207,4 +1207,4 @@ async def test_a_process_that_shuts_down_warns_of_messages_that_it_has_not_read(
         await b.system.shutdown()
 
     assert got == ["first"]
-    assert "messages of a peer were not read before shutdown" in [line["event"] for line in logs]
+    assert "messages of a peer may be unread at shutdown" in [line["event"] for line in logs]
