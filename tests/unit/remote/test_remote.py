@@ -1208,3 +1208,21 @@ async def test_a_process_that_shuts_down_warns_of_messages_that_it_has_not_read(
 
     assert got == ["first"]
     assert "messages of a peer may be unread at shutdown" in [line["event"] for line in logs]
+
+
+async def test_a_sender_keeps_its_stream_open_until_a_peer_that_shuts_down_has_read_its_sends(peers: Peers):
+    a, b = await peers.start("a"), await peers.start("b", drain_timeout_s=30)
+    far, got = b.recorder()
+    a.system.root.send(far, "first")
+    await until(lambda: got)
+    [reading], [writing] = b.remote._parts.links, a.remote._parts.links
+    reading._pause()  # as when its turns take all the time
+    a.system.root.send(far, "last")
+
+    shutdown = asyncio.create_task(b.system.shutdown())
+    await until(lambda: writing.goodbye is not None)
+    assert writing.outbox.calls, "it waits for a receipt"
+    reading._resume()
+    await shutdown
+
+    assert writing.closed
