@@ -353,7 +353,10 @@ def _used_otherwise() -> GrainError:
 
 
 def _size_of(reply: Any) -> int:
-    payload = getattr(reply, "payload", reply)
+    try:
+        payload = getattr(reply, "payload", reply)
+    except Exception:  # noqa: BLE001  a property of a user's answer
+        return 0
     return len(payload) if isinstance(payload, bytes | str) else 0
 
 

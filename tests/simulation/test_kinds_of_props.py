@@ -4,6 +4,7 @@ import asyncio
 import decimal
 import weakref
 from contextvars import ContextVar
+from dataclasses import dataclass
 
 import pytest
 
@@ -216,3 +217,60 @@ def test_a_grain_that_ends_after_each_message_gets_all_that_wait(message):
     play(actor(receive), work)
 
     assert len(got) == 40
+
+
+def test_an_answer_whose_property_raises_does_not_block_a_grain_that_is_asked_with_a_key():
+    async def work(cluster, _):
+        await cluster.request("one", "desk", "odd", idempotency_key="k")
+        return await cluster.request("one", "desk", "go on")
+
+    assert play(actor(lambda context: Unreadable() if context.message == "odd" else "next"), work) == "next"
+
+
+def test_a_request_with_a_key_is_sent_again_without_the_changes_of_its_first_run():
+    got = []
+
+    async def receive(context):
+        items = context.message
+        got.append(list(items))
+        while items:
+            items.pop()
+            await asyncio.sleep(1)
+        return "done"
+
+    async def story(sim):
+        await sim.open_database()
+        first = await sim.add_member("a")
+        await first.process.run(first.cluster.get("one", "desk"))
+        second = await sim.add_member("b")
+        await sim.sleep(1)
+        first.link.is_cut = True
+        call = first.spawn(first.cluster.request("one", "desk", [1, 2, 3, 4, 5, 6], 60, idempotency_key="k"))
+        await sim.sleep(7)
+        await second.process.run(second.cluster.request("one", "desk", [], 30))  # takes the grain over
+        first.link.is_cut = False
+        await sim.until(call.done, 70)
+        assert call.result() == "done"
+
+    Simulation(Stage(kinds=lambda _: [ClusterKind("desk", actor(receive))], config=ClusterConfig())).run(story)
+
+    assert [items for items in got if items] == [[1, 2, 3, 4, 5, 6]] * 2
+
+
+def test_a_frozen_dataclass_that_is_a_list_is_copied():
+    @dataclass(frozen=True)
+    class Rows(list):
+        title: str
+
+    async def receive(context):
+        await asyncio.sleep(0)
+        return list(context.message)
+
+    async def work(cluster, _):
+        rows = Rows("orders")
+        rows.extend([1, 2])
+        answer = cluster.system.root.request_future(await cluster.get("one", "desk"), rows)
+        rows.clear()
+        return await answer
+
+    assert play(actor(receive), work) == [1, 2]
