@@ -150,8 +150,8 @@ class MessageNotes:
         self._call = 0
         """Calls of the method so far in the turn with these headers. A subclass may make several. Turns of
         `on_receive` never run beside each other, so one count is enough."""
-        self._earlier: dict[str | None, tuple[object, int]] = {}
-        """Headers and count of the last message of other topics: a callback of `reenter_after` may go on with it."""
+        self._earlier: dict[str | None, tuple[object, int, dict[int, MessageCall]]] = {}
+        """Headers, count and failed calls of the last message of other topics: a later callback may go on with it."""
         self._failed: dict[int, MessageCall] = {}
         """The calls of that turn that have failed, by their numbers."""
         self._has_warned_of_forward = False
@@ -165,12 +165,12 @@ class MessageNotes:
         headers = self._session.context.headers
         if headers is not self._headers:
             if self._headers is not None:
-                self._earlier[self._headers.get(TOPIC_HEADER)] = original_of(self._headers), self._call
-            earlier, count = self._earlier.pop(headers.get(TOPIC_HEADER), (None, 0))
+                self._earlier[self._headers.get(TOPIC_HEADER)] = original_of(self._headers), self._call, self._failed
+            earlier, count, failed = self._earlier.pop(headers.get(TOPIC_HEADER), (None, 0, {}))
             if len(self._earlier) > TOPICS_MAX:
                 del self._earlier[next(iter(self._earlier))]
-            self._call = count if earlier is original_of(headers) else 0
-            self._headers, self._failed = headers, {}
+            self._call, self._failed = (count, failed) if earlier is original_of(headers) else (0, {})
+            self._headers = headers
         for call in self._failed.values():
             if _are_equal(call.arguments, arguments):
                 return self._failed.pop(call.number)

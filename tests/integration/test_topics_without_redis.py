@@ -215,3 +215,46 @@ async def test_an_atomic_receiver_goes_on_with_a_message_in_a_callback_although_
         await asyncio.gather(publish("north", "tea"), publish("south", "milk"))
 
         assert await till.sum() == 7
+
+
+async def test_a_part_that_a_callback_attempts_again_counts_once_although_another_topic_came_between():
+    fails, other_came = {"order", "mail"}, asyncio.Event()
+
+    class Book(Grain):
+        lines = State(list[str], default=[])
+
+        @atomic
+        async def on_receive(self, message):
+            if message in fails:
+                fails.remove(message)
+                raise ConnectionError("once")
+            await self.lines.save([*self.lines.value, message])
+            other_came.set()
+
+        async def read(self) -> list[str]:
+            return self.lines.value
+
+    class PatientBook(Book):
+        async def on_receive(self, message):
+            step = super().on_receive
+
+            async def again(_):
+                await step(message)
+                fails.remove("mail")
+                raise ConnectionError("no mail was sent")
+
+            try:
+                await step(message)
+            except ConnectionError:
+                self.context.reenter_after(other_came.wait(), again)
+
+    async with Cluster("shop", kinds=[PatientBook], extensions=[Topics(keep={"*": timedelta(days=1)})]) as cluster:
+        book, publish = cluster.grain(PatientBook, "one"), partial(cluster.publisher().publish, wait_for="delivered")
+        for topic in ("north", "south"):
+            await cluster.subscribe(topic, book, guarantee="at_least_once")
+
+        ordering = asyncio.create_task(publish("north", "order"))
+        await until(lambda: "order" not in fails)
+        await asyncio.gather(ordering, publish("south", "other"))
+
+        assert (await book.read(), fails) == (["other", "order"], set())
