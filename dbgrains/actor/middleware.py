@@ -23,7 +23,15 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Coroutine, Sequence
 from functools import reduce
-from inspect import CORO_CLOSED, CORO_CREATED, getcoroutinestate, isawaitable, iscoroutine, iscoroutinefunction
+from inspect import (
+    CORO_CLOSED,
+    CORO_CREATED,
+    CORO_SUSPENDED,
+    getcoroutinestate,
+    isawaitable,
+    iscoroutine,
+    iscoroutinefunction,
+)
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from dbgrains.actor.can_wait import Handling, handling_of
@@ -97,23 +105,38 @@ async def _await_and_check(
     context: Context, layer: ReceiveMiddleware, result: Any, turns: list[Coroutine[Any, Any, object]]
 ) -> object:
     """Await what a layer has returned. Raises TypeError if it has dropped one of the `turns` that `next` gave it."""
-    if isawaitable(result):
-        result = await result
-    # An `async def` may return what `next` gave it, or a future of that. After the turn, a future is the response.
-    while iscoroutine(result) or (isawaitable(result) and any(getcoroutinestate(one) != CORO_CLOSED for one in turns)):
-        result = await result
+    try:
+        if isawaitable(result):
+            result = await result
+        # An `async def` may return what `next` gave it, or a future of that. After the turn, a future is the response.
+        while iscoroutine(result) or (isawaitable(result) and _any_open(turns)):
+            result = await result
+    except Exception:
+        await _warn_if_running(context, layer, turns)
+        raise
     for turn in turns:
         if getcoroutinestate(turn) == CORO_CREATED:
             await asyncio.sleep(0)  # the layer may have made a task of it
         if getcoroutinestate(turn) == CORO_CREATED:
             turn.close()
             raise TypeError(f"receive middleware {layer!r} must return or await what `next` returns")
-        if getcoroutinestate(turn) != CORO_CLOSED:
-            await asyncio.sleep(0)  # the layer may have cancelled its task
-        if getcoroutinestate(turn) != CORO_CLOSED:
+    if _any_open(turns):
+        await _warn_if_running(context, layer, turns)
+    return result
+
+
+def _any_open(turns: list[Coroutine[Any, Any, object]]) -> bool:
+    return any(getcoroutinestate(one) != CORO_CLOSED for one in turns)
+
+
+async def _warn_if_running(
+    context: Context, layer: ReceiveMiddleware, turns: list[Coroutine[Any, Any, object]]
+) -> None:
+    if _any_open(turns):
+        await asyncio.sleep(0)  # the layer may have cancelled its task
+        if any(getcoroutinestate(one) == CORO_SUSPENDED for one in turns):
             about = {"middleware": repr(layer), "help": "await or cancel it: `context` belongs to the next message now"}
             context.system.summary.warning("receive middleware has left a handler running", about)
-    return result
 
 
 def _awaitable(receive: Receive) -> Callable[[Context], Coroutine[Any, Any, object]]:

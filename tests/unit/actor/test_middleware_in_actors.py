@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import nullcontext
 from typing import Any
 
 import pytest
@@ -355,8 +356,8 @@ async def test_an_answer_of_sender_middleware_is_a_copy(system):
     assert cached == [1]
 
 
-@pytest.mark.parametrize("shields", [True, False])
-async def test_middleware_that_leaves_its_handler_running_is_a_warning(system: ActorSystem, shields, caplog) -> None:
+@pytest.mark.parametrize(("shields", "raises"), [(True, False), (True, True), (False, False), (False, True)])
+async def test_middleware_that_leaves_its_handler_running_is_a_warning(system: ActorSystem, shields, raises, caplog):
     may_end = asyncio.Event()
 
     async def receive(context):
@@ -368,11 +369,14 @@ async def test_middleware_that_leaves_its_handler_running_is_a_warning(system: A
         try:
             return await asyncio.wait_for(asyncio.shield(next(context)) if shields else next(context), 0.01)
         except TimeoutError:
+            if raises:
+                raise
             return "too slow"
 
     pid = system.root.spawn(Props.from_function(receive, messages_only=True).with_receive_middleware(impatient))
 
-    assert await system.root.request_async(pid, "job") == "too slow"
+    with pytest.raises(ActorFailedError) if raises else nullcontext():
+        assert await system.root.request_async(pid, "job") == "too slow"
     assert ("has left a handler running" in caplog.text) == shields
     may_end.set()
     await system.root.stop_and_wait(pid)
