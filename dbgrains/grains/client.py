@@ -140,6 +140,7 @@ def attribute_of(cls: type, method: Any, contract: GrainContract) -> str:
     """The name by which `cls` has a method. Its `__name__` is that of another one after `b = decorator(a)`."""
     function, name = getattr(method, "__func__", method), str(getattr(method, "__name__", ""))
     found = [one for base in cls.__mro__ for one, value in vars(base).items() if value is function and callable(value)]
+    found = [one for one in found if getattr(cls, one) is function] or found  # a subclass may have replaced some
     found = [one for one in found if one in contract.methods] or found
     return name if name in found or not found else found[0]
 
@@ -248,7 +249,8 @@ class GrainClient(GrainReference):
 
 def _with_idempotency_key(requests: Any, key: object) -> Callable[..., Awaitable[Any]]:
     """`requests.send_request` with an idempotency key, which each method completes with its own name."""
-    if isinstance(key, bool) or callable(key):  # a number or a UUID is taken as its text
+    # A number or a UUID is taken as its text. All of pydantic's secrets have the same text.
+    if isinstance(key, bool) or callable(key) or hasattr(key, "get_secret_value"):
         check_key(key)
     text = check_key(f"{key}")
 

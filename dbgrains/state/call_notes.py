@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import typing
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
@@ -170,8 +170,9 @@ def _result_type(function: Any, text: str) -> Any:
     reference = getattr(function, "__self__", None)
     written = getattr(getattr(reference, "__class__", None), getattr(function, "__name__", ""), function)
     try:
-        return typing.get_type_hints(written, include_extras=True)["return"]
-    except (KeyError, NameError, TypeError) as error:
+        found = typing.get_type_hints(written, include_extras=True)["return"]
+        return typing.get_args(found)[-1] if typing.get_origin(found) in (Awaitable, Coroutine) else found
+    except (LookupError, NameError, TypeError) as error:
         raise ConfigError(
             f"{text}: got {described(function)}, whose annotation says no type for its result; expected one such as "
             "`async def charge(card: str) -> str`, so that the result can be kept"

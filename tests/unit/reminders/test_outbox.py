@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Coroutine
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from functools import partial, wraps
 from typing import Any
 
 import pytest
+from pydantic import SecretStr
 
 from dbgrains.cluster.cluster import Cluster
 from dbgrains.errors import (
@@ -589,3 +590,46 @@ async def test_a_method_that_wraps_another_one_is_called_and_not_the_one_whose_n
         await cluster.reminders.pass_time(2 * SECOND)
 
     assert SEEN == [500, 200]
+
+
+async def test_a_second_name_of_an_overridden_method_does_not_run_the_override():
+    class Order(Grain):
+        async def ship(self) -> None:
+            SEEN.append("now")
+
+    class Delayed(Order):
+        ship_now = Order.ship
+
+        async def ship(self) -> None:
+            SEEN.append("later")
+            await self.outbox.call_later(SECOND, self.ship_now)
+
+    SEEN.clear()
+    async with Cluster("test", kinds=[Delayed]) as cluster:
+        await cluster.grain(Delayed, "one").ship()
+        await cluster.reminders.pass_time(3 * SECOND)
+
+    assert SEEN == ["later", "now"]
+
+
+async def test_a_step_may_be_a_function_that_returns_a_coroutine():
+    def doubling(number: int) -> Coroutine[Any, Any, int]:
+        return double(number)
+
+    class Job(Grain):
+        result = State(int, default=0)
+
+        async def work(self) -> None:
+            SEEN.append(await self.outbox.step("one", doubling, 2))
+
+    SEEN.clear()
+    async with Cluster("test", kinds=[Job]) as cluster:
+        await cluster.outbox.call(cluster.grain(Job, "one").work)
+        await cluster.reminders.pass_time(SECOND)
+
+    assert SEEN == [4]
+
+
+async def test_a_secret_is_no_idempotency_key_because_all_have_one_text(cluster: Cluster):
+    with pytest.raises(TypeError, match="must be str"):
+        cluster.grain(Journal, "ada", idempotency_key=SecretStr("one"))
