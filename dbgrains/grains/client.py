@@ -139,6 +139,8 @@ def contract_of(cls: Any) -> GrainContract:
 def attribute_of(cls: type, method: Any, contract: GrainContract) -> str:
     """The name by which `cls` has a method. Its `__name__` is that of another one after `b = decorator(a)`."""
     function, name = getattr(method, "__func__", method), str(getattr(method, "__name__", ""))
+    if name in contract.methods and getattr(cls, name, None) is function:
+        return name
     found = [one for base in cls.__mro__ for one, value in vars(base).items() if value is function and callable(value)]
     found = [one for one in found if getattr(cls, one) is function] or found  # a subclass may have replaced some
     found = [one for one in found if one in contract.methods] or found
