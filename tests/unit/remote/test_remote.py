@@ -1220,8 +1220,9 @@ async def test_a_sender_keeps_its_stream_open_until_a_peer_that_shuts_down_has_r
     a.system.root.send(far, "last")
 
     shutdown = asyncio.create_task(b.system.shutdown())
-    await until(lambda: writing.goodbye is not None)
-    assert writing.outbox.calls, "it waits for a receipt"
+    await until(lambda: writing.outbox.calls)  # it waits for a receipt
+    a.system.root.send(far, "behind the receipt")
+    assert a.system.dead_letters.count == 1
     reading._resume()
     await shutdown
 
