@@ -142,8 +142,8 @@ def attribute_of(cls: type, method: Any, contract: GrainContract) -> str:
     if name in contract.methods and getattr(cls, name, None) is function:
         return name
     found = [one for base in cls.__mro__ for one, value in vars(base).items() if value is function and callable(value)]
-    found = [one for one in found if getattr(cls, one) is function] or found  # a subclass may have replaced some
     found = [one for one in found if one in contract.methods] or found
+    found = [one for one in found if getattr(cls, one) is function] or found  # a subclass may have replaced some
     return name if name in found or not found else found[0]
 
 

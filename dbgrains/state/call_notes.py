@@ -11,6 +11,7 @@ is still on its way then finds no call stored, and doesn't run.
 from __future__ import annotations
 
 import asyncio
+import inspect
 import typing
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from contextlib import suppress
@@ -171,7 +172,8 @@ def _result_type(function: Any, text: str) -> Any:
     written = getattr(getattr(reference, "__class__", None), getattr(function, "__name__", ""), function)
     try:
         found = typing.get_type_hints(written, include_extras=True)["return"]
-        return typing.get_args(found)[-1] if typing.get_origin(found) in (Awaitable, Coroutine) else found
+        is_awaited = typing.get_origin(found) in (Awaitable, Coroutine) and not inspect.iscoroutinefunction(written)
+        return typing.get_args(found)[-1] if is_awaited else found
     except (LookupError, NameError, TypeError) as error:
         raise ConfigError(
             f"{text}: got {described(function)}, whose annotation says no type for its result; expected one such as "
