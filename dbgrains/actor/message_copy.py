@@ -282,7 +282,7 @@ def _frozen_attributes(cls: Any) -> tuple[str, ...] | None:
     """
     if issubclass(cls, enum.Enum | type) or hasattr(cls, "__dbgrains_fixed__"):
         return ()
-    if issubclass(cls, list | dict | set | deque | bytearray):  # frozen or not, its items may change
+    if issubclass(cls, list | dict | set | deque):  # frozen or not, its items may change
         return None
     if hasattr(cls, "__struct_config__") and cls.__struct_config__.frozen:
         names = tuple(cls.__struct_fields__)
