@@ -72,7 +72,7 @@ class BatchReply(ReplyTo):
 
     def fail(self, error: DbgrainsError) -> None:
         for sender in self._waiting:
-            sender.fail(error.again() if isinstance(error, GrainError) else error)  # details of its own
+            sender.fail(error.again() if isinstance(error, GrainError) else error)  # a copy for each caller
 
     def begins(self) -> None:
         for sender in self._waiting:

@@ -145,9 +145,10 @@ class HostedKind:
         message, sender, _, _ = waiting[0]
         request = message if sender is None else sender
         before = self.starts_without_turn.pop(identity, None)
+        number = 1
         # Several messages may be one object, or have one sender. If fewer wait than before, one has run.
-        is_new = before is None or before.request is not request or len(waiting) < before.waiting_count
-        number = 1 if before is None or is_new else before.number + 1
+        if before is not None and before.request is request and len(waiting) >= before.waiting_count:
+            number = before.number + 1
         if number > STARTS_WITHOUT_TURN_MAX:
             return False
         starts = self.starts_without_turn[identity] = StartsWithoutTurn(request, number, len(waiting))
@@ -215,6 +216,7 @@ class StartsWithoutTurn(NamedTuple):
 
     number: int
     waiting_count: int
+    """Calls that waited when the last of these activations was started."""
 
 
 class PendingPhase(Enum):

@@ -137,13 +137,16 @@ def contract_of(cls: Any) -> GrainContract:
 
 
 def attribute_of(cls: type, method: Any, contract: GrainContract) -> str:
-    """The name by which `cls` has a method. Its `__name__` is that of another one after `b = decorator(a)`."""
+    """The attribute name of `method` in `cls`. `__name__` is not enough: after `b = decorator(a)` it is "a" for both.
+
+    Of several names, prefer those in the contract, and then those that no subclass has overridden.
+    """
     function, name = getattr(method, "__func__", method), str(getattr(method, "__name__", ""))
     if name in contract.methods and getattr(cls, name, None) is function:
         return name
     found = [one for base in cls.__mro__ for one, value in vars(base).items() if value is function and callable(value)]
     found = [one for one in found if one in contract.methods] or found
-    found = [one for one in found if getattr(cls, one) is function] or found  # a subclass may have replaced some
+    found = [one for one in found if getattr(cls, one) is function] or found
     return name if name in found or not found else found[0]
 
 

@@ -377,7 +377,7 @@ class StreamReader:
             reader = self._requests.system.root if cell is None else cell
             source = _source_of(opened)
             if cell is not None and source == cell.self:
-                source = cell.self  # by this object a grain knows its own messages, which are no use of it
+                source = cell.self  # the same object, so that the request is the grain's own and it can be idle
             exchange = reader.request_async(source, message, self._timeout_s)
         assert self._loop is not None
         self._asked_at = self._loop.time()

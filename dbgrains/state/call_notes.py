@@ -56,7 +56,7 @@ class CallNotes:
         self._steps: dict[Any, set[str]] = {}
         """The names of the steps so far, by the turn in which their call runs."""
         self._running: dict[str, asyncio.Event] = {}
-        """The ends of running steps, by their notes. A step outlasts its attempt if one beside it fails."""
+        """For each running step, an event that is set at its end. A step runs on if another one fails the attempt."""
         self._looks_in_s = 0.0
         """Time until the next look for calls that are gone; 0 while there is none."""
         if self._notes:
@@ -93,7 +93,7 @@ class CallNotes:
         while note in self._running:
             await self._running[note].wait()
             if turn.is_over:
-                raise GrainError(f"{text} was not run: this attempt of its call has ended while an earlier one ran it")
+                raise GrainError(f"{text} was not run: its attempt ended while it waited for the step's earlier run")
         self._running[note] = asyncio.Event()
         try:
             return await self._result_of(note, partial(function, *args, **kwargs), codec, text)
