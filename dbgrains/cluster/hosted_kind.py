@@ -15,16 +15,16 @@ from __future__ import annotations
 
 import asyncio
 from collections import OrderedDict
-from collections.abc import Sequence
 from enum import Enum
 from functools import partial
 from itertools import islice
 from math import inf
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from dbgrains.actor.batching_mailbox import MessageBatch
 from dbgrains.actor.future import Future
 from dbgrains.actor.mailbox import Overflow, bounded
-from dbgrains.actor.process import CHAIN_HEADER, GIVEN_UP, ReplyTo, has_given_up, turn_not_reached
+from dbgrains.actor.process import CHAIN_HEADER, GIVEN_UP, ReplyTo, Sender, has_given_up, turn_not_reached
 from dbgrains.actor.task_set import TaskSet
 from dbgrains.cluster.call import GONE_ON_HEADER, IN_LINE_HEADER, Activate
 from dbgrains.cluster.idempotency import DIGEST_HEADER, IdempotencyCache
@@ -136,24 +136,34 @@ class HostedKind:
         failure = self.failures.get(identity)
         return failure.error.again() if failure is not None and now < failure.until else None
 
-    def may_start_again(self, identity: str, waiting: Sequence[Queued], loop: asyncio.AbstractEventLoop) -> bool:
-        """True if an activation that has ended may be followed at once by another one, for the `waiting` calls.
+    def may_start_again(self, identity: str, oldest: Queued, loop: asyncio.AbstractEventLoop) -> bool:
+        """True if an activation that has ended may be followed at once by another one, for the calls that wait.
 
-        False after `STARTS_WITHOUT_TURN_MAX` activations in a row that were given the oldest one and ended before they
-        ran it.
+        False after `STARTS_WITHOUT_TURN_MAX` activations in a row that were given the `oldest` one and ended before
+        they ran it.
         """
-        message, sender, _, _ = waiting[0]
-        request = message if sender is None else sender
+        message, sender, _, _ = oldest
         before = self.starts_without_turn.pop(identity, None)
         number = 1
-        # Several messages may be one object, or have one sender. If fewer wait than before, one has run.
-        if before is not None and before.request is request and len(waiting) >= before.waiting_count:
+        if before is not None and before.message is message and before.sender is sender:
             number = before.number + 1
         if number > STARTS_WITHOUT_TURN_MAX:
             return False
-        starts = self.starts_without_turn[identity] = StartsWithoutTurn(request, number, len(waiting))
+        starts = self.starts_without_turn[identity] = StartsWithoutTurn(message, sender, number)
         loop.call_later(START_WITHOUT_TURN_S, self._forget_starts_without_turn, identity, starts)
         return True
+
+    def turn_begins(self, identity: str, message: object) -> None:
+        """Count from the beginning if the activation was started again for `message`.
+
+        `may_start_again` can't see that it has run: the next message that waits may be the same object.
+        """
+        starts = self.starts_without_turn.get(identity)
+        if starts is None:
+            return
+        messages = message.messages if type(message) is MessageBatch else [message]
+        if any(one is starts.message for one in messages):
+            del self.starts_without_turn[identity]
 
     def _forget_starts_without_turn(self, identity: str, starts: StartsWithoutTurn) -> None:
         if self.starts_without_turn.get(identity) is starts:
@@ -211,12 +221,9 @@ class RecentFailure:
 class StartsWithoutTurn(NamedTuple):
     """Activations in a row that were started for a request and ended without running it."""
 
-    request: object
-    """The request's sender, or its message if there is no sender."""
-
+    message: object
+    sender: Sender
     number: int
-    waiting_count: int
-    """Calls that waited when the last of these activations was started."""
 
 
 class PendingPhase(Enum):

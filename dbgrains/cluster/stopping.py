@@ -380,7 +380,7 @@ class ActivationStopper:
             activator.starting.fail(pending, pending.error)
         elif not pending.is_wanted(self._system.clock.now()):
             del hosted.pending[pending.identity]
-        elif not hosted.may_start_again(pending.identity, pending.parked, self._system.loop):
+        elif not hosted.may_start_again(pending.identity, pending.parked[0], self._system.loop):
             what = f"grain {hosted.name}/{pending.identity:.80}"
             activator.starting.fail(
                 pending, ActivationFailedError(f"{what} ended several times before it had run a call that waits for it")

@@ -219,6 +219,47 @@ def test_a_grain_that_ends_after_each_message_gets_all_that_wait(message):
     assert len(got) == 40
 
 
+@pytest.mark.parametrize("has_batches", [False, True])
+def test_a_grain_that_ends_after_each_message_gets_one_constant_that_comes_faster_than_it_runs(has_batches):
+    got = []
+
+    async def receive(context):
+        await asyncio.sleep(0.02)
+        got.extend(context.message.envelopes if has_batches else [context.message])
+        context.deactivate()
+
+    async def work(cluster, _):
+        desk = cluster.system.pid_of("@place/desk/one")  # the PID of one activation takes nothing between two
+        for _ in range(120):
+            cluster.system.root.send(desk, "job")
+            await asyncio.sleep(0.005)
+        await asyncio.sleep(10)
+
+    play(actor(receive).with_mailbox(batching(2)) if has_batches else actor(receive), work)
+
+    assert len(got) == 120
+
+
+def test_a_grain_that_always_ends_by_its_own_first_message_is_not_started_for_ever_for_a_send():
+    starts = []
+
+    async def receive(context):
+        await asyncio.sleep(0.01)
+        if isinstance(context.message, Started):
+            starts.append(context.token)
+            context.send(context.self, "job")
+        elif context.message == "job":
+            context.deactivate()
+
+    async def work(cluster, _):
+        cluster.system.root.send(await cluster.get("one", "desk"), "job")
+        await asyncio.sleep(10)
+        return cluster.system.dead_letters.count
+
+    assert play(Props.from_function(receive), work) > 0
+    assert len(starts) < 20
+
+
 def test_an_answer_whose_property_raises_does_not_block_a_grain_that_is_asked_with_a_key():
     async def work(cluster, _):
         await cluster.request("one", "desk", "odd", idempotency_key="k")
