@@ -8,7 +8,7 @@ Each handler and actor gets a copy: also a plain function may keep an event, or 
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeVar, cast, get_args
 
 from dbgrains.actor.callback import QUEUE_MAX, Callback
 from dbgrains.actor.cell import Cell
@@ -49,9 +49,7 @@ class Subscription(Generic[E]):
         self._events = events
         self._handler = handler
         self._where = where
-        try:
-            issubclass(object, events)
-        except TypeError:  # a Protocol with attributes, which one event of a class may have and the next may lack
+        if not _goes_by_class(events):
             self._events = cast("type[E]", object)
             self._where = lambda event: isinstance(event, events) and (where is None or where(event))
         process = stream._system.registry.resolve(handler) if isinstance(handler, PID) else None
@@ -95,6 +93,13 @@ class Subscription(Generic[E]):
 
     def __repr__(self) -> str:
         return f"Subscription({self._events!r}, {self._handler!r})"
+
+
+def _goes_by_class(events: Any) -> bool:
+    """False for a Protocol: one event of a class may have its attributes, and the next may lack them."""
+    if parts := events if isinstance(events, tuple) else get_args(events):
+        return all(map(_goes_by_class, parts))
+    return Protocol not in getattr(events, "__bases__", ())
 
 
 class EventStream:

@@ -14,7 +14,7 @@ import sys
 import uuid
 from array import array
 from collections import ChainMap, Counter, OrderedDict, UserDict, UserList, defaultdict, deque
-from collections.abc import Callable, ItemsView, Iterable, KeysView, ValuesView
+from collections.abc import Callable, ItemsView, Iterable, KeysView, Mapping, ValuesView
 from contextlib import suppress
 from copy import copy, deepcopy
 from dataclasses import fields
@@ -40,6 +40,8 @@ _CONTAINERS: Final = (list, dict, tuple, set, deque, UserList, UserDict, ChainMa
 
 _CONSTRUCTED: Final = (set, deque, OrderedDict, defaultdict, Counter)
 """Containers that `copy` makes by a call of their class."""
+
+_PROTOBUF_MODULES: Final = ("google._upb.", "google.protobuf.")
 
 _VIEWS: Final[dict[type, str]] = {
     type(getattr(cls(), name)()): name for cls in (dict, OrderedDict) for name in ("keys", "values", "items")
@@ -168,6 +170,8 @@ class _Copier:
                 self._shallow.append((self._replace_fields, new))
         elif hasattr(cls, "SerializeToString"):
             new = deepcopy(value)
+        elif cls.__module__.startswith(_PROTOBUF_MODULES) and hasattr(cls, "MergeFrom"):  # a repeated field, or a map
+            new = deepcopy(dict(value) if isinstance(value, Mapping) else value)  # a map can't be without its message
         elif isinstance(value, UserList | UserDict):
             new = copy(value)
             new.data = self._copy(value.data)

@@ -254,3 +254,17 @@ async def test_a_protocol_with_attributes_is_asked_for_each_event(system: ActorS
         system.event_stream.publish(SimpleNamespace(**fields))
 
     assert got == ["ada", "bob"]
+
+
+async def test_a_protocol_with_only_methods_is_asked_for_each_event(system: ActorSystem) -> None:
+    @runtime_checkable
+    class Undoable(Protocol):
+        def undo(self) -> str: ...
+
+    got = []
+    system.event_stream.subscribe((int, Undoable | float), lambda event: got.append(event.undo()))
+
+    for fields in ({}, {"undo": lambda: "undone"}, {}):
+        system.event_stream.publish(SimpleNamespace(**fields))
+
+    assert got == ["undone"]

@@ -17,6 +17,7 @@ import attrs
 import msgspec
 import pydantic
 import pytest
+from google.protobuf.descriptor_pb2 import FileDescriptorProto
 from google.protobuf.struct_pb2 import Struct as ProtobufStruct
 
 from dbgrains import PID, Cluster, ClusterKind
@@ -1067,3 +1068,29 @@ async def test_headers_arrive_as_they_were_sent_whatever_their_class(system: Act
     await until(lambda: len(got) == 3)
 
     assert got == ["0", "1", "2"]
+
+
+def test_repeated_fields_and_maps_of_a_protobuf_message_are_copied():
+    file, prices = FileDescriptorProto(dependency=["a"], message_type=[{"name": "Order"}]), ProtobufStruct()
+    prices["tea"] = 3
+
+    names, types, fields = copied((file.dependency, file.message_type, prices.fields))
+    file.dependency.append("b")
+    file.message_type[0].name = "changed"
+    prices["tea"] = 4
+
+    assert (list(names), types[0].name, fields["tea"].number_value) == (["a"], "Order", 3)
+
+
+def test_a_frozen_dataclass_that_is_a_deque_is_copied():
+    @dataclass(frozen=True)
+    class Rows(deque):
+        title: str
+
+    rows = Rows("open")
+    rows.append(1)
+
+    new = copied(rows)
+    rows.clear()
+
+    assert (new.title, list(new)) == ("open", [1])
