@@ -99,7 +99,7 @@ class RemoteConfig:
     that both ends work at the same time: with one large frame the one waits while the other is busy."""
 
     frame_bytes_max: int = 128 * 1024
-    """Bytes in one frame; a larger message has a frame of its own."""
+    """Bytes in one frame, and never more than `message_bytes_max`; a larger message has a frame of its own."""
 
     frame_wait_s: float = 0.003
     """Longest time that requests wait until there are as many as in the last frame, while the peer has answered nothing

@@ -54,6 +54,16 @@ async def test_a_thousand_concurrent_requests_are_answered_by_the_right_ones(pee
     assert a.remote.statistics.frames_sent < 100  # they share frames
 
 
+async def test_frames_stay_as_small_as_the_peer_accepts_whatever_frame_bytes_max_allows(peers: Peers):
+    a, b = await peers.start("a", frame_bytes_max=64 * 1024 * 1024), await peers.start("b")
+    far, got = b.recorder()
+
+    for _ in range(25):
+        a.system.root.send(far, b"x" * 1_000_000)
+
+    await until(lambda: len(got) == 25)
+
+
 async def test_callers_of_several_peers_go_on_sharing_frames(peers: Peers):
     """
     Goal: calls do not get dearer with the number of members.

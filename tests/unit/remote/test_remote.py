@@ -1025,6 +1025,27 @@ async def test_an_answered_request_that_another_process_refuses_is_a_dead_letter
     assert [(letter.target, letter.message) for letter in dead] == [(far, "news")]
 
 
+async def test_the_dead_letter_of_a_forwarded_request_has_the_message_as_it_was_forwarded(peers: Peers):
+    a, b = await peers.start("a"), await peers.start("b")
+    far, held = b.pid("far"), Held()
+    b.system.registry.add("far", held)
+    dead: list[DeadLetter] = []
+    a.system.event_stream.subscribe(DeadLetter, dead.append)
+
+    def forward(context: ActorCell) -> object:
+        context.forward(far)
+        context.message.clear()
+        return "taken"
+
+    near = a.system.root.spawn(Props.from_function(forward, messages_only=True))
+    assert await a.system.root.request_async(near, [1, 2, 3]) == "taken"
+    await until(lambda: held.requests)
+    held.requests[0][1].fail(OverloadedError("the mailbox is full"))
+
+    await until(lambda: dead)
+    assert dead[0].message == [1, 2, 3]
+
+
 async def test_a_router_goes_on_after_broadcasts_that_cannot_travel(peers: Peers):
     a, b = await peers.start("a"), await peers.start("b")
     far, got = b.recorder()
@@ -1227,3 +1248,22 @@ async def test_a_sender_keeps_its_stream_open_until_a_peer_that_shuts_down_has_r
     await shutdown
 
     assert writing.closed
+
+
+async def test_a_sender_waits_for_its_receipt_also_when_both_ends_shut_down(peers: Peers):
+    a, b = await peers.start("a", drain_timeout_s=30), await peers.start("b", drain_timeout_s=30)
+    far, got = b.recorder()
+    a.system.root.send(far, "first")
+    await until(lambda: got)
+    [writing] = a.remote._parts.links
+    writing._has_room = False  # as on a slow line: the request for a receipt waits, and the goodbye fails it
+    first = asyncio.create_task(a.system.shutdown())
+    await until(lambda: writing.outbox.calls)
+    [failed] = writing.outbox.calls
+
+    second = asyncio.create_task(b.system.shutdown())
+    await until(lambda: failed not in writing.outbox.calls)
+
+    assert writing.outbox.calls
+    writing.has_room()
+    await asyncio.gather(first, second)
