@@ -1267,3 +1267,53 @@ async def test_a_sender_waits_for_its_receipt_also_when_both_ends_shut_down(peer
     assert writing.outbox.calls
     writing.has_room()
     await asyncio.gather(first, second)
+
+
+async def test_a_send_to_a_client_behind_the_goodbye_is_a_dead_letter(peers: Peers):
+    member, client = await peers.start("a", drain_timeout_s=30), await peers.start_client("c")
+    far, got = client.recorder()
+    await client.system.root.request_async(member.echo(), "hello")
+    member.system.root.send(far, "in time")
+
+    shutdown = asyncio.create_task(member.remote.stop())
+    await asyncio.sleep(0)
+    member.system.root.send(far, "too late")
+    await shutdown
+
+    assert (got, member.system.dead_letters.count) == (["in time"], 1)
+
+
+async def test_a_process_that_shuts_down_waits_for_what_it_has_sent_behind_its_first_receipt(peers: Peers):
+    a, b = await peers.start("a", drain_timeout_s=30), await peers.start("b")
+    far, got = b.recorder()
+    held = Held()
+    b.system.registry.add("held", held)
+    call = a.ask(b.pid("held"), "keeps the stream open")
+    await until(lambda: held.requests)
+    [reading], [writing] = b.remote._parts.links, a.remote._parts.links
+    shutdown = asyncio.create_task(a.remote.stop())
+    await until(lambda: reading.goodbye is not None)
+    reading._pause()  # as when its turns take all the time
+    a.system.root.send(far, "late")
+    held.requests[0][1].reply("done")
+    await call.answer()
+
+    await until(lambda: writing.outbox.calls or shutdown.done())
+    assert not shutdown.done()
+    reading._resume()
+    await shutdown
+    assert got == ["late"]
+
+
+async def test_a_stream_that_has_had_sends_is_not_closed_as_unused(peers: Peers):
+    a, b = await peers.start("a"), await peers.start("b")
+    far, got = b.recorder()
+    a.system.root.send(PID(far.address, far.id), "first")
+    await until(lambda: got)
+    [writing] = a.remote._parts.links
+
+    a.remote.close_unused(far.address)
+    a.system.root.send(PID(far.address, far.id), "second")
+
+    await until(lambda: len(got) == 2)
+    assert list(a.remote._parts.links) == [writing]
