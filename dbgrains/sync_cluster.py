@@ -56,7 +56,7 @@ class ClusterThread:
         self._ended = threading.Event()
         self.has_left = False
         self._lock = threading.RLock()
-        """Held to start the thread, to give it work, and to set `has_left`. A `__del__` may need it meanwhile."""
+        """Held to start the thread. A signal handler may need it meanwhile."""
         self._at_exit: Finalize[None] | None = None
         self._loop: asyncio.AbstractEventLoop
         self._thread: threading.Thread
@@ -124,10 +124,13 @@ class ClusterThread:
 
     def run_later(self, work: Coroutine[Any, Any, T]) -> Future[T] | None:
         """Run a coroutine without waiting for it. None if it is too late for that. May be called anywhere."""
-        if self.process == os.getpid():  # after a fork, a thread that is gone may hold the lock
-            with self._lock:
-                if not self.has_left:
-                    return asyncio.run_coroutine_threadsafe(work, self._loop)
+        # No lock: a signal handler may call `close` at any place in here, and then waits for the event loop.
+        if self.process == os.getpid() and not self.has_left:
+            with suppress(RuntimeError):  # the event loop has ended
+                running = asyncio.run_coroutine_threadsafe(work, self._loop)
+                if self.has_left:  # the event loop may never see it
+                    running.cancel()
+                return running
         work.close()
         return None
 
@@ -188,8 +191,7 @@ class ClusterThread:
                             self._loop.run_until_complete(serving)
                     serving.result()
                 finally:
-                    with self._lock:
-                        self.is_over = self.has_left = True
+                    self.is_over = self.has_left = True
                     runner.run(asyncio.sleep(0))  # work that came last becomes tasks, which the runner cancels
         except BaseException as error:
             if self._joined.done():
