@@ -254,8 +254,9 @@ class GrainClient(GrainReference):
 
 def _with_idempotency_key(requests: Any, key: object) -> Callable[..., Awaitable[Any]]:
     """`requests.send_request` with an idempotency key, which each method completes with its own name."""
-    # A number or a UUID is taken as its text. All of pydantic's secrets have the same text.
-    if isinstance(key, bool) or callable(key) or hasattr(key, "get_secret_value"):
+    # A number or a UUID is taken as its text. All of pydantic's secrets have the same text, and an address in memory is
+    # used again for another object.
+    if isinstance(key, bool) or callable(key) or hasattr(key, "get_secret_value") or " object at 0x" in f"{key}":
         check_key(key)
     text = check_key(f"{key}")
 

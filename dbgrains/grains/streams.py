@@ -189,7 +189,7 @@ class StreamSource:
         except BaseException as error:
             if isinstance(error, asyncio.CancelledError) and self._task.cancelling():
                 raise
-            self._error = self._context.method_error(self._method, error)
+            self._error = self._context.method_error(self._method, error, is_answered=self._is_closed)
 
     def _ended(self, task: asyncio.Task[None]) -> None:
         if task.cancelled():

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from typing import Any
 
 import pytest
+from structlog.testing import capture_logs
 
 from dbgrains import Cluster, ClusterConfig, Grain, GrainError, SerializationError, StreamLostError
 from dbgrains.actor.process import ReplyTo
@@ -363,3 +364,20 @@ async def test_a_stream_does_not_go_on_behind_an_item_that_could_not_be_read():
 
         with pytest.raises(StreamLostError):
             await anext(rows)
+
+
+async def test_an_error_in_the_clean_up_of_a_stream_is_logged_when_its_reader_has_left():
+    class Meter(Grain):
+        async def readings(self) -> AsyncIterator[int]:
+            try:
+                while True:
+                    yield 1
+            finally:
+                raise GrainError("card refused")
+
+    async with cluster_of(1, kinds=[Meter]) as fixture:
+        with capture_logs() as logs:
+            async with aclosing(fixture.members[0].grain(Meter, "1").readings()) as readings:
+                await anext(readings)
+
+            await until(lambda: any(line["event"] == "grain method failed" for line in logs))

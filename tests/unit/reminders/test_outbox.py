@@ -630,6 +630,7 @@ async def test_a_step_may_be_a_function_that_returns_a_coroutine():
     assert SEEN == [4]
 
 
-async def test_a_secret_is_no_idempotency_key_because_all_have_one_text(cluster: Cluster):
+@pytest.mark.parametrize("key", [SecretStr("one"), object()], ids=["secret", "object"])
+async def test_an_object_is_no_idempotency_key_if_others_may_have_its_text(cluster: Cluster, key):
     with pytest.raises(TypeError, match="must be str"):
-        cluster.grain(Journal, "ada", idempotency_key=SecretStr("one"))
+        cluster.grain(Journal, "ada", idempotency_key=key)
