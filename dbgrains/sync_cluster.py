@@ -125,10 +125,11 @@ class ClusterThread:
     def run_later(self, work: Coroutine[Any, Any, T]) -> Future[T] | None:
         """Run a coroutine without waiting for it. None if it is too late for that. May be called anywhere."""
         # No lock: a signal handler may call `close` at any place in here, and then waits for the event loop.
-        if self.process == os.getpid() and not self.has_left:
+        had_left = self.has_left
+        if self.process == os.getpid() and not had_left:
             with suppress(RuntimeError):  # the event loop has ended
                 running = asyncio.run_coroutine_threadsafe(work, self._loop)
-                if self.has_left:  # the event loop may never see it
+                if self.has_left:  # since then: the event loop may never see the work
                     running.cancel()
                 return running
         work.close()
