@@ -142,9 +142,7 @@ class Reader:
         while self.awaited:
             batch = self.awaited.popleft()
             if is_gone:
-                batch.failed_for(
-                    DeliveryFailure(self.key, batch.sequence, len(batch.content), "NotHereError", "it is gone")
-                )
+                self._fail_rest(batch, "NotHereError", "it is gone")
             self._topic.done_with(batch)
 
     def take_over(self, former: Reader) -> None:
@@ -168,10 +166,14 @@ class Reader:
         """Tell the publishers that wait for this subscriber what it is not known to have handled: the topic ends."""
         while self.awaited:
             batch = self.awaited.popleft()
-            first = max(batch.sequence, self.position + 1)
-            count = batch.sequence + len(batch.content) - first
-            batch.failed_for(DeliveryFailure(self.key, first, count, "RequestCancelledError", TOPIC_ENDED))
+            self._fail_rest(batch, "RequestCancelledError", TOPIC_ENDED)
             self._topic.done_with(batch)
+
+    def _fail_rest(self, batch: PublishedBatch, error_type: str, text: str) -> None:
+        """Count the messages of `batch` as failed that are behind the subscriber's position."""
+        first = max(batch.sequence, self.position + 1)
+        count = batch.sequence + len(batch.content) - first
+        batch.failed_for(DeliveryFailure(self.key, first, count, error_type, text))
 
     async def _read(self) -> None:
         topic = self._topic
