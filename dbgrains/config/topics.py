@@ -126,12 +126,14 @@ class BatchingProducerConfig:
 
     publish_timeout_s: float | None = None
     """Time that one attempt to publish a batch may take before it is an error; waiting for a topic that is overloaded
-    is part of it. None: 5 s, and 5 minutes for a topic that says that it is overloaded. With `wait_for="delivered"`: an
-    hour; for a topic that can't be reached, as long as all attempts to deliver one message may take."""
+    is part of it. None: 5 s more than the lease's `ttl_s`, so that a killed member stops no producer; and 5 minutes for
+    a topic that says that it is overloaded. With `wait_for="delivered"`: an hour; for a topic that can't be reached, as
+    long as all attempts to deliver one message may take."""
 
     close_timeout_s: float | None = None
     """Time that closing waits for what is queued; what is left then fails. None: as long as the topic takes batches, or
-    is waited for because it is full or still delivers; otherwise 5 s more than one attempt to publish may take."""
+    is waited for because it is full or still delivers; otherwise as long as one attempt to publish may take, and the
+    lease's `ttl_s`, and 5 s."""
 
     wait_for: str = "accepted"
     """Moment at which a message counts as published: "accepted" by the topic, or "delivered" to all its subscribers."""

@@ -292,9 +292,6 @@ POLL_S: Final = 0.005
 LINGER_POLL_S: Final = 0.001
 """Interval at which a producer that lingers looks whether its batch is full."""
 
-ACCEPT_TIMEOUT_S: Final = 5.0
-"""Time that a topic may take to accept a batch, unless the configuration says otherwise."""
-
 FULL_TIMEOUT_S: Final = 300.0
 """Time that a batch waits for a topic that is full, unless the configuration says otherwise. Room for 1,000 messages
 takes so long with a subscriber that needs 0.3 s for each."""
@@ -305,9 +302,6 @@ take 1,000 messages with a subscriber that needs 3.6 s for each."""
 
 ANSWER_S: Final = 1.0
 """Time that must be left to ask once more for the deliveries of a batch."""
-
-CLOSE_GRACE_S: Final = 5.0
-"""Time that a closing producer waits without progress, in addition to the time of one attempt."""
 
 log = get_logger(__name__)
 
@@ -326,8 +320,10 @@ class BatchingProducer:
         self._publisher = publisher
         self._waits_for_deliveries = self.config.wait_for == "delivered"
         self._timeout_s = self.config.publish_timeout_s or (
-            publisher.delivery_timeout_s if self._waits_for_deliveries else ACCEPT_TIMEOUT_S
+            publisher.delivery_timeout_s if self._waits_for_deliveries else publisher.accept_timeout_s
         )
+        self._stall_s = self._timeout_s + publisher.accept_timeout_s
+        """Time that a closing producer waits without progress: for one attempt, and then for the topic to move."""
         self._slow_timeout_s = self.config.publish_timeout_s or (
             DELIVERED_TIMEOUT_S if self._waits_for_deliveries else FULL_TIMEOUT_S
         )
@@ -458,7 +454,7 @@ class BatchingProducer:
             return
         timeout_s = self.config.close_timeout_s if timeout is None else timeout
         if timeout_s is None:
-            self._stalls_at = min(self._stalls_at, self._loop.time() + self._timeout_s + CLOSE_GRACE_S)
+            self._stalls_at = min(self._stalls_at, self._loop.time() + self._stall_s)
         else:
             self._closes_at = min(self._closes_at, self._loop.time() + timeout_s)
         self._ends.set()
@@ -488,7 +484,7 @@ class BatchingProducer:
     def _note_progress(self) -> None:
         """Give a close more time: the topic has taken a batch, or holds it back as it should."""
         if self._stalls_at < inf:
-            self._stalls_at = self._loop.time() + self._timeout_s + CLOSE_GRACE_S
+            self._stalls_at = self._loop.time() + self._stall_s
 
     async def __aenter__(self) -> BatchingProducer:
         return self

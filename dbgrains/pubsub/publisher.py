@@ -59,6 +59,8 @@ BATCH_SHARE: Final = 0.5
 DELIVERY_GRACE_S: Final = 5.0
 """Time that a publisher waits for deliveries beyond that of all attempts."""
 
+ACCEPT_GRACE_S: Final = 5.0
+"""Time that a topic may take to start on another member and accept a message, after the lease of its last one."""
 
 _STEERING: Final = (PoisonPill, Lifecycle)
 
@@ -126,6 +128,11 @@ class Publisher:
             limit_s=REQUEST_TIMEOUT_S_MAX - DELIVERY_GRACE_S,
         )
         """Time until every subscriber has handled a message or failed."""
+
+    @property
+    def accept_timeout_s(self) -> float:
+        """Time until a topic has accepted a message, also if its member was killed just before."""
+        return self._runtime.cluster.config.lease.ttl_s + ACCEPT_GRACE_S
 
     def publish(
         self,

@@ -22,7 +22,7 @@ from dbgrains import (
     Topics,
     atomic,
 )
-from dbgrains.config import ClusterConfig, TopicsConfig
+from dbgrains.config import ClusterConfig, LeaseConfig, TopicsConfig
 from dbgrains.errors import (
     Outcome,
     RequestTimeoutError,
@@ -439,3 +439,44 @@ def test_the_log_warns_when_an_actor_is_unsubscribed_with_its_member(caplog: pyt
     play(story)
 
     assert [one.levelname for one in caplog.records if "subscriber removed" in one.getMessage()] == ["WARNING"]
+
+
+@pytest.mark.parametrize("lease", [LeaseConfig(), LeaseConfig.failover()], ids=["default", "failover"])
+def test_a_producer_goes_on_after_the_member_of_its_topic_was_killed(lease):
+    async def story(sim: Simulation) -> None:
+        await sim.open_database()
+        for name in "abc":
+            await sim.add_member(name, offset_s=0)
+        client = await sim.add_client("client")
+
+        async def produce() -> None:
+            async with client.cluster.batching_producer("news") as producer:
+                await producer.produce("before")
+                sim.owner("news", TOPIC_KIND).crash()
+                await producer.produce("after")
+
+        task = client.spawn(produce())
+        await sim.until(task.done, 100)
+        assert task.exception() is None
+
+    stage = Stage(kinds=lambda _: [], config=ClusterConfig(lease=lease), extensions=lambda _: [Topics()])
+    Simulation(stage).run(story)
+
+
+@pytest.mark.parametrize("topic", ["kept", "news"])
+def test_messages_that_an_actor_has_handled_before_it_stopped_do_not_count_as_failed(topic):
+    async def receive(context: Any) -> None:
+        await asyncio.sleep(0.01)
+        if context.message == 4:
+            context.stop(context.self)
+
+    async def story(sim: Simulation, client: Any) -> None:
+        async def publish() -> Any:
+            actor = client.cluster.system.root.spawn(Props.from_function(receive, messages_only=True))
+            await client.cluster.subscribe(topic, actor, guarantee="at_least_once")
+            return await client.cluster.publisher().publish_batch(topic, list(range(1, 9)), wait_for="delivered")
+
+        result = await client.process.run(publish())
+        assert [(failure.sequence, failure.count) for failure in result.failures] == [(5, 4)]
+
+    play(story)

@@ -47,7 +47,7 @@ D = PublishingErrorDecision
 class Publishing:
     """Stands between a producer and its topic: keeps what it sees, and fails as told. Here it is the topic, too."""
 
-    delivery_timeout_s = 5.0
+    accept_timeout_s = delivery_timeout_s = 5.0
     propagation = None
     grain_context = None
 
