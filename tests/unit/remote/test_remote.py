@@ -13,6 +13,7 @@ from structlog.testing import capture_logs
 from dbgrains.actor.actor_cell import ActorCell
 from dbgrains.actor.dead_letter import DeadLetter, DeadLetterResponse
 from dbgrains.actor.gate import Gate
+from dbgrains.actor.messages import Terminated
 from dbgrains.actor.pid import PID
 from dbgrains.actor.process import Headers, Process, ReplyTo, Sender
 from dbgrains.actor.props import Props
@@ -1317,3 +1318,58 @@ async def test_a_stream_that_has_had_sends_is_not_closed_as_unused(peers: Peers)
 
     await until(lambda: len(got) == 2)
     assert list(a.remote._parts.links) == [writing]
+
+
+async def test_a_send_to_a_new_peer_during_the_last_wait_of_a_shutdown_is_a_dead_letter(peers: Peers):
+    a, b = await peers.start("a"), await peers.start("b")
+    far, _ = b.recorder()
+
+    a.remote._endpoints.end_sends()
+    a.system.root.send(far, "too late")
+
+    assert a.system.dead_letters.count == 1
+
+
+async def test_a_sender_that_shuts_down_warns_of_sends_that_its_peer_has_not_read(peers: Peers):
+    a, b = await peers.start("a", drain_timeout_s=0.05), await peers.start("b")
+    far, got = b.recorder()
+    a.system.root.send(far, "first")
+    await until(lambda: got)
+    [reading] = b.remote._parts.links
+    reading._pause()  # as when its turns take all the time
+    a.system.root.send(far, "unread")
+
+    with capture_logs() as logs:
+        await a.system.shutdown()
+
+    reading._resume()
+    assert "messages to a peer may be unread at shutdown" in [line["event"] for line in logs]
+
+
+async def test_a_watch_on_the_address_of_a_client_ends_when_the_client_leaves(peers: Peers):
+    member, client = await peers.start("a"), await peers.start_client("c")
+    far, _ = client.recorder()
+    await client.system.root.request_async(member.echo(), "hello")
+    ends = []
+
+    def watch(context: ActorCell) -> object:
+        if isinstance(context.message, Terminated):
+            ends.append(context.message.who)
+        elif context.message == "watch":
+            context.watch(PID(far.address, far.id))
+        return "done"
+
+    await member.system.root.request_async(member.system.root.spawn(Props.from_function(watch)), "watch")
+    await client.remote.stop()
+
+    await until(lambda: ends == [PID(far.address, far.id)])
+
+
+async def test_a_member_sends_nothing_over_the_stream_by_which_a_client_of_its_cluster_asks_a_seed(peers: Peers):
+    member = await peers.start("a", Hello(cluster="shop"))
+    client = await peers.start("c", Hello(address="client:c", cluster="shop"))
+    echo = member.echo()
+
+    await client.system.root.request_async(PID(echo.address, echo.id), "who is there?")
+
+    assert [link.outbox for link in member.remote._parts.links] == [None]
