@@ -10,15 +10,19 @@ Other databases can't be a part of that write. What is kept there goes first: a 
 from __future__ import annotations
 
 from contextlib import suppress
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from dbgrains.errors import ConfigError, StateFencedError
 from dbgrains.grains.state_store import ForgetsGrains, MapWrite
+from dbgrains.reminders.calls import calling_outbox
 from dbgrains.sansio.identity import key_form
-from dbgrains.state.changes import Changes
+from dbgrains.state.changes import Changes, is_call
 from dbgrains.state.declaration import declarations_of
 from dbgrains.state.session import StateSession, session_of
 from dbgrains.storage.state_stores import declared_state_store
+
+if TYPE_CHECKING:
+    from dbgrains.state.atomic import AtomicBlock
 
 
 async def forget(grain: Any) -> None:
@@ -61,16 +65,33 @@ async def forget(grain: Any) -> None:
     if session.step is None:
         await forget_elsewhere()
     else:
+        _warn_if_it_may_count_twice(context, session.step)
         changes.elsewhere.append(forget_elsewhere)  # not now: the block may still raise
     await session.save(changes)
 
 
+def _warn_if_it_may_count_twice(context: Any, step: AtomicBlock) -> None:
+    """The note that the running call is done goes with the grain, and the outbox of another one may repeat the call."""
+    call = calling_outbox(context)
+    if call is None or call.grain == key_form(context.kind, context.identity):
+        return
+    if any(one.at_us is not None and is_call(one.plan) for one in step.reminders.values()):
+        context.system.summary.warning(
+            "a stored call of another grain forgets this one, so the calls that it stores may be made twice",
+            {"identity": context.identity},
+            kind=context.kind,
+            help="move these calls and `forget` into another @atomic method, and call that by `self.outbox.call`",
+        )
+
+
 async def _cancel_reminders(context: Any, session: StateSession | None) -> None:
-    """Cancel the reminders that are kept in another place than the states."""
+    """Cancel the reminders that are kept in another place than the states, and the calls that are noted as done."""
     try:
         store = context.system.cluster.reminders.store
     except ConfigError:
         return  # the cluster keeps none
+    if session is not None:
+        await session.calls.remove_done_calls()
     if session is None or not session.keeps(store):
         grain = key_form(context.kind, context.identity)
         for reminder in await store.of_grain(grain):

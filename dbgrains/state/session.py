@@ -227,6 +227,10 @@ class StateSession:
                 self._check_may_write()
                 await (self._settle_before(None) if has_begun else self._settle())
 
+    @property
+    def unanswered_values(self) -> Collection[str]:
+        return () if self._unanswered is None else self._unanswered.write.values.keys()
+
     async def write(self, changes: Changes, corrections: int | None = None) -> None:
         """`corrections`: their number when `changes` were worked out, if that was earlier."""
         corrections = self.corrections if corrections is None else corrections

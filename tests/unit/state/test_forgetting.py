@@ -9,6 +9,7 @@ from datetime import timedelta
 from typing import ClassVar
 
 import pytest
+from structlog.testing import capture_logs
 
 from dbgrains import Cluster, ConfigError, Grain, GrainError, Reminders, State, StorageUnavailableError, atomic
 from dbgrains.grains.context import ForgetGrain
@@ -374,3 +375,48 @@ async def test_a_grain_that_has_subscribed_within_a_step_is_unsubscribed_when_it
         await cluster.grain(Customer, "ada").leave(False)
 
         assert (await cluster.publisher().publish("news", "offer")).subscribers == 0
+
+
+class Order(Grain):
+    is_refunded = State(bool, default=False)
+    closed: ClassVar[list[str]] = []
+
+    async def ask(self, other: str, method: str) -> None:
+        await self.outbox.call(getattr(self.context.grain(Order, other), method))
+
+    @atomic
+    async def refund(self) -> None:
+        await self.is_refunded.save(True)
+        await self.outbox.call(self.close)
+
+    @atomic
+    async def close(self) -> None:
+        await self.outbox.call(self.context.grain(Alarm, "bank").ring)
+        await self.forget()
+
+    async def on_stopped(self) -> None:
+        self.closed.append(self.context.identity)
+
+
+async def test_a_call_that_is_done_is_removed_from_its_outbox_before_its_note_is_forgotten(monkeypatch):
+    async def is_lost(*_: object) -> None:
+        """Write nothing, as when the member of the queue is killed."""
+
+    Order.closed.clear()
+    async with Cluster("shop", kinds=[Order, Alarm]) as cluster:
+        monkeypatch.setattr(cluster.reminders.store, "change", is_lost)
+        with capture_logs() as logs:
+            await cluster.grain(Order, "shop").ask("4711", "refund")
+            await until(lambda: "4711" in Order.closed)
+
+        assert await cluster.reminders.store.count("order/shop") == 0
+        assert not any("made twice" in line["event"] for line in logs)
+        monkeypatch.undo()
+
+
+async def test_a_stored_call_of_another_grain_that_stores_calls_and_forgets_is_a_warning():
+    async with Cluster("shop", kinds=[Order, Alarm]) as cluster:
+        with capture_logs() as logs:
+            await cluster.grain(Order, "shop").ask("4711", "close")
+
+            await until(lambda: any("made twice" in line["event"] for line in logs))
