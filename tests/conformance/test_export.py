@@ -382,6 +382,24 @@ async def test_a_grain_that_runs_or_has_saved_something_is_left_alone(tmp_path: 
         assert totals == [0, 1, 7]
 
 
+async def test_a_grain_that_has_saved_no_state_keeps_its_newer_reminders(tmp_path: Path, valkey: RedisServer):
+    name, path = f"newer-{uuid.uuid4().hex[:8]}", tmp_path / "carts.jsonl"
+
+    async def set_reminder() -> int:
+        async with in_redis(name, valkey.url) as cluster:
+            await cluster.grain(Cart, "ada").expect()
+            return (await cluster.reminders.store.get("cart/ada", "remind")).due_us
+
+    await set_reminder()
+    await exported(redis_place(name, valkey.url), path, name)
+    newer_us = await set_reminder()
+
+    await imported(redis_place(name, valkey.url), path)
+
+    async with in_redis(name, valkey.url) as cluster:
+        assert (await cluster.reminders.store.get("cart/ada", "remind")).due_us == newer_us
+
+
 @pytest.mark.parametrize("database", ["redis", "postgres"])
 async def test_no_search_misses_imported_grains(
     tmp_path: Path,
