@@ -7,8 +7,9 @@ Each handler and actor gets a copy: also a plain function may keep an event, or 
 
 from __future__ import annotations
 
+from abc import ABCMeta
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeVar, cast, get_args
+from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, cast, get_args
 
 from dbgrains.actor.callback import QUEUE_MAX, Callback
 from dbgrains.actor.cell import Cell
@@ -96,10 +97,11 @@ class Subscription(Generic[E]):
 
 
 def _goes_by_class(events: Any) -> bool:
-    """False for a Protocol: one event of a class may have its attributes, and the next may lack them."""
+    """False if `isinstance` looks at each event, as for a Protocol: one event of a class may fit, and the next not."""
     if parts := events if isinstance(events, tuple) else get_args(events):
         return all(map(_goes_by_class, parts))
-    return Protocol not in getattr(events, "__bases__", ())
+    check: Any = type(events).__instancecheck__
+    return check in (type.__instancecheck__, ABCMeta.__instancecheck__)
 
 
 class EventStream:

@@ -256,9 +256,10 @@ def _with_idempotency_key(requests: Any, key: object) -> Callable[..., Awaitable
     """`requests.send_request` with an idempotency key, which each method completes with its own name."""
     # A number or a UUID is taken as its text. All of pydantic's secrets have the same text, and an address in memory is
     # used again for another object.
-    if isinstance(key, bool) or callable(key) or hasattr(key, "get_secret_value") or " object at 0x" in f"{key}":
+    text = f"{key}"
+    if isinstance(key, bool) or callable(key) or " at 0x" in text or "**********" in text:
         check_key(key)
-    text = check_key(f"{key}")
+    check_key(text)
 
     def request(identity: str, kind: str, message: CallMessage, timeout: float | None = None) -> Awaitable[Any]:
         headers = with_key(None, key_of_caller((), message.method.name, text))
