@@ -91,8 +91,8 @@ class GrainReminders:
         * `every` counts from the first due time: `at`, `after`, or one period from now.
         * `cron` has five fields, read on the clock of `zone` (default UTC): `cron="0 8 * * MON", zone="Europe/Berlin"`.
         * `until` and `times` end it; `zone` is also for times without one.
-        * `missed` is for due times that passed while no member was there: call `"once"` for all of them, for `"all"` in
-          order, or `"skip"` them.
+        * `missed` is for due times that passed while no member was there, or during an earlier call: call `"once"` for
+          all of them, for `"all"` in order, or `"skip"` them.
         * `attempts` that fail, with growing pauses, are the last: then the reminder is kept as failed.
 
         A reminder of the same name is replaced. One that repeats in the same way stays as it is, so it can be set each
