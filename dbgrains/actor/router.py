@@ -114,11 +114,13 @@ def _props(actor_for: Callable[[Any], GroupActor], strategy: Strategy, *, owns_r
 class GroupActor:
     """Actor of a group: keeps the list of routees, and removes routees that have stopped."""
 
-    __slots__ = ("_initial", "cell")
+    __slots__ = ("_added_again", "_initial", "cell")
 
     def __init__(self, cell: RouterCell, initial: tuple[PID, ...]) -> None:
         self.cell = cell
         self._initial = initial
+        self._added_again: set[PID] = set()
+        """Remote routees that were added while they were listed: the end that comes next may be a predecessor's."""
 
     def receive(self, context: Context) -> object:
         cell = self.cell
@@ -128,19 +130,26 @@ class GroupActor:
                     cell.add_routee(pid)
                     context.watch(pid)
             case AddRoutee(pid):
+                if pid in cell.routees.pids and not context.system.registry.is_local(pid):
+                    self._added_again.add(pid)
                 cell.add_routee(pid)
                 context.watch(pid)
                 return self.listed()
             case RemoveRoutee(pid):
                 cell.remove_routee(pid)
                 context.unwatch(pid)
+                self._added_again.discard(pid)
                 return self.listed()
             case GetRoutees() | CatchUp():
                 return self.listed()
             case BroadcastMessage(message):
                 self._pass_on(cell.broadcast, message)
             case Terminated(pid) if context.message is not cell.posted_end:
-                cell.remove_routee(pid)
+                if pid in self._added_again:
+                    self._added_again.remove(pid)
+                    context.watch(pid)  # ends at once if nobody has that name
+                else:
+                    cell.remove_routee(pid)
             case Stopping() | Stopped():
                 cell.routees = Routees()
             case Restarting():
