@@ -17,7 +17,7 @@ from dbgrains.actor.messages import Terminated
 from dbgrains.actor.pid import PID
 from dbgrains.actor.process import Headers, Process, ReplyTo, Sender
 from dbgrains.actor.props import Props
-from dbgrains.actor.router import Broadcast, BroadcastMessage, GetRoutees, group
+from dbgrains.actor.router import AddRoutee, Broadcast, BroadcastMessage, GetRoutees, group
 from dbgrains.actor.system import ActorSystem
 from dbgrains.config import RemoteConfig
 from dbgrains.errors import (
@@ -1365,11 +1365,47 @@ async def test_a_watch_on_the_address_of_a_client_ends_when_the_client_leaves(pe
     await until(lambda: ends == [PID(far.address, far.id)])
 
 
-async def test_a_member_sends_nothing_over_the_stream_by_which_a_client_of_its_cluster_asks_a_seed(peers: Peers):
-    member = await peers.start("a", Hello(cluster="shop"))
-    client = await peers.start("c", Hello(address="client:c", cluster="shop"))
-    echo = member.echo()
-
+async def test_a_client_does_not_close_a_stream_as_unused_over_which_the_member_may_send(peers: Peers):
+    member, client = await peers.start("a"), await peers.start_client("c")
+    echo, (far, got) = member.echo(), client.recorder()
     await client.system.root.request_async(PID(echo.address, echo.id), "who is there?")
 
-    assert [link.outbox for link in member.remote._parts.links] == [None]
+    member.system.root.send(far, "under way")
+    client.remote.close_unused(echo.address)
+
+    await until(lambda: got == ["under way"])
+
+
+async def test_a_sender_that_shuts_down_does_not_warn_of_sends_whose_receipt_has_come(peers: Peers):
+    a, b = await peers.start("a", drain_timeout_s=0.5), await peers.start("b")
+    far, _ = b.recorder()
+    held = Held()
+    b.system.registry.add("held", held)
+    a.system.root.send(far, "read")
+    a.ask(b.pid("held"), "outlasts the shutdown")
+    await until(lambda: held.requests)
+
+    with capture_logs() as logs:
+        await a.system.shutdown()
+
+    assert "messages to a peer may be unread at shutdown" not in [line["event"] for line in logs]
+
+
+async def test_a_group_keeps_a_routee_that_was_added_again_before_the_end_of_its_predecessor_came(peers: Peers):
+    a, b = await peers.start("a"), await peers.start("b")
+    worker = b.echo("worker")
+    router = a.system.root.spawn(group([worker], Broadcast()))
+    await until(lambda: any(link.peer.lane is Lane.SYSTEM and link.deliveries_count for link in b.remote._parts.links))
+    for link in a.remote._parts.links:
+        link._pause()  # the end is slow
+    await b.system.root.stop_and_wait(worker)
+    b.echo("worker")
+    await a.system.root.request_async(router, AddRoutee(worker))
+    received = a.remote.statistics.messages_received
+
+    for link in a.remote._parts.links:
+        link._resume()
+    await until(lambda: a.remote.statistics.messages_received > received)
+
+    for _ in range(3):
+        assert await a.system.root.request_async(router, "are you there?") == "are you there?"
