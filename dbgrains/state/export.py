@@ -224,13 +224,12 @@ async def _write(place: GrainPlace, name: str, token: int, parts: Sequence[Expor
     version, write_id = stored.version, _digest_of(parts)
     if version and not is_partial(stored):
         return False if stored.write_id == write_id else None
+    if not version and not any(part.values or part.maps for part in parts) and await place.reminders.count(name):
+        return None  # reminders are all that this grain saves, and they may be newer than those of the file
     # Else an import was stopped between its parts, perhaps one of another file.
     values: dict[str, bytes | None] = dict.fromkeys(stored.values)
     maps = {of: MapWrite(clears=True) for of in await place.maps_of(name)} if version else {}
     keeps = place.states.keeps(place.reminders)
-    # A grain that has saved no state may have reminders, which are newer than those of the file.
-    has_reminders = not version and any(part.reminders for part in parts)
-    newer = {one.name for one in await place.reminders.of_grain(name)} if has_reminders else set()
     if any(not keeps or _at_us(_reminder_of(place, name, one)) == NEVER_US for part in parts for one in part.reminders):
         parts = [*parts, ExportedGrain(parts[0].kind, parts[0].identity)]  # the grain is whole when they are there
     for number, part in enumerate(parts, 1):
@@ -241,7 +240,7 @@ async def _write(place: GrainPlace, name: str, token: int, parts: Sequence[Expor
         elif number > 1:
             values[IMPORTED] = None
         maps |= {of: MapWrite(dict(entries), clears=of in maps) for of, entries in part.maps.items()}
-        reminders = [_reminder_of(place, name, one) for one in part.reminders if one.name not in newer]
+        reminders = [_reminder_of(place, name, one) for one in part.reminders]
         changes = {one.name: ReminderWrite(one.due_us, _at_us(one), one.plan, one.progress) for one in reminders}
         write = Write(values, maps, changes if keeps else {}, id=write_id if is_last else f"{write_id}-{number}")
         reply = await place.write(name, token, version, write)

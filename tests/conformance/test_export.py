@@ -394,7 +394,7 @@ async def test_a_grain_that_has_saved_no_state_keeps_its_newer_reminders(tmp_pat
     await exported(redis_place(name, valkey.url), path, name)
     newer_us = await set_reminder()
 
-    await imported(redis_place(name, valkey.url), path)
+    assert (await imported(redis_place(name, valkey.url), path)).others == ["cart/ada"]
 
     async with in_redis(name, valkey.url) as cluster:
         assert (await cluster.reminders.store.get("cart/ada", "remind")).due_us == newer_us
