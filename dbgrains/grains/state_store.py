@@ -126,13 +126,17 @@ class Write:
     reminders: Mapping[str, ReminderWrite] = field(default_factory=dict)
     """Changes of the grain's reminders by name: only for stores that `KeepsReminders` describes."""
     forgets: bool = False
-    """True to remove all that is stored for the grain, its reminders included, before those of this write. `values` are
-    not written, and `maps` only name some that are removed. The activation can't write any more after it, and neither
-    can older ones. Only for stores that `ForgetsGrains` describes. The answer has 0 as the version."""
+    """True to remove all that is stored for the grain, its reminders included, before those of this write. Calls of the
+    outbox that are due stay. `values` are not written, and `maps` only name some that are removed. The activation can't
+    write any more after it, and neither can older ones.
+    Only for stores that `ForgetsGrains` describes. The answer has 0 as the version."""
     index: IndexWrite | None = None
     """Changes of the indexes of the kind: only for stores that `IndexedStore` describes. None if its class has none."""
     id: str = field(default_factory=lambda: uuid.uuid4().hex, compare=False)
     """Tells a repeated write from another one."""
+    done_calls: Sequence[tuple[str, str]] = ()
+    """Stored calls that go with a write that forgets, each by its grain and number. Only in a transaction of a
+    `TransactionalStore` that keeps reminders."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -81,7 +81,7 @@ class ReminderTable:
     def write(self, now_us: int, grain: str, changes: Mapping[str, ReminderWrite], *, clears: bool = False) -> bool:
         """Make the changes that a write of states brings. False, and no change, when one is outdated.
 
-        `clears`: all other reminders of the grain are removed.
+        `clears`: all other reminders of the grain are removed, except calls that are due.
         """
         known = {name: self.entries.get((grain, name)) for name in changes}
         for name, change in changes.items():
@@ -89,7 +89,8 @@ class ReminderTable:
             if change.before is not None and (entry is None or entry.version != change.before):
                 return False
         for entry in self.of_grain(grain) if clears else ():
-            self._remove((grain, entry.name))
+            if not entry.is_due_call(now_us):
+                self._remove((grain, entry.name))
         for name, change in changes.items():
             if change.at_us is None:
                 self._remove((grain, name))

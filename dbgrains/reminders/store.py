@@ -51,6 +51,11 @@ class StoredReminder(msgspec.Struct, frozen=True, gc=False):
         except msgspec.MsgspecError as error:
             return Plan(""), Progress(error=f"this member can't read it: {error}")
 
+    def is_due_call(self, now_us: int) -> bool:
+        """True for a call of the outbox whose time has come, and that has attempts left. `forget` leaves these."""
+        plan, progress = self.read()
+        return plan.call is not None and self.due_us <= now_us and not progress.failed
+
 
 class ReminderChange(msgspec.Struct, frozen=True):
     """New state of an entry after a call. Written if the entry still has the version that was read."""

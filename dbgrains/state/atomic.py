@@ -120,9 +120,14 @@ class AtomicBlock:
                 "written. Start a task that is to outlast the step before or after it"
             )
 
+    @property
+    def handles_message(self) -> bool:
+        """True if this block, or one around it, notes that a message of a topic is handled."""
+        return any(step._notes_message for step in self._open_steps())
+
     async def note_message(self, message: TopicMessage, arguments: object) -> bool:
         """Note that this block handles a message of a topic, unless an outer one does. False: it was handled before."""
-        if any(step._notes_message for step in self._open_steps()):
+        if self.handles_message:
             return True
         self._notes_message = True
         call = self._session.messages.count_call(arguments)

@@ -132,14 +132,11 @@ class CallNotes:
 
     # --- forgetting ---------------------------------------------------------------------------------------
 
-    async def remove_done_calls(self) -> None:
-        """Take the calls that are done out of their outboxes, so that they don't run again when the notes are gone."""
+    async def done_calls(self) -> list[CallId]:
+        """The calls that are noted as done. Some may still be in their outboxes."""
         for name in [name for name in self._session.unanswered_values if name.startswith(PREFIX)]:
             await self._session.settle_note(name, has_begun=True)
-        calls = [call for call in map(_call_of, self._notes) if _name_of(call) in self._notes]
-        for start in range(0, len(calls), FORGOTTEN_MAX):
-            store = self._session.context.system.cluster.reminders.store
-            await asyncio.gather(*(store.cancel(*call) for call in calls[start : start + FORGOTTEN_MAX]))
+        return [_call_of(name) for name in self._notes if name == _name_of(_call_of(name))]
 
     def _look_later(self, seconds: float) -> None:
         self._session.context.run_later(seconds, self._forget)

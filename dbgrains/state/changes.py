@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Protocol
 
@@ -42,6 +42,7 @@ class Changes:
 
     __slots__ = (
         "_saved",
+        "done_calls",
         "elsewhere",
         "forgets",
         "handled",
@@ -78,6 +79,8 @@ class Changes:
         """Changes in other places, which an atomic step makes just before its write. They can't be taken back."""
         self.handled: list[tuple[str, Position, int]] = []
         """The calls of `on_receive` that these changes note: name of the note, message, and number of the call."""
+        self.done_calls: Sequence[tuple[str, str]] = ()
+        """See `Write.done_calls`."""
         self._saved = [] if saved is None else [saved]
         self.size = (
             len(self.values)
@@ -91,6 +94,7 @@ class Changes:
         """Make changes on top of these. Costs what `later` has, however many there are already."""
         if later.forgets:
             self._forget()
+            self.done_calls = later.done_calls
         self.values.update(later.values)
         self.index.update(later.index)
         for name, of_map in later.maps.items():
@@ -139,7 +143,7 @@ class Changes:
             index = None
         elif index is not None and self.index:
             index = IndexWrite(index.versions, {**index.values, **self.index})
-        return Write(self.values, maps, self.reminders, forgets=self.forgets, index=index)
+        return Write(self.values, maps, self.reminders, forgets=self.forgets, index=index, done_calls=self.done_calls)
 
     def _drop_overtaken(self) -> None:
         """Leave out a value that was changed in place if a later save has its change too.

@@ -2,13 +2,14 @@
 
 Values, maps, lists, reminders and calls of the outbox go in one write, which the token of the activation fences as any
 other. After it the activation can't write any more: a save that comes late would bring a part of the grain back. The
-next call starts a new grain.
+next call starts a new grain. Stored calls that are due stay: like calls in a mailbox, they are on their way.
 
 Other databases can't be a part of that write. What is kept there goes first: a repeated `forget` then finds the rest.
 """
 
 from __future__ import annotations
 
+import asyncio
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
@@ -16,6 +17,7 @@ from dbgrains.errors import ConfigError, StateFencedError
 from dbgrains.grains.state_store import ForgetsGrains, MapWrite
 from dbgrains.reminders.calls import calling_outbox
 from dbgrains.sansio.identity import key_form
+from dbgrains.state.call_notes import FORGOTTEN_MAX
 from dbgrains.state.changes import Changes, is_call
 from dbgrains.state.declaration import declarations_of
 from dbgrains.state.session import StateSession, session_of
@@ -62,6 +64,7 @@ async def forget(grain: Any) -> None:
     cls: Any = type(grain)
     maps = {one.name: MapWrite(clears=True) for one in declarations_of(cls) if not one.is_value}
     changes = Changes(maps=maps, forgets=True, saved=forgotten)
+    await _remove_done_calls(session, changes)
     if session.step is None:
         await forget_elsewhere()
     else:
@@ -70,14 +73,28 @@ async def forget(grain: Any) -> None:
     await session.save(changes)
 
 
+async def _remove_done_calls(session: StateSession, changes: Changes) -> None:
+    """Take the calls that are done out of their outboxes, so that they don't run again when their notes are gone."""
+    calls = await session.calls.done_calls()
+    if not calls:
+        return
+    store = session.context.system.cluster.reminders.store
+    if session.step is not None and session.step.transaction is not None and session.keeps(store):
+        changes.done_calls = calls  # steps that each wait for a second connection would use up the pool
+        return
+    for start in range(0, len(calls), FORGOTTEN_MAX):
+        await asyncio.gather(*(store.cancel(*call) for call in calls[start : start + FORGOTTEN_MAX]))
+
+
 def _warn_if_it_may_count_twice(context: Any, step: AtomicBlock) -> None:
-    """The note that the running call is done goes with the grain, and the outbox of another one may repeat the call."""
+    """The note that the running call or message is done goes with the grain, and its sender may repeat it."""
     call = calling_outbox(context)
-    if call is None or call.grain == key_form(context.kind, context.identity):
+    is_of_other_outbox = call is not None and call.grain != key_form(context.kind, context.identity)
+    if not is_of_other_outbox and not step.handles_message:
         return
     if any(one.at_us is not None and is_call(one.plan) for one in step.reminders.values()):
         context.system.summary.warning(
-            "a stored call of another grain forgets this one, so the calls that it stores may be made twice",
+            "forget in a topic's message or another grain's stored call: the step's calls may be lost or made twice",
             {"identity": context.identity},
             kind=context.kind,
             help="move these calls and `forget` into another @atomic method, and call that by `self.outbox.call`",
@@ -85,14 +102,13 @@ def _warn_if_it_may_count_twice(context: Any, step: AtomicBlock) -> None:
 
 
 async def _cancel_reminders(context: Any, session: StateSession | None) -> None:
-    """Cancel the reminders that are kept in another place than the states, and the calls that are noted as done."""
+    """Cancel the reminders that are kept in another place than the states."""
     try:
         store = context.system.cluster.reminders.store
     except ConfigError:
         return  # the cluster keeps none
-    if session is not None:
-        await session.calls.remove_done_calls()
     if session is None or not session.keeps(store):
         grain = key_form(context.kind, context.identity)
         for reminder in await store.of_grain(grain):
-            await store.cancel(grain, reminder.name)
+            if not reminder.is_due_call(store.now_us):
+                await store.cancel(grain, reminder.name)

@@ -541,7 +541,9 @@ class PostgresTransaction:
         if not self._pool.lacks:
             await self.connection.execute(REMOVE_GRAIN, *self.place)
         await self.connection.execute(_SET_FORGOTTEN, *self.place, write.id)
-        is_done = await write_with_states(self._states, self.connection, self.place[1], write.reminders, clears=True)
+        is_done = await write_with_states(
+            self._states, self.connection, self.place[1], write.reminders, clears=True, done_calls=write.done_calls
+        )
         return SaveReply(SaveCode.OK if is_done else SaveCode.OUTDATED)
 
     async def begin_part(self) -> Any:

@@ -70,7 +70,10 @@ RETURNING version
 
 _REMOVE: Final = "DELETE FROM dbgrains_reminders WHERE cluster = $1 AND grain = $2 AND name = $3"
 
-_REMOVE_ALL: Final = "DELETE FROM dbgrains_reminders WHERE cluster = $1 AND grain = $2"
+_REMOVE_MANY: Final = """
+DELETE FROM dbgrains_reminders
+WHERE cluster = $1 AND (grain, name) IN (SELECT * FROM unnest($2::text[], $3::text[]))
+"""
 
 _DUE: Final = f"""
 SELECT at_us, {_ENTRY} FROM dbgrains_reminders
@@ -257,18 +260,24 @@ async def write_with_states(
     changes: Mapping[str, ReminderWrite],
     *,
     clears: bool = False,
+    done_calls: Sequence[tuple[str, str]] = (),
 ) -> bool:
     """Change reminders of a grain in the transaction of `connection`. False, and no change, when one is outdated.
 
-    `clears`: all others are removed.
+    `clears`: all others are removed, except calls that are due. `done_calls` are removed too: see `Write`.
     """
     cluster = states.cluster
-    now_us = await _lock(connection, cluster, shard_of(grain, QUEUES)) + states.passed_us
-    versions = {row["name"]: row["version"] for row in await connection.fetch(_OF_GRAIN, cluster, grain)}
+    now_us = 0
+    holders = {grain, *(holder for holder, _ in done_calls)}
+    for queue in sorted({shard_of(holder, QUEUES) for holder in holders}):  # in one order, so that none deadlock
+        now_us = await _lock(connection, cluster, queue) + states.passed_us
+    rows = await connection.fetch(_OF_GRAIN, cluster, grain)
+    versions = {row["name"]: row["version"] for row in rows}
     if any(change.before not in (None, versions.get(name)) for name, change in changes.items()):
         return False
-    if clears:
-        await connection.execute(_REMOVE_ALL, cluster, grain)
+    cleared = [(grain, one.name) for one in map(_entry, rows if clears else ()) if not one.is_due_call(now_us)]
+    if removed := [*cleared, *done_calls]:
+        await connection.execute(_REMOVE_MANY, cluster, *zip(*removed, strict=True))
     for name, change in changes.items():
         if change.at_us is None:
             await connection.execute(_REMOVE, cluster, grain, name)

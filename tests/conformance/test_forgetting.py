@@ -62,6 +62,10 @@ class Customer(Grain):
         await self.forget()
         return f"{self.email.value} is deleted"
 
+    async def work_and_delete(self, friend: Friend, job: str) -> None:
+        await friend.hear(job)
+        await self.forget()
+
     async def delete_and_save(self) -> None:
         await self.forget()
         await self.notes.append("gone")
@@ -131,6 +135,16 @@ class ForgettingSuite:
                 await asyncio.sleep(0.05)
         assert kept == KNOWN
 
+    async def test_stored_calls_that_are_due_are_made_although_each_forgets_their_grain(self, cluster: Cluster) -> None:
+        ada, friend = cluster.grain(Customer, "ada"), cluster.grain(Friend, "bob")
+        jobs = {f"job {number}" for number in range(100)}  # more than are under way at a time
+
+        await asyncio.gather(*(cluster.outbox.call(ada.work_and_delete, friend, job) for job in jobs))
+
+        async with asyncio.timeout(60):
+            while set(await friend.has_heard()) != jobs:
+                await asyncio.sleep(0.05)
+
 
 class TestMemory(ForgettingSuite):
     @pytest.fixture
@@ -193,3 +207,42 @@ async def test_reminders_in_another_database_go_as_well(postgres: PostgresServer
         left = await connection.fetch("SELECT version FROM dbgrains_grains WHERE cluster = $1", name)
         await connection.close()
         assert [row["version"] for row in left] == [0]
+
+
+async def test_a_transaction_that_forgets_removes_done_calls_without_a_second_connection(
+    postgres: PostgresServer,  # noqa: F811
+    monkeypatch,
+):
+    class Account(Grain):
+        balance = State(int, default=0)
+
+        async def pay(self, other: str) -> None:
+            await self.outbox.call(self.context.grain(Account, other).credit)
+
+        @atomic
+        async def credit(self) -> None:
+            await self.balance.save(1)
+
+        async def has(self) -> int:
+            return self.balance.value
+
+        async def close(self) -> None:
+            async with atomic(self) as step:
+                await step.connection()
+                await self.forget()
+
+    async def is_lost(*_: object) -> None:
+        """Write nothing, as when the member of the queue is killed."""
+
+    states = PostgresStateStore(postgres.dsn, connections=1)
+    name, extensions = f"accounts-{uuid.uuid4().hex[:12]}", [states, Reminders(states.reminder_store())]
+    async with Cluster(name, lookup=SingleNodeIdentityLookup(), kinds=[Account], extensions=extensions) as cluster:
+        monkeypatch.setattr(cluster.reminders.store, "change", is_lost)
+        await cluster.grain(Account, "ada").pay("bob")
+        async with asyncio.timeout(30):
+            while not await cluster.grain(Account, "bob").has():
+                await asyncio.sleep(0.05)
+
+        await cluster.grain(Account, "bob").close()
+
+        assert await cluster.reminders.store.count("account/ada") == 0

@@ -1,4 +1,5 @@
 -- Remove all that is stored for a grain in one step, if the writer still owns the record.
+-- Calls of the outbox stay if they are due, and have not failed for good.
 -- KEYS A S R Q F X, E O for each map   ARGV member token version id, then reminders to write afterwards, as in `write`
 -- The record notes it, so that nothing is written any more by this activation. The note goes when the record does.
 -- Answers as `write` does, with 0 as the version.
@@ -11,15 +12,15 @@ if not read_reminders() then
   return { 'OUTDATED', version }
 end
 
-local members, grain = {}, string.match(KEYS[3], '}:R:(.*)$')
+local grain = string.match(KEYS[3], '}:R:(.*)$')
 local reminders = redis.call('HGETALL', KEYS[3])
 for i = 1, #reminders, 2 do
-  members[#members + 1] = grain .. '|' .. reminders[i]
-end
-for i = 1, #members, 1000 do
-  local some = { unpack(members, i, math.min(i + 999, #members)) }
-  redis.call('ZREM', KEYS[4], unpack(some))
-  redis.call('ZREM', KEYS[5], unpack(some))
+  local member = grain .. '|' .. reminders[i]
+  local due_us, plan = string.match(reminders[i + 1], '^%d+\n(%-?%d+)\n([^\n]*)')
+  local is_due_call = plan and int(due_us) <= now and string.find(plan, '"call":{', 1, true)
+  if not (is_due_call and redis.call('ZSCORE', KEYS[4], member)) then
+    remove(KEYS[3], KEYS[4], KEYS[5], reminders[i], member)
+  end
 end
 local fields = redis.call('HKEYS', KEYS[2])
 for i = 1, #fields do
@@ -27,7 +28,7 @@ for i = 1, #fields do
     index_value(KEYS[2], KEYS[6], string.sub(fields[i], 2), false)
   end
 end
-redis.call('DEL', KEYS[2], KEYS[3])
+redis.call('DEL', KEYS[2])
 for map = 7, #KEYS do
   redis.call('UNLINK', KEYS[map])
 end
