@@ -138,6 +138,10 @@ class CallNotes:
             await self._session.settle_note(name, has_begun=True)
         return [_call_of(name) for name in self._notes if name == _name_of(_call_of(name))]
 
+    def calls_with_steps(self) -> set[CallId]:
+        """The calls of which a step has its result. Some may have ended."""
+        return {_call_of(name) for name in self._notes if name != _name_of(_call_of(name))}
+
     def _look_later(self, seconds: float) -> None:
         self._session.context.run_later(seconds, self._forget)
         self._looks_in_s = seconds

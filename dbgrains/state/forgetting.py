@@ -14,9 +14,10 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from dbgrains.errors import ConfigError, StateFencedError
-from dbgrains.grains.state_store import ForgetsGrains, MapWrite
+from dbgrains.grains.state_store import ForgetsGrains, MapWrite, ReminderWrite
 from dbgrains.reminders.calls import calling_outbox
-from dbgrains.sansio.identity import key_form
+from dbgrains.reminders.store import Place
+from dbgrains.sansio.identity import key_form, shard_of
 from dbgrains.state.call_notes import FORGOTTEN_MAX
 from dbgrains.state.changes import Changes, is_call
 from dbgrains.state.declaration import declarations_of
@@ -43,11 +44,13 @@ async def forget(grain: Any) -> None:
             "`write` that knows `Write.forgets`"
         )
 
+    begun: set[str] = set()
+
     async def forget_elsewhere() -> None:
         context.check_gate()
         for topic in () if session is None else session.topics | session.topics_of_steps:
             await cluster.pubsub.unsubscribe(context.cluster, topic, context.cluster_identity)
-        await _cancel_reminders(context, session)
+        await _cancel_reminders(context, session, begun)
 
     def forgotten() -> None:
         grain.__dbgrains_is_forgotten__ = True
@@ -65,6 +68,9 @@ async def forget(grain: Any) -> None:
     maps = {one.name: MapWrite(clears=True) for one in declarations_of(cls) if not one.is_value}
     changes = Changes(maps=maps, forgets=True, saved=forgotten)
     await _remove_done_calls(session, changes)
+    begun = await _begun_calls(session)
+    if begun and session.keeps(cluster.reminders.store):
+        changes.reminders |= dict.fromkeys(begun, ReminderWrite())
     if session.step is None:
         await forget_elsewhere()
     else:
@@ -86,6 +92,19 @@ async def _remove_done_calls(session: StateSession, changes: Changes) -> None:
         await asyncio.gather(*(store.cancel(*call) for call in calls[start : start + FORGOTTEN_MAX]))
 
 
+async def _begun_calls(session: StateSession) -> set[str]:
+    """Numbers of the calls in the grain's outbox that must go with the results of their steps, or would repeat them."""
+    context = session.context
+    grain = key_form(context.kind, context.identity)
+    numbers = {call.number for call in session.calls.calls_with_steps() if call.grain == grain}
+    if numbers:
+        numbers &= {one.name for one in await context.system.cluster.reminders.store.of_grain(grain)}
+    if count := sum((grain, number) != calling_outbox(context) for number in numbers):
+        about = {"identity": context.identity, "calls": count}
+        context.system.summary.warning("forget removes stored calls that have run some steps", about, kind=context.kind)
+    return numbers
+
+
 def _warn_if_it_may_count_twice(context: Any, step: AtomicBlock) -> None:
     """The note that the running call or message is done goes with the grain, and its sender may repeat it."""
     call = calling_outbox(context)
@@ -101,14 +120,17 @@ def _warn_if_it_may_count_twice(context: Any, step: AtomicBlock) -> None:
         )
 
 
-async def _cancel_reminders(context: Any, session: StateSession | None) -> None:
-    """Cancel the reminders that are kept in another place than the states."""
+async def _cancel_reminders(context: Any, session: StateSession | None, begun: set[str]) -> None:
+    """Cancel the reminders that are kept in another place than the states. Due calls stay, unless they have `begun`."""
     try:
         store = context.system.cluster.reminders.store
     except ConfigError:
         return  # the cluster keeps none
     if session is None or not session.keeps(store):
         grain = key_form(context.kind, context.identity)
-        for reminder in await store.of_grain(grain):
-            if not reminder.is_due_call(store.now_us):
+        reminders = await store.of_grain(grain)
+        # `store.now_us` may be behind, so that a call that was just stored would seem not to be due.
+        now_us = (await store.due(shard_of(grain, store.queues), Place(), 1)).now_us if reminders else 0
+        for reminder in reminders:
+            if reminder.name in begun or not reminder.is_due_call(now_us):
                 await store.cancel(grain, reminder.name)

@@ -66,6 +66,15 @@ class Customer(Grain):
         await friend.hear(job)
         await self.forget()
 
+    async def fulfil(self, friend: Friend) -> None:
+        async def charge() -> str:
+            await friend.hear("charged")
+            return "receipt"
+
+        await self.outbox.step("charge", charge)
+        await friend.hear("not sent")
+        raise GrainError("no answer from the carrier")
+
     async def delete_and_save(self) -> None:
         await self.forget()
         await self.notes.append("gone")
@@ -144,6 +153,18 @@ class ForgettingSuite:
         async with asyncio.timeout(60):
             while set(await friend.has_heard()) != jobs:
                 await asyncio.sleep(0.05)
+
+    async def test_a_due_call_goes_with_the_results_of_its_steps(self, cluster: Cluster) -> None:
+        ada, friend = cluster.grain(Customer, "ada"), cluster.grain(Friend, "bob")
+        await cluster.outbox.call(ada.fulfil, friend)
+        async with asyncio.timeout(30):
+            while "not sent" not in await friend.has_heard():
+                await asyncio.sleep(0.05)
+
+        await ada.delete_account()
+
+        assert await ada.known() == NEW
+        assert (await friend.has_heard()).count("charged") == 1
 
 
 class TestMemory(ForgettingSuite):
