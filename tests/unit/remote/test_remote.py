@@ -1409,3 +1409,15 @@ async def test_a_group_keeps_a_routee_that_was_added_again_before_the_end_of_its
 
     for _ in range(3):
         assert await a.system.root.request_async(router, "are you there?") == "are you there?"
+
+
+async def test_a_sender_that_connects_only_during_its_shutdown_asks_for_a_receipt(peers: Peers):
+    a, b = await peers.start("a", drain_timeout_s=30), await peers.start("b")
+    far, got = b.recorder()
+    a.system.root.send(far, "early")
+    outbox = a.remote._endpoints.data[b.address, b.id].outbox
+    a.remote._inbound.leaving = True  # as after a failed attempt: it leaves, and no request for a receipt waits
+
+    await until(lambda: got and a.remote.statistics.messages_received)
+
+    assert (got, outbox.lacks_receipt) == (["early"], False)
