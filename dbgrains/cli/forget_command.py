@@ -22,7 +22,7 @@ def forget(
 ) -> None:
     """Remove all that is stored for a grain: its states, reminders and outbox. It can't be undone.
 
-    Stored calls that are due are still made. The next call finds a new grain.
+    Stored calls that are due, and have run no steps, are still made. The next call finds a new grain.
     """
     kind, name = grain_named(identity)
     if not yes and not as_json and sys.stdin.isatty() and not typer.confirm(f"Remove all data of {kind}/{name}?"):

@@ -182,7 +182,8 @@ class GrainBase:
 
         Its states, reminders and the calls in its outbox go in one step, and before that the subscriptions that it has
         made itself. The next call finds a new grain. Within `atomic` it is the last change of the step; calls that the
-        step has put into the outbox before are still made, and so are all that are due. `on_stopping` is left out.
+        step has put into the outbox before are still made, and so are those that are due and have run no
+        `outbox.step`. `on_stopping` is left out.
         """
         # It stands above this module, which finds it by name.
         await import_module("dbgrains.state.forgetting").forget(self)

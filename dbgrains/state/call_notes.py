@@ -115,7 +115,9 @@ class CallNotes:
             why = f"{error}. The step has run, and is not repeated; give it another name to let it run again"
             await self._save({note: _NO_RESULT + why.encode(errors="backslashreplace")})
             raise GrainError(why, code="step_without_result") from error
-        await self._save({note: _RESULT + payload})
+        grain = getattr(self._session.context.actor, "grain", None)
+        if not getattr(grain, "__dbgrains_is_forgotten__", False):  # a refused save would repeat the step each time
+            await self._save({note: _RESULT + payload})
         return result
 
     async def _save(self, notes: Mapping[str, bytes | None]) -> None:
@@ -139,8 +141,8 @@ class CallNotes:
         return [_call_of(name) for name in self._notes if name == _name_of(_call_of(name))]
 
     def calls_with_steps(self) -> set[CallId]:
-        """The calls of which a step has its result. Some may have ended."""
-        return {_call_of(name) for name in self._notes if name != _name_of(_call_of(name))}
+        """The calls of which a step runs, or has its result. Some may have ended."""
+        return {_call_of(name) for name in (*self._notes, *self._running) if name != _name_of(_call_of(name))}
 
     def _look_later(self, seconds: float) -> None:
         self._session.context.run_later(seconds, self._forget)

@@ -3,6 +3,7 @@
 Values, maps, lists, reminders and calls of the outbox go in one write, which the token of the activation fences as any
 other. After it the activation can't write any more: a save that comes late would bring a part of the grain back. The
 next call starts a new grain. Stored calls that are due stay: like calls in a mailbox, they are on their way.
+Those that have run steps go with the results of these.
 
 Other databases can't be a part of that write. What is kept there goes first: a repeated `forget` then finds the rest.
 """
@@ -11,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from dbgrains.errors import ConfigError, StateFencedError
@@ -44,13 +46,11 @@ async def forget(grain: Any) -> None:
             "`write` that knows `Write.forgets`"
         )
 
-    begun: set[str] = set()
-
-    async def forget_elsewhere() -> None:
+    async def forget_elsewhere(with_steps: set[str]) -> None:
         context.check_gate()
         for topic in () if session is None else session.topics | session.topics_of_steps:
             await cluster.pubsub.unsubscribe(context.cluster, topic, context.cluster_identity)
-        await _cancel_reminders(context, session, begun)
+        await _cancel_reminders(context, session, with_steps)
 
     def forgotten() -> None:
         grain.__dbgrains_is_forgotten__ = True
@@ -61,21 +61,21 @@ async def forget(grain: Any) -> None:
         context.deactivate()
 
     if session is None:
-        await forget_elsewhere()
+        await forget_elsewhere(set())
         forgotten()
         return
     cls: Any = type(grain)
     maps = {one.name: MapWrite(clears=True) for one in declarations_of(cls) if not one.is_value}
     changes = Changes(maps=maps, forgets=True, saved=forgotten)
     await _remove_done_calls(session, changes)
-    begun = await _begun_calls(session)
-    if begun and session.keeps(cluster.reminders.store):
-        changes.reminders |= dict.fromkeys(begun, ReminderWrite())
+    with_steps = await _own_calls_with_steps(session)
+    if with_steps and session.keeps(cluster.reminders.store):
+        changes.reminders |= dict.fromkeys(with_steps, ReminderWrite())
     if session.step is None:
-        await forget_elsewhere()
+        await forget_elsewhere(with_steps)
     else:
         _warn_if_it_may_count_twice(context, session.step)
-        changes.elsewhere.append(forget_elsewhere)  # not now: the block may still raise
+        changes.elsewhere.append(partial(forget_elsewhere, with_steps))  # not now: the block may still raise
     await session.save(changes)
 
 
@@ -92,8 +92,8 @@ async def _remove_done_calls(session: StateSession, changes: Changes) -> None:
         await asyncio.gather(*(store.cancel(*call) for call in calls[start : start + FORGOTTEN_MAX]))
 
 
-async def _begun_calls(session: StateSession) -> set[str]:
-    """Numbers of the calls in the grain's outbox that must go with the results of their steps, or would repeat them."""
+async def _own_calls_with_steps(session: StateSession) -> set[str]:
+    """Return the numbers of the grain's calls to itself that would repeat their steps, and warn that they go."""
     context = session.context
     grain = key_form(context.kind, context.identity)
     numbers = {call.number for call in session.calls.calls_with_steps() if call.grain == grain}
@@ -101,7 +101,9 @@ async def _begun_calls(session: StateSession) -> set[str]:
         numbers &= {one.name for one in await context.system.cluster.reminders.store.of_grain(grain)}
     if count := sum((grain, number) != calling_outbox(context) for number in numbers):
         about = {"identity": context.identity, "calls": count}
-        context.system.summary.warning("forget removes stored calls that have run some steps", about, kind=context.kind)
+        context.system.summary.warning(
+            "forget removes stored calls that have run steps, and may be unfinished", about, kind=context.kind
+        )
     return numbers
 
 
@@ -120,8 +122,8 @@ def _warn_if_it_may_count_twice(context: Any, step: AtomicBlock) -> None:
         )
 
 
-async def _cancel_reminders(context: Any, session: StateSession | None, begun: set[str]) -> None:
-    """Cancel the reminders that are kept in another place than the states. Due calls stay, unless they have `begun`."""
+async def _cancel_reminders(context: Any, session: StateSession | None, with_steps: set[str]) -> None:
+    """Cancel the reminders that are kept in another place than the states. Due calls stay, except `with_steps`."""
     try:
         store = context.system.cluster.reminders.store
     except ConfigError:
@@ -129,8 +131,8 @@ async def _cancel_reminders(context: Any, session: StateSession | None, begun: s
     if session is None or not session.keeps(store):
         grain = key_form(context.kind, context.identity)
         reminders = await store.of_grain(grain)
-        # `store.now_us` may be behind, so that a call that was just stored would seem not to be due.
+        # `due` is asked only for its time: by `store.now_us`, which may be behind, a new call would not seem due.
         now_us = (await store.due(shard_of(grain, store.queues), Place(), 1)).now_us if reminders else 0
         for reminder in reminders:
-            if reminder.name in begun or not reminder.is_due_call(now_us):
+            if reminder.name in with_steps or not reminder.is_due_call(now_us):
                 await store.cancel(grain, reminder.name)

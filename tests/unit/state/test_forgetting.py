@@ -11,7 +11,17 @@ from typing import ClassVar
 import pytest
 from structlog.testing import capture_logs
 
-from dbgrains import Cluster, ConfigError, Grain, GrainError, Reminders, State, StorageUnavailableError, atomic
+from dbgrains import (
+    Cluster,
+    ConfigError,
+    Grain,
+    GrainError,
+    Reminders,
+    State,
+    StorageUnavailableError,
+    atomic,
+    reentrant,
+)
 from dbgrains.grains.context import ForgetGrain
 from dbgrains.grains.memory_states import MemoryStateStore
 from dbgrains.reminders.calls import headers_for
@@ -420,3 +430,54 @@ async def test_a_stored_call_of_another_grain_that_stores_calls_and_forgets_is_a
             await cluster.grain(Order, "shop").ask("4711", "close")
 
             await until(lambda: any("made twice" in line["event"] for line in logs))
+
+
+async def test_a_step_after_forget_runs_once():
+    mails = []
+
+    async def send_mail() -> str:
+        mails.append("you are deleted")
+        return "sent"
+
+    class Member(Grain):
+        email = State(str, default="")
+
+        async def erase(self) -> None:
+            await self.forget()
+            await self.outbox.step("mail", send_mail)
+
+    async with Cluster("club", kinds=[Member]) as cluster:
+        await cluster.outbox.call(cluster.grain(Member, "ada").erase)
+        await cluster.reminders.pass_time(timedelta(minutes=5))
+
+    assert mails == ["you are deleted"]
+
+
+async def test_a_call_whose_first_step_runs_while_its_grain_is_forgotten_does_not_run_it_again():
+    charges, is_forgotten = [], asyncio.Event()
+
+    async def charge() -> str:
+        charges.append(25)
+        await is_forgotten.wait()
+        return "receipt"
+
+    class Member(Grain):
+        email = State(str, default="")
+
+        @reentrant
+        async def pay(self) -> None:
+            await self.outbox.step("charge", charge)
+            await self.email.save("paid")
+
+        async def erase(self) -> None:
+            await self.forget()
+            is_forgotten.set()
+
+    async with Cluster("club", kinds=[Member]) as cluster:
+        ada = cluster.grain(Member, "ada")
+        await cluster.outbox.call(ada.pay)
+        await until(lambda: charges)
+        await ada.erase()
+        await cluster.reminders.pass_time(timedelta(minutes=5))
+
+    assert charges == [25]
