@@ -132,8 +132,8 @@ class BatchingProducerConfig:
 
     close_timeout_s: float | None = None
     """Time that closing waits for what is queued; what is left then fails. None: as long as the topic takes batches, or
-    is waited for because it is full or still delivers; otherwise as long as one attempt to publish may take, and the
-    lease's `ttl_s`, and 5 s."""
+    is waited for because it is full or still delivers; otherwise as long as one attempt to publish may take, plus the
+    lease's `ttl_s`, plus 5 s."""
 
     wait_for: str = "accepted"
     """Moment at which a message counts as published: "accepted" by the topic, or "delivered" to all its subscribers."""

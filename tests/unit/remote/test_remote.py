@@ -1420,4 +1420,4 @@ async def test_a_sender_that_connects_only_during_its_shutdown_asks_for_a_receip
 
     await until(lambda: got and a.remote.statistics.messages_received)
 
-    assert (got, outbox.lacks_receipt) == (["early"], False)
+    assert (got, outbox.awaits_receipt) == (["early"], False)
