@@ -50,7 +50,7 @@ class Subscription(Generic[E]):
         self._events = events
         self._handler = handler
         self._where = where
-        if not _goes_by_class(events):
+        if not _depends_only_on_class(events):
             self._events = cast("type[E]", object)
             self._where = lambda event: isinstance(event, events) and (where is None or where(event))
         process = stream._system.registry.resolve(handler) if isinstance(handler, PID) else None
@@ -96,10 +96,10 @@ class Subscription(Generic[E]):
         return f"Subscription({self._events!r}, {self._handler!r})"
 
 
-def _goes_by_class(events: Any) -> bool:
+def _depends_only_on_class(events: Any) -> bool:
     """False if `isinstance` looks at each event, as for a Protocol: one event of a class may fit, and the next not."""
     if parts := events if isinstance(events, tuple) else get_args(events):
-        return all(map(_goes_by_class, parts))
+        return all(map(_depends_only_on_class, parts))
     check: Any = type(events).__instancecheck__
     return check in (type.__instancecheck__, ABCMeta.__instancecheck__)
 

@@ -120,7 +120,7 @@ class GroupActor:
         self.cell = cell
         self._initial = initial
         self._added_again: set[PID] = set()
-        """Remote routees that were added while they were listed: the end that comes next may be a predecessor's."""
+        """Remote routees that were added while they were listed: their next end may be that of an older actor."""
 
     def receive(self, context: Context) -> object:
         cell = self.cell

@@ -128,8 +128,8 @@ class Write:
     forgets: bool = False
     """True to remove all that is stored for the grain, its reminders included, before those of this write. Calls of the
     outbox that are due stay. `values` are not written, and `maps` only name some that are removed. The activation can't
-    write any more after it, and neither can older ones.
-    Only for stores that `ForgetsGrains` describes. The answer has 0 as the version."""
+    write any more after it, and neither can older ones. Only for stores that `ForgetsGrains` describes. The answer has
+    0 as the version."""
     index: IndexWrite | None = None
     """Changes of the indexes of the kind: only for stores that `IndexedStore` describes. None if its class has none."""
     id: str = field(default_factory=lambda: uuid.uuid4().hex, compare=False)

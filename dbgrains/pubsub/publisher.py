@@ -60,7 +60,7 @@ DELIVERY_GRACE_S: Final = 5.0
 """Time that a publisher waits for deliveries beyond that of all attempts."""
 
 ACCEPT_GRACE_S: Final = 5.0
-"""Time that a topic may take to start on another member and accept a message, after the lease of its last one."""
+"""Time for a topic to start elsewhere and accept a message, after the lease of its killed member has ended."""
 
 _STEERING: Final = (PoisonPill, Lifecycle)
 

@@ -170,7 +170,7 @@ class Reader:
             self._topic.done_with(batch)
 
     def _fail_rest(self, batch: PublishedBatch, error_type: str, text: str) -> None:
-        """Count the messages of `batch` as failed that are behind the subscriber's position."""
+        """Report as failed the messages of `batch` that the subscriber is not done with."""
         first = max(batch.sequence, self.position + 1)
         count = batch.sequence + len(batch.content) - first
         batch.failed_for(DeliveryFailure(self.key, first, count, error_type, text))

@@ -138,11 +138,11 @@ class CallNotes:
         """The calls that are noted as done. Some may still be in their outboxes."""
         for name in [name for name in self._session.unanswered_values if name.startswith(PREFIX)]:
             await self._session.settle_note(name, has_begun=True)
-        return [_call_of(name) for name in self._notes if name == _name_of(_call_of(name))]
+        return [_call_of(name) for name in self._notes if not _is_of_step(name)]
 
     def calls_with_steps(self) -> set[CallId]:
-        """The calls of which a step runs, or has its result. Some may have ended."""
-        return {_call_of(name) for name in (*self._notes, *self._running) if name != _name_of(_call_of(name))}
+        """The calls that have a running step, or the result of one. Some may have ended."""
+        return {_call_of(name) for name in (*self._notes, *self._running) if _is_of_step(name)}
 
     def _look_later(self, seconds: float) -> None:
         self._session.context.run_later(seconds, self._forget)
@@ -171,6 +171,11 @@ class CallNotes:
 
 def _name_of(call: CallId) -> str:
     return f"{PREFIX}{call.grain} {call.number}"
+
+
+def _is_of_step(name: str) -> bool:
+    """True for the note of a step; False for the note that a call is done."""
+    return name != _name_of(_call_of(name))
 
 
 def _call_of(name: str) -> CallId:

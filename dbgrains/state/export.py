@@ -226,7 +226,7 @@ async def _write(place: GrainPlace, name: str, token: int, parts: Sequence[Expor
         return False if stored.write_id == write_id else None
     if not version and not any(part.values or part.maps for part in parts) and await place.reminders.count(name):
         return None  # reminders are all that this grain saves, and they may be newer than those of the file
-    # Else an import was stopped between its parts, perhaps one of another file.
+    # If something is stored, an import was stopped between its parts, perhaps one of another file.
     values: dict[str, bytes | None] = dict.fromkeys(stored.values)
     maps = {of: MapWrite(clears=True) for of in await place.maps_of(name)} if version else {}
     keeps = place.states.keeps(place.reminders)

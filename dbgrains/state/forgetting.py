@@ -3,7 +3,7 @@
 Values, maps, lists, reminders and calls of the outbox go in one write, which the token of the activation fences as any
 other. After it the activation can't write any more: a save that comes late would bring a part of the grain back. The
 next call starts a new grain. Stored calls that are due stay: like calls in a mailbox, they are on their way.
-Those that have run steps go with the results of these.
+But a call to this grain that has run an `outbox.step` is removed, because the result of that step is removed.
 
 Other databases can't be a part of that write. What is kept there goes first: a repeated `forget` then finds the rest.
 """
@@ -108,7 +108,7 @@ async def _own_calls_with_steps(session: StateSession) -> set[str]:
 
 
 def _warn_if_it_may_count_twice(context: Any, step: AtomicBlock) -> None:
-    """The note that the running call or message is done goes with the grain, and its sender may repeat it."""
+    """Warn if the step stores calls and may run again: `forget` removes the note that its call or message is done."""
     call = calling_outbox(context)
     is_of_other_outbox = call is not None and call.grain != key_form(context.kind, context.identity)
     if not is_of_other_outbox and not step.handles_message:

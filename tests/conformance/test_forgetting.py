@@ -27,6 +27,7 @@ from dbgrains.testing.postgres_server import PostgresServer
 from dbgrains.testing.redis_deployments import ClusterServers
 from dbgrains.testing.redis_server import RedisServer
 from tests.conformance.test_outbox import on_redis, postgres  # noqa: F401  a fixture
+from tests.waiting import until
 
 LATER = timedelta(days=30)
 
@@ -137,11 +138,10 @@ class ForgettingSuite:
         kept = await ada.known()
         await ada.delete_and_tell(friend)
 
-        async with asyncio.timeout(30):
-            while await friend.has_heard() != ["ada"]:
-                await asyncio.sleep(0.05)
-            while await ada.known() != NEW:  # the call leaves her outbox when it was made
-                await asyncio.sleep(0.05)
+        async def is_told_and_gone() -> bool:  # the call leaves her outbox when it was made
+            return await friend.has_heard() == ["ada"] and await ada.known() == NEW
+
+        await until(is_told_and_gone, 30)
         assert kept == KNOWN
 
     async def test_stored_calls_that_are_due_are_made_although_each_forgets_their_grain(self, cluster: Cluster) -> None:
@@ -150,16 +150,19 @@ class ForgettingSuite:
 
         await asyncio.gather(*(cluster.outbox.call(ada.work_and_delete, friend, job) for job in jobs))
 
-        async with asyncio.timeout(60):
-            while set(await friend.has_heard()) != jobs:
-                await asyncio.sleep(0.05)
+        async def has_heard_all() -> bool:
+            return set(await friend.has_heard()) == jobs
+
+        await until(has_heard_all, 60)
 
     async def test_a_due_call_goes_with_the_results_of_its_steps(self, cluster: Cluster) -> None:
         ada, friend = cluster.grain(Customer, "ada"), cluster.grain(Friend, "bob")
+
+        async def has_failed_once() -> bool:
+            return "not sent" in await friend.has_heard()
+
         await cluster.outbox.call(ada.fulfil, friend)
-        async with asyncio.timeout(30):
-            while "not sent" not in await friend.has_heard():
-                await asyncio.sleep(0.05)
+        await until(has_failed_once, 30)
 
         await ada.delete_account()
 
@@ -260,9 +263,7 @@ async def test_a_transaction_that_forgets_removes_done_calls_without_a_second_co
     async with Cluster(name, lookup=SingleNodeIdentityLookup(), kinds=[Account], extensions=extensions) as cluster:
         monkeypatch.setattr(cluster.reminders.store, "change", is_lost)
         await cluster.grain(Account, "ada").pay("bob")
-        async with asyncio.timeout(30):
-            while not await cluster.grain(Account, "bob").has():
-                await asyncio.sleep(0.05)
+        await until(cluster.grain(Account, "bob").has, 30)
 
         await cluster.grain(Account, "bob").close()
 
