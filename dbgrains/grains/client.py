@@ -257,7 +257,7 @@ def _with_idempotency_key(requests: Any, key: object) -> Callable[..., Awaitable
     # A number or a UUID is taken as its text. All of pydantic's secrets have the same text, and an address in memory is
     # used again for another object.
     text = f"{key}"
-    is_secret = hasattr(key, "get_secret_value") or "'**********'" in text  # also within a tuple
+    is_secret = hasattr(key, "get_secret_value") or "'**********'" in f"{text}{key!r}"  # also in another object
     if isinstance(key, bool) or callable(key) or is_secret or " at 0x" in text:
         check_key(key)
     check_key(text)

@@ -630,7 +630,17 @@ async def test_a_step_may_be_a_function_that_returns_a_coroutine():
     assert SEEN == [4]
 
 
-@pytest.mark.parametrize("key", [SecretStr("one"), ("a", SecretStr("one")), object(), (n for n in "ab")])
+@dataclass
+class Payment:
+    card: SecretStr
+
+    def __str__(self) -> str:
+        return f"pay:{self.card}"
+
+
+@pytest.mark.parametrize(
+    "key", [SecretStr("one"), ("a", SecretStr("one")), Payment(SecretStr("one")), object(), (n for n in "ab")]
+)
 async def test_an_object_is_no_idempotency_key_if_others_may_have_its_text(cluster: Cluster, key):
     with pytest.raises(TypeError, match="must be str"):
         cluster.grain(Journal, "ada", idempotency_key=key)
