@@ -31,7 +31,7 @@ from dbgrains.grains.pydantic_models import (
 from dbgrains.grains.schema_walk import READERS, SchemaReader
 from dbgrains.grains.stand_ins import for_msgspec
 from dbgrains.remote.late_names import completed
-from dbgrains.remote.type_parts import field_types, fields_schema, schemas_in
+from dbgrains.remote.type_parts import field_types, fields_schema, is_json_value, schemas_in, types_in
 
 
 class ModelReader:
@@ -186,7 +186,9 @@ def _unread_fields(cls: Any) -> Collection[str]:
         with suppress(NameError, TypeError):
             declared = typing.get_type_hints(cls, include_extras=True)
             names |= {
-                name for name, hint in field_types(cls).items() if hint != declared[name] and has_plain_form(hint)
+                name
+                for name, hint in field_types(cls).items()
+                if hint != declared[name] and (has_plain_form(hint) or any(map(is_json_value, types_in(hint))))
             }
     return names
 

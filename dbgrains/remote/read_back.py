@@ -301,17 +301,19 @@ def _parts(sent: Any, read: Any, owner: type, field: str) -> list[tuple[Any, Any
             return None
         if _is_reordered(sent, read):
             return None
-        own = [(vars(sent), getattr(read, "__dict__", {}))] if getattr(sent, "__dict__", None) else []
+        more = [(vars(sent), getattr(read, "__dict__", {}))] if getattr(sent, "__dict__", None) else []
         if isinstance(sent, _SETS):
             sent, read = sorted(sent - read, key=repr), sorted(read - sent, key=repr)
         elif isinstance(sent, dict) and sent.keys() == read.keys():
+            equal_key = {key: key for key in read}
+            more += [(key, equal_key[key]) for key in sent if type(key) is not type(equal_key[key])]
             sent, read = sent.values(), [read[key] for key in sent]
         elif isinstance(sent, dict) and _is_open(owner, field) and all(isinstance(key, str) for key in read):
             keys = [pair for pair in zip(sent, read, strict=True) if type(pair[0]) not in (bool, int, float)]
-            return [*keys, *zip(sent.values(), read.values(), strict=True), *own]  # JSON makes text of the others
+            return [*keys, *zip(sent.values(), read.values(), strict=True), *more]  # JSON makes text of the others
         elif isinstance(sent, dict):
             sent, read = [*sent, *sent.values()], [*read, *read.values()]
-        return [*zip(sent, read, strict=False), *own]
+        return [*zip(sent, read, strict=False), *more]
     if hasattr(sent, "get_secret_value"):
         return [(sent.get_secret_value(), read.get_secret_value())]
     if isinstance(sent, datetime.datetime) and isinstance(read, datetime.datetime) and sent.tzinfo and read.tzinfo:

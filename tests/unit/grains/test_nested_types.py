@@ -67,10 +67,16 @@ def test_no_value_of_a_random_type_is_changed_in_silence(seed, way):
         "reordered beside_enum_of_floats model",
         "moment deque typed_dict",
         "text private_attrs deque",
+        "json generic_struct inherited_dataclass generic_model",
+        "json tuple inherited_dataclass inherited_model",
     ],
 )
 def test_a_value_arrives_as_it_was_also_where_msgspec_or_pydantic_does_not_look(shape):
     assert outcome(as_result, *shape.split()) == "same"
+
+
+def test_a_key_that_arrives_equal_but_as_another_class_is_a_warning():
+    assert outcome(as_result, "own_text", "key", "page_in_generic_dataclass") == "warned"
 
 
 @pytest.mark.parametrize("way", [as_result, as_message])
