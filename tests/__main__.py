@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import argparse
 import os
+import random
 import subprocess
 import sys
 
@@ -24,6 +25,9 @@ def main() -> int:
     parser.add_argument("--workers", help="tests at a time, 0 for one after the other in one process")
     parser.add_argument("--thorough", action="store_true", help="the tests that `make test` leaves out")
     options, chosen = parser.parse_known_args()
+
+    # One seed for all rounds: with another one, a fault that a random test has found would pass its second run.
+    os.environ["DBGRAINS_TEST_SEED"] = os.environ.get("DBGRAINS_TEST_SEED") or str(random.randrange(2**32))
 
     if chosen:  # paths or options of pytest
         rounds = [("4", chosen)]
