@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 
 import pytest
+from structlog.testing import capture_logs
 
 from dbgrains.actor.actor_cell import ActorCell
 from dbgrains.actor.messages import Started, Terminated, TerminatedWhy
@@ -12,8 +13,9 @@ from dbgrains.actor.pid import PID
 from dbgrains.actor.props import Props
 from dbgrains.actor.router import AddRoutee, GetRoutees, RemoveRoutee, RoundRobin, group, pool
 from dbgrains.errors import UnreachableError
-from dbgrains.remote.events import EndpointTerminated
+from dbgrains.remote.events import EndpointRefused, EndpointTerminated
 from dbgrains.remote.handshake import Hello, Lane, joined_again
+from dbgrains.remote.memory_transport import MemoryTransport
 from tests.peers import Peer, Peers
 from tests.waiting import until
 
@@ -412,3 +414,50 @@ async def test_a_client_keeps_the_idle_stream_over_which_it_will_hear_of_an_end(
     await b.system.root.stop_and_wait(target)
 
     await until(lambda: learned)
+
+
+async def test_a_first_watch_on_a_peer_that_is_leaving_lets_it_answer_what_it_has_begun(peers: Peers):
+    a, b = await peers.start("a"), await peers.start("b", drain_timeout_s=10)
+    senders, refusals = [], []
+    a.system.event_stream.subscribe(EndpointRefused, refusals.append)
+    target = b.spawn("slow", lambda context: senders.append(context.sender) if context.message == "work" else None)
+    call = a.ask(target, "work")
+    await until(lambda: senders)
+    stopping = asyncio.create_task(b.remote.stop())
+
+    _, learned = watcher(a, target)
+    await until(lambda: refusals)
+    senders[0].reply("done")
+
+    assert await call.answer() == "done"
+    await stopping
+    await until(lambda: learned)
+
+
+async def test_a_peer_that_takes_no_stream_for_a_watch_is_not_given_up_while_its_messages_flow(peers, monkeypatch):
+    a = await peers.start("a", unreachable_after_s=0.01, reconnect_min_s=0.02, reconnect_max_s=0.05)
+    b = await peers.start("b")
+    target, attempts = b.echo(), []
+    await a.ask(target, "first").answer()
+
+    async def times_out(_, address):
+        attempts.append(address)
+        raise UnreachableError("no answer to the handshake")
+
+    monkeypatch.setattr(MemoryTransport, "connect", times_out)
+    _, learned = watcher(a, target)
+    await until(lambda: len(attempts) > 3 or learned)
+    monkeypatch.undo()
+
+    assert learned == []
+    await until(lambda: watches_of(b) == 1)
+
+
+async def test_a_peer_that_is_given_up_for_too_many_watches_is_a_warning(peers: Peers):
+    a, b = await peers.start("a", outbox_count_max=2), await peers.start("b")
+
+    with capture_logs() as logs:
+        learned = [watcher(a, b.echo(f"echo{number}"), f"watcher{number}")[1] for number in range(3)]
+        await until(lambda: all(learned))
+
+    assert any("too many watches" in line["event"] for line in logs)
