@@ -19,7 +19,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from dbgrains.config import described
-from dbgrains.errors import ConfigError, DbgrainsError, GrainError
+from dbgrains.errors import ConfigError, DbgrainsError, GrainError, StateFencedError
 from dbgrains.reminders.calls import CallId
 from dbgrains.sansio.identity import encoded
 from dbgrains.state.changes import Changes
@@ -57,6 +57,8 @@ class CallNotes:
         """The names of the steps so far, by the turn in which their call runs."""
         self._running: dict[str, asyncio.Event] = {}
         """For each running step, an event that is set at its end. A step runs on if another one fails the attempt."""
+        self._is_forgotten = False
+        self._forgotten_by: CallId | None = None
         self._looks_in_s = 0.0
         """Time until the next look for calls that are gone; 0 while there is none."""
         if self._notes:
@@ -106,6 +108,8 @@ class CallNotes:
             if kept[:1] == _NO_RESULT:
                 raise GrainError(kept[1:].decode(), code="step_without_result")
             return codec.decode(kept[1:])
+        if self._is_forgotten:
+            self._check_step_after_forget(_call_of(note), text)
         result = await step()
         try:
             payload, result = codec.encode_and_copy(result)
@@ -113,12 +117,17 @@ class CallNotes:
                 raise TypeError(f"{text}: the result has {len(payload):,} bytes; expected at most {RESULT_BYTES_MAX:,}")
         except Exception as error:  # also of a validator
             why = f"{error}. The step has run, and is not repeated; give it another name to let it run again"
-            await self._save({note: _NO_RESULT + why.encode(errors="backslashreplace")})
+            await self._keep(note, _NO_RESULT + why.encode(errors="backslashreplace"))
             raise GrainError(why, code="step_without_result") from error
-        grain = getattr(self._session.context.actor, "grain", None)
-        if not getattr(grain, "__dbgrains_is_forgotten__", False):  # a refused save would repeat the step each time
-            await self._save({note: _RESULT + payload})
+        await self._keep(note, _RESULT + payload)
         return result
+
+    async def _keep(self, note: str, result: bytes) -> None:
+        """Save the result of a step. The call that has forgotten the grain can't: it is removed instead."""
+        if not self._is_forgotten:
+            await self._save({note: result})
+        elif (call := _call_of(note)) == self._forgotten_by:
+            await self._session.context.system.cluster.reminders.store.cancel(*call)
 
     async def _save(self, notes: Mapping[str, bytes | None]) -> None:
         await self._session.save(Changes(values=notes, saved=partial(self._saved, notes)))
@@ -133,6 +142,22 @@ class CallNotes:
             self._look_later(FORGET_S)
 
     # --- forgetting ---------------------------------------------------------------------------------------
+
+    def grain_is_forgotten(self, by: CallId | None) -> None:
+        """Keep no more results. `by` is the stored call that has forgotten the grain, if one has."""
+        self._is_forgotten, self._forgotten_by = True, by
+
+    def _check_step_after_forget(self, call: CallId, text: str) -> None:
+        """Refuse the step, so that a new grain runs it. The call that forgets would be refused each time: warn."""
+        if call != self._forgotten_by:
+            raise StateFencedError(f"{text} was not run: the grain was forgotten while this call was running")
+        context = self._session.context
+        context.system.summary.warning(
+            "a step runs after forget: once its call has run a step, it is not tried again if it fails",
+            {"identity": context.identity},
+            kind=context.kind,
+            help="call `forget` last",
+        )
 
     async def done_calls(self) -> list[CallId]:
         """The calls that are noted as done. Some may still be in their outboxes."""

@@ -481,3 +481,60 @@ async def test_a_call_whose_first_step_runs_while_its_grain_is_forgotten_does_no
         await cluster.reminders.pass_time(timedelta(minutes=5))
 
     assert charges == [25]
+
+
+@pytest.mark.parametrize("result_size", [1, 1_100_000], ids=["the call fails later", "its result is too large"])
+async def test_a_call_that_has_forgotten_its_grain_repeats_no_step_that_has_succeeded_and_warns(result_size):
+    refunds = []
+
+    async def refund() -> str:
+        refunds.append(25)
+        if len(refunds) == 1:
+            raise ConnectionError("no answer from the bank")
+        return "x" * result_size
+
+    class Member(Grain):
+        email = State(str, default="")
+
+        async def erase(self) -> None:
+            await self.forget()
+            await self.outbox.step("refund", refund)
+            raise ConnectionError("no answer from the mail server")
+
+    async with Cluster("club", kinds=[Member]) as cluster:
+        with capture_logs() as logs:
+            await cluster.outbox.call(cluster.grain(Member, "ada").erase)
+            await cluster.reminders.pass_time(timedelta(minutes=5))
+
+    assert refunds == [25, 25]
+    assert any("a step runs after forget" in line["event"] for line in logs)
+
+
+async def test_a_step_of_a_call_whose_grain_was_forgotten_meanwhile_runs_only_in_the_next_attempt():
+    attempts, charged_in, is_forgotten = [], [], asyncio.Event()
+
+    async def charge() -> str:
+        charged_in.append(attempts[-1])
+        return "receipt"
+
+    class Member(Grain):
+        email = State(str, default="")
+
+        @reentrant
+        async def pay(self) -> None:
+            attempts.append(len(attempts) + 1)
+            await is_forgotten.wait()
+            await self.email.save(await self.outbox.step("charge", charge))
+
+        async def erase(self) -> None:
+            await self.forget()
+            is_forgotten.set()
+
+    async with Cluster("club", kinds=[Member]) as cluster:
+        ada = cluster.grain(Member, "ada")
+        await cluster.outbox.call(ada.pay)
+        await until(lambda: attempts)
+        await ada.erase()
+        await cluster.reminders.pass_time(timedelta(minutes=5))
+
+    assert charged_in == [2]
