@@ -38,7 +38,7 @@ FIXED: Final = frozenset({
 _CONTAINERS: Final = (list, dict, tuple, set, deque, UserList, UserDict, ChainMap)
 """Classes whose subclasses may have attributes beside their items."""
 
-_CONSTRUCTED: Final = (set, deque, OrderedDict, defaultdict, Counter)
+_CONSTRUCTED: Final = (set, deque, bytearray, OrderedDict, defaultdict, Counter)
 """Containers that `copy` makes by a call of their class."""
 
 _PROTOBUF_MODULES: Final = ("google._upb.", "google.protobuf.")
@@ -286,7 +286,7 @@ def _frozen_attributes(cls: Any) -> tuple[str, ...] | None:
     """
     if issubclass(cls, enum.Enum | type) or hasattr(cls, "__dbgrains_fixed__"):
         return ()
-    if issubclass(cls, list | dict | set | deque):  # frozen or not, its items may change
+    if issubclass(cls, list | dict | set | deque | bytearray):  # frozen or not, its items may change
         return None
     if hasattr(cls, "__struct_config__") and cls.__struct_config__.frozen:
         names = tuple(cls.__struct_fields__)
@@ -335,10 +335,12 @@ def _copy_of_container(value: Any) -> Any:
     cls: Any = type(value)
     if cls in _CONSTRUCTED or not issubclass(cls, _CONSTRUCTED) or _copies_itself(cls):
         return copy(value)
-    base: Any = next(one for one in (set, deque, OrderedDict, dict) if issubclass(cls, one))
+    base: Any = next(one for one in (set, deque, bytearray, OrderedDict, dict) if issubclass(cls, one))
     new = _with_parts_of(value, base.__new__(cls))
     if base is set:
         base.update(new, value)
+    elif base is bytearray:
+        base.extend(new, value)
     elif base is deque:
         base.__init__(new, base.__iter__(value), value.maxlen)
     else:

@@ -1094,3 +1094,18 @@ def test_a_frozen_dataclass_that_is_a_deque_is_copied():
     rows.clear()
 
     assert (new.title, list(new)) == ("open", [1])
+
+
+@pytest.mark.parametrize("frozen", [False, True])
+def test_a_dataclass_that_is_a_bytearray_is_copied(frozen):
+    @dataclass(frozen=frozen)
+    class Packet(bytearray):
+        number: int
+
+    packet = Packet(1)
+    packet.extend(b"abc")
+
+    new = copied(packet)
+    packet.clear()
+
+    assert (new.number, bytes(new)) == (1, b"abc")
