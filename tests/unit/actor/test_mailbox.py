@@ -17,7 +17,7 @@ from dbgrains.actor.pid import PID
 from dbgrains.actor.props import Props
 from dbgrains.actor.router import RoundRobin, group, pool
 from dbgrains.actor.system import ActorSystem
-from dbgrains.errors import ConfigError, NotHereError, Outcome, OverloadedError, RequestTimeoutError
+from dbgrains.errors import ConfigError, NoReplyError, NotHereError, Outcome, OverloadedError, RequestTimeoutError
 from tests.unit.actor.conftest import cell_of, echo, name_of
 from tests.waiting import until
 
@@ -345,3 +345,10 @@ def test_a_mailbox_says_what_is_in_it() -> None:
     assert repr(waiting) == "WaitingMailbox(0/3, wait)"
     assert repr(Mailbox()) == "Mailbox(0)"
     assert [item[0] for item in box.drain()] == ["a", POISON_PILL]
+
+
+async def test_a_request_with_a_poison_pill_is_told_that_it_gets_no_answer(system: ActorSystem) -> None:
+    pid = system.root.spawn(Props.from_function(echo))
+
+    with pytest.raises(NoReplyError, match="use poison_and_wait"):
+        await system.root.request_async(pid, POISON_PILL)
