@@ -15,11 +15,12 @@ from __future__ import annotations
 
 import asyncio
 from collections import OrderedDict
+from dataclasses import dataclass
 from enum import Enum
 from functools import partial
 from itertools import islice
 from math import inf
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final
 
 from dbgrains.actor.batching_mailbox import MessageBatch
 from dbgrains.actor.future import Future
@@ -153,13 +154,22 @@ class HostedKind:
         loop.call_later(START_WITHOUT_TURN_S, self._forget_starts_without_turn, identity, starts)
         return True
 
+    def has_started(self, cell: GrainCell) -> None:
+        """Note it if the start has queued the same constant that waits: `turn_begins` can't tell the two apart."""
+        starts = self.starts_without_turn.get(cell.identity)
+        if starts is not None:
+            queued = (
+                message for message, _, headers, _ in cell.box or () if getattr(headers, "cell", None) is not cell
+            )
+            starts.has_twin = any(message is starts.message for message in queued)
+
     def turn_begins(self, identity: str, message: object) -> None:
         """Count from the beginning if the activation was started again for `message`.
 
         `may_start_again` can't see that it has run: the next message that waits may be the same object.
         """
         starts = self.starts_without_turn.get(identity)
-        if starts is None:
+        if starts is None or starts.has_twin:
             return
         messages = message.messages if type(message) is MessageBatch else [message]
         if any(one is starts.message for one in messages):
@@ -218,12 +228,15 @@ class RecentFailure:
         self.until = until
 
 
-class StartsWithoutTurn(NamedTuple):
+@dataclass(slots=True)
+class StartsWithoutTurn:
     """Activations in a row that were started for a request and ended without running it."""
 
     message: object
     sender: Sender
     number: int
+    has_twin: bool = False
+    """The same object was sent to the last activation while it started."""
 
 
 class PendingPhase(Enum):
@@ -418,7 +431,8 @@ def deliver(item: Queued, cell: GrainCell, config: ClusterConfig) -> None:
         digest = message.digest(as_sent) if isinstance(message, CallMessage) else as_sent
         queued_count = len(cell.box or ()) + cell.in_line
         since = inf if getattr(cell.actor, "has_log_of_keys", False) else unsure_since(headers, deadline)
-        sender = cache.enter(key, sender, deadline, digest, queued_count, since)
+        has_lease = cell.gate is None or cell.gate.origin.is_open
+        sender = cache.enter(key, sender, deadline, digest, queued_count, since, has_lease=has_lease)
         if sender is None:
             if getattr(headers, "cell", None) is not cell:  # calls of a grain to itself don't keep it
                 cell.note_use()

@@ -35,7 +35,7 @@ from dbgrains.actor.future import Future
 from dbgrains.actor.message_copy import FIXED, copied
 from dbgrains.actor.pid import PID
 from dbgrains.actor.process import Headers, ReplyTo, comes_from_a_turn, has_changed_nothing
-from dbgrains.errors import DbgrainsError, GrainError, NoReplyError, Outcome, OverloadedError, RequestError
+from dbgrains.errors import DbgrainsError, FencedError, GrainError, NoReplyError, Outcome, OverloadedError, RequestError
 from dbgrains.grains.annotation_codec import dump
 from dbgrains.grains.exact_values import exact
 from dbgrains.logger import get_logger
@@ -99,6 +99,8 @@ class IdempotencyCache:
         digest: Digest = None,
         queued_count: int = 0,
         unsure_since: float = inf,
+        *,
+        has_lease: bool = False,
     ) -> ReplyTo | None:
         """Return the receiver for the answer of a new run; None if no run is needed.
 
@@ -111,12 +113,19 @@ class IdempotencyCache:
 
         `unsure_since` is the time at which the call was made, if it may have run before. It is refused if its key may
         have been forgotten since: each run would push out the key of the next such call.
+
+        `has_lease`: the activation may act. A remembered FencedError is final then, because no other one takes over.
         """
         self._forget_old()
         run = self._running.get(key) or self._ended.get(key) or self._overdue.get(key)
         if run is not None:
             if _differ(digest, run.digest):
                 sender.fail(_used_otherwise())
+            elif has_lease and run.was_fenced:
+                text = (
+                    "this call has run while its grain had no lease, so its answer was withheld; it was not run again"
+                )
+                sender.fail(RequestError(text, outcome=Outcome.MAY_HAVE_RUN))
             else:
                 run.join(sender, deadline)
             return None
@@ -308,6 +317,10 @@ class _Run(ReplyTo):
             self.fail(error)
         else:
             self.reply(answer.result(), self._by_pid.headers)
+
+    @property
+    def was_fenced(self) -> bool:
+        return isinstance(self._error, FencedError)
 
     @property
     def abandoned(self) -> bool:

@@ -10,7 +10,8 @@ import pytest
 
 from dbgrains import ActorSystem, ClusterConfig, ClusterKind, GrainError, Props, Started
 from dbgrains.actor.batching_mailbox import batching
-from dbgrains.errors import DbgrainsError, FencedError
+from dbgrains.actor.mailbox import bounded
+from dbgrains.errors import DbgrainsError, FencedError, Outcome, RequestError
 from dbgrains.testing.simulation.simulation import Simulation, Stage
 
 
@@ -240,14 +241,15 @@ def test_a_grain_that_ends_after_each_message_gets_one_constant_that_comes_faste
     assert len(got) == 120
 
 
-def test_a_grain_that_always_ends_by_its_own_first_message_is_not_started_for_ever_for_a_send():
+@pytest.mark.parametrize("by_root", [False, True])
+def test_a_grain_that_always_ends_by_its_own_first_message_is_not_started_for_ever_for_a_send(by_root):
     starts = []
 
     async def receive(context):
         await asyncio.sleep(0.01)
         if isinstance(context.message, Started):
             starts.append(context.token)
-            context.send(context.self, "job")
+            (context.system.root if by_root else context).send(context.self, "job")
         elif context.message == "job":
             context.deactivate()
 
@@ -315,3 +317,47 @@ def test_a_frozen_dataclass_that_is_a_list_is_copied():
         return await answer
 
     assert play(actor(receive), work) == [1, 2]
+
+
+def test_a_call_with_a_key_whose_answer_was_withheld_fails_as_soon_as_its_grain_has_its_lease_again():
+    runs = []
+
+    async def receive(context):
+        runs.append(context.message)
+        await asyncio.sleep(6)
+        return "paid"
+
+    async def work(cluster, link):
+        await cluster.get("one", "desk")
+        link.is_cut = True
+        asyncio.get_running_loop().call_later(7, setattr, link, "is_cut", False)
+        with pytest.raises(RequestError, match="its answer was withheld") as caught:
+            await cluster.request("one", "desk", "pay", 30, idempotency_key="k")
+        return caught.value.outcome
+
+    assert play(actor(receive), work) is Outcome.MAY_HAVE_RUN
+    assert runs == ["pay"]
+
+
+@pytest.mark.parametrize(("timeout_s", "expected"), [(30, "pay"), (1, "QueueTimeoutError")])
+def test_a_repeat_with_the_same_key_waits_for_room_until_its_own_deadline(timeout_s, expected):
+    async def receive(context):
+        await asyncio.sleep(2)
+        return context.message
+
+    async def work(cluster, _):
+        async def ask(message, timeout_s, key=None):
+            try:
+                return await cluster.request("one", "desk", message, timeout_s, idempotency_key=key)
+            except DbgrainsError as error:
+                return type(error).__name__
+
+        earlier = [asyncio.create_task(ask("slow", 30)) for _ in range(3)]
+        await asyncio.sleep(0.1)
+        earlier.append(asyncio.create_task(ask("pay", 0.5, "k")))
+        await asyncio.sleep(0.2)
+        answer = await ask("pay", timeout_s, "k")
+        await asyncio.gather(*earlier)
+        return answer
+
+    assert play(actor(receive).with_mailbox(bounded(2, "wait")), work) == expected
