@@ -23,6 +23,7 @@ from dbgrains.grains.pydantic_models import (
     NOT_SET,
     field_adapter,
     field_reader,
+    has_own_form,
     has_plain_form,
     is_alike,
     keys_of,
@@ -31,7 +32,7 @@ from dbgrains.grains.pydantic_models import (
 from dbgrains.grains.schema_walk import READERS, SchemaReader
 from dbgrains.grains.stand_ins import for_msgspec
 from dbgrains.remote.late_names import completed
-from dbgrains.remote.type_parts import field_types, fields_schema, is_json_value, schemas_in, types_in
+from dbgrains.remote.type_parts import field_types, fields_schema, named_by, schemas_in, types_in, with_parts
 
 
 class ModelReader:
@@ -112,7 +113,8 @@ class ModelReader:
         try:
             read = field_reader(cls, name)
         except (TypeError, RuntimeError):  # pydantic doesn't know the type
-            return msgspec.convert(plain, for_msgspec(field_types(cls)[name]), dec_hook=self._load, str_keys=True)
+            hint = field_types(cls)[name]
+            return msgspec.convert(plain, _written_out(for_msgspec(hint)), dec_hook=self._load, str_keys=True)
         return read(without_notes(plain))
 
     def _restore_defaults(self, model: Any, defaults: Mapping[str, Any]) -> None:
@@ -143,6 +145,12 @@ class ModelReader:
 @lru_cache(maxsize=1024)
 def _schema_reader(cls: Any, load: Callable[[Any, Any], Any]) -> SchemaReader:
     return SchemaReader(completed(cls), load)
+
+
+def _written_out(annotation: Any) -> Any:
+    """`annotation` without aliases: msgspec doesn't know those of `typing_extensions`."""
+    named = named_by(annotation)
+    return with_parts(annotation, _written_out) if named is None else _written_out(named)
 
 
 def without_notes(plain: Any) -> Any:
@@ -188,7 +196,7 @@ def _unread_fields(cls: Any) -> Collection[str]:
             names |= {
                 name
                 for name, hint in field_types(cls).items()
-                if hint != declared[name] and (has_plain_form(hint) or any(map(is_json_value, types_in(hint))))
+                if hint != declared[name] and (has_plain_form(hint) or not any(map(has_own_form, types_in(hint))))
             }
     return names
 

@@ -597,6 +597,12 @@ def _may_hide(annotation: Any) -> bool:
     )
 
 
+def has_own_form(annotation: Any) -> bool:
+    """True for an `Annotated` type that pydantic reads from another form than its values have, as `Base64Bytes`."""
+    metadata = typing.get_args(annotation)[1:] if typing.get_origin(annotation) is typing.Annotated else ()
+    return any(knows_pydantic(type(one)) and type(one).__name__ not in _FUNCTIONS for one in metadata)
+
+
 def has_plain_form(annotation: Any) -> bool:
     """True if values of `annotation` can be sent as they are, and validated once more."""
     origin, arguments = typing.get_origin(annotation), typing.get_args(annotation)
@@ -605,10 +611,7 @@ def has_plain_form(annotation: Any) -> bool:
     if type(annotation).__name__ == "PydanticRecursiveRef":  # stands for a generic model within itself
         return True
     if origin is typing.Annotated:
-        inner, *metadata = arguments
-        # Others have a form of their own for what is outside, as `Base64Bytes` and `Json` have.
-        own = [one for one in metadata if knows_pydantic(type(one)) and type(one).__name__ not in _FUNCTIONS]
-        return not own and has_plain_form(inner)
+        return not has_own_form(annotation) and has_plain_form(arguments[0])
     if origin in (Iterable, Generator):  # pydantic would use it up; the plain way refuses it
         return True
     if origin is Callable:

@@ -211,10 +211,8 @@ def changes(sent: Any, read: Any, *, by_names: bool = False) -> Iterator[Change]
             continue  # a reference to a grain
         if by_names and cls is not type(read) and (shared := _shared_fields(sent, read)):
             rest += [(_field(sent, n), _field(read, n), cls, n, outer or n) for n in _own_fields(sent, shared)]
-            if getattr(read, "__pydantic_generic_metadata__", {}).get("parameters") and any(
-                one.field != "model_fields_set" or not one.is_expected for one in changes(vars(sent), vars(read))
-            ):
-                yield Change(*pair)  # `Page[Item]` is read as `Page`, with plain values
+            if _loses_arguments(sent, read):
+                yield Change(*pair)
             rest += [(_field(sent, n), _field(read, n), type(read), n, outer or n) for n in shared]
             continue
         if cls is not type(read):
@@ -232,6 +230,13 @@ def changes(sent: Any, read: Any, *, by_names: bool = False) -> Iterator[Change]
             yield Change(*pair)
         else:
             rest += [(one, other, owner, field, outer) for one, other in parts]
+
+
+def _loses_arguments(sent: Any, read: Any) -> bool:
+    """True if a model `Page[Item]` is read as `Page`, and that changes its content."""
+    if not getattr(read, "__pydantic_generic_metadata__", {}).get("parameters"):
+        return False
+    return any(one.field != "model_fields_set" or not one.is_expected for one in changes(vars(sent), vars(read)))
 
 
 def _newly_set(sent: Any, read: Any) -> Collection[str]:
@@ -356,7 +361,7 @@ def _is_expected(sent: Any, read: Any, owner: type, field: str) -> bool:
 
 
 def _is_open(cls: Any, field: str) -> bool:
-    return bool(_open_by(cls, field))
+    return cls is not dict and bool(_open_by(cls, field))  # a dict is the owner only in `_loses_arguments`
 
 
 @lru_cache(maxsize=4096)

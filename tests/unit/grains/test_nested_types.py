@@ -68,6 +68,8 @@ def test_no_value_of_a_random_type_is_changed_in_silence(seed, way):
         "moment deque typed_dict",
         "text private_attrs deque",
         "json generic_struct inherited_dataclass generic_model",
+        "aware_moment set inherited_dataclass model",
+        "own_text alias list inherited_dataclass model",
         "json tuple inherited_dataclass inherited_model",
     ],
 )
@@ -75,8 +77,9 @@ def test_a_value_arrives_as_it_was_also_where_msgspec_or_pydantic_does_not_look(
     assert outcome(as_result, *shape.split()) == "same"
 
 
-def test_a_key_that_arrives_equal_but_as_another_class_is_a_warning():
-    assert outcome(as_result, "own_text", "key", "page_in_generic_dataclass") == "warned"
+@pytest.mark.parametrize("shape", ["own_text key", "json value"])
+def test_a_key_that_arrives_as_another_class_in_a_model_without_its_argument_is_a_warning(shape):
+    assert outcome(as_result, *shape.split(), "page_in_generic_dataclass") == "warned"
 
 
 @pytest.mark.parametrize("way", [as_result, as_message])
