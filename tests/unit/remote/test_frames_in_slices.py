@@ -6,13 +6,14 @@ import asyncio
 from itertools import pairwise
 
 from dbgrains.actor.context import Context
+from dbgrains.actor.mailbox import bounded
 from dbgrains.actor.props import Props
 from dbgrains.cluster.cluster import Cluster
 from dbgrains.config import RemoteConfig
 from dbgrains.grains.kind import ClusterKind
 from dbgrains.lookups.consistent_hash import ConsistentHashIdentityLookup
 from dbgrains.providers.in_memory import InMemoryAgent, InMemoryProvider
-from dbgrains.remote.inbound import INLINE_S
+from dbgrains.remote.inbound import FRAME_S
 from dbgrains.sansio.limits import SLICE_S
 from tests.integration.grains import Say
 
@@ -50,25 +51,25 @@ async def test_a_burst_of_frames_leaves_the_event_loop_to_others_in_between():
     assert max(steps) <= 3 * RemoteConfig().frame_count_max
 
 
-async def test_the_slow_turns_of_one_frame_leave_the_event_loop_to_others_and_keep_their_order(peers):
+async def test_the_slow_turns_of_one_frame_leave_the_event_loop_to_others_and_fill_no_mailbox(peers):
     a, b = await peers.start("a"), await peers.start("b")
     handled = []
 
     def receive(context):
         if isinstance(context.message, int):
-            handled.append(context.message)
-            until = context.system.stopwatch() + INLINE_S / 10
+            handled.append((context.message, context.headers["number"]))
+            until = context.system.stopwatch() + FRAME_S / 10
             while context.system.stopwatch() < until:
                 pass
 
-    slow = b.spawn("slow", receive)
+    slow = b.system.root.spawn(Props.from_function(receive).with_mailbox(bounded(5)))
     for number in range(60):
-        a.system.root.send(slow, number)
+        a.system.root.send(slow, number, headers={"number": str(number)})
     after_each_iteration = [0]
     async with asyncio.timeout(10):
         while len(handled) < 60:
             await asyncio.sleep(0)
             after_each_iteration.append(len(handled))
 
-    assert handled == list(range(60))
+    assert handled == [(number, str(number)) for number in range(60)]
     assert max(after - before for before, after in pairwise(after_each_iteration)) < 20
