@@ -116,7 +116,8 @@ class RemoteConfig:
     """Pauses double up to here: how late a peer that is back may be noticed."""
 
     unreachable_after_s: float = 10.0
-    """A peer that could not be reached for this long is given up: watchers are told, queued messages fail."""
+    """A peer that could not be reached for this long is given up: watchers are told, queued messages fail. One whose
+    stream for messages works has ten times as long to accept the stream for watches."""
 
     idle_after_s: float = 600.0
     """A stream that carried nothing for this long is closed; the next message opens it again."""

@@ -435,18 +435,18 @@ async def test_a_first_watch_on_a_peer_that_is_leaving_lets_it_answer_what_it_ha
 
 
 async def test_a_peer_that_takes_no_stream_for_a_watch_is_not_given_up_while_its_messages_flow(peers, monkeypatch):
-    a = await peers.start("a", unreachable_after_s=0.01, reconnect_min_s=0.02, reconnect_max_s=0.05)
+    a = await peers.start("a", unreachable_after_s=0.5, reconnect_min_s=0.02, reconnect_max_s=0.05)
     b = await peers.start("b")
     target, attempts = b.echo(), []
     await a.ask(target, "first").answer()
 
-    async def times_out(_, address):
-        attempts.append(address)
+    async def times_out(*_):
+        attempts.append(a.system.now())
         raise UnreachableError("no answer to the handshake")
 
     monkeypatch.setattr(MemoryTransport, "connect", times_out)
     _, learned = watcher(a, target)
-    await until(lambda: len(attempts) > 3 or learned)
+    await until(lambda: learned or (attempts and attempts[-1] - attempts[0] > 0.7))
     monkeypatch.undo()
 
     assert learned == []
