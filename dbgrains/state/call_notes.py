@@ -19,7 +19,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from dbgrains.config import described
-from dbgrains.errors import ConfigError, DbgrainsError, GrainError, StateFencedError
+from dbgrains.errors import ConfigError, DbgrainsError, GrainError
 from dbgrains.reminders.calls import CallId
 from dbgrains.sansio.identity import encoded
 from dbgrains.state.changes import Changes
@@ -57,8 +57,6 @@ class CallNotes:
         """The names of the steps so far, by the turn in which their call runs."""
         self._running: dict[str, asyncio.Event] = {}
         """For each running step, an event that is set at its end. A step runs on if another one fails the attempt."""
-        self._is_forgotten = False
-        self._forgotten_by: CallId | None = None
         self._looks_in_s = 0.0
         """Time until the next look for calls that are gone; 0 while there is none."""
         if self._notes:
@@ -108,9 +106,12 @@ class CallNotes:
             if kept[:1] == _NO_RESULT:
                 raise GrainError(kept[1:].decode(), code="step_without_result")
             return codec.decode(kept[1:])
-        if self._is_forgotten:
-            self._check_step_after_forget(_call_of(note), text)
+        is_after_forget = self._is_forgotten
+        if is_after_forget:
+            self._warn_of_step_after_forget()
         result = await step()
+        if is_after_forget:  # no result can be kept, so another attempt would run the step again
+            await self._session.context.system.cluster.reminders.store.cancel(*_call_of(note))
         try:
             payload, result = codec.encode_and_copy(result)
             if len(payload) > RESULT_BYTES_MAX:
@@ -123,11 +124,21 @@ class CallNotes:
         return result
 
     async def _keep(self, note: str, result: bytes) -> None:
-        """Save the result of a step. The call that has forgotten the grain can't: it is removed instead."""
-        if not self._is_forgotten:
+        if not self._is_forgotten:  # a refused save would repeat the step in each attempt
             await self._save({note: result})
-        elif (call := _call_of(note)) == self._forgotten_by:
-            await self._session.context.system.cluster.reminders.store.cancel(*call)
+
+    @property
+    def _is_forgotten(self) -> bool:
+        return getattr(getattr(self._session.context.actor, "grain", None), "__dbgrains_is_forgotten__", False)
+
+    def _warn_of_step_after_forget(self) -> None:
+        context = self._session.context
+        context.system.summary.warning(
+            "a step runs after forget: once its call has run a step, it may not be tried again if it fails",
+            {"identity": context.identity},
+            kind=context.kind,
+            help="call `forget` last",
+        )
 
     async def _save(self, notes: Mapping[str, bytes | None]) -> None:
         await self._session.save(Changes(values=notes, saved=partial(self._saved, notes)))
@@ -142,22 +153,6 @@ class CallNotes:
             self._look_later(FORGET_S)
 
     # --- forgetting ---------------------------------------------------------------------------------------
-
-    def grain_is_forgotten(self, by: CallId | None) -> None:
-        """Keep no more results. `by` is the stored call that has forgotten the grain, if one has."""
-        self._is_forgotten, self._forgotten_by = True, by
-
-    def _check_step_after_forget(self, call: CallId, text: str) -> None:
-        """Refuse the step, so that a new grain runs it. The call that forgets would be refused each time: warn."""
-        if call != self._forgotten_by:
-            raise StateFencedError(f"{text} was not run: the grain was forgotten while this call was running")
-        context = self._session.context
-        context.system.summary.warning(
-            "a step runs after forget: once its call has run a step, it is not tried again if it fails",
-            {"identity": context.identity},
-            kind=context.kind,
-            help="call `forget` last",
-        )
 
     async def done_calls(self) -> list[CallId]:
         """The calls that are noted as done. Some may still be in their outboxes."""

@@ -35,7 +35,7 @@ async def forget(grain: Any) -> None:
     context: Any = grain.context
     context.check_gate()
     cluster = context.system.cluster
-    session, own_call = session_of(grain), calling_outbox(context)
+    session = session_of(grain)
     if session is None:
         with suppress(ConfigError):  # a cluster without a place for states
             session = StateSession(context, declared_state_store(cluster))
@@ -55,7 +55,6 @@ async def forget(grain: Any) -> None:
     def forgotten() -> None:
         grain.__dbgrains_is_forgotten__ = True
         if session is not None:
-            session.calls.grain_is_forgotten(by=own_call)
             session.end(
                 StateFencedError(f"states of {session.what}: this activation has forgotten the grain; nothing written")
             )

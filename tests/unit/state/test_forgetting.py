@@ -510,7 +510,7 @@ async def test_a_call_that_has_forgotten_its_grain_repeats_no_step_that_has_succ
     assert any("a step runs after forget" in line["event"] for line in logs)
 
 
-async def test_a_step_of_a_call_whose_grain_was_forgotten_meanwhile_runs_only_in_the_next_attempt():
+async def test_a_step_of_a_call_whose_grain_was_forgotten_meanwhile_runs_once():
     attempts, charged_in, is_forgotten = [], [], asyncio.Event()
 
     async def charge() -> str:
@@ -537,4 +537,4 @@ async def test_a_step_of_a_call_whose_grain_was_forgotten_meanwhile_runs_only_in
         await ada.erase()
         await cluster.reminders.pass_time(timedelta(minutes=5))
 
-    assert charged_in == [2]
+    assert charged_in == [1]
