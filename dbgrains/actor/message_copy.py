@@ -35,7 +35,7 @@ FIXED: Final = frozenset({
 })  # fmt: skip
 """Classes of single values that can't change."""
 
-_CONTAINERS: Final = (list, dict, tuple, set, deque, UserList, UserDict, ChainMap)
+_CONTAINERS: Final = (list, dict, tuple, set, deque, bytearray, array, UserList, UserDict, ChainMap)
 """Classes whose subclasses may have attributes beside their items."""
 
 _CONSTRUCTED: Final = (set, deque, bytearray, OrderedDict, defaultdict, Counter)

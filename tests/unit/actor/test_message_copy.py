@@ -1100,12 +1100,13 @@ def test_a_frozen_dataclass_that_is_a_deque_is_copied():
 def test_a_dataclass_that_is_a_bytearray_is_copied(frozen):
     @dataclass(frozen=frozen)
     class Packet(bytearray):
-        number: int
+        tags: list[str]
 
-    packet = Packet(1)
+    packet = Packet(["new"])
     packet.extend(b"abc")
 
     new = copied(packet)
     packet.clear()
+    packet.tags.clear()
 
-    assert (new.number, bytes(new)) == (1, b"abc")
+    assert (new.tags, bytes(new)) == (["new"], b"abc")
