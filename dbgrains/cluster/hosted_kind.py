@@ -15,12 +15,11 @@ from __future__ import annotations
 
 import asyncio
 from collections import OrderedDict
-from dataclasses import dataclass
 from enum import Enum
 from functools import partial
 from itertools import islice
 from math import inf
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from dbgrains.actor.batching_mailbox import MessageBatch
 from dbgrains.actor.future import Future
@@ -154,22 +153,13 @@ class HostedKind:
         loop.call_later(START_WITHOUT_TURN_S, self._forget_starts_without_turn, identity, starts)
         return True
 
-    def has_started(self, cell: GrainCell) -> None:
-        """Note it if the start has queued the same constant that waits: `turn_begins` can't tell the two apart."""
-        starts = self.starts_without_turn.get(cell.identity)
-        if starts is not None:
-            queued = (
-                message for message, _, headers, _ in cell.box or () if getattr(headers, "cell", None) is not cell
-            )
-            starts.has_twin = any(message is starts.message for message in queued)
-
     def turn_begins(self, identity: str, message: object) -> None:
         """Count from the beginning if the activation was started again for `message`.
 
         `may_start_again` can't see that it has run: the next message that waits may be the same object.
         """
         starts = self.starts_without_turn.get(identity)
-        if starts is None or starts.has_twin:
+        if starts is None:
             return
         messages = message.messages if type(message) is MessageBatch else [message]
         if any(one is starts.message for one in messages):
@@ -200,6 +190,10 @@ class HostedKind:
             cell = pending.cell
         return cell
 
+    def starts_with_leftovers(self, cell: GrainCell) -> bool:
+        """True if `cell` is starting, and will get messages that the activation before it has left."""
+        return self.starts_for_requests(cell) and self.pending[cell.identity].has_leftovers
+
     def starts_for_requests(self, cell: GrainCell) -> bool:
         """True if `cell` runs its Started turn, and requests wait for the end of it."""
         pending = self.pending.get(cell.identity)
@@ -228,15 +222,12 @@ class RecentFailure:
         self.until = until
 
 
-@dataclass(slots=True)
-class StartsWithoutTurn:
+class StartsWithoutTurn(NamedTuple):
     """Activations in a row that were started for a request and ended without running it."""
 
     message: object
     sender: Sender
     number: int
-    has_twin: bool = False
-    """The same object was sent to the last activation while it started."""
 
 
 class PendingPhase(Enum):
@@ -260,6 +251,7 @@ class PendingActivation:
         "cell",
         "dropped",
         "error",
+        "has_leftovers",
         "has_started",
         "hosted",
         "identity",
@@ -287,6 +279,8 @@ class PendingActivation:
         """True if the grant is lost already, so that there is nothing to release."""
         self.has_started = phase is PendingPhase.STOPPING
         """True if the activation was active before."""
+        self.has_leftovers = False
+        """True if an earlier activation has left some of the `parked` requests in its mailbox."""
         self.inline = False
         """True if the start runs within one step; that step then delivers the waiting requests."""
         self.answers_until: float | None = None

@@ -240,7 +240,6 @@ class ActivationStarter:
     def _deliver_parked(self, pending: PendingActivation, cell: GrainCell) -> None:
         hosted = pending.hosted
         if pending.parked:
-            hosted.has_started(cell)
             for item in pending.take_wanted(self.now()):  # a caller that has given up was told that nothing ran
                 deliver(item, cell, self._activator.config)
         if hosted.has_max_active:

@@ -260,6 +260,7 @@ class ActivationStopper:
                 refuse(item, cell.refusal(), self._system)
         elif first:
             pending.park_first(items)
+            pending.has_leftovers |= bool(items)
         else:
             for item in items:
                 pending.park(item)
@@ -390,6 +391,7 @@ class ActivationStopper:
                 hosted, pending.identity, PendingPhase.ADMITTING
             )
             again.parked, pending.parked = pending.parked, []  # they stay counted for their kind
+            again.has_leftovers = pending.has_leftovers
             activator.starting.admit(again)
 
     def _next_place(self, pending: PendingActivation) -> DbgrainsError | None:

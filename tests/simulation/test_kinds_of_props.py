@@ -241,15 +241,38 @@ def test_a_grain_that_ends_after_each_message_gets_one_constant_that_comes_faste
     assert len(got) == 120
 
 
-@pytest.mark.parametrize("by_root", [False, True])
-def test_a_grain_that_always_ends_by_its_own_first_message_is_not_started_for_ever_for_a_send(by_root):
+@pytest.mark.parametrize("messages", [list(range(40)), ["job"] * 40], ids=["numbers", "one constant"])
+def test_messages_to_the_pid_of_a_starting_grain_follow_those_that_its_last_activation_has_left(messages):
+    got = []
+
+    async def receive(context):
+        await asyncio.sleep(0.02)
+        if isinstance(context.message, int | str):
+            got.append(context.message)
+            context.deactivate()
+
+    async def work(cluster, _):
+        desk = await cluster.get("one", "desk")
+        for number, message in enumerate(messages):
+            while cluster.system.registry.get(desk.id) is None:  # a PID takes nothing between two activations
+                await asyncio.sleep(0.001)
+            cluster.system.root.send(desk, message)
+            await asyncio.sleep(0.01 if number > 2 else 0)
+        await asyncio.sleep(10)
+
+    play(Props.from_function(receive), work)
+
+    assert got == messages
+
+
+def test_a_grain_that_always_ends_by_its_own_first_message_is_not_started_for_ever_for_a_send():
     starts = []
 
     async def receive(context):
         await asyncio.sleep(0.01)
         if isinstance(context.message, Started):
             starts.append(context.token)
-            (context.system.root if by_root else context).send(context.self, "job")
+            context.send(context.self, "job")
         elif context.message == "job":
             context.deactivate()
 
