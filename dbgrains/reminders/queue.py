@@ -307,7 +307,7 @@ class QueueActor:
         """Read past a reminder if its receiver has too many calls, or others that come first were passed."""
         if receiver not in self._passed and self._under_way[receiver] < OF_RECEIVER_MAX:
             return False
-        self._passed.setdefault(receiver, at_us)
+        self._passed[receiver] = min(at_us, self._passed.get(receiver, at_us))
         self._returned_for.discard(receiver)
         return True
 
@@ -316,6 +316,7 @@ class QueueActor:
         if at_us <= self._place.at_us:
             self._furthest = self._furthest or self._place
             self._place = Place(at_us)
+        if self._furthest is not None and at_us <= self._furthest.at_us:  # also while it is read again for another
             self._returned_for.add(receiver)
 
     def _begin_anew(self) -> None:
