@@ -106,7 +106,7 @@ class Progress(msgspec.Struct, frozen=True, omit_defaults=True):
     """True if the present due time was called for, and only the next one is to be found: this member may not know the
     time zone, and another one may."""
     stays: bool = False
-    """True if the reminder is kept when it is over, because its grain sets it again each time it starts."""
+    """True if the reminder is kept when it is over, because its grain may set it again each time it starts."""
     over: bool = False
     """True if no due time is left."""
     headers: dict[str, str] = {}
@@ -173,7 +173,8 @@ def after_success(plan: Plan, progress: Progress, due_us: int, now_us: int) -> S
 
 
 def after_skip(plan: Plan, progress: Progress, due_us: int, now_us: int) -> Step:
-    return _following(plan, progress, progress.done, due_us, now_us, now_us)
+    """Go on with the first due time that is not too late."""
+    return _following(plan, progress, progress.done, due_us, now_us - round(SKIPPED_AFTER_S * SECOND_US), now_us)
 
 
 def after_failure(

@@ -106,7 +106,7 @@ def test_what_follows_a_call_that_went_well(
         assert step == Next(due_us, due_us, Progress(done=expected[1], late=expected[2], headers=HEADERS))
 
 
-@pytest.mark.parametrize(("times", "now_s", "following_s"), [(0, 200, 240), (1, 200, 240)])
+@pytest.mark.parametrize(("times", "now_s", "following_s"), [(0, 200, 180), (1, 200, 180), (0, 241, 240)])
 def test_a_skipped_due_time_is_not_counted(times: int, now_s: float, following_s: int):
     step = after_skip(plan(missed="skip", times=times), Progress(), moment(0), moment(now_s))
 
