@@ -23,6 +23,7 @@ from dbgrains.config import check_count, described
 from dbgrains.errors import ConfigError, ReminderOutdatedError
 from dbgrains.grains.atomic_step import AtomicStep, step_of
 from dbgrains.grains.client import attribute_of
+from dbgrains.grains.context import GrainBase
 from dbgrains.grains.state_store import ReminderWrite
 from dbgrains.reminders.calls import FORGET, CallId, calling_outbox, calling_reminder, check_method
 from dbgrains.reminders.rules import ATTEMPTS, Missed, Next, Plan, Progress, after_success, goes_on
@@ -163,7 +164,8 @@ class GrainReminders:
         propagation = self._context.system.propagation
         # What a grain sets up when it starts belongs to no caller: it is for all who call.
         context = {} if propagation is None or is_starting else headers_for_later(propagation.carried())
-        progress = Progress(headers=context, stays=is_starting and repeats).as_text()
+        stays = repeats and (is_starting or (times is not None and self._has_start_hook))
+        progress = Progress(headers=context, stays=stays).as_text()
         grain = self._grain
         if step is not None:
             asked = name, order, delay_us if at is None else first_us
@@ -294,6 +296,12 @@ class GrainReminders:
         if change.at_us is None:
             return None
         return StoredReminder(self._grain, name, 0, change.due_us, change.plan, change.progress)
+
+    @property
+    def _has_start_hook(self) -> bool:
+        """True if the grain may set its reminders again when it starts."""
+        cls = type(getattr(self._context.actor, "grain", None))
+        return getattr(cls, "on_started", None) is not GrainBase.on_started
 
     @property
     def _grain(self) -> str:

@@ -492,6 +492,17 @@ async def test_a_number_of_times_counts_for_all_starts_of_a_grain(street: Street
     assert len(CALLS) == 2
 
 
+async def test_a_number_of_times_counts_for_all_starts_also_if_a_method_has_set_it_first(street: Street):
+    await street.shop.planned()
+    street.choose(every=DAY, times=2)
+    await street.shop.advertise()
+
+    for _ in range(5):
+        await street.start_after(DAY + timedelta(minutes=1))
+
+    assert len(CALLS) == 2
+
+
 async def test_a_method_begins_a_reminder_anew_that_is_over(street: Street):
     street.choose(every=DAY, times=2)
     for _ in range(4):
