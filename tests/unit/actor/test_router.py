@@ -257,7 +257,7 @@ async def test_removing_a_pools_own_routee_stops_it_after_what_it_was_given(
 
     assert await ask(system, router, RemoveRoutee(first)) == RouteeList((second,))
 
-    await until(lambda: (first.id, "Stopped()") in log)
+    await until(lambda: (first.id, "Stopped()") in log and (second.id, 9) in log)
     assert sorted(m for id, m in log if isinstance(m, int)) == list(range(10))
 
 
