@@ -16,6 +16,7 @@ from dbgrains.providers.in_memory import InMemoryAgent, InMemoryProvider
 from dbgrains.remote.inbound import FRAME_S
 from dbgrains.sansio.limits import SLICE_S
 from tests.integration.grains import Say
+from tests.waiting import until
 
 
 async def test_a_burst_of_frames_leaves_the_event_loop_to_others_in_between():
@@ -73,3 +74,26 @@ async def test_the_slow_turns_of_one_frame_leave_the_event_loop_to_others_and_fi
 
     assert handled == [(number, str(number)) for number in range(60)]
     assert max(after - before for before, after in pairwise(after_each_iteration)) < 20
+
+
+async def test_the_rest_of_a_slow_frame_is_delivered_although_its_answers_cannot_be_written(peers):
+    a, b = await peers.start("a"), await peers.start("b")
+    handled = []
+
+    def receive(context):
+        if isinstance(context.message, int):
+            if not handled:
+                peers.network.cut("a", "b")
+            handled.append(context.message)
+            over_at = context.system.stopwatch() + FRAME_S / 5
+            while context.system.stopwatch() < over_at:
+                pass
+            return "done"
+        return None
+
+    slow = b.spawn("slow", receive)
+    a.ask(slow, 0)
+    for number in range(1, 20):
+        a.system.root.send(slow, number)
+
+    await until(lambda: len(handled) == 20)
