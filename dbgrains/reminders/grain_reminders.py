@@ -164,7 +164,7 @@ class GrainReminders:
         propagation = self._context.system.propagation
         # What a grain sets up when it starts belongs to no caller: it is for all who call.
         context = {} if propagation is None or is_starting else headers_for_later(propagation.carried())
-        stays = repeats and (is_starting or (times is not None and self._has_start_hook))
+        stays = repeats and (is_starting or (bool(plan.times or plan.until_us) and self._has_start_hook))
         progress = Progress(headers=context, stays=stays).as_text()
         grain = self._grain
         if step is not None:

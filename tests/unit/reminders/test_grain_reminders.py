@@ -503,6 +503,18 @@ async def test_a_number_of_times_counts_for_all_starts_also_if_a_method_has_set_
     assert len(CALLS) == 2
 
 
+async def test_a_reminder_with_an_end_that_a_method_has_set_is_not_begun_anew_by_a_start(street: Street):
+    begin = datetime.now(UTC) + DAY
+    await street.shop.planned()
+    street.choose(at=begin, every=10 * DAY, until=begin + 15 * DAY)
+    await street.shop.advertise()
+
+    for days in (12, 1):
+        await street.start_after(days * DAY)
+
+    assert [due for *_, due in CALLS] == [begin, begin + 10 * DAY]
+
+
 async def test_a_method_begins_a_reminder_anew_that_is_over(street: Street):
     street.choose(every=DAY, times=2)
     for _ in range(4):
