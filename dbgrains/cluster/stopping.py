@@ -254,13 +254,17 @@ class ActivationStopper:
         `first`: they are older than all requests that wait already.
         """
         pending = cell.hosted.pending.get(cell.identity)
+        for item in items:
+            if type(item[0]) is PoisonPill and isinstance(item[1], ReplyTo):
+                item[1].fail(cell.no_answer_to_pill())
         items = [item for item in items if type(item[0]) is not PoisonPill]
         if pending is None or pending.cell is not cell:
             for item in items:  # sent to a cell that ended long ago
                 refuse(item, cell.refusal(), self._system)
-        elif first:
+            return
+        pending.has_leftovers |= bool(items)
+        if first:
             pending.park_first(items)
-            pending.has_leftovers |= bool(items)
         else:
             for item in items:
                 pending.park(item)

@@ -11,7 +11,8 @@ import pytest
 from dbgrains import ActorSystem, ClusterConfig, ClusterKind, GrainError, Props, Started
 from dbgrains.actor.batching_mailbox import batching
 from dbgrains.actor.mailbox import bounded
-from dbgrains.errors import DbgrainsError, FencedError, Outcome, RequestError
+from dbgrains.actor.messages import POISON_PILL
+from dbgrains.errors import DbgrainsError, FencedError, NoReplyError, Outcome, RequestError
 from dbgrains.testing.simulation.simulation import Simulation, Stage
 
 
@@ -384,3 +385,36 @@ def test_a_repeat_with_the_same_key_waits_for_room_until_its_own_deadline(timeou
         return answer
 
     assert play(actor(receive).with_mailbox(bounded(2, "wait")), work) == expected
+
+
+def test_send_wait_waits_for_room_while_a_grain_starts_with_messages_that_were_left():
+    got = []
+
+    async def receive(context):
+        await asyncio.sleep(0.2)
+        if isinstance(context.message, int):
+            got.append(context.message)
+        elif context.message == "end":
+            context.deactivate()
+
+    async def work(cluster, _):
+        desk, root = await cluster.get("one", "desk"), cluster.system.root
+        root.send(desk, "end")
+        root.send(desk, 0)
+        await asyncio.sleep(0.7)  # it has ended, and is starting
+        for number in range(1, 20):
+            await root.send_wait(desk, number, timeout=1)
+        await asyncio.sleep(5)
+
+    play(Props.from_function(receive).with_mailbox(bounded(3, "wait")), work)
+
+    assert got == list(range(20))
+
+
+def test_each_request_with_a_poison_pill_to_a_grain_is_told_that_it_gets_no_answer():
+    async def work(cluster, _):
+        desk = await cluster.get("one", "desk")
+        calls = [cluster.system.root.request_async(desk, POISON_PILL) for _ in range(2)]
+        return [type(error) for error in await asyncio.gather(*calls, return_exceptions=True)]
+
+    assert play(actor(lambda _: None), work) == [NoReplyError] * 2
