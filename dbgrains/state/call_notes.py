@@ -14,7 +14,6 @@ import asyncio
 import inspect
 import typing
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
-from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
@@ -38,6 +37,9 @@ FORGET_S: Final = 10.0
 """Time between two looks for calls that are gone. A database that has just lost its last writes may have them again."""
 
 FORGET_MAX_S: Final = 600.0
+
+NEXT_PAGE_S: Final = 0.01
+"""Time until the next look if there may be more than `FORGOTTEN_MAX`: a busy grain would gather notes without end."""
 
 FORGOTTEN_MAX: Final = 256
 """Calls that are looked for together."""
@@ -172,18 +174,22 @@ class CallNotes:
         """Remove the notes of calls that are not stored any more."""
         store = self._session.context.system.cluster.reminders.store
         calls = list(dict.fromkeys(map(_call_of, self._notes)))[:FORGOTTEN_MAX]
-        before_s, self._looks_in_s = self._looks_in_s, 0.0
-        with suppress(DbgrainsError):
+        next_s = min(max(2 * self._looks_in_s, FORGET_S), FORGET_MAX_S)
+        try:
             found = await asyncio.gather(*(store.get(*call) for call in calls))
             gone = {call for call, stored in zip(calls, found, strict=True) if stored is None}
             if gone:
                 await self._save({name: None for name in self._notes if _call_of(name) in gone})
-                before_s = 0.0
+                next_s = NEXT_PAGE_S if len(calls) == FORGOTTEN_MAX else FORGET_S
             looked_for = set(calls)
             for name in [name for name in self._notes if _call_of(name) in looked_for]:
                 self._notes[name] = self._notes.pop(name)  # the others come first the next time
-        if self._notes and not self._looks_in_s:
-            self._look_later(min(max(2 * before_s, FORGET_S), FORGET_MAX_S))
+        except DbgrainsError:
+            pass  # the next look will do
+        finally:
+            self._looks_in_s = 0.0
+        if self._notes:
+            self._look_later(next_s)
 
     def __repr__(self) -> str:
         return f"CallNotes({len(self._notes)})"
