@@ -35,6 +35,7 @@ from dbgrains.actor.messages import Restarting, Started, Stopped, Stopping
 from dbgrains.actor.task_set import TaskSet
 from dbgrains.errors import DbgrainsError, NoMemberForKindError, Outcome, RequestTimeoutError
 from dbgrains.grains.idempotency_key import IDEMPOTENCY_HEADER
+from dbgrains.grains.interleaving import TurnMode
 from dbgrains.grains.method import CallMessage
 from dbgrains.logger import get_logger
 from dbgrains.reminders.calls import (
@@ -123,6 +124,8 @@ class _Call:
     """Moment at which the queue was read past the reminder, which was written anew meanwhile."""
     request: ClusterCall | None = None
     """The call of a grain whose kind this member hosts, once it has begun."""
+    runs_alone: bool = False
+    """True if its method is known to run beside no other."""
 
 
 class QueueActor:
@@ -201,11 +204,32 @@ class QueueActor:
     async def _drain(self) -> None:
         """Read no more, and let the calls end that are under way."""
         self._is_ending = True
+        half_s = DRAIN_SHARE * self._reminders.cluster.config.activation_timeout_s / 2
+        await self._wait_for_calls(half_s)
+        self._withdraw_waiting_calls()
+        await self._wait_for_calls(half_s)
+
+    async def _wait_for_calls(self, timeout_s: float) -> None:
         with suppress(TimeoutError):
-            async with asyncio.timeout(DRAIN_SHARE * self._reminders.cluster.config.activation_timeout_s):
+            async with asyncio.timeout(timeout_s):
                 while self._calls:
                     self._has_room.clear()
                     await self._has_room.wait()
+
+    def _withdraw_waiting_calls(self) -> None:
+        """Leave calls that wait for their turn to the next member. One that began late would end unseen, and run twice.
+
+        Of a receiver on another member it is not known which call runs: it is taken to be the oldest.
+        """
+        busy: set[ClusterIdentity] = set()
+        for key, call in list(self._calls.items()):
+            if (request := call.request) is None or request.done:
+                continue
+            if request.has_begun is False or (request.has_begun is None and call.runs_alone and call.receiver in busy):
+                request.withdraw()
+                self._forget(key)
+            elif call.runs_alone:
+                busy.add(call.receiver)
 
     # --- reading ------------------------------------------------------------------------------------------
 
@@ -390,7 +414,8 @@ class QueueActor:
         except Exception as error:  # noqa: BLE001  whatever it is, the reminder must not fall silent
             self._not_called(reminder, error)
             return
-        self._calls[reminder.grain, reminder.name].request = call
+        begun = self._calls[reminder.grain, reminder.name]
+        begun.request, begun.runs_alone = call, message.method.mode is TurnMode.EXCLUSIVE
         call.asyncio_future.add_done_callback(partial(self._called, reminder, message))
 
     def _called(self, reminder: StoredReminder, message: CallMessage, answer: asyncio.Future[object]) -> None:
