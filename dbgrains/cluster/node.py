@@ -198,13 +198,17 @@ class Node:
 
     # --- start and stop --------------------------------------------------------------------------------------
 
-    async def start(self) -> Router:
-        """Join the cluster. When a step fails, the steps before it are undone and its error is raised."""
+    async def start(self, open_stores: Callable[[], Awaitable[None]]) -> Router:
+        """Join the cluster. When a step fails, the steps before it are undone and its error is raised.
+
+        `open_stores` runs before the first grain can start, and after the lookup has laid out its database.
+        """
         try:
             await self._start_remote()
             self._undo.append(("lookup", self._stop_lookup))
             await self._lookup.start(self)
             self._begin_hard_fence()
+            await open_stores()
             router = self.router = Router(
                 self.system,
                 self.member,

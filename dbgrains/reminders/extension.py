@@ -172,6 +172,8 @@ class Reminders:
         if self.cluster.is_client:
             await self._ask_to_store(StoreCall(call, due_us, delay_us, progress.headers))
             return
+        if not self._is_open:
+            raise ClusterNotRunningError(f"outbox: cluster {self.cluster.name!r} is not running; no call was stored")
         grain, plan = holder or call.grain, plan_of(call).as_text()
         await self.check_room(grain)
         number = self.new_number()
@@ -242,12 +244,16 @@ class Reminders:
             self._store = _store_for(cluster)
         return [ClusterKind(QUEUE_KIND, Props.from_producer(lambda: QueueActor(self)))]
 
+    async def open(self) -> None:
+        """Open the store. The cluster calls this each time before it joins."""
+        if not self._is_open and not self.cluster.is_client:
+            await self.store.start(self.cluster.name)
+            self._is_open = True
+
     async def start(self, cluster: Cluster) -> None:
-        """Open the store, and begin to look after the queues. The cluster calls this when it has joined."""
+        """Begin to look after the queues. The cluster calls this when it has joined."""
         if cluster.is_client:
             return
-        await self.store.start(cluster.name)
-        self._is_open = True
         cluster.system.registry.add(REMINDERS_ID, ReminderService(self))
         self._tending = asyncio.get_running_loop().create_task(self._tend_for_ever(), name="dbgrains reminders")
 
