@@ -118,6 +118,8 @@ class IdempotencyCache:
         """
         self._forget_old()
         run = self._running.get(key) or self._ended.get(key) or self._overdue.get(key)
+        if run is not None and key.startswith(WHILE_RUNNING) and run.drop_if_withdrawn():
+            run = None  # earlier calls of its caller may have lost their places, and have come again
         if run is not None:
             if _differ(digest, run.digest):
                 sender.fail(_used_otherwise())
@@ -213,8 +215,8 @@ class _Run(ReplyTo):
     """One run, and the callers that wait for its answer."""
 
     __slots__ = (
-        "_book", "_by_pid", "_error", "_has_begun", "_headers", "_is_known", "_reply", "_waiting", "asked_until",
-        "digest", "ended_at", "key", "size",
+        "_book", "_by_pid", "_error", "_has_begun", "_headers", "_is_dropped", "_is_known", "_reply", "_waiting",
+        "asked_until", "digest", "ended_at", "key", "size",
     )  # fmt: skip
 
     def __init__(
@@ -232,6 +234,7 @@ class _Run(ReplyTo):
         self._waiting = [(sender, deadline)]
         self._has_begun: bool | None = None
         """Has the meaning of `Future.has_begun`, and is passed on to all callers."""
+        self._is_dropped = False
         self._is_known = False
         """True if the receiver remembers the key itself."""
         self._reply: object = None
@@ -245,6 +248,14 @@ class _Run(ReplyTo):
         if self.key != key or self.ended_at or not self._book.is_closed:
             return False
         self._book = book
+        return True
+
+    def drop_if_withdrawn(self) -> bool:
+        """End this run if it waits for its turn, and no caller does any more. Returns whether it has."""
+        if self._has_begun is not False or not self.abandoned:
+            return False
+        self._is_dropped = True
+        self.fail(RequestError("the call was withdrawn, and has come again", outcome=Outcome.NOT_STARTED))
         return True
 
     def join(self, sender: ReplyTo, deadline: float | None) -> None:
@@ -325,7 +336,7 @@ class _Run(ReplyTo):
     @property
     def abandoned(self) -> bool:
         if self.ended_at:
-            return False
+            return self._is_dropped
         now = self._book.now()
         return all(sender.abandoned or (deadline is not None and deadline <= now) for sender, deadline in self._waiting)
 

@@ -20,7 +20,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from contextvars import Context
 from dataclasses import dataclass
@@ -76,6 +76,9 @@ DRAIN_SHARE: Final = 0.9
 """Part of `ClusterConfig.activation_timeout_s` for which a queue that ends waits for its calls. The next member joins
 those that go on."""
 
+BEGIN_SHARE: Final = 0.2
+"""Part of that time in which calls may still begin."""
+
 LONG_S: Final = 5.0
 """Duration from which a call counts as long. A queue that would have to wait for one stays where it is."""
 
@@ -124,8 +127,8 @@ class _Call:
     """Moment at which the queue was read past the reminder, which was written anew meanwhile."""
     request: ClusterCall | None = None
     """The call of a grain whose kind this member hosts, once it has begun."""
-    runs_alone: bool = False
-    """True if its method is known to run beside no other."""
+    withdraw: Callable[[], object] | None = None
+    """Set for a call that is under way, if its method is known to wait for earlier ones."""
 
 
 class QueueActor:
@@ -192,10 +195,11 @@ class QueueActor:
             context.deactivate()
         return QueueTended(moves)
 
-    def _begin(self, work: Any) -> None:
+    def _begin(self, work: Any) -> asyncio.Task[None]:
         # In a context of its own: these tasks outlive the turn that starts them.
         task = Context().run(self._tasks.spawn, work, f"dbgrains reminders {self._queue}")
         task.add_done_callback(self._ended)
+        return task
 
     def _ended(self, task: asyncio.Task[None]) -> None:
         if not task.cancelled() and task.exception() is not None:
@@ -204,10 +208,10 @@ class QueueActor:
     async def _drain(self) -> None:
         """Read no more, and let the calls end that are under way."""
         self._is_ending = True
-        half_s = DRAIN_SHARE * self._reminders.cluster.config.activation_timeout_s / 2
-        await self._wait_for_calls(half_s)
+        time_s = DRAIN_SHARE * self._reminders.cluster.config.activation_timeout_s
+        await self._wait_for_calls(time_s * BEGIN_SHARE)
         self._withdraw_waiting_calls()
-        await self._wait_for_calls(half_s)
+        await self._wait_for_calls(time_s * (1 - BEGIN_SHARE))
 
     async def _wait_for_calls(self, timeout_s: float) -> None:
         with suppress(TimeoutError):
@@ -219,17 +223,18 @@ class QueueActor:
     def _withdraw_waiting_calls(self) -> None:
         """Leave calls that wait for their turn to the next member. One that began late would end unseen, and run twice.
 
-        Of a receiver on another member it is not known which call runs: it is taken to be the oldest.
+        If it is not known which call of a receiver runs, the two oldest stay: the second may begin at any moment.
         """
-        busy: set[ClusterIdentity] = set()
+        room: dict[ClusterIdentity, int] = {}
         for key, call in list(self._calls.items()):
-            if (request := call.request) is None or request.done:
+            if call.withdraw is None or (call.request is not None and call.request.done):
                 continue
-            if request.has_begun is False or (request.has_begun is None and call.runs_alone and call.receiver in busy):
-                request.withdraw()
+            has_begun = None if call.request is None else call.request.has_begun
+            left = room.get(call.receiver, 2)
+            if has_begun is False or not left:
+                call.withdraw()
                 self._forget(key)
-            elif call.runs_alone:
-                busy.add(call.receiver)
+            room[call.receiver] = max(0, left - 1) if has_begun is None else 0
 
     # --- reading ------------------------------------------------------------------------------------------
 
@@ -403,20 +408,23 @@ class QueueActor:
         if identity.kind not in cluster.kinds or plan.method == FORGET:
             self._begin(self._call_in_task(reminder, identity, plan, headers))
             return
+        begun = self._calls[reminder.grain, reminder.name]
         try:
             self._cell.check_gate()
             gated = GatedHeaders.of(self._cell, {**headers, IDEMPOTENCY_HEADER: key_of(headers)})
-            if cluster.has_interceptors:
-                self._begin(self._call_in_task(reminder, identity, plan, gated))
-                return
             message = call_of(cluster, identity.kind, plan.method, reminder.due_us, plan.call)
-            call = cluster.begin_request(identity.identity, identity.kind, message, timeout_s, gated)
+            if cluster.has_interceptors:
+                withdraw: Callable[[], object] = self._begin(self._call_in_task(reminder, identity, plan, gated)).cancel
+            else:
+                call = begun.request = cluster.begin_request(
+                    identity.identity, identity.kind, message, timeout_s, gated
+                )
+                call.asyncio_future.add_done_callback(partial(self._called, reminder, message))
+                withdraw = call.withdraw
         except Exception as error:  # noqa: BLE001  whatever it is, the reminder must not fall silent
             self._not_called(reminder, error)
             return
-        begun = self._calls[reminder.grain, reminder.name]
-        begun.request, begun.runs_alone = call, message.method.mode is TurnMode.EXCLUSIVE
-        call.asyncio_future.add_done_callback(partial(self._called, reminder, message))
+        begun.withdraw = None if message.method.mode is TurnMode.FREE else withdraw
 
     def _called(self, reminder: StoredReminder, message: CallMessage, answer: asyncio.Future[object]) -> None:
         """Decide what follows a call that has ended."""
@@ -453,9 +461,11 @@ class QueueActor:
             self._succeeded(reminder)
 
     def _succeeded(self, reminder: StoredReminder) -> None:
+        self._calls[reminder.grain, reminder.name].withdraw = None
         self._add_change(reminder, after_success(*reminder.read(), reminder.due_us, self._store.now_us))
 
     async def _failed(self, reminder: StoredReminder, error: BaseException) -> None:
+        self._calls[reminder.grain, reminder.name].withdraw = None
         plan, progress = reminder.read()
         step = after_failure(
             plan, progress, reminder.due_us, self._store.now_us, text_of(error),

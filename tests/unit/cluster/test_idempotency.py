@@ -20,7 +20,7 @@ import pytest
 from google.protobuf.descriptor_pb2 import UninterpretedOption
 from structlog.testing import capture_logs
 
-from dbgrains.actor.process import ReplyTo
+from dbgrains.actor.process import ReplyTo, has_given_up
 from dbgrains.cluster import idempotency
 from dbgrains.cluster.idempotency import WHILE_RUNNING, IdempotencyCache, digest_of
 from dbgrains.errors import (
@@ -453,3 +453,17 @@ def test_a_key_for_the_time_of_the_run_is_shared_by_then_and_runs_again_afterwar
 
     assert (first.got, second.got) == ("done", "done")
     assert book.enter(key, Caller()) is not None
+
+
+def test_a_stored_call_that_was_withdrawn_before_its_turn_comes_again_as_a_new_run(book):
+    first, second = Caller(), Caller()
+    withdrawn = book.enter(f"{WHILE_RUNNING}k", first)
+    withdrawn.queued()
+    first.gone = True
+
+    again = book.enter(f"{WHILE_RUNNING}k", second)
+
+    withdrawn.begins()  # as a call that has waited for a @readonly method does
+    assert has_given_up(withdrawn, None, 0.0)
+    again.reply("done")
+    assert second.got == "done"
