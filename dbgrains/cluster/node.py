@@ -231,7 +231,7 @@ class Node:
             if not self.is_client:
                 self._version_moves.start()
             if self._provider is not None:
-                if self.uses_views and not self.is_client:  # new members must find this one until its grains have ended
+                if not self.is_client:  # new members and this one must find each other until its grains have ended
                     self._undo.insert(-1, ("provider", self._stop_provider))
                 else:
                     self._undo.append(("provider", self._stop_provider))
