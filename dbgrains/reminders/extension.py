@@ -27,6 +27,7 @@ from dbgrains.errors import (
     ClusterNotRunningError,
     ConfigError,
     DbgrainsError,
+    NoMemberForKindError,
     Outcome,
     OverloadedError,
     SerializationError,
@@ -192,6 +193,8 @@ class Reminders:
         error: DbgrainsError = ConfigError(
             f"cluster {cluster.name!r}: no member keeps an outbox; let them: Cluster(extensions=[Reminders()])"
         )
+        if not cluster.members:
+            raise NoMemberForKindError(f"outbox: cluster {cluster.name!r} has no member now; the call was not stored")
         members = cluster.member_list.select(QUEUE_KIND)
         for member in cluster.system.random.sample(members, len(members)):
             try:
