@@ -320,16 +320,30 @@ class Topics:
         props = Props.from_producer(lambda: TopicActor(runtime, store, self._store_ready))
         return [ClusterKind(TOPIC_KIND, props, idle_timeout_s=self.config.idle_timeout_s)]
 
-    async def start(self, cluster: Cluster) -> None:
-        """Open the store, and begin to renew subscriptions. The cluster calls this when it has joined."""
+    async def open(self) -> None:
+        """Open the store before the cluster joins, so that topics here don't wait for the start of other extensions.
+
+        A store of the application is opened in `start`: it may need one of them.
+        """
+        if getattr(self._store, "connects_itself", False):
+            await self._open_store()
+
+    async def _open_store(self) -> None:
+        if self._store_ready.is_set():
+            return
         runtime = self._attached()
+        cluster = runtime.cluster
         if self._store is not None and not cluster.is_client:
             await self._store.start(cluster.name)
             cluster.system.registry.add(SUBSCRIBERS_ID, SubscriptionChecker(runtime, self._store))
             self._is_host = True
-        self._store_ready.set()
-        self._member_id = cluster.member_id
+        self._member_id = cluster.system.id
         runtime.dead_letters = DeadLetterPublisher(runtime, self.publisher(cluster))
+        self._store_ready.set()
+
+    async def start(self, cluster: Cluster) -> None:
+        """Begin to renew subscriptions. The cluster calls this when it has joined."""
+        await self._open_store()
         self._listens = cluster.system.event_stream.subscribe(TopologyChanged, self._members_changed)
         self._refresh_at = cluster.system.now() + self.config.refresh_interval_s
         self._ticker = asyncio.get_running_loop().create_task(self._tick_for_ever(), name="dbgrains topics")
@@ -871,16 +885,20 @@ class Topics:
             except DbgrainsError as error:
                 about = {"text": str(error), "attempt": attempt + 1}
                 runtime.summary.warning("topics not begun again", about, member=self._member_id)
-                random = runtime.system.random.random()
-                await asyncio.sleep(backoff_s(attempt, first_s=TICK_S, max_s=BEGIN_PAUSE_S, jitter=0.5, random=random))
             else:
-                return
+                if not left:
+                    return
+            random = runtime.system.random.random()
+            await asyncio.sleep(backoff_s(attempt, first_s=TICK_S, max_s=BEGIN_PAUSE_S, jitter=0.5, random=random))
 
     async def _begin_some(self, topics: Iterator[str], left: dict[str, None]) -> None:
-        """Activate one topic after the other, and take it out of `left`."""
+        """Activate one topic after the other, and take it out of `left`, unless it is still on a member that leaves."""
+        cluster = self._attached().cluster
         for topic in topics:
-            await self._attached().cluster.request(topic, TOPIC_KIND, ReadKept("", 0.0), BEGIN_TIMEOUT_S)
-            left.pop(topic, None)
+            await cluster.request(topic, TOPIC_KIND, ReadKept("", 0.0), BEGIN_TIMEOUT_S)
+            pid = await cluster.get(topic, TOPIC_KIND)
+            if any(host.id == pid.member_id for host in cluster.member_list.select(TOPIC_KIND)):
+                left.pop(topic, None)
 
     # --- common -------------------------------------------------------------------------------------------
 

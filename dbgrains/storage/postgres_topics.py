@@ -168,6 +168,9 @@ class PostgresSubscriberStore:
     number of connections of this member.
     """
 
+    connects_itself: Final = True
+    """It needs no other extension, so `Topics.open` may start it first."""
+
     def __init__(self, dsn: str, *, timeout_s: float = 5.0, connections: int = 4, **options: Any) -> None:
         check_installed("PostgresSubscriberStore", "asyncpg", extra="postgres")
         self._cluster = ""

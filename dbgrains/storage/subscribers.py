@@ -46,6 +46,9 @@ class RedisSubscriberStore:
     keys. `client_factory` makes the connections to a single server, for what the options do not cover.
     """
 
+    connects_itself: Final = True
+    """It needs no other extension, so `Topics.open` may start it first."""
+
     def __init__(
         self,
         url: str,

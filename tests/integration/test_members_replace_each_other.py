@@ -1,0 +1,92 @@
+"""Topics and stored calls while a member joins or leaves."""
+
+import asyncio
+from dataclasses import replace
+from datetime import timedelta
+
+import pytest
+
+from dbgrains import Cluster, ClusterConfig, ClusterIdentity, Grain, NoMemberForKindError, Reminders, Topics
+from dbgrains.cluster.stopping import STOPPING_MAX
+from dbgrains.testing.cluster_fixture import cluster_of
+from dbgrains.testing.redis_server import RedisServer
+from dbgrains.testing.waiting import until
+
+
+async def test_a_kept_topic_that_is_behind_goes_on_although_its_member_takes_long_to_leave():
+    got, has_left = set(), asyncio.Event()
+
+    class Session(Grain):
+        async def on_stopping(self) -> None:
+            await asyncio.sleep(0.3)
+
+    class Billing(Grain):
+        async def on_receive(self, number: int) -> None:
+            await asyncio.sleep(0 if has_left.is_set() else 0.1)
+            got.add(number)
+
+    keep = {"orders": timedelta(days=1)}
+    async with cluster_of(1, kinds=[Session, Billing], extensions=lambda: [Topics(keep=keep)]) as cluster:
+        old = cluster.members[0]
+        for number in range(STOPPING_MAX + 1):  # so the topic ends later than the others hear of the leave
+            await old.get(str(number), "session")
+        await old.subscribe("orders", ClusterIdentity("billing", "one"), guarantee="at_least_once")
+        new = await cluster.add_member()
+        await cluster.agreed()
+        await new.publisher().publish_batch("orders", range(200))
+
+        await cluster.leave(old)
+        has_left.set()
+
+        await until(lambda: len(got) == 200)
+
+
+async def test_a_last_member_that_leaves_hears_of_one_that_joins_meanwhile():
+    is_stopping, may_end = asyncio.Event(), asyncio.Event()
+
+    class Session(Grain):
+        async def on_stopping(self) -> None:
+            is_stopping.set()
+            await may_end.wait()
+
+    async with cluster_of(
+        1, kinds=[Session], config=replace(ClusterConfig.for_tests(), shutdown_timeout_s=30)
+    ) as cluster:
+        old = cluster.members[0]
+        await old.get("one", "session")
+        leaving = asyncio.create_task(cluster.leave(old))
+        await is_stopping.wait()
+
+        new = await cluster.add_member()
+        try:
+            await until(lambda: new.member_id in {member.id for member in old.members})
+        finally:
+            may_end.set()
+            await leaving
+
+
+async def test_topics_in_redis_work_while_an_extension_of_the_program_starts():
+    class Greeter:
+        async def start(self, cluster):
+            self.result = await cluster.publisher().publish("news", "hello", timeout=20)
+
+        async def stop(self):
+            pass
+
+    with RedisServer() as redis:
+        async with Cluster("shop", redis=redis.url, extensions=[greeter := Greeter()]):
+            assert greeter.result.accepted == 1
+
+
+async def test_the_outbox_of_a_client_without_members_raises_an_error_that_may_pass():
+    class Order(Grain):
+        async def ship(self) -> None:
+            pass
+
+    async with cluster_of(1, kinds=[Order], client=True, extensions=lambda: [Reminders()]) as cluster:
+        client = cluster.client
+        await cluster.leave(cluster.members[0])
+        await until(lambda: not client.members)
+
+        with pytest.raises(NoMemberForKindError, match="was not stored"):
+            await client.outbox.call(client.grain(Order, "4711").ship)
