@@ -18,7 +18,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
-from typing import Protocol
+from typing import Final, Protocol
 
 from dbgrains.actor.pid import PID
 from dbgrains.pubsub.message_log import Changed as Changed
@@ -91,6 +91,9 @@ class MemorySubscriberStore:
 
     `wall` tells the seconds since 1970.
     """
+
+    connects_itself: Final = True
+    """True if `Topics.open` may start the store before the other extensions."""
 
     def __init__(self, *, wall: Callable[[], float] = time.time) -> None:
         self._wall = wall

@@ -129,6 +129,8 @@ class _Call:
     """The call of a grain whose kind this member hosts, once it has begun."""
     withdraw: Callable[[], object] | None = None
     """Set for a call that is under way, if its method is known to wait for earlier ones."""
+    is_shared: bool = False
+    """True if its method is `@readonly`, so that the next such call may run beside it."""
 
 
 class QueueActor:
@@ -234,7 +236,11 @@ class QueueActor:
             if has_begun is False or not left:
                 call.withdraw()
                 self._forget(key)
-            room[call.receiver] = max(0, left - 1) if has_begun is None else 0
+                room[call.receiver] = 0
+            elif call.is_shared:
+                room[call.receiver] = 1
+            else:
+                room[call.receiver] = 0 if has_begun else left - 1
 
     # --- reading ------------------------------------------------------------------------------------------
 
@@ -425,6 +431,7 @@ class QueueActor:
             self._not_called(reminder, error)
             return
         begun.withdraw = None if message.method.mode is TurnMode.FREE else withdraw
+        begun.is_shared = message.method.mode is TurnMode.SHARED
 
     def _called(self, reminder: StoredReminder, message: CallMessage, answer: asyncio.Future[object]) -> None:
         """Decide what follows a call that has ended."""

@@ -169,7 +169,7 @@ class PostgresSubscriberStore:
     """
 
     connects_itself: Final = True
-    """It needs no other extension, so `Topics.open` may start it first."""
+    """True if `Topics.open` may start the store before the other extensions."""
 
     def __init__(self, dsn: str, *, timeout_s: float = 5.0, connections: int = 4, **options: Any) -> None:
         check_installed("PostgresSubscriberStore", "asyncpg", extra="postgres")

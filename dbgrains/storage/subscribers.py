@@ -47,7 +47,7 @@ class RedisSubscriberStore:
     """
 
     connects_itself: Final = True
-    """It needs no other extension, so `Topics.open` may start it first."""
+    """True if `Topics.open` may start the store before the other extensions."""
 
     def __init__(
         self,
