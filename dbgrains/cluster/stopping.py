@@ -44,7 +44,8 @@ if TYPE_CHECKING:
     from dbgrains.sansio.topology import Member
 
 STOPPING_MAX: Final = 256
-"""Activations that stop at the same time, so that their last turns and releases do not come all at once."""
+"""Activations that stop at the same time, so that their last turns and releases do not come all at once. Those
+that are still busy after `OWN_MESSAGES_S` don't wait for that."""
 
 STOPS_PER_STEP: Final = 32
 """Activations whose stop begins in one iteration of the event loop: a leaving member still answers others."""
@@ -447,7 +448,7 @@ async def drain(
     activator.close(reason, successor)
     activator.starts_late = True
     running: deque[GrainCell] = deque()
-    rounds = 0
+    rounds, look_at = 0, now() + OWN_MESSAGES_S
     cancelled = False
     while (not activator.is_quiet or activator.has_calls_left) and (left_s := until - now()) > 0:
         if now() >= cancel_at and not cancelled:
@@ -461,12 +462,16 @@ async def drain(
                 activator.starts_late = rounds < LATE_ROUNDS_MAX
                 activator.late.clear()
                 running.extend(active)
+        if now() >= look_at:
+            look_at = now() + OWN_MESSAGES_S
+            running = await _stop_busy(activator, running, answers_until)
         for _ in range(min(len(running), activator.stopping.room, STOPS_PER_STEP)):
             activator.passivate(running.popleft(), answers_until)
         if running and activator.stopping.room > 0:
             await asyncio.sleep(0)
         elif not activator.is_quiet:
             wait_s = left_s if cancelled else min(left_s, cancel_at - now())
+            wait_s = min(wait_s, look_at - now()) if running else wait_s
             await activator.progress(max(wait_s, ANSWERS_POLL_MIN_S))  # a clock may not show a shorter time
         elif activator.has_calls_left:
             await asyncio.sleep(min(left_s, ANSWERS_POLL_MIN_S))
@@ -476,6 +481,22 @@ async def drain(
     return stuck
 
 
+async def _stop_busy(activator: Activator, cells: deque[GrainCell], answers_until: float) -> deque[GrainCell]:
+    """End those of the `cells` that have work, beyond `STOPPING_MAX`. Returns the others.
+
+    While they waited for their turn to stop they would begin more calls, until there is no time left to finish these.
+    """
+    idle: deque[GrainCell] = deque()
+    for number, cell in enumerate(cells, 1):
+        if cell.is_idle:
+            idle.append(cell)
+        else:
+            activator.passivate(cell, answers_until)
+        if number % STOPPING_MAX == 0:
+            await asyncio.sleep(0)
+    return idle
+
+
 async def _cut_off_all(activator: Activator, reason: str, until: float) -> int:
     """End the activations that have not stopped in time. Returns their number."""
     by_kind = {hosted.name: cells for hosted in activator.kinds.values() if (cells := cells_of([hosted]))}
@@ -483,6 +504,7 @@ async def _cut_off_all(activator: Activator, reason: str, until: float) -> int:
     for kind, cells in by_kind.items():
         log.error(
             "grains did not stop", member=activator.system.id, kind=kind, count=len(cells),
+            waiting_messages=sum(len(cell.box or ()) for cell in cells),
             identities=[cell.identity for cell in cells[:STUCK_NAMED_MAX]],
         )  # fmt: skip
     busy: list[GrainCell] = []

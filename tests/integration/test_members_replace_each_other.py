@@ -6,7 +6,7 @@ from datetime import timedelta
 
 import pytest
 
-from dbgrains import Cluster, ClusterConfig, ClusterIdentity, Grain, NoMemberForKindError, Reminders, Topics
+from dbgrains import Cluster, ClusterConfig, ClusterIdentity, Grain, NoMemberForKindError, Reminders, Topics, oneway
 from dbgrains.cluster.stopping import STOPPING_MAX
 from dbgrains.testing.cluster_fixture import cluster_of
 from dbgrains.testing.redis_server import RedisServer
@@ -90,3 +90,27 @@ async def test_the_outbox_of_a_client_without_members_raises_an_error_that_may_p
 
         with pytest.raises(NoMemberForKindError, match="was not stored"):
             await client.outbox.call(client.grain(Order, "4711").ship)
+
+
+async def test_all_busy_grains_of_a_leaving_member_begin_to_stop_although_the_first_ones_are_still_in_their_turns():
+    may_end = asyncio.Event()
+
+    class Worker(Grain):
+        @oneway
+        async def job(self) -> None:
+            await may_end.wait()
+
+    config = replace(ClusterConfig.for_tests(), shutdown_timeout_s=30)
+    async with cluster_of(1, kinds=[Worker], config=config) as cluster:
+        old = cluster.members[0]
+        for name in range(STOPPING_MAX + 20):
+            await old.grain(Worker, str(name)).job()
+        await cluster.add_member()
+        active = old._running_node("test").activator.kinds["worker"].active
+        leaving = asyncio.create_task(cluster.leave(old))
+
+        try:
+            await until(lambda: not active)
+        finally:
+            may_end.set()
+            await leaving
