@@ -1,0 +1,111 @@
+"""One grain's one-way calls keep their order while the member of their receiver leaves."""
+
+import asyncio
+
+import pytest
+
+from dbgrains import CallCycleError, Grain, RemoteConfig, oneway
+from dbgrains.config import ClusterConfig
+from dbgrains.testing.simulation.simulation import Simulation, Stage
+
+
+def told_while_a_member_leaves(seed, *, asks):
+    """The numbers that arrive. The first one is on its way to the leaving member for a while."""
+    got = []
+
+    class Sink(Grain):
+        async def on_started(self) -> None:
+            await asyncio.sleep(0.4)  # no probe is answered meanwhile, so the teller goes on
+
+        @oneway
+        async def tell(self, number: int) -> None:
+            got.append(number)
+
+        async def touch(self) -> None: ...
+
+    class Slow(Grain):
+        async def on_stopping(self) -> None:
+            await asyncio.sleep(2)  # its member still answers meanwhile
+
+    class Teller(Grain):
+        async def tell(self) -> None:
+            for number in range(3):
+                await self.context.grain(Sink, "s").tell(number)
+
+    async def story(simulation):
+        await simulation.open_database()
+        leaver, sender = [await simulation.add_member(name) for name in "ac"]
+        await simulation.sleep(2)
+        sink = sender.cluster.grain(Sink, "s")
+        await sender.process.run(sink.touch())
+        await sender.process.run(sender.cluster.get("s", "slow"))
+        await simulation.add_member("b")
+        await simulation.sleep(1)
+        assert simulation.owner("s", "sink") is leaver
+
+        simulation.network.block("c", "a")
+        sender.spawn(sender.cluster.grain(Teller, "t").tell())
+        await simulation.sleep(0.02)
+        if asks:
+            sender.spawn(sink.touch())
+        await simulation.sleep(0.02)
+        leaving = asyncio.create_task(leaver.leave())
+        await simulation.sleep(0.7)
+        simulation.network.unblock("c", "a")
+        await leaving
+        await simulation.sleep(5)
+
+    kinds = [[Sink, Slow], [Teller], [Sink, Slow]]  # of one member after the other
+    stage = Stage(kinds=lambda _: kinds.pop(0), config=ClusterConfig(), links=RemoteConfig())
+    Simulation(stage, seed=seed).run(story)
+    return got
+
+
+@pytest.mark.parametrize("asks", [False, True])
+def test_later_calls_do_not_overtake_one_that_is_on_its_way_to_a_leaving_member(seed, asks):
+    assert told_while_a_member_leaves(seed, asks=asks) == [0, 1, 2]
+
+
+def test_a_cycle_through_the_start_at_the_next_member_is_found_behind_calls_that_have_stayed_behind(seed):
+    kept, cycles = [], []
+
+    class Archive(Grain):
+        async def on_started(self) -> None:
+            try:
+                if kept:
+                    await self.context.grain(Scanner, "one").scan([])
+            except CallCycleError as error:
+                cycles.append(error)
+
+        async def on_stopping(self) -> None:
+            await asyncio.sleep(1)
+
+        @oneway
+        async def keep(self, number: int) -> None:
+            kept.append(number)
+
+        async def count(self) -> int:
+            return len(kept)
+
+    class Scanner(Grain):
+        async def scan(self, numbers: list[int]) -> int:
+            archive = self.context.grain(Archive, "all")
+            for number in numbers:
+                await archive.keep(number)
+            return await archive.count()
+
+    async def story(simulation):
+        await simulation.open_database()
+        *_, sender = [await simulation.add_member(name) for name in "abc"]
+        await simulation.sleep(2)
+        scanner = sender.cluster.grain(Scanner, "one", timeout=60)
+        await sender.process.run(scanner.scan([0]))
+        leaving = asyncio.create_task(simulation.owner("all", "archive").leave())
+        await simulation.sleep(0.2)
+        await sender.process.run(scanner.scan([1, 2, 3]))
+        await leaving
+
+    kinds = [[Archive], [Archive], [Scanner]]
+    Simulation(Stage(kinds=lambda _: kinds.pop(0), config=ClusterConfig(), links=RemoteConfig()), seed=seed).run(story)
+
+    assert (kept, len(cycles)) == ([0, 1, 2, 3], 1)
