@@ -66,13 +66,15 @@ def test_later_calls_do_not_overtake_one_that_is_on_its_way_to_a_leaving_member(
     assert told_while_a_member_leaves(seed, asks=asks) == [0, 1, 2]
 
 
-def test_a_cycle_through_the_start_at_the_next_member_is_found_behind_calls_that_have_stayed_behind(seed):
+@pytest.mark.parametrize("pause_s", [0.2, 5], ids=["the member is leaving", "it has just left"])
+def test_a_cycle_through_the_start_at_the_next_member_is_found_among_calls_that_have_stayed_behind(seed, pause_s):
     kept, cycles = [], []
 
     class Archive(Grain):
         async def on_started(self) -> None:
             try:
                 if kept:
+                    await asyncio.sleep(0.6)
                     await self.context.grain(Scanner, "one").scan([])
             except CallCycleError as error:
                 cycles.append(error)
@@ -88,11 +90,11 @@ def test_a_cycle_through_the_start_at_the_next_member_is_found_behind_calls_that
             return len(kept)
 
     class Scanner(Grain):
-        async def scan(self, numbers: list[int]) -> int:
+        async def scan(self, numbers: list[int]) -> None:
             archive = self.context.grain(Archive, "all")
             for number in numbers:
                 await archive.keep(number)
-            return await archive.count()
+            await asyncio.gather(archive.count(), archive.keep(-1))
 
     async def story(simulation):
         await simulation.open_database()
@@ -101,11 +103,12 @@ def test_a_cycle_through_the_start_at_the_next_member_is_found_behind_calls_that
         scanner = sender.cluster.grain(Scanner, "one", timeout=60)
         await sender.process.run(scanner.scan([0]))
         leaving = asyncio.create_task(simulation.owner("all", "archive").leave())
-        await simulation.sleep(0.2)
+        await simulation.sleep(pause_s)
         await sender.process.run(scanner.scan([1, 2, 3]))
         await leaving
+        await simulation.sleep(1)
 
     kinds = [[Archive], [Archive], [Scanner]]
     Simulation(Stage(kinds=lambda _: kinds.pop(0), config=ClusterConfig(), links=RemoteConfig()), seed=seed).run(story)
 
-    assert (kept, len(cycles)) == ([0, 1, 2, 3], 1)
+    assert (kept, len(cycles)) == ([0, -1, 1, 2, 3, -1], 1)
