@@ -280,7 +280,7 @@ class PendingActivation:
         self.has_started = phase is PendingPhase.STOPPING
         """True if the activation was active before."""
         self.has_leftovers = False
-        """True if an earlier activation has got some of the `parked` requests, and left them."""
+        """True if some of the `parked` requests were sent to an earlier activation, which ended before it ran them."""
         self.inline = False
         """True if the start runs within one step; that step then delivers the waiting requests."""
         self.answers_until: float | None = None

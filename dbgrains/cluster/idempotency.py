@@ -119,7 +119,7 @@ class IdempotencyCache:
         self._forget_old()
         run = self._running.get(key) or self._ended.get(key) or self._overdue.get(key)
         if run is not None and key.startswith(WHILE_RUNNING) and run.drop_if_withdrawn():
-            run = None  # earlier calls of its caller may have lost their places, and have come again
+            run = None  # a new run goes to the end of the mailbox, behind earlier calls that were sent again
         if run is not None:
             if _differ(digest, run.digest):
                 sender.fail(_used_otherwise())
@@ -235,6 +235,7 @@ class _Run(ReplyTo):
         self._has_begun: bool | None = None
         """Has the meaning of `Future.has_begun`, and is passed on to all callers."""
         self._is_dropped = False
+        """True if a new run has replaced this one. It may still be in the mailbox, and must not begin."""
         self._is_known = False
         """True if the receiver remembers the key itself."""
         self._reply: object = None

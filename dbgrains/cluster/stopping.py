@@ -44,8 +44,8 @@ if TYPE_CHECKING:
     from dbgrains.sansio.topology import Member
 
 STOPPING_MAX: Final = 256
-"""Activations that stop at the same time, so that their last turns and releases do not come all at once. Those
-that are still busy after `OWN_MESSAGES_S` don't wait for that."""
+"""Activations that stop at the same time, so that their last turns and releases do not come all at once. After
+`OWN_MESSAGES_S` this limit does not hold for busy ones."""
 
 STOPS_PER_STEP: Final = 32
 """Activations whose stop begins in one iteration of the event loop: a leaving member still answers others."""
@@ -255,9 +255,9 @@ class ActivationStopper:
         `first`: they are older than all requests that wait already.
         """
         pending = cell.hosted.pending.get(cell.identity)
-        for item in items:
-            if type(item[0]) is PoisonPill and isinstance(item[1], ReplyTo):
-                item[1].fail(cell.no_answer_to_pill())
+        for message, sender, _, _ in items:
+            if type(message) is PoisonPill:
+                cell.fail_pill_request(sender)
         items = [item for item in items if type(item[0]) is not PoisonPill]
         if pending is None or pending.cell is not cell:
             for item in items:  # sent to a cell that ended long ago
@@ -482,9 +482,9 @@ async def drain(
 
 
 async def _stop_busy(activator: Activator, cells: deque[GrainCell], answers_until: float) -> deque[GrainCell]:
-    """End those of the `cells` that have work, beyond `STOPPING_MAX`. Returns the others.
+    """Stop the busy ones of `cells`, even if `STOPPING_MAX` are stopping already. Returns the idle ones.
 
-    While they waited for their turn to stop they would begin more calls, until there is no time left to finish these.
+    Otherwise they would begin more calls while they wait, and have no time left to finish them.
     """
     idle: deque[GrainCell] = deque()
     for number, cell in enumerate(cells, 1):

@@ -92,7 +92,7 @@ class MemorySubscriberStore:
     `wall` tells the seconds since 1970.
     """
 
-    connects_itself: Final = True
+    can_open_early: Final = True
     """True if `Topics.open` may start the store before the other extensions."""
 
     def __init__(self, *, wall: Callable[[], float] = time.time) -> None:

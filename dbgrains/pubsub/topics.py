@@ -325,7 +325,7 @@ class Topics:
 
         A store of the application is opened in `start`: it may need one of them.
         """
-        if getattr(self._store, "connects_itself", False):
+        if getattr(self._store, "can_open_early", False):
             await self._open_store()
 
     async def _open_store(self) -> None:

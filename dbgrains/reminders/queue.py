@@ -128,7 +128,7 @@ class _Call:
     request: ClusterCall | None = None
     """The call of a grain whose kind this member hosts, once it has begun."""
     withdraw: Callable[[], object] | None = None
-    """Set for a call that is under way, if its method is known to wait for earlier ones."""
+    """Takes the call back. None if it has ended, if its method is `@reentrant`, or if another member makes it."""
     is_shared: bool = False
     """True if its method is `@readonly`, so that the next such call may run beside it."""
 
@@ -223,24 +223,24 @@ class QueueActor:
                     await self._has_room.wait()
 
     def _withdraw_waiting_calls(self) -> None:
-        """Leave calls that wait for their turn to the next member. One that began late would end unseen, and run twice.
+        """Take back the calls that wait for their turn: one that ends after this queue would be made a second time.
 
         If it is not known which call of a receiver runs, the two oldest stay: the second may begin at any moment.
         """
-        room: dict[ClusterIdentity, int] = {}
+        may_stay: dict[ClusterIdentity, int] = {}  # number of further calls that are kept for each receiver
         for key, call in list(self._calls.items()):
             if call.withdraw is None or (call.request is not None and call.request.done):
                 continue
             has_begun = None if call.request is None else call.request.has_begun
-            left = room.get(call.receiver, 2)
+            left = may_stay.get(call.receiver, 2)
             if has_begun is False or not left:
                 call.withdraw()
                 self._forget(key)
-                room[call.receiver] = 0
+                may_stay[call.receiver] = 0
             elif call.is_shared:
-                room[call.receiver] = 1
+                may_stay[call.receiver] = 1
             else:
-                room[call.receiver] = 0 if has_begun else left - 1
+                may_stay[call.receiver] = 0 if has_begun else left - 1
 
     # --- reading ------------------------------------------------------------------------------------------
 

@@ -58,7 +58,7 @@ _ONE: Final = f"SELECT {_ENTRY}, failed FROM dbgrains_reminders WHERE cluster = 
 
 _OF_GRAIN: Final = f"SELECT {_ENTRY} FROM dbgrains_reminders WHERE cluster = $1 AND grain = $2"
 
-_SOME: Final = f"{_OF_GRAIN} AND name = ANY($3::text[])"
+_BY_NAMES: Final = f"{_OF_GRAIN} AND name = ANY($3::text[])"
 
 _COUNT: Final = "SELECT count(*) FROM dbgrains_reminders WHERE cluster = $1 AND grain = $2"
 
@@ -273,9 +273,10 @@ async def write_with_states(
     holders = {grain, *(holder for holder, _ in done_calls)}
     for queue in sorted({shard_of(holder, QUEUES) for holder in holders}):  # in one order, so that none deadlock
         now_us = await _lock(connection, cluster, queue) + states.passed_us
-    rows = await (
-        connection.fetch(_OF_GRAIN, cluster, grain) if clears else connection.fetch(_SOME, cluster, grain, [*changes])
-    )
+    if clears:
+        rows = await connection.fetch(_OF_GRAIN, cluster, grain)
+    else:
+        rows = await connection.fetch(_BY_NAMES, cluster, grain, list(changes))
     versions = {row["name"]: row["version"] for row in rows}
     if any(change.before not in (None, versions.get(name)) for name, change in changes.items()):
         return False

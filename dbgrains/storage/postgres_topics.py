@@ -168,7 +168,7 @@ class PostgresSubscriberStore:
     number of connections of this member.
     """
 
-    connects_itself: Final = True
+    can_open_early: Final = True
     """True if `Topics.open` may start the store before the other extensions."""
 
     def __init__(self, dsn: str, *, timeout_s: float = 5.0, connections: int = 4, **options: Any) -> None:

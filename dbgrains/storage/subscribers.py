@@ -46,7 +46,7 @@ class RedisSubscriberStore:
     keys. `client_factory` makes the connections to a single server, for what the options do not cover.
     """
 
-    connects_itself: Final = True
+    can_open_early: Final = True
     """True if `Topics.open` may start the store before the other extensions."""
 
     def __init__(
