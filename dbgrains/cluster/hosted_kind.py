@@ -247,6 +247,7 @@ class PendingActivation:
     """An identity between two states, with the requests that wait for its next activation."""
 
     __slots__ = (
+        "_room",
         "answers_until",
         "cell",
         "dropped",
@@ -289,6 +290,7 @@ class PendingActivation:
         """True if the activation is started while its member leaves, because another one needs it for its own end."""
         self.missed_deadline: float | None = None
         """The callers' deadline, if it made a call of the start time out; otherwise None."""
+        self._room: asyncio.Future[None] | None = None
 
     def park(self, item: Queued) -> None:
         if isinstance(item[1], ReplyTo):
@@ -306,6 +308,8 @@ class PendingActivation:
         parked, self.parked = self.parked, []
         for item in parked:
             self.hosted.parked.remove(item[0])
+        if self._room is not None:
+            self._tell_of_room(self._room)
         return parked
 
     def unpark(self, sender: ReplyTo) -> bool:
@@ -314,8 +318,20 @@ class PendingActivation:
             if item[1] is sender:
                 del self.parked[position]
                 self.hosted.parked.remove(item[0])
+                if self._room is not None:
+                    self._tell_of_room(self._room)
                 return True
         return False
+
+    def on_room(self) -> asyncio.Future[None]:
+        """Return a future that ends when requests leave `parked`. All who wait share it, and so go on in order."""
+        if self._room is None:
+            self._room = asyncio.get_running_loop().create_future()
+        return self._room
+
+    def _tell_of_room(self, room: asyncio.Future[None]) -> None:
+        self._room = None
+        room.set_result(None)
 
     def has_callers(self, now: float) -> bool:
         return any(not has_given_up(sender, deadline, now) for _, sender, _, deadline in self.parked)

@@ -395,7 +395,7 @@ class ActivationStopper:
             again = hosted.pending[pending.identity] = PendingActivation(
                 hosted, pending.identity, PendingPhase.ADMITTING
             )
-            again.parked, pending.parked = pending.parked, []  # they stay counted for their kind
+            again.park_first(pending.take_parked())
             again.has_leftovers = pending.has_leftovers
             activator.starting.admit(again)
 

@@ -387,7 +387,8 @@ def test_a_repeat_with_the_same_key_waits_for_room_until_its_own_deadline(timeou
     assert play(actor(receive).with_mailbox(bounded(2, "wait")), work) == expected
 
 
-def test_send_wait_waits_for_room_while_a_grain_starts_with_messages_that_were_left():
+@pytest.mark.parametrize("in_tasks", [False, True])
+def test_send_wait_waits_for_room_in_order_while_a_grain_starts_with_messages_that_were_left(in_tasks):
     got = []
 
     async def receive(context):
@@ -402,8 +403,10 @@ def test_send_wait_waits_for_room_while_a_grain_starts_with_messages_that_were_l
         root.send(desk, "end")
         root.send(desk, 0)
         await asyncio.sleep(0.7)  # it has ended, and is starting
-        for number in range(1, 20):
-            await root.send_wait(desk, number, timeout=1)
+        async with asyncio.TaskGroup() as senders:
+            for number in range(1, 20):
+                sent = senders.create_task(root.send_wait(desk, number, timeout=10 if in_tasks else 1))
+                await (asyncio.sleep(0.007) if in_tasks else sent)
         await asyncio.sleep(5)
 
     play(Props.from_function(receive).with_mailbox(bounded(3, "wait")), work)
