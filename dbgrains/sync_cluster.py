@@ -55,6 +55,8 @@ class ClusterThread:
         self._closing = asyncio.Event()
         self._ended = threading.Event()
         self.has_left = False
+        self.ends_with_process = False
+        """True if it was started while the process ends, so that nothing may close it."""
         self._lock = threading.RLock()
         """Held to start the thread. A signal handler may need it meanwhile."""
         self._at_exit: Finalize[None] | None = None
@@ -155,6 +157,15 @@ class ClusterThread:
         error = ClusterNotRunningError(f"cluster {self.cluster.name!r} was closed while a call was under way")
         error.outcome = outcome
         return error
+
+    async def run_and_publish(self, work: Coroutine[Any, Any, T]) -> T:
+        """Await `work`, and then what it has given to producers: the process may end right afterwards."""
+        try:
+            return await work
+        finally:
+            for extension in self.cluster.extensions:
+                if isinstance(extension, Topics):
+                    await extension.publish_waiting(self.cluster.config.shutdown_timeout_s)
 
     def _warn_of_lost_subscribers(self) -> None:
         """Calls go on with the next cluster, so nothing else would show that its functions get no more messages."""
@@ -263,7 +274,7 @@ class SyncCluster:
         except BaseException:
             work.close()
             raise
-        return thread.run(work)
+        return thread.run(thread.run_and_publish(work) if thread.ends_with_process else work)
 
     # --- start and end ------------------------------------------------------------------------------------
 
@@ -310,6 +321,7 @@ class SyncCluster:
                         f"cluster {thread.cluster.name!r} can't start while the process ends: nothing would wait for "
                         "its grains. Make these calls within `with cluster:`"
                     )
+                thread.ends_with_process = is_exiting() and not will_be_closed
                 thread.start()
             return thread
 

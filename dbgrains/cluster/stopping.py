@@ -18,7 +18,8 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
@@ -118,11 +119,22 @@ class ActivationStopper:
         self.count = 0
         self._answering: dict[PendingActivation, float] = {}
         """Activations that go on to give their last answers, and since when. They are part of `count`."""
+        self._waiting_count = 0
 
     @property
     def room(self) -> int:
         """Number of activations that may begin to stop now."""
-        return STOPPING_MAX - self.count + len(self._answering)
+        return STOPPING_MAX - self.count + len(self._answering) + self._waiting_count
+
+    @contextmanager
+    def only_waiting(self) -> Iterator[None]:
+        """Let another activation begin to stop, while one that stops does nothing but wait for others."""
+        self._waiting_count += 1
+        self._tasks.made_progress()
+        try:
+            yield
+        finally:
+            self._waiting_count -= 1
 
     def passivate(self, cell: GrainCell, answers_until: float | None = None) -> None:
         if cell.end_without_turns():

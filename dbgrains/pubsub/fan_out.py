@@ -46,8 +46,6 @@ REPORT_GRACE_S: Final = 2.0
 HELD_MAX_S: Final = 60.0
 """Time for which slow subscribers may hold all publishers while another subscriber has nothing to do."""
 
-DRAIN_POLL_S: Final = 0.01
-
 LEASE_POLL_S: Final = 0.5
 """Interval at which a topic whose lease is in doubt checks whether it may act."""
 
@@ -425,7 +423,7 @@ class FanOut:
         """Wait until all subscribers are done, for this time at most."""
         until = self._runtime.system.loop.time() + timeout_s
         while not self.is_quiet and self._runtime.system.loop.time() < until:
-            await asyncio.sleep(DRAIN_POLL_S)
+            await self._runtime.pause_in_drain()
 
     def give_up(self, reason: str) -> Iterator[None]:
         """End the topic: what was not sent counts as failed, and what at-least-once subscribers have not handled

@@ -45,7 +45,7 @@ from dbgrains.errors import (
 from dbgrains.grains.idempotency_key import IDEMPOTENCY_HEADER, unsure_since
 from dbgrains.pubsub.backlog import FailureReports, HeldPublish, PublishedBatch, refuse_unknown
 from dbgrains.pubsub.codec import read_stored, read_stored_keys, stored
-from dbgrains.pubsub.fan_out import DRAIN_POLL_S, REPORT_GRACE_S, DeliveryReply
+from dbgrains.pubsub.fan_out import REPORT_GRACE_S, DeliveryReply
 from dbgrains.pubsub.losses import EndNotices
 from dbgrains.pubsub.message_log import Changed, LogSummary, StoredBatch
 from dbgrains.pubsub.messages import (
@@ -954,11 +954,11 @@ class KeptTopic:
         try:
             async with asyncio.timeout(timeout_s):
                 while self._is_awaited and not self.is_ending and self._now() < until:
-                    await asyncio.sleep(DRAIN_POLL_S)
+                    await self._runtime.pause_in_drain()
                 self.is_ending = not self.is_lost
                 self._correct_positions()  # now as well, because some subscribers may need all the time
                 while self._under_way or self._is_writing or (self.is_lost and self.reading):
-                    await asyncio.sleep(DRAIN_POLL_S)
+                    await self._runtime.pause_in_drain()
                 self._correct_positions()
                 await self.moved()
                 if self.may_act and not self.is_behind:

@@ -42,6 +42,13 @@ T = TypeVar("T")
 SLOWEST_BYTES_PER_S: Final = 100_000
 """Speed of the slowest connection on which deliveries are in time."""
 
+DRAIN_POLL_S: Final = 0.01
+
+DRAIN_POLL_MAX_S: Final = 0.5
+
+POLLERS_PER_PAUSE: Final = 50
+"""Number of waiting topics for which the pause between two checks grows by `DRAIN_POLL_S`."""
+
 DELIVERY_BYTES: Final = 200
 """Size of a delivery without its messages, about."""
 
@@ -88,6 +95,15 @@ class TopicRuntime:
         """Size of the deliveries to each process that it has not answered."""
         self._tasks = TaskSet(log.bind(cluster=cluster.name), "topic step failed")
         self.searches = Searches(self.system, self.slices, self._tasks)
+        self._poller_count = 0
+
+    async def pause_in_drain(self) -> None:
+        """Pause between two checks whether subscribers are done; for longer when many topics end together."""
+        self._poller_count += 1
+        try:
+            await asyncio.sleep(min(DRAIN_POLL_MAX_S, DRAIN_POLL_S * (1 + self._poller_count // POLLERS_PER_PAUSE)))
+        finally:
+            self._poller_count -= 1
 
     def note_if_behind(self, fan_out: FanOut | KeptTopic) -> None:
         if self.is_leaving and isinstance(fan_out, KeptTopic):

@@ -52,7 +52,7 @@ from dbgrains.logger import get_logger
 from dbgrains.membership.member_list import TopologyChanged
 from dbgrains.pubsub.codec import register_messages
 from dbgrains.pubsub.dead_letters import DeadLetterPublisher
-from dbgrains.pubsub.fan_out import DRAIN_POLL_S, FanOut
+from dbgrains.pubsub.fan_out import FanOut
 from dbgrains.pubsub.message_log import KeepsMessages, log_of
 from dbgrains.pubsub.messages import (
     DELIVERY_ID,
@@ -384,7 +384,7 @@ class Topics:
             runtime.delivery.busy
             or not all(one.is_quiet for one in runtime.fan_outs.values() if in_memory or isinstance(one, FanOut))
         ):
-            await asyncio.sleep(DRAIN_POLL_S)
+            await runtime.pause_in_drain()
         runtime.is_leaving = True
         for one in runtime.fan_outs.values():  # now as well, because actors are unsubscribed before their topics end
             runtime.note_if_behind(one)
@@ -410,13 +410,24 @@ class Topics:
         far = [(topic, one.local_id) for topic, one in own if topic not in runtime.fan_outs]
         loop = asyncio.get_running_loop()
         while (busy := runtime.delivery.busy_queues(far)) and loop.time() < until:
-            await asyncio.sleep(DRAIN_POLL_S)
+            await runtime.pause_in_drain()
         for queue in busy:
             queue.give_up()
 
     async def drained(self) -> None:
-        """Close the producers: the last turns of grains may have used them."""
+        """Close the producers, which the last turns of grains may have used, and publish the last dead letters."""
+        runtime = self._attached()
+        for topic in list(runtime.topics.values()):
+            topic.give_up_now()
         await asyncio.gather(*(producer.aclose(LAST_BATCHES_S) for producer in list(self._producers)))
+        if runtime.dead_letters is not None and runtime.member_ids() - {self._member_id}:
+            await runtime.dead_letters.emptied(LEAVING_SHARE * runtime.cluster.config.shutdown_timeout_s)
+
+    async def publish_waiting(self, timeout_s: float) -> None:
+        """Let all producers publish what they have. One that doesn't succeed in time is closed, and logs its loss."""
+        producers = list(self._producers)
+        await asyncio.gather(*(producer.publish_waiting(timeout_s) for producer in producers))
+        await asyncio.gather(*(producer.aclose(0) for producer in producers if producer.unpublished_count))
 
     async def detach(self) -> None:
         """Close the store. The cluster calls this when it has left."""

@@ -4,6 +4,9 @@ import subprocess
 import sys
 from textwrap import dedent
 
+from dbgrains import SyncCluster
+from dbgrains.testing.redis_server import RedisServer
+
 PROGRAM = """
 import asyncio, signal, sys, threading
 from dbgrains import Grain, SyncCluster, oneway
@@ -113,3 +116,38 @@ def test_a_call_is_refused_when_nothing_would_wait_for_its_grain_any_more():
 
     assert ended.stdout.split() == ["[1]"]
     assert "can't start while the process ends" in ended.stderr
+
+
+def test_a_client_that_joins_while_its_process_ends_publishes_what_its_producer_has_taken():
+    program = dedent("""
+        import multiprocessing, sys, threading, time
+        from multiprocessing.util import is_exiting
+        from dbgrains import SyncCluster
+
+        shop = SyncCluster("shop", redis=sys.argv[1], client=True)
+
+        async def produce():
+            producer = shop.cluster.batching_producer("numbers")
+            for number in range(3000):
+                await producer.produce_wait(number)
+
+        def late():
+            while not is_exiting():
+                time.sleep(0.01)
+            shop.run(produce())
+
+        child = multiprocessing.get_context("fork").Process(target=lambda: threading.Thread(target=late).start())
+        child.start()
+        child.join()
+    """)
+    got = []
+
+    async def note(context):
+        got.append(context.message)
+
+    with RedisServer() as redis, SyncCluster("shop", redis=redis.url) as shop:
+        shop.run(shop.cluster.subscribe("numbers", note, timeout=30))
+        ended = subprocess.run([sys.executable, "-c", program, redis.url], capture_output=True, text=True, timeout=60)
+        shop.run(shop.cluster.publisher().publish("numbers", -1, wait_for="delivered"))
+
+    assert got == [*range(3000), -1] or "at interpreter shutdown" in ended.stderr  # 3.12 has no threads
