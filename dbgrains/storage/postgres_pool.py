@@ -110,9 +110,16 @@ class PostgresPool:
 
         Whatever the database's default is, each statement reads what others have written before it got its locks.
         """
-        async with self.connection() as connection, connection.transaction(isolation="read_committed"):
-            await self.limit_idle_time(connection)
-            yield connection
+        is_committing = False
+        try:
+            async with self.connection() as connection, connection.transaction(isolation="read_committed"):
+                await self.limit_idle_time(connection)
+                yield connection
+                is_committing = True
+        except StorageUnavailableError as error:
+            if is_committing:
+                error.was_sent = may_be_committed(error)
+            raise
 
     async def take(self) -> Any:
         pool = await self._opened()

@@ -24,6 +24,7 @@ from dbgrains.grains.state_store import ReminderWrite
 from dbgrains.reminders.store import PAGE_MAX, QUEUES_MIN, DuePage, ListPage, Place, ReminderChange, StoredReminder
 from dbgrains.reminders.store_clock import StoreClock
 from dbgrains.sansio.identity import shard_of
+from dbgrains.storage.postgres_pool import IDLE_S
 
 if TYPE_CHECKING:
     from dbgrains.storage.postgres import PostgresStateStore
@@ -50,7 +51,9 @@ CREATE INDEX IF NOT EXISTS dbgrains_reminders_queue
 
 _NOW: Final = "SELECT (extract(epoch FROM clock_timestamp()) * 1000000)::bigint"
 
-_LOCK: Final = "SELECT pg_advisory_xact_lock($1, $2)"
+_LOCK: Final = "SELECT set_config('lock_timeout', $3, true), pg_advisory_xact_lock($1, $2)"
+"""The server limits the wait. Else each waiting connection of a frozen member would get the lock, and keep it for
+`IDLE_S`."""
 
 _ENTRY: Final = "grain, name, version, due_us, plan, progress"
 
@@ -294,7 +297,7 @@ async def write_with_states(
 async def _lock(connection: Any, cluster: str, queue: int) -> int:
     """Keep other transactions from a queue until this one ends. Returns the time after that."""
     number = zlib.crc32(f"dbgrains reminders of {cluster}".encode()) - 2**31
-    await connection.execute(_LOCK, number, queue)
+    await connection.execute(_LOCK, number, queue, f"{IDLE_S / 2}s")
     return int(await connection.fetchval(_NOW))
 
 

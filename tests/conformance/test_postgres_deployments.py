@@ -21,6 +21,7 @@ from dbgrains import (
     Grain,
     GrainError,
     IdentityLookup,
+    Outcome,
     PartitionIdentityLookup,
     PostgresStateStore,
     PostgresSubscriberStore,
@@ -33,7 +34,7 @@ from dbgrains import (
     atomic,
 )
 from dbgrains.grains.state_store import KeyRange, MapWrite, Write
-from dbgrains.storage import postgres, postgres_pool
+from dbgrains.storage import postgres, postgres_pool, postgres_reminders
 from dbgrains.testing.postgres_server import PostgresServer, binaries
 from dbgrains.testing.waiting import until
 from tests.conformance.test_state_store import Activation
@@ -312,6 +313,36 @@ async def test_a_commit_that_the_server_has_rolled_back_may_be_repeated(database
 
     assert not caught.value.was_sent
     await store.detach()
+
+
+async def test_a_stored_call_whose_commit_gets_no_answer_is_not_reported_as_never_stored(database: Any):
+    async with cluster_on(database.dsn) as cluster:
+        await database.execute(
+            "CREATE FUNCTION hang_up() RETURNS trigger LANGUAGE plpgsql AS"
+            " 'BEGIN PERFORM pg_terminate_backend(pg_backend_pid()), pg_sleep(1); RETURN NULL; END';"
+            "CREATE CONSTRAINT TRIGGER at_commit AFTER INSERT ON dbgrains_reminders"
+            " INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION hang_up()"
+        )
+
+        with pytest.raises(StorageUnavailableError) as caught:
+            await cluster.outbox.call(cluster.grain(Till, "north").pay, 3)
+
+    assert caught.value.outcome is Outcome.MAY_HAVE_RUN
+
+
+async def test_the_server_ends_the_wait_for_a_queue_because_the_member_that_waits_may_be_frozen(
+    database: Any, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr(postgres_reminders, "IDLE_S", 1)
+    async with (
+        cluster_on(database.dsn, timeout_s=15) as cluster,
+        cluster.reminders.store.states.pool.transaction() as holder,
+    ):
+        for queue in range(postgres_reminders.QUEUES):
+            await postgres_reminders._lock(holder, "shop", queue)
+
+        with pytest.raises(StorageUnavailableError, match="LockNotAvailableError"):
+            await cluster.outbox.call(cluster.grain(Till, "north").pay, 3)
 
 
 async def test_a_broken_rule_of_the_applications_tables_is_no_outage(database: Any):
