@@ -143,6 +143,8 @@ class ActivationStopper:
         pending = self._begin(cell)
         if pending is not None and (is_active or answers_until is None):
             pending.answers_until = answers_until
+        elif pending is not None and pending.answers_until is not None and answers_until is not None:
+            pending.answers_until = min(pending.answers_until, answers_until)  # the lookup may allow less than a leave
         cell.stop_cell()
 
     def lets_answer(self, cell: GrainCell) -> bool:

@@ -173,10 +173,6 @@ class StoreAndForward:
         """Run `call` without a caller: the message was accepted before, and its receiver has ended since."""
         self._store(name, "", message, self._begin(name, call))
 
-    def receivers(self) -> list[_Name]:
-        """The grains for which calls are stored, or callers wait."""
-        return list(dict.fromkeys([*self._receivers, *(told.receiver for told in self._waiting.values())]))
-
     def has_no_caller(self, name: _Name, headers: Headers) -> bool:
         """True if the call with these headers is stored, or another one of its caller for the same receiver."""
         receiver = self._receivers.get(name)

@@ -1,12 +1,12 @@
-"""One grain's one-way calls keep their order while the member of their receiver leaves."""
+"""Calls keep their order while the member of their receiver leaves."""
 
 import asyncio
 
 import pytest
 
-from dbgrains import CallCycleError, Grain, RemoteConfig, oneway
+from dbgrains import CallCycleError, ConsistentHashIdentityLookup, Grain, RemoteConfig, oneway
 from dbgrains.config import ClusterConfig
-from dbgrains.testing.simulation.simulation import Simulation, Stage
+from dbgrains.testing.simulation.simulation import OrderedRegistry, Simulation, Stage
 
 
 def told_while_a_member_leaves(seed, *, asks):
@@ -64,6 +64,95 @@ def told_while_a_member_leaves(seed, *, asks):
 @pytest.mark.parametrize("asks", [False, True])
 def test_later_calls_do_not_overtake_one_that_is_on_its_way_to_a_leaving_member(seed, asks):
     assert told_while_a_member_leaves(seed, asks=asks) == [0, 1, 2]
+
+
+def test_a_call_that_is_awaited_is_not_overtaken_on_its_way_to_a_leaving_member(seed):
+    """A queue makes the calls of the outbox in this way: without waiting for the one before."""
+    got = []
+
+    class Sink(Grain):
+        async def take(self, number: int) -> None:
+            got.append(number)
+
+    class Slow(Grain):
+        async def on_stopping(self) -> None:
+            await asyncio.sleep(2)
+
+    async def story(simulation):
+        await simulation.open_database()
+        leaver, sender = [await simulation.add_member(name) for name in "ac"]
+        await simulation.sleep(2)
+        sink = sender.cluster.grain(Sink, "s")
+        await sender.process.run(sink.take(0))
+        await sender.process.run(sender.cluster.get("s", "slow"))
+        await simulation.add_member("b")
+        await simulation.sleep(1)
+
+        simulation.network.block("c", "a")
+        sender.spawn(sink.take(1))
+        await simulation.sleep(0.02)
+        leaving = asyncio.create_task(leaver.leave())
+        await simulation.sleep(0.5)
+        sender.spawn(sink.take(2))
+        await simulation.sleep(0.2)
+        simulation.network.unblock("c", "a")
+        await leaving
+        await simulation.sleep(5)
+
+    kinds = [[Sink, Slow], [], [Sink, Slow]]
+    Simulation(Stage(kinds=lambda _: kinds.pop(0), config=ClusterConfig(), links=RemoteConfig()), seed=seed).run(story)
+
+    assert got == [0, 1, 2]
+
+
+def test_with_the_hash_lookup_a_leaving_grain_ends_in_time_although_its_calls_wait_for_one_that_moves(seed, caplog):
+    got, identities = [], [str(number) for number in range(20)]
+
+    class Sink(Grain):
+        async def on_stopping(self) -> None:
+            await asyncio.sleep(0.5)
+
+        @oneway
+        async def tell(self, number: int) -> None:
+            got.append((self.context.identity, number))
+
+    class Teller(Grain):
+        async def tell(self, first: int) -> None:
+            for number in range(first, first + 3):
+                await asyncio.sleep(0.03)
+                await self.context.grain(Sink, self.context.identity).tell(number)
+
+    async def keep_telling(teller):
+        for first in range(0, 30, 3):
+            await teller.tell(first)
+            await asyncio.sleep(0.05)
+
+    async def story(simulation):
+        await simulation.open_database()
+        leaver, _ = [await simulation.add_member(name) for name in "ab"]
+        client = await simulation.add_client("client")
+        await simulation.sleep(1)
+        simulation.network.lag_s = 0.002
+        tasks = []
+        for identity in identities:
+            tasks.append(client.spawn(keep_telling(client.cluster.grain(Teller, identity))))
+            await simulation.sleep(0.007)
+        await simulation.sleep(0.36)
+        await leaver.leave()
+        await simulation.until(lambda: all(task.done() for task in tasks), 100)
+        await simulation.sleep(2)
+
+    stage = Stage(
+        kinds=lambda _: [Sink, Teller],
+        config=ClusterConfig(),
+        links=RemoteConfig(),
+        registry=OrderedRegistry,
+        lookup=lambda *_: ConsistentHashIdentityLookup(),
+    )
+    Simulation(stage, seed=seed).run(story)
+
+    assert sorted(got) == sorted((identity, number) for identity in identities for number in range(30))
+    assert "activation dropped" not in caplog.text
 
 
 @pytest.mark.parametrize("pause_s", [0.2, 5], ids=["the member is leaving", "it has just left"])
