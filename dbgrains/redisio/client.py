@@ -35,7 +35,7 @@ from dbgrains.errors import StorageError, StorageUnavailableError
 from dbgrains.logger import get_logger
 from dbgrains.redisio.acl import OLDEST, known_to
 from dbgrains.redisio.connection import connection_to, silence_s
-from dbgrains.redisio.errors import FAILURES, as_outside_of_scripts, is_missing_script, translated
+from dbgrains.redisio.errors import FAILURES, NO_CONNECTION, as_outside_of_scripts, is_missing_script, translated
 from dbgrains.redisio.url import RedisTarget
 from dbgrains.sansio.limits import Breaker
 
@@ -465,11 +465,14 @@ class CommandQueue:
 
         async with ReadingTimeout(max(command.deadline for command in commands), extended):
             replies = await _ask_each(client, commands)
-            await _ask_unknown_scripts(client, commands, replies)
-            is_primary = not any(map(_may_be_replaced, replies))
-            if self._follow_up is not None:
-                [after] = await _ask(client, [self._follow_up])
-                replies = [(reply, after) for reply in replies]
+            try:
+                await _ask_unknown_scripts(client, commands, replies)
+                is_primary = not any(map(_may_be_replaced, replies))
+                if self._follow_up is not None:
+                    [after] = await _ask(client, [self._follow_up])
+                    replies = [(reply, after) for reply in replies]
+            except NO_CONNECTION as error:  # a failure to connect again would be taken for "nothing was sent"
+                raise redis_errors.ConnectionError("connection lost after the commands had been sent") from error
         self._moves_until = asyncio.get_running_loop().time()
         self._on_outcome(None)
         for command, reply in zip(commands, replies, strict=True):

@@ -12,7 +12,8 @@ happens after a call.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta, tzinfo
 from typing import TYPE_CHECKING, Any, Final, Never, TypeAlias, get_args
@@ -20,11 +21,13 @@ from typing import TYPE_CHECKING, Any, Final, Never, TypeAlias, get_args
 from dbgrains.actor.messages import Started
 from dbgrains.actor.propagation import headers_for_later
 from dbgrains.config import check_count, described
-from dbgrains.errors import ConfigError, ReminderOutdatedError
+from dbgrains.errors import ConfigError, ReminderOutdatedError, StorageUnavailableError
 from dbgrains.grains.atomic_step import AtomicStep, step_of
 from dbgrains.grains.client import attribute_of
 from dbgrains.grains.context import GrainBase
+from dbgrains.grains.effects import Operation, note_effect
 from dbgrains.grains.state_store import ReminderWrite
+from dbgrains.grains.turns import running_turn
 from dbgrains.reminders.calls import FORGET, CallId, calling_outbox, calling_reminder, check_method
 from dbgrains.reminders.rules import ATTEMPTS, Missed, Next, Plan, Progress, after_success, goes_on
 from dbgrains.reminders.schedule import LATEST, Cron, from_us, name_of_zone
@@ -173,7 +176,8 @@ class GrainReminders:
             step.change_reminder(name, change, lambda: self._on_set(grain))
             return reminder_of(StoredReminder(grain, name, 0, first_us, order, progress))
         keep = repeats and not looks
-        stored = await self._store.set(grain, name, order, progress, due_us=due_us, delay_us=delay_us, keep=keep)
+        with nullcontext() if keep else self._as_effect():  # with `keep` a second run changes nothing
+            stored = await self._store.set(grain, name, order, progress, due_us=due_us, delay_us=delay_us, keep=keep)
         self._on_set(grain)
         return reminder_of(stored)
 
@@ -183,7 +187,8 @@ class GrainReminders:
         step = self._step(f"reminder {name!r:.80} of {self._context.cluster_identity}: it can't be cancelled")
         if step is None:
             await self._settle(name)
-            return await self._store.cancel(self._grain, name)
+            with self._as_effect():
+                return await self._store.cancel(self._grain, name)
         may_be_known = name in step.unanswered_reminders and name not in step.reminders
         is_known = may_be_known or await self._known(step, name) is not None
         if is_known:
@@ -266,6 +271,21 @@ class GrainReminders:
         plans = [(one, one.read()[0]) for one in await self._store.of_grain(self._grain)]
         found = [one for one, plan in plans if plan.call is None and plan.method != FORGET]
         return sorted((one for one in map(reminder_of, found) if not one.over), key=lambda one: (one.due, one.name))
+
+    @contextmanager
+    def _as_effect(self) -> Iterator[None]:
+        """Count a write outside of a step as an effect of the turn, also if it gets no answer."""
+        turn = running_turn(self._context)
+        with Operation(turn):
+            try:
+                yield
+            except StorageUnavailableError as error:
+                if not error.was_sent:
+                    raise
+                note_effect(turn)
+                unsure = error.again()  # other operations may have got the same object
+                unsure.may_have_written = True
+                raise unsure from error.__cause__
 
     async def _settle(self, name: str) -> None:
         """Let no step without an answer change the reminder later."""

@@ -176,7 +176,7 @@ class PostgresReminderStore:
         return StoredReminder(grain, name, version, due_us, plan, progress)
 
     async def cancel(self, grain: str, name: str) -> bool:
-        async with self.states.pool.connection() as connection:
+        async with self.states.pool.transaction() as connection:  # if the request is late, no COMMIT follows it
             return str(await connection.execute(_REMOVE, self._cluster, grain, name)) != "DELETE 0"
 
     async def get(self, grain: str, name: str) -> StoredReminder | None:

@@ -555,6 +555,33 @@ async def test_a_call_whose_store_gives_no_answer_may_have_been_stored(monkeypat
     assert raised.value.outcome is outcome
 
 
+class Alarm(Grain):
+    async def set(self) -> None:
+        await self.reminders.set("ring", self.ring, after=SECOND)
+
+    async def cancel(self) -> None:
+        await self.reminders.cancel("ring")
+
+    async def ring(self) -> None: ...
+
+
+@pytest.mark.parametrize("verb", ["set", "cancel"])
+@pytest.mark.parametrize(("was_sent", "outcome"), [(True, Outcome.MAY_HAVE_RUN), (False, Outcome.RAN)])
+async def test_a_change_of_a_reminder_that_gets_no_answer_invites_no_repeat(monkeypatch, verb, was_sent, outcome):
+    async def fail(*_, **__):
+        error = StorageUnavailableError("no answer")
+        error.was_sent = was_sent
+        raise error
+
+    async with Cluster("home", kinds=[Alarm]) as cluster:
+        monkeypatch.setattr(type(cluster.reminders.store), verb, fail)
+
+        with pytest.raises(GrainError) as raised:
+            await getattr(cluster.grain(Alarm, "bed"), verb)()
+
+    assert (raised.value.outcome, raised.value.retryable) == (outcome, not was_sent)
+
+
 async def test_the_outbox_of_a_cluster_that_has_stopped_takes_no_call():
     async with Cluster("bank", kinds=[Account]) as cluster:
         outbox, account = cluster.outbox, cluster.grain(Account, "ada")
