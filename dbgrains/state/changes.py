@@ -165,6 +165,16 @@ class Changes:
                 self.values[place] = save.payload
                 self.index.update(save.index)
 
+    def repeats(self, earlier: Changes) -> bool:
+        """True if these ask for the same as `earlier`, which have taken effect since. Lists are longer by now."""
+
+        def asked(changes: Changes) -> tuple[object, ...]:
+            maps = {name: (change.entries, change.clears) for name, change in changes.maps.items()}
+            lists = {name: (change.payloads, change.clears) for name, change in changes.lists.items()}
+            return changes.forgets, changes.values, maps, lists, _asked_of(changes.reminders)
+
+        return asked(self) == asked(earlier)
+
     def saved(self) -> None:
         """Let the states show the changes: they have taken effect."""
         for save in self.saves:
@@ -203,10 +213,13 @@ def is_repeated(earlier: Write, later: Write) -> bool:
     """
 
     def asked(write: Write) -> tuple[object, ...]:
-        reminders = [change.asked or (name, change) for name, change in write.reminders.items()]
-        return write.forgets, write.values, write.maps, reminders
+        return write.forgets, write.values, write.maps, _asked_of(write.reminders)
 
     return asked(earlier) == asked(later)
+
+
+def _asked_of(reminders: Mapping[str, ReminderWrite]) -> list[object]:
+    return [change.asked or (name, change) for name, change in reminders.items()]
 
 
 def leaves_a_half(earlier: Write, later: Write) -> bool:

@@ -18,8 +18,8 @@ session finds out what is stored.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Collection, Iterable
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Final, cast
 from urllib.parse import unquote
@@ -87,6 +87,8 @@ class UnansweredWrite:
     """None if the grain keeps the changes, to save them again in any later turn."""
     replacements: list[int]
     """Number of times that each saved value had been replaced when the write failed."""
+    has_own_data: bool
+    """True if the application has written in the same transaction. A later write can't be a repeat of that."""
 
     @property
     def may_be_missed(self) -> bool:
@@ -114,6 +116,9 @@ class StateSession:
         """The last write, if its outcome is unknown."""
         self._barrier: Write | None = None
         """The empty write that settles `_unanswered`, once it was sent."""
+        self._doubts: dict[Turn, Changes | None] = {}
+        """Running methods whose last write may have taken effect. With its changes, if another turn has found that it
+        has: the method doesn't know that, and may save them again."""
         self.corrections = 0
         """Number of times that the values were corrected, because a write that turns had missed was found."""
         self._corrected: Write | None = None
@@ -234,12 +239,14 @@ class StateSession:
     async def write(self, changes: Changes, corrections: int | None = None) -> None:
         """`corrections`: their number when `changes` were worked out, if that was earlier."""
         corrections = self.corrections if corrections is None else corrections
-        with Operation(running_turn(self.context)):
+        with Operation(running_turn(self.context)), self._keeping_doubt():
             async with self._lock:
                 if corrections != self.corrections and not self._is_safe_while_stopping(changes):
                     raise self._refuse_outdated()
                 with around_step(self.context, "save state"):
                     await self._write(changes)
+                if self._doubts:
+                    self._end_doubt()
                 changes.saved()
                 await self._note_first_save()
 
@@ -262,8 +269,9 @@ class StateSession:
             if corrections != self.corrections:
                 raise self._refuse_outdated()
             self._check_may_write()
-            await self._settle_before(None)
-            transaction = await self.store.begin(self.context)
+            with self._keeping_doubt():
+                await self._settle_before(None)
+                transaction = await self.store.begin(self.context)
             try:
                 reply = await transaction.check(self.version)
                 if reply.code is not SaveCode.OK:
@@ -294,11 +302,12 @@ class StateSession:
                     await transaction.end(commits=True)
             except BaseException as error:
                 if is_committing:
-                    self._note_unanswered(write, changes, error)
+                    self._note_unanswered(write, changes, error, has_own_data=True)
                 else:
                     await transaction.end(commits=False)
                 raise
             self._written(reply)
+            self._end_doubt()
             changes.saved()
             await self._note_first_save()
         finally:
@@ -342,9 +351,11 @@ class StateSession:
 
     async def _write(self, changes: Changes) -> None:
         self._check_may_write(changes)
+        if self._doubts:
+            self._leave_out_if_found(changes)
         write = changes.write(self.index)
         lost = self._unanswered
-        repeated = lost if lost is not None and is_repeated(lost.write, write) else None
+        repeated = lost if lost is not None and not lost.has_own_data and is_repeated(lost.write, write) else None
         if repeated is not None and self._barrier is None:
             write = replace(write, id=repeated.write.id)  # if the first has arrived meanwhile, it isn't done twice
         elif await self._settle_before(changes, repeats=repeated is not None):
@@ -367,14 +378,51 @@ class StateSession:
         if self.index is not None and self.index.values:
             self.index = IndexWrite(self.index.versions)
 
-    def _note_unanswered(self, write: Write, changes: Changes, error: BaseException) -> None:
+    def _note_unanswered(
+        self, write: Write, changes: Changes, error: BaseException, *, has_own_data: bool = False
+    ) -> None:
         turn = running_turn(self.context) if changes.handled else method_turn(self.context)
-        self._unanswered = UnansweredWrite(write, changes, turn, [save.replacements for save in changes.saves])
+        replacements = [save.replacements for save in changes.saves]
+        self._unanswered = UnansweredWrite(write, changes, turn, replacements, has_own_data)
         if isinstance(error, StorageUnavailableError):
             error.may_have_written = error.was_sent
             if not error.was_sent:
                 return
         note_effect(running_turn(self.context))  # it may have been written
+        if isinstance(turn, Turn):
+            self._doubts = {turn: None} | {one: found for one, found in self._doubts.items() if not one.is_over}
+
+    @contextmanager
+    def _keeping_doubt(self) -> Iterator[None]:
+        """Let the error of another attempt say that an earlier one of this method may have been written."""
+        try:
+            yield
+        except StorageUnavailableError as error:
+            if method_turn(self.context) in self._doubts:
+                error.may_have_written = True
+            raise
+
+    def _end_doubt(self) -> None:
+        running = method_turn(self.context)
+        self._doubts = {turn: found for turn, found in self._doubts.items() if not (turn is running or turn.is_over)}
+
+    def _note_found(self, lost: UnansweredWrite) -> None:
+        turn = lost.turn
+        if not isinstance(turn, Turn) or turn is method_turn(self.context) or lost.has_own_data:
+            return
+        if turn in self._doubts and self._doubts[turn] is None:
+            self._doubts[turn] = lost.changes
+
+    def _leave_out_if_found(self, changes: Changes) -> None:
+        """If a method saves again what has taken effect, leave out the parts that would count twice."""
+        turn = method_turn(self.context)
+        if turn is None or (found := self._doubts.get(turn)) is None:
+            return
+        if changes.repeats(found):
+            changes.lists.clear()
+            changes.reminders.clear()
+        else:
+            self._doubts[turn] = None
 
     def _check_may_write(self, changes: Changes | None = None) -> None:
         if self._ended is not None:
@@ -407,7 +455,7 @@ class StateSession:
                 raise self._refuse_outdated()
             self._note_outdated_turns()
         if changes is None or leaves_a_half(lost.write, changes.write(self.index)):
-            raise self._would_undo("begin this step again with them")
+            raise self._would_undo("look whether this step is done already, and else begin it again")
         return True
 
     def _is_safe_while_stopping(self, changes: Changes | None) -> bool:
@@ -462,6 +510,7 @@ class StateSession:
                 self.corrections += 1
                 self._corrected = lost.write
             lost.changes.saved()
+            self._note_found(lost)
         await self._note_first_save()
         return has_arrived
 

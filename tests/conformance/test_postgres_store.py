@@ -24,6 +24,7 @@ from dbgrains import (
     Reminders,
     SingleNodeIdentityLookup,
     State,
+    StateList,
     StateMap,
     StorageConfigError,
     StorageUnavailableError,
@@ -95,6 +96,7 @@ class Hall(Grain):
     sold = State(int, default=0)
     note = State(str, default="")
     seats = StateMap(str, str)
+    sales = StateList(str, maxlen=10)
 
     async def book(self, seat: str, name: str, *, fails: bool = False) -> int:
         async with atomic(self) as step:
@@ -125,6 +127,17 @@ class Hall(Grain):
             await step.connection()
             await self.seats.put(second, "Bob")
             await self.sold.save(sold)
+
+    async def sell_in_two_ways(self) -> None:
+        """Make equal changes of the states: with a row of the application, and without."""
+        with suppress(StorageUnavailableError):
+            async with atomic(self) as step:
+                await (await step.connection()).execute("INSERT INTO outbox VALUES ('by post')")
+                await self.sales.append("A1")
+        await self.sales.append("A1")
+
+    async def count_sales(self) -> int:
+        return len(self.sales)
 
     async def count(self) -> tuple[int, int]:
         return self.sold.value, await self.seats.count()
@@ -221,10 +234,23 @@ async def test_a_transaction_after_a_commit_without_an_answer_undoes_no_half_of_
         assert await hall.count() == (0, 0)
 
         lose_commit()
-        with pytest.raises(GrainError, match="begin this step again"):
+        with pytest.raises(GrainError, match="look whether this step is done"):
             await hall.book_two("A1", "A2")
 
         assert await hall.count() == (1, 1)
+
+
+async def test_a_save_is_not_taken_for_the_repeat_of_a_step_with_rows_of_the_application(
+    server: PostgresServer, outbox: Any, lose_commit: Callable[[], None]
+):
+    async with cluster_on(server.dsn) as cluster:
+        hall = cluster.grain(Hall, uuid.uuid4().hex)
+        assert await hall.count_sales() == 0
+        lose_commit()
+
+        await hall.sell_in_two_ways()
+
+        assert await hall.count_sales() == 2
 
 
 class Till(Grain):

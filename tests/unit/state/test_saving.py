@@ -83,6 +83,25 @@ class Stock(Grain):
             else:
                 return self.log[:]
 
+    @reentrant
+    async def note_when_found(self, line: str) -> None:
+        """Append and order in one step, and again when another turn has found out that it has taken effect."""
+        for _attempt in range(2):
+            with suppress(StorageUnavailableError):
+                async with atomic(self):
+                    await self.log.append(line)
+                    await self.outbox.call_later(timedelta(days=1), self.say, line)
+                return
+            await until(lambda: len(self.log))
+
+    async def count_calls(self) -> int:
+        return await self.context.system.cluster.reminders.store.count(key_form("stock", self.context.identity))
+
+    async def save_twice(self) -> None:
+        with suppress(StorageUnavailableError):
+            await self.total.save(1)
+        await self.total.save(1)
+
     async def say(self, line: str) -> None:
         await self.log.append(line)
 
@@ -474,6 +493,36 @@ async def test_a_turn_may_save_its_change_again(stock: Stock, faults: Faults, ap
 
     assert await stored(stock) == {"tea": 1}
     assert (await stock.seen())[3] == ["once"]
+
+
+async def test_a_reentrant_turn_may_save_its_change_again_after_another_turn_has_found_it(stock: Stock, faults: Faults):
+    await stock.seen()
+    faults.lose(applied=True)
+
+    await stock.note_when_found("once")
+
+    await stock.sleep()
+    assert ((await stock.seen())[3], await stock.count_calls()) == (["once"], 1)
+
+
+async def test_an_attempt_that_was_not_sent_does_not_hide_that_the_one_before_may_have_been_written(
+    stock: Stock, site: MemorySite
+):
+    await stock.seen()
+    were_sent = [False, True]
+
+    async def fail(verb: str) -> None:
+        if verb == "write" and were_sent:
+            error = StorageUnavailableError("no answer")
+            error.was_sent = were_sent.pop()
+            raise error
+
+    site.database.on_request = fail
+
+    with pytest.raises(GrainError) as raised:
+        await stock.save_twice()
+
+    assert raised.value.outcome is Outcome.MAY_HAVE_RUN
 
 
 async def test_changes_of_several_calls_outlast_a_save_without_an_answer(
