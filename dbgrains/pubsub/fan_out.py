@@ -442,7 +442,7 @@ class FanOut:
             yield
         notices = EndNotices(self.topic, self.epoch, self._runtime)
         for number, delivery in list(self._in_flight.items()):
-            is_reached = delivery.place == LOCAL or self._runtime.is_connected(delivery.place)
+            is_reached = self._runtime.gets_end_notice(delivery.place, may_act=self._cell.may_act)
             left_open = []
             for index, subscriber in enumerate(delivery.recipients.subscribers):
                 if index in delivery.settled:

@@ -831,12 +831,18 @@ class KeptTopic:
         )
         try:
             if place == LOCAL:  # turns of subscribers must not be nested in this task
-                self._runtime.slices.add(partial(self._runtime.delivery.take, deliver, self.reported, call_chain))
+                under_way.is_handed_over = False
+                self._runtime.slices.add(partial(self._deliver_here, under_way, deliver))
             else:
                 under_way.deadline += self._runtime.post(place, deliver, DeliveryReply(self, number), call_chain)
             return await under_way.ended
         finally:
             del self._under_way[number]
+
+    def _deliver_here(self, under_way: UnderWay, deliver: Deliver) -> None:
+        if not under_way.ended.cancelled():
+            under_way.is_handed_over = True
+            self._runtime.delivery.take(deliver, self.reported, under_way.call_chain)
 
     def sent_until(self) -> dict[Reader, int]:
         """The number of the last message that is under way, for each subscriber that has some."""
@@ -996,12 +1002,14 @@ class KeptTopic:
             )
         for reader in self.by_key.values():
             reader.leave_open()
+        for under_way in self._under_way.values():
+            under_way.count = under_way.taken_count()
         self._report_skipped()
         notices = EndNotices(self.topic, self.epoch, self._runtime)
         for number, under_way in self._under_way.items():
             reader, place = under_way.reader, under_way.place
             if under_way.ended.cancel() and under_way.count and not reader.ordered:
-                if place == LOCAL or self._runtime.is_connected(place):
+                if self._runtime.gets_end_notice(place, may_act=self.may_act):
                     notices.add(place, number, (0,))
                     self._left_open[number] = under_way
                 else:
@@ -1051,7 +1059,7 @@ def _keyed_publishes(batch: StoredBatch) -> Iterator[KeyedPublish]:
 class UnderWay:
     """A delivery to one subscriber, until its process has reported the end."""
 
-    __slots__ = ("call_chain", "count", "deadline", "ended", "first", "place", "reader")
+    __slots__ = ("call_chain", "count", "deadline", "ended", "first", "is_handed_over", "place", "reader")
 
     def __init__(
         self,
@@ -1067,7 +1075,20 @@ class UnderWay:
         self.first = first
         """The number of its first message."""
         self.count = count
+        self.is_handed_over = True
+        """False while it waits for its turn to be given to a subscriber of this process."""
         self.place = place
         self.call_chain = call_chain
         self.deadline = deadline
         self.ended: asyncio.Future[PartialDelivery | None] = loop.create_future()
+
+    def taken_count(self) -> int:
+        """Number of its messages that the subscriber may have got, also if its reader has not seen the end yet."""
+        if not self.is_handed_over:
+            return 0
+        if not self.ended.done() or self.ended.cancelled():
+            return self.count
+        if (error := self.ended.exception()) is not None:
+            return 0 if isinstance(error, DbgrainsError) and error.outcome is Outcome.NOT_STARTED else self.count
+        partial = self.ended.result()
+        return partial.position if partial is not None and partial.again else self.count

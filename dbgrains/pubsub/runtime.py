@@ -129,6 +129,13 @@ class TopicRuntime:
         remote = self.cluster.remote
         return remote is not None and remote.is_connected(*place)
 
+    def gets_end_notice(self, place: tuple[str, str], *, may_act: bool) -> bool:
+        """True if that process will hear that a topic has ended, and then count what its subscribers lose.
+
+        A topic that may not act while its member leaves was cut off. The others are closing their connections by then.
+        """
+        return place == LOCAL or (self.is_connected(place) and (may_act or not self.is_leaving))
+
     def is_alone(self) -> bool:
         """True if this process is the only member, and no client is connected to it."""
         cluster = self.cluster

@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from typing import Any
 
 import pytest
@@ -25,10 +26,11 @@ from dbgrains.errors import (
     StorageConfigError,
     StorageCorruptError,
     StorageUnavailableError,
+    UnreachableError,
 )
 from dbgrains.pubsub.kept_topic import OLD_READERS_MAX, SAVE_S
 from dbgrains.pubsub.message_log import Changed, StoredBatch
-from dbgrains.pubsub.messages import TOPIC_KIND, Content, KeptMessages, ReadKept
+from dbgrains.pubsub.messages import TOPIC_KIND, Content, DeliveryReport, KeptMessages, PartialDelivery, ReadKept
 from dbgrains.pubsub.replay import replay
 from dbgrains.pubsub.rules import LOSSES_MAX, Position
 from dbgrains.pubsub.subscriber_store import MemorySubscriberStore
@@ -1429,3 +1431,39 @@ def test_a_batch_is_given_up_when_the_start_of_its_grain_ends_one_member_after_t
         assert (cluster.pubsub.statistics().failed, spare.id in hosts) == (10, False)
 
     Simulation(Stage(kinds=lambda _: list(kinds), extensions=lambda _: [Topics()])).run(story)
+
+
+@pytest.mark.parametrize("answer", ["none", "refused", "not reached"])
+async def test_a_delivery_that_nobody_has_taken_when_its_topic_ends_is_counted_as_lost(monkeypatch, answer):
+    async with keeping() as cluster:
+        collector, runtime = Collector(), cluster.pubsub._runtime
+        await cluster.subscribe("kept", collector)
+        await cluster.publisher().publish("kept", Number(0), wait_for="delivered")
+        topic, held = runtime.fan_outs["kept"], []
+        await until(lambda: not topic._under_way)
+
+        with monkeypatch.context() as patch:
+            if answer == "none":
+                add = type(runtime.slices).add
+                patch.setattr(
+                    type(runtime.slices),
+                    "add",
+                    lambda one, piece: (held.append if topic._under_way else partial(add, one))(piece),
+                )
+            else:
+                patch.setattr(type(runtime.delivery), "take", lambda *_: held.append(lambda: None))
+            await cluster.publisher().publish_batch("kept", [Number(1), Number(2)])
+            await until(lambda: held and topic._under_way)
+        [number] = topic._under_way
+        if answer == "refused":
+            topic.reported(
+                DeliveryReport(number, False, (), [PartialDelivery(0, 0, 0, "NotHereError", "", again=True)])
+            )
+        elif answer == "not reached":
+            topic.delivery_failed(number, UnreachableError("no connection"))
+        runtime.topics["kept"].give_up_now()
+        for piece in held:
+            piece()
+
+        assert runtime.statistics.failed == 2
+    assert collector.messages == [Number(0)]
