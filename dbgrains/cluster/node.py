@@ -744,7 +744,7 @@ class Node:
                 self.activator.member_lost()
                 self.flapping.lost(member, now)
             elif self.router is not None:
-                self.router.member_leaves(member.id)
+                self.router.member_leaves(member)
             self.cache.forget_member(member.id)
             if self.remote is not None:
                 # Later, because a member leaves the list first, and then finishes the requests that it has.

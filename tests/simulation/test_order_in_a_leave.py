@@ -66,13 +66,16 @@ def test_later_calls_do_not_overtake_one_that_is_on_its_way_to_a_leaving_member(
     assert told_while_a_member_leaves(seed, asks=asks) == [0, 1, 2]
 
 
-def test_a_call_that_is_awaited_is_not_overtaken_on_its_way_to_a_leaving_member(seed):
+@pytest.mark.parametrize("is_followed_by_cancelled", [False, True])
+def test_a_call_that_is_awaited_is_not_overtaken_on_its_way_to_a_leaving_member(seed, is_followed_by_cancelled):
     """A queue makes the calls of the outbox in this way: without waiting for the one before."""
     got = []
 
     class Sink(Grain):
         async def take(self, number: int) -> None:
             got.append(number)
+
+        async def touch(self) -> None: ...
 
     class Slow(Grain):
         async def on_stopping(self) -> None:
@@ -90,6 +93,10 @@ def test_a_call_that_is_awaited_is_not_overtaken_on_its_way_to_a_leaving_member(
 
         simulation.network.block("c", "a")
         sender.spawn(sink.take(1))
+        if is_followed_by_cancelled:
+            cancelled = sender.spawn(sender.cluster.grain(Sink, "s").touch())
+            await simulation.sleep(0.01)
+            cancelled.cancel()
         await simulation.sleep(0.02)
         leaving = asyncio.create_task(leaver.leave())
         await simulation.sleep(0.5)
@@ -103,6 +110,45 @@ def test_a_call_that_is_awaited_is_not_overtaken_on_its_way_to_a_leaving_member(
     Simulation(Stage(kinds=lambda _: kinds.pop(0), config=ClusterConfig(), links=RemoteConfig()), seed=seed).run(story)
 
     assert got == [0, 1, 2]
+
+
+def test_a_request_that_a_grain_has_forwarded_before_its_end_holds_up_no_calls_while_its_member_leaves(seed):
+    class Worker(Grain):
+        async def on_receive(self, _: object) -> None:
+            await asyncio.sleep(25)
+
+    class Desk(Grain):
+        async def touch(self) -> None: ...
+
+        async def on_receive(self, _: object) -> None:
+            self.context.forward(await self.context.cluster.get("w", "worker"))
+            self.context.deactivate()
+
+    class Slow(Grain):
+        async def on_stopping(self) -> None:
+            await asyncio.sleep(6)
+
+    async def story(simulation):
+        await simulation.open_database()
+        leaver, sender = [await simulation.add_member(name) for name in "ac"]
+        await simulation.sleep(2)
+        desk = sender.cluster.grain(Desk, "d", timeout=2)
+        await sender.process.run(desk.touch())
+        await sender.process.run(sender.cluster.get("s", "slow"))
+        await simulation.add_member("b")
+        job = sender.spawn(sender.cluster.request("d", "desk", "job", timeout=60))
+        await simulation.sleep(1)
+        leaving = asyncio.create_task(leaver.leave())
+        await simulation.sleep(1)
+
+        await sender.process.run(desk.touch())
+
+        assert simulation.owner("d", "desk").name == "b"
+        job.cancel()
+        await leaving
+
+    kinds = [[Desk, Slow], [Worker], [Desk, Slow]]
+    Simulation(Stage(kinds=lambda _: kinds.pop(0), config=ClusterConfig(), links=RemoteConfig()), seed=seed).run(story)
 
 
 def test_with_the_hash_lookup_a_leaving_grain_ends_in_time_although_its_calls_wait_for_one_that_moves(seed, caplog):
