@@ -163,9 +163,14 @@ class ClusterThread:
         try:
             return await work
         finally:
+            timeout_s = self.cluster.config.shutdown_timeout_s
             for extension in self.cluster.extensions:
-                if isinstance(extension, Topics):
-                    await extension.publish_waiting(self.cluster.config.shutdown_timeout_s)
+                if isinstance(extension, Topics) and (count := await extension.publish_waiting(timeout_s)):
+                    log.warning(
+                        "messages of producers are lost if the process ends now: close the producers, or use `with`",
+                        cluster=self.cluster.name,
+                        count=count,
+                    )
 
     def _warn_of_lost_subscribers(self) -> None:
         """Calls go on with the next cluster, so nothing else would show that its functions get no more messages."""

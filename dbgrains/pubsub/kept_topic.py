@@ -970,7 +970,11 @@ class KeptTopic:
                 if self.may_act and not self.is_behind:
                     await self._log.note_active(self.topic, False)
         except (TimeoutError, DbgrainsError):
-            pass  # others begin the topic again, and it finds nothing to do
+            # Others begin the topic again. It would skip messages if corrected positions were not stored.
+            if self.may_act and not all(reader.ordered for reader in self.by_key.values()):
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(timeout_s):
+                        await self.moved()
 
     @property
     def _is_awaited(self) -> bool:

@@ -435,12 +435,16 @@ class BatchingProducer:
         """True if the producer accepts nothing any more."""
         return self._ends.is_set()
 
-    async def publish_waiting(self, timeout: float) -> None:
-        """Wait until nothing waits, at most `timeout` seconds. No batch waits for further messages from now on."""
+    async def publish_waiting(self, timeout: float) -> int:
+        """Wait until nothing waits, at most `timeout` seconds. Returns the number of messages that are left.
+
+        No batch waits for further messages from now on.
+        """
         self._lingers = False
         until = self._loop.time() + timeout
         while (self._queue.messages or self._publishing) and not self._stops.is_set() and self._loop.time() < until:
             await asyncio.sleep(POLL_S)
+        return self.unpublished_count
 
     async def aclose(self, timeout: float | None = None) -> None:
         """Publish what waits, within `timeout` seconds; what is left then fails. None: as `close_timeout_s` says.

@@ -423,11 +423,9 @@ class Topics:
         if runtime.dead_letters is not None and runtime.member_ids() - {self._member_id}:
             await runtime.dead_letters.emptied(LEAVING_SHARE * runtime.cluster.config.shutdown_timeout_s)
 
-    async def publish_waiting(self, timeout_s: float) -> None:
-        """Let all producers publish what they have. One that doesn't succeed in time is closed, and logs its loss."""
-        producers = list(self._producers)
-        await asyncio.gather(*(producer.publish_waiting(timeout_s) for producer in producers))
-        await asyncio.gather(*(producer.aclose(0) for producer in producers if producer.unpublished_count))
+    async def publish_waiting(self, timeout_s: float) -> int:
+        """Let all producers publish what they have. Returns the number of messages that are left after that time."""
+        return sum(await asyncio.gather(*(producer.publish_waiting(timeout_s) for producer in list(self._producers))))
 
     async def detach(self) -> None:
         """Close the store. The cluster calls this when it has left."""
