@@ -75,6 +75,11 @@ class ReplyTo:
         raise NotImplementedError
 
     @property
+    def repeatable(self) -> bool:
+        """True if the request is sent again even if it may have run."""
+        return False
+
+    @property
     def abandoned(self) -> bool:
         """True if the caller has given up: a turn for it need not start."""
         return False

@@ -134,6 +134,34 @@ async def test_thousands_of_calls_that_end_together_end_in_steps_and_in_their_or
     assert {type(call.error) for call in calls} <= {ConnectionLostError, RequestTimeoutError}
 
 
+def test_requests_that_would_overtake_one_that_is_sent_again_go_back_with_it():
+    class Repeatable(Call):
+        repeatable = True
+
+    box, lost, behind, for_another = outbox(), Repeatable(), Call(), Call()
+    box.request("t", 1, lost, 10.0)
+    box.take(10, 10_000)
+    box.request("t", 2, behind, 10.0)
+    box.request("u", 3, for_another, 10.0)
+
+    box.lose_taken("cut")
+
+    assert (lost.error.outcome, behind.error.outcome) == (Outcome.MAY_HAVE_RUN, Outcome.NOT_STARTED)
+    assert [delivery[6] for delivery in box.take(10, 10_000)] == [for_another]
+
+
+async def test_an_endpoint_can_wait_until_thousands_of_requests_know_that_they_have_failed():
+    box = outbox(count_max=10_000, bytes_max=10**9, slices=Slices(ActorSystem()))
+    calls = [Call() for _ in range(3 * FAILED_AT_ONCE)]
+    for call in calls:
+        box.request("t", 1, call, 10.0)
+    box.fail_waiting(UnreachableError)
+
+    await box.failures_told()
+
+    assert all(call.ends for call in calls)
+
+
 def test_what_is_taken_comes_in_order_and_in_the_size_that_was_asked_for():
     box = outbox()
     for number in range(10):
