@@ -165,15 +165,15 @@ class Changes:
                 self.values[place] = save.payload
                 self.index.update(save.index)
 
-    def repeats(self, earlier: Changes) -> bool:
-        """True if these ask for the same as `earlier`, which have taken effect since. Lists are longer by now."""
+    def adds_the_same(self, other: Changes) -> bool:
+        """True if both append the same items and store the same calls, which would count twice if both were written."""
 
-        def asked(changes: Changes) -> tuple[object, ...]:
-            maps = {name: (change.entries, change.clears) for name, change in changes.maps.items()}
-            lists = {name: (change.payloads, change.clears) for name, change in changes.lists.items()}
-            return changes.forgets, changes.values, maps, lists, _asked_of(changes.reminders)
+        def added(changes: Changes) -> list[object]:
+            items = [(name, one.payloads) for name, one in changes.lists.items() if one.payloads and not one.clears]
+            calls = [one.asked for one in changes.reminders.values() if one.at_us is not None and is_call(one.plan)]
+            return [*items, *calls]
 
-        return asked(self) == asked(earlier)
+        return bool(mine := added(self)) and mine == added(other)
 
     def saved(self) -> None:
         """Let the states show the changes: they have taken effect."""
@@ -213,13 +213,10 @@ def is_repeated(earlier: Write, later: Write) -> bool:
     """
 
     def asked(write: Write) -> tuple[object, ...]:
-        return write.forgets, write.values, write.maps, _asked_of(write.reminders)
+        reminders = [change.asked or (name, change) for name, change in write.reminders.items()]
+        return write.forgets, write.values, write.maps, reminders
 
     return asked(earlier) == asked(later)
-
-
-def _asked_of(reminders: Mapping[str, ReminderWrite]) -> list[object]:
-    return [change.asked or (name, change) for name, change in reminders.items()]
 
 
 def leaves_a_half(earlier: Write, later: Write) -> bool:

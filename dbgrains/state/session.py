@@ -116,9 +116,10 @@ class StateSession:
         """The last write, if its outcome is unknown."""
         self._barrier: Write | None = None
         """The empty write that settles `_unanswered`, once it was sent."""
-        self._doubts: dict[Turn, Changes | None] = {}
-        """Running methods whose last write may have taken effect. With its changes, if another turn has found that it
-        has: the method doesn't know that, and may save them again."""
+        self._doubts: tuple[Turn, ...] = ()
+        """Running methods whose last write may have taken effect."""
+        self._found: tuple[UnansweredWrite, ...] = ()
+        """Writes of running methods that have turned out to have taken effect. The methods may not know that."""
         self.corrections = 0
         """Number of times that the values were corrected, because a write that turns had missed was found."""
         self._corrected: Write | None = None
@@ -351,8 +352,8 @@ class StateSession:
 
     async def _write(self, changes: Changes) -> None:
         self._check_may_write(changes)
-        if self._doubts:
-            self._leave_out_if_found(changes)
+        if self._found:
+            self._refuse_second_time(changes)
         write = changes.write(self.index)
         lost = self._unanswered
         repeated = lost if lost is not None and not lost.has_own_data and is_repeated(lost.write, write) else None
@@ -390,7 +391,8 @@ class StateSession:
                 return
         note_effect(running_turn(self.context))  # it may have been written
         if isinstance(turn, Turn):
-            self._doubts = {turn: None} | {one: found for one, found in self._doubts.items() if not one.is_over}
+            self._end_doubt()
+            self._doubts += (turn,)
 
     @contextmanager
     def _keeping_doubt(self) -> Iterator[None]:
@@ -404,25 +406,18 @@ class StateSession:
 
     def _end_doubt(self) -> None:
         running = method_turn(self.context)
-        self._doubts = {turn: found for turn, found in self._doubts.items() if not (turn is running or turn.is_over)}
+        self._doubts = tuple(turn for turn in self._doubts if not (turn is running or turn.is_over))
 
-    def _note_found(self, lost: UnansweredWrite) -> None:
-        turn = lost.turn
-        if not isinstance(turn, Turn) or turn is method_turn(self.context) or lost.has_own_data:
-            return
-        if turn in self._doubts and self._doubts[turn] is None:
-            self._doubts[turn] = lost.changes
-
-    def _leave_out_if_found(self, changes: Changes) -> None:
-        """If a method saves again what has taken effect, leave out the parts that would count twice."""
+    def _refuse_second_time(self, changes: Changes) -> None:
+        """Refuse once what a method has added before without an answer: it may be a repeat, or a new and equal item."""
         turn = method_turn(self.context)
-        if turn is None or (found := self._doubts.get(turn)) is None:
-            return
-        if changes.repeats(found):
-            changes.lists.clear()
-            changes.reminders.clear()
-        else:
-            self._doubts[turn] = None
+        same = next((one for one in self._found if one.turn is turn and changes.adds_the_same(one.changes)), None)
+        self._found = tuple(one for one in self._found if one is not same and one.turn and not one.turn.is_over)
+        if same is not None:
+            raise StateError(
+                f"states of {self.what}: this method has appended or stored the same before, and that write has taken "
+                "effect although it had no answer. Nothing written now; save once more only if it is to count twice"
+            )
 
     def _check_may_write(self, changes: Changes | None = None) -> None:
         if self._ended is not None:
@@ -510,7 +505,8 @@ class StateSession:
                 self.corrections += 1
                 self._corrected = lost.write
             lost.changes.saved()
-            self._note_found(lost)
+            if not is_repeat and not lost.has_own_data and isinstance(lost.turn, Turn) and not lost.turn.is_over:
+                self._found += (lost,)
         await self._note_first_save()
         return has_arrived
 

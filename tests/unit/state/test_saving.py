@@ -495,11 +495,12 @@ async def test_a_turn_may_save_its_change_again(stock: Stock, faults: Faults, ap
     assert (await stock.seen())[3] == ["once"]
 
 
-async def test_a_reentrant_turn_may_save_its_change_again_after_another_turn_has_found_it(stock: Stock, faults: Faults):
+async def test_a_turn_that_adds_again_what_another_turn_has_found_is_told_so(stock: Stock, faults: Faults):
     await stock.seen()
     faults.lose(applied=True)
 
-    await stock.note_when_found("once")
+    with pytest.raises(GrainError, match="has appended or stored the same before"):
+        await stock.note_when_found("once")
 
     await stock.sleep()
     assert ((await stock.seen())[3], await stock.count_calls()) == (["once"], 1)
