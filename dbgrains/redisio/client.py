@@ -22,6 +22,7 @@ import re
 from collections import deque
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import cache
 from pathlib import Path
 from types import MappingProxyType
 from typing import Any, Final, Protocol, TypeAlias
@@ -62,6 +63,8 @@ _ASKING: Final = ("ASKING",)
 _INCLUDE: Final = re.compile(r"^-- include (\S+)$", re.MULTILINE)
 
 _READS_ONLY: Final = "-- reads only"
+
+_EMPTIES: Final = re.compile(r"^-- may empty and use again KEYS\[(\d+)\] and later ones$", re.MULTILINE)
 
 ClientFactory: TypeAlias = Callable[[], Redis]
 """Makes a redis-py client with at most one connection and without retries; each call makes another one."""
@@ -601,6 +604,8 @@ class Script:
     text: str
     sha: str
     reads_only: bool
+    empties_from: int = 0
+    """Number of the first key that it may empty and then use again, counted from 1; 0 if there is none."""
 
     def __repr__(self) -> str:
         return f"Script({self.name!r})"
@@ -610,14 +615,26 @@ def load_scripts(folder: Path) -> Mapping[str, Script]:
     """Read the scripts of a folder; the result has them by file name without suffix.
 
     A line `-- include FILE` stands for the text of that file, whose path is relative to the file with the line. Files
-    that begin with an underscore are only included. A line `-- reads only` marks a script that writes nothing.
+    that begin with an underscore are only included. A line `-- reads only` marks a script that writes nothing, and
+    `-- may empty and use again KEYS[n] and later ones` gives `Script.empties_from`.
     """
     scripts = {}
     for path in sorted(folder.glob("[!_]*.lua")):
         text = _read(path)
-        sha = hashlib.sha1(text.encode(), usedforsecurity=False).hexdigest()
-        scripts[path.stem] = Script(path.stem, text, sha, _READS_ONLY in text)
+        empties = _EMPTIES.search(text)
+        scripts[path.stem] = Script(path.stem, text, _sha(text), _READS_ONLY in text, int(empties[1]) if empties else 0)
     return MappingProxyType(scripts)
+
+
+@cache
+def ignoring_last_key(script: Script) -> Script:
+    """The same script for a call with one more key."""
+    text = f"table.remove(KEYS) {script.text}"
+    return Script(script.name, text, _sha(text), script.reads_only)
+
+
+def _sha(text: str) -> str:
+    return hashlib.sha1(text.encode(), usedforsecurity=False).hexdigest()
 
 
 def _read(path: Path) -> str:

@@ -23,7 +23,7 @@ from redis.crc import key_slot
 
 from dbgrains.errors import StorageConfigError, StorageError, StorageUnavailableError
 from dbgrains.logger import get_logger
-from dbgrains.redisio.client import START_ATTEMPTS, Check, Command, RedisClient, Script, as_text
+from dbgrains.redisio.client import START_ATTEMPTS, Check, Command, RedisClient, Script, as_text, ignoring_last_key
 from dbgrains.redisio.refresher import AGREED_FOR_S, Refresher
 from dbgrains.redisio.url import ClusterNodes
 
@@ -103,6 +103,7 @@ class ClusterClient:
         lease: bool = False,
     ) -> Any:
         """The script's reply, from the node that serves its keys."""
+        script, keys = _whole_or_refused(script, keys)
 
         def command(client: RedisClient, asking: bool) -> Command:
             return client.script_command(script, keys, arguments, weight=weight, asking=asking)
@@ -116,6 +117,7 @@ class ClusterClient:
         self, script: Script, keys: Sequence[str | bytes], arguments: Sequence[str | bytes | int] = ()
     ) -> tuple[Any, int]:
         """The script's reply, and how many replicas of that node have confirmed what it wrote."""
+        script, keys = _whole_or_refused(script, keys)
 
         def command(client: RedisClient, asking: bool) -> Command:
             return client.script_command(script, keys, arguments, asking=asking)
@@ -437,6 +439,18 @@ def _range(word: str) -> tuple[int, int]:
 def _slot(key: str | bytes | int) -> int:
     raw = key if isinstance(key, bytes) else str(key).encode()
     return int(key_slot(raw))
+
+
+def _whole_or_refused(script: Script, keys: Sequence[str | bytes]) -> tuple[Script, Sequence[str | bytes]]:
+    """Add a key that never exists if the script may empty a key, so that it is refused while its slot moves.
+
+    Otherwise Redis lets it begin when all keys are still there, takes the emptied key for one that has moved, and ends
+    the script in the middle, without undoing anything.
+    """
+    if not 0 < script.empties_from <= len(keys):
+        return script, keys
+    tag = as_text(keys[0]).partition("}")[0]
+    return ignoring_last_key(script), [*keys, f"{tag}}}:never"]
 
 
 def _not_a_cluster(client: RedisClient) -> StorageConfigError:

@@ -275,6 +275,27 @@ class TestCluster:
         assert found is not None
         assert found.token == claimed.token  # type: ignore[union-attr]
 
+    async def test_a_write_that_empties_a_map_is_not_cut_in_two_when_its_slot_begins_to_move(self, servers):
+        async with storage_on(servers.url, cluster="whole", shards=1) as storage:
+            slot = key_slot(b"{dg:whole:0}:M")
+            source = servers.server_of(slot)
+            [target, *_] = [server for server in servers.servers if server is not source]
+            [claimed] = await claim(storage, ("k/a", 1))
+            await storage.write(0, "k/a", "a", claimed.token, 0, Write(maps={"stock": MapWrite({b"a": b"100"})}))
+            ids = {server: server.reply_to("CLUSTER", "MYID") for server in (source, target)}
+            target.reply_to("CLUSTER", "SETSLOT", str(slot), "IMPORTING", ids[source])
+            source.reply_to("CLUSTER", "SETSLOT", str(slot), "MIGRATING", ids[target])
+            keys = source.reply_to("CLUSTER", "GETKEYSINSLOT", str(slot), "100")
+            renamed = Write(maps={"stock": MapWrite({b"a": None, b"b": b"100"})})
+
+            with pytest.raises(StorageUnavailableError, match="a slot is being moved"):
+                await storage.write(0, "k/a", "a", claimed.token, 1, renamed)
+
+            assert source.reply_to("CLUSTER", "GETKEYSINSLOT", str(slot), "100") == keys
+            for server in (target, source):
+                server.reply_to("CLUSTER", "SETSLOT", str(slot), "STABLE")
+            assert (await storage.write(0, "k/a", "a", claimed.token, 1, renamed)).code is SaveCode.OK
+
     async def test_a_slot_that_is_being_moved_is_asked_for_where_its_keys_are(self, servers: ClusterServers):
         async with storage_on(servers.url, cluster="asked", shards=1) as storage:
             slot = key_slot(b"{dg:asked:0}:M")

@@ -3,6 +3,7 @@
 -- KEYS A S R Q F X, E O for each map   ARGV member token version id, then reminders to write afterwards, as in `write`
 -- The record notes it, so that nothing is written any more by this activation. The note goes when the record does.
 -- Answers as `write` does, with 0 as the version.
+-- may empty and use again KEYS[2] and later ones
 -- include _writer.lua
 local version, answer = check_writer()
 if not version then

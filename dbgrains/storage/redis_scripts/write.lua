@@ -7,6 +7,7 @@
 --   X     as for S: names of indexes, and what the grain has in them
 -- The unnamed value '' has a version of its own, too: members of 0.1.0 read and write that one alone.
 -- Answers {OK, version}, {FENCED, owner}, {CONFLICT, version}, {OUTDATED, version} when a reminder has another version.
+-- may empty and use again KEYS[3] and later ones
 -- include _writer.lua
 local version, maps = check_writer()
 if not version then

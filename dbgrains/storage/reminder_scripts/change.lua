@@ -2,6 +2,7 @@
 -- KEYS queue, failed ones, reminders of the grain per entry   ARGV per entry: field, member, version that was read,
 -- moment ('' to remove the entry, 'F' to keep it among the failed ones), entry
 -- An entry with another version is left alone. One that is gone leaves its queue.
+-- may empty and use again KEYS[1] and later ones
 -- include _entry.lua
 local queue, failed = KEYS[1], KEYS[2]
 for i = 3, #KEYS do
