@@ -363,6 +363,7 @@ class StateSession:
             if repeated is not None:
                 changes.lists.clear()  # they show it already
                 return
+            self._refuse_second_time(changes)
             write = changes.write(self.index)
         try:
             reply = await self.store.write(self.context, self.version, write)

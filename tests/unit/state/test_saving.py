@@ -94,6 +94,14 @@ class Stock(Grain):
                 return
             await until(lambda: len(self.log))
 
+    async def note_with_attempt(self, line: str) -> None:
+        for attempt in range(2):
+            with suppress(StorageUnavailableError):
+                async with atomic(self):
+                    await self.log.append(line)
+                    await self.prices.put(f"attempt {attempt}", 1)
+                return
+
     async def count_calls(self) -> int:
         return await self.context.system.cluster.reminders.store.count(key_form("stock", self.context.identity))
 
@@ -504,6 +512,16 @@ async def test_a_turn_that_adds_again_what_another_turn_has_found_is_told_so(sto
 
     await stock.sleep()
     assert ((await stock.seen())[3], await stock.count_calls()) == (["once"], 1)
+
+
+async def test_a_step_that_is_repeated_with_a_difference_does_not_append_twice(stock: Stock, faults: Faults):
+    await stock.seen()
+    faults.lose(applied=True)
+
+    with pytest.raises(GrainError, match="has appended or stored the same before"):
+        await stock.note_with_attempt("once")
+
+    assert (await stock.seen())[3] == ["once"]
 
 
 async def test_an_attempt_that_was_not_sent_does_not_hide_that_the_one_before_may_have_been_written(
