@@ -80,6 +80,11 @@ class ReplyTo:
         return False
 
     @property
+    def grain(self) -> tuple[str, str] | None:
+        """Kind and identity, if a router has sent the request and can send it again; otherwise None."""
+        return None
+
+    @property
     def abandoned(self) -> bool:
         """True if the caller has given up: a turn for it need not start."""
         return False

@@ -134,19 +134,26 @@ async def test_thousands_of_calls_that_end_together_end_in_steps_and_in_their_or
     assert {type(call.error) for call in calls} <= {ConnectionLostError, RequestTimeoutError}
 
 
-def test_requests_that_would_overtake_one_that_is_sent_again_go_back_with_it():
-    class Repeatable(Call):
+async def test_requests_that_would_overtake_one_that_is_sent_again_go_back_with_it():
+    class ToGrain(Call):
+        grain = "desk", "one"
+
+    class Repeatable(ToGrain):
         repeatable = True
 
-    box, lost, behind, for_another = outbox(), Repeatable(), Call(), Call()
-    box.request("t", 1, lost, 10.0)
+    box, lost, for_another = outbox(10_000, 10**9, slices=Slices(ActorSystem())), Repeatable(), Call()
+    behind = [ToGrain() for _ in range(3 * FAILED_AT_ONCE)]
+    box.request("with a key", 1, lost, 10.0)
     box.take(10, 10_000)
-    box.request("t", 2, behind, 10.0)
+    for call in behind:
+        box.request("without a key", 2, call, 10.0)
     box.request("u", 3, for_another, 10.0)
 
     box.lose_taken("cut")
 
-    assert (lost.error.outcome, behind.error.outcome) == (Outcome.MAY_HAVE_RUN, Outcome.NOT_STARTED)
+    assert lost.error.outcome is Outcome.MAY_HAVE_RUN
+    assert {call.error.outcome for call in behind} == {Outcome.NOT_STARTED}
+    assert len(box) == 1
     assert [delivery[6] for delivery in box.take(10, 10_000)] == [for_another]
 
 
