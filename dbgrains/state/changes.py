@@ -166,14 +166,14 @@ class Changes:
                 self.index.update(save.index)
 
     def adds_the_same(self, other: Changes) -> bool:
-        """True if both append the same items and store the same calls, which would count twice if both were written."""
+        """True if both append the same items to a list, or store the same call: that would count twice."""
 
-        def added(changes: Changes) -> list[object]:
-            items = [(name, one.payloads) for name, one in changes.lists.items() if one.payloads and not one.clears]
+        def added(changes: Changes) -> set[object]:
+            items = [(name, *one.payloads) for name, one in changes.lists.items() if one.payloads and not one.clears]
             calls = [one.asked for one in changes.reminders.values() if one.at_us is not None and is_call(one.plan)]
-            return [*items, *calls]
+            return {*items, *calls}
 
-        return bool(mine := added(self)) and mine == added(other)
+        return not added(self).isdisjoint(added(other))
 
     def saved(self) -> None:
         """Let the states show the changes: they have taken effect."""

@@ -100,6 +100,7 @@ class Stock(Grain):
                 async with atomic(self):
                     await self.log.append(line)
                     await self.prices.put(f"attempt {attempt}", 1)
+                    await self.copies.append({"attempt": attempt})
                 return
 
     async def count_calls(self) -> int:
