@@ -157,6 +157,21 @@ async def test_requests_that_would_overtake_one_that_is_sent_again_go_back_with_
     assert [delivery[6] for delivery in box.take(10, 10_000)] == [for_another]
 
 
+def test_requests_stay_if_too_many_would_have_to_go_back_in_one_step(monkeypatch):
+    class Repeatable(Call):
+        grain, repeatable = ("desk", "one"), True
+
+    monkeypatch.setattr("dbgrains.remote.outbox.GIVEN_BACK_MAX", 2)
+    box, calls = outbox(), [Repeatable() for _ in range(3)]
+    for call in calls:
+        box.request("t", 1, call, 10.0)
+    box.take(1, 10_000)
+
+    box.lose_taken("cut")
+
+    assert [delivery[6] for delivery in box.take(10, 10_000)] == calls[1:]
+
+
 async def test_an_endpoint_can_wait_until_thousands_of_requests_know_that_they_have_failed():
     box = outbox(count_max=10_000, bytes_max=10**9, slices=Slices(ActorSystem()))
     calls = [Call() for _ in range(3 * FAILED_AT_ONCE)]
