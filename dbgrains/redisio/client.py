@@ -628,7 +628,7 @@ def load_scripts(folder: Path) -> Mapping[str, Script]:
 
 @cache
 def ignoring_last_key(script: Script) -> Script:
-    """The same script for a call with one more key."""
+    """Return the same script for a call with one more key."""
     text = f"table.remove(KEYS) {script.text}"
     return Script(script.name, text, _sha(text), script.reads_only)
 

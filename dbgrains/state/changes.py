@@ -166,14 +166,17 @@ class Changes:
                 self.index.update(save.index)
 
     def adds_the_same(self, other: Changes) -> bool:
-        """True if both append the same items to a list, or store the same call: that would count twice."""
+        """True if both append the same items to a list, or store the same call: that would count twice.
+
+        A step that forgets the grain is no repeat of one that doesn't.
+        """
 
         def added(changes: Changes) -> set[object]:
             items = [(name, *one.payloads) for name, one in changes.lists.items() if one.payloads and not one.clears]
             calls = [one.asked for one in changes.reminders.values() if one.at_us is not None and is_call(one.plan)]
             return {*items, *calls}
 
-        return not added(self).isdisjoint(added(other))
+        return self.forgets == other.forgets and not added(self).isdisjoint(added(other))
 
     def saved(self) -> None:
         """Let the states show the changes: they have taken effect."""
