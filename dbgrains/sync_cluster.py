@@ -55,8 +55,8 @@ class ClusterThread:
         self._closing = asyncio.Event()
         self._ended = threading.Event()
         self.has_left = False
-        self.ends_with_process = False
-        """True if it was started while the process ends, so that nothing may close it."""
+        self.started_at_exit = False
+        """True if it was started while the process ends, so that `close` is perhaps never called."""
         self._lock = threading.RLock()
         """Held to start the thread. A signal handler may need it meanwhile."""
         self._at_exit: Finalize[None] | None = None
@@ -279,7 +279,7 @@ class SyncCluster:
         except BaseException:
             work.close()
             raise
-        return thread.run(thread.run_and_publish(work) if thread.ends_with_process else work)
+        return thread.run(thread.run_and_publish(work) if thread.started_at_exit else work)
 
     # --- start and end ------------------------------------------------------------------------------------
 
@@ -326,7 +326,7 @@ class SyncCluster:
                         f"cluster {thread.cluster.name!r} can't start while the process ends: nothing would wait for "
                         "its grains. Make these calls within `with cluster:`"
                     )
-                thread.ends_with_process = is_exiting() and not will_be_closed
+                thread.started_at_exit = is_exiting() and not will_be_closed
                 thread.start()
             return thread
 

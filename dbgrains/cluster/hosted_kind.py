@@ -308,8 +308,7 @@ class PendingActivation:
         parked, self.parked = self.parked, []
         for item in parked:
             self.hosted.parked.remove(item[0])
-        if self._room is not None:
-            self._tell_of_room(self._room)
+        self._tell_of_room()
         return parked
 
     def unpark(self, sender: ReplyTo) -> bool:
@@ -318,8 +317,7 @@ class PendingActivation:
             if item[1] is sender:
                 del self.parked[position]
                 self.hosted.parked.remove(item[0])
-                if self._room is not None:
-                    self._tell_of_room(self._room)
+                self._tell_of_room()
                 return True
         return False
 
@@ -329,9 +327,10 @@ class PendingActivation:
             self._room = asyncio.get_running_loop().create_future()
         return self._room
 
-    def _tell_of_room(self, room: asyncio.Future[None]) -> None:
-        self._room = None
-        room.set_result(None)
+    def _tell_of_room(self) -> None:
+        if self._room is not None:
+            self._room.set_result(None)
+            self._room = None
 
     def has_callers(self, now: float) -> bool:
         return any(not has_given_up(sender, deadline, now) for _, sender, _, deadline in self.parked)

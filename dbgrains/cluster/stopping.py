@@ -128,7 +128,7 @@ class ActivationStopper:
 
     @contextmanager
     def only_waiting(self) -> Iterator[None]:
-        """Let another activation begin to stop, while one that stops does nothing but wait for others."""
+        """Don't count a stopping activation against `STOPPING_MAX` within this block, in which it only waits."""
         self._waiting_count += 1
         self._tasks.made_progress()
         try:

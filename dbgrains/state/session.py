@@ -119,7 +119,7 @@ class StateSession:
         self._doubts: tuple[Turn, ...] = ()
         """Running methods whose last write may have taken effect."""
         self._found: tuple[UnansweredWrite, ...] = ()
-        """Writes of running methods that have turned out to have taken effect. The methods may not know that."""
+        """Unanswered writes of running methods that are now known to be stored. The methods may not know that."""
         self.corrections = 0
         """Number of times that the values were corrected, because a write that turns had missed was found."""
         self._corrected: Write | None = None
@@ -246,8 +246,7 @@ class StateSession:
                     raise self._refuse_outdated()
                 with around_step(self.context, "save state"):
                     await self._write(changes)
-                if self._doubts:
-                    self._end_doubt()
+                self._end_doubt()
                 changes.saved()
                 await self._note_first_save()
 
@@ -352,8 +351,7 @@ class StateSession:
 
     async def _write(self, changes: Changes) -> None:
         self._check_may_write(changes)
-        if self._found:
-            self._refuse_second_time(changes)
+        self._refuse_second_time(changes)
         write = changes.write(self.index)
         lost = self._unanswered
         repeated = lost if lost is not None and not lost.has_own_data and is_repeated(lost.write, write) else None
@@ -406,11 +404,18 @@ class StateSession:
             raise
 
     def _end_doubt(self) -> None:
+        if not self._doubts:
+            return
         running = method_turn(self.context)
         self._doubts = tuple(turn for turn in self._doubts if not (turn is running or turn.is_over))
 
     def _refuse_second_time(self, changes: Changes) -> None:
-        """Refuse once what a method has added before without an answer: it may be a repeat, or a new and equal item."""
+        """Raise StateError if an unanswered write of this method has already added the same items or calls.
+
+        The session does not know whether the method repeats that write or adds equal items, so it refuses once.
+        """
+        if not self._found:
+            return
         turn = method_turn(self.context)
         same = next((one for one in self._found if one.turn is turn and changes.adds_the_same(one.changes)), None)
         self._found = tuple(one for one in self._found if one is not same and one.turn and not one.turn.is_over)
