@@ -165,18 +165,11 @@ class Changes:
                 self.values[place] = save.payload
                 self.index.update(save.index)
 
-    def adds_the_same(self, other: Changes) -> bool:
-        """True if both append the same items to a list, or store the same call: that would count twice.
-
-        A step that forgets the grain is no repeat of one that doesn't.
-        """
-
-        def added(changes: Changes) -> set[object]:
-            items = [(name, *one.payloads) for name, one in changes.lists.items() if one.payloads and not one.clears]
-            calls = [one.asked for one in changes.reminders.values() if one.at_us is not None and is_call(one.plan)]
-            return {*items, *calls}
-
-        return self.forgets == other.forgets and not added(self).isdisjoint(added(other))
+    def additions(self) -> set[object]:
+        """The parts that would count twice if they were written again: the items for each list, and stored calls."""
+        items = [(name, *one.payloads) for name, one in self.lists.items() if one.payloads and not one.clears]
+        calls = [one.asked for one in self.reminders.values() if one.at_us is not None and is_call(one.plan)]
+        return {*items, *calls}
 
     def saved(self) -> None:
         """Let the states show the changes: they have taken effect."""

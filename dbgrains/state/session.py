@@ -118,8 +118,8 @@ class StateSession:
         """The empty write that settles `_unanswered`, once it was sent."""
         self._doubts: tuple[Turn, ...] = ()
         """Running methods whose last write may have taken effect."""
-        self._found: tuple[UnansweredWrite, ...] = ()
-        """Unanswered writes of running methods that are now known to be stored. The methods may not know that."""
+        self._added: tuple[tuple[Turn, object], ...] = ()
+        """What running methods have added by writes that had no answer and are stored. They may not know that."""
         self.corrections = 0
         """Number of times that the values were corrected, because a write that turns had missed was found."""
         self._corrected: Write | None = None
@@ -412,14 +412,15 @@ class StateSession:
     def _refuse_second_time(self, changes: Changes) -> None:
         """Raise StateError if an unanswered write of this method has already added the same items or calls.
 
-        The session does not know whether the method repeats that write or adds equal items, so it refuses once.
+        The session does not know whether the method repeats that write or adds equal items, so it refuses once
+        for each of them.
         """
-        if not self._found:
+        if not self._added:
             return
-        turn = method_turn(self.context)
-        same = next((one for one in self._found if one.turn is turn and changes.adds_the_same(one.changes)), None)
-        self._found = tuple(one for one in self._found if one is not same and one.turn and not one.turn.is_over)
-        if same is not None:
+        running = method_turn(self.context)
+        same = {(running, part) for part in changes.additions()}.intersection(self._added)
+        self._added = tuple((turn, part) for turn, part in self._added if not (turn.is_over or (turn, part) in same))
+        if same:
             raise StateError(
                 f"states of {self.what}: this method has appended or stored the same before, and that write has taken "
                 "effect although it had no answer. Nothing written now; save once more only if it is to count twice"
@@ -512,7 +513,7 @@ class StateSession:
                 self._corrected = lost.write
             lost.changes.saved()
             if not is_repeat and not lost.has_own_data and isinstance(lost.turn, Turn) and not lost.turn.is_over:
-                self._found += (lost,)
+                self._added += tuple((lost.turn, part) for part in lost.changes.additions())
         await self._note_first_save()
         return has_arrived
 

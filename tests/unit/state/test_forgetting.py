@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass
 from datetime import timedelta
 from typing import ClassVar
@@ -104,16 +104,17 @@ async def test_after_a_forget_without_an_answer_the_grain_has_all_or_nothing(app
 
 
 @pytest.mark.parametrize("applied", [True, False])
-async def test_a_step_that_forgets_is_no_repetition_of_one_with_the_same_calls(applied: bool):
+async def test_a_step_that_forgets_is_refused_if_an_unanswered_one_has_stored_the_same_call(applied: bool):
     site = MemorySite()
     async with cluster_of(1, kinds=[Account, Alarm], site=site, extensions=lambda: [Reminders()]) as cluster:
         ada = cluster.members[0].grain(Account, "ada")
         await ada.deposit(5)
         lose_next_write(site, applied=applied)
 
-        await ada.tell_and_close()
+        with pytest.raises(GrainError, match="stored the same before") if applied else nullcontext():
+            await ada.tell_and_close()
 
-        assert await ada.deposit(1) == 1
+        assert await ada.deposit(1) == (6 if applied else 1)
 
 
 async def test_calls_that_wait_go_on_with_the_new_grain_and_on_stopping_is_left_out():

@@ -103,6 +103,18 @@ class Stock(Grain):
                     await self.copies.append({"attempt": attempt})
                 return
 
+    async def note_a_part_between(self, line: str) -> None:
+        """Append to two lists in one step, then the same to one of them, and then repeat the step."""
+        with suppress(StorageUnavailableError):
+            async with atomic(self):
+                await self.log.append(line)
+                await self.copies.append({})
+        with suppress(StateError):
+            await self.copies.append({})
+        async with atomic(self):
+            await self.log.append(line)
+            await self.copies.append({})
+
     async def count_calls(self) -> int:
         return await self.context.system.cluster.reminders.store.count(key_form("stock", self.context.identity))
 
@@ -521,6 +533,16 @@ async def test_a_step_that_is_repeated_with_a_difference_does_not_append_twice(s
 
     with pytest.raises(GrainError, match="has appended or stored the same before"):
         await stock.note_with_attempt("once")
+
+    assert (await stock.seen())[3] == ["once"]
+
+
+async def test_a_repeated_step_is_refused_also_after_a_save_with_one_of_its_parts(stock: Stock, faults: Faults):
+    await stock.seen()
+    faults.lose(applied=True)
+
+    with pytest.raises(GrainError, match="has appended or stored the same before"):
+        await stock.note_a_part_between("once")
 
     assert (await stock.seen())[3] == ["once"]
 
