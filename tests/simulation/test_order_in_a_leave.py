@@ -66,8 +66,8 @@ def test_later_calls_do_not_overtake_one_that_is_on_its_way_to_a_leaving_member(
     assert told_while_a_member_leaves(seed, asks=asks) == [0, 1, 2]
 
 
-@pytest.mark.parametrize("is_followed_by_cancelled", [False, True])
-def test_a_call_that_is_awaited_is_not_overtaken_on_its_way_to_a_leaving_member(seed, is_followed_by_cancelled):
+@pytest.mark.parametrize("next_call", [None, "is cancelled before", "is cancelled meanwhile", "times out meanwhile"])
+def test_a_call_that_is_awaited_is_not_overtaken_on_its_way_to_a_leaving_member(seed, next_call):
     """A queue makes the calls of the outbox in this way: without waiting for the one before."""
     got = []
 
@@ -81,6 +81,11 @@ def test_a_call_that_is_awaited_is_not_overtaken_on_its_way_to_a_leaving_member(
         async def on_stopping(self) -> None:
             await asyncio.sleep(2)
 
+    async def give_up(cluster):
+        with pytest.raises(TimeoutError):
+            async with asyncio.timeout(0.01 if next_call == "is cancelled before" else 0.48):
+                await cluster.grain(Sink, "s", timeout=0.45 if next_call == "times out meanwhile" else 5).touch()
+
     async def story(simulation):
         await simulation.open_database()
         leaver, sender = [await simulation.add_member(name) for name in "ac"]
@@ -93,11 +98,9 @@ def test_a_call_that_is_awaited_is_not_overtaken_on_its_way_to_a_leaving_member(
 
         simulation.network.block("c", "a")
         sender.spawn(sink.take(1))
-        if is_followed_by_cancelled:
-            cancelled = sender.spawn(sender.cluster.grain(Sink, "s").touch())
-            await simulation.sleep(0.01)
-            cancelled.cancel()
-        await simulation.sleep(0.02)
+        if next_call is not None:
+            sender.spawn(give_up(sender.cluster))
+        await simulation.sleep(0.03)
         leaving = asyncio.create_task(leaver.leave())
         await simulation.sleep(0.5)
         sender.spawn(sink.take(2))
