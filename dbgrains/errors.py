@@ -304,7 +304,7 @@ class ActorFailedError(RequestError):
         """Take over what `original`, if it is an error of this package, says about another attempt. Returns itself."""
         if not isinstance(original, DbgrainsError):
             self.retryable = False  # whatever its name is
-        elif original.outcome is Outcome.MAY_HAVE_RUN or getattr(original, "may_have_written", False):
+        elif original.outcome is Outcome.MAY_HAVE_RUN:
             self.leave_open()
         elif not original.retryable:
             self.retryable = False
@@ -503,12 +503,15 @@ class StorageUnavailableError(StorageError, RequestError):
     retryable = True
     was_sent = True
     """False if the storage certainly did not get the operation."""
-    may_have_written = False
-    """True if the operation was a write that may have taken effect."""
 
     def __init__(self, message: str, *, retry_after_s: float = 0.5) -> None:
         RequestError.__init__(self, message)
         self.retry_after_s = retry_after_s
+
+    def mark_as_write(self) -> None:
+        """Say that the operation was a write: if it was sent, it may have taken effect."""
+        if self.was_sent:
+            self.outcome = Outcome.MAY_HAVE_RUN
 
 
 class StorageConfigError(StorageError, ConfigError):

@@ -262,11 +262,11 @@ class ActivationStarter:
             pending.end_timer()
             if pending.ran_short():
                 return
-            pending.error = (
-                reason
-                if isinstance(reason, ActivationFailedError | StorageUnavailableError)
-                else _activation_failed(cell.hosted, cell.identity, reason)
-            )
+            if isinstance(reason, ActivationFailedError | StorageUnavailableError):
+                pending.error = reason.again()
+                pending.error.outcome = Outcome.NOT_STARTED  # of the waiting calls, whatever the start has written
+            else:
+                pending.error = _activation_failed(cell.hosted, cell.identity, reason)
 
     def cell_ends_itself(self, cell: GrainCell) -> None:
         """Called by a cell that ends itself. If it is still starting, its start has failed."""

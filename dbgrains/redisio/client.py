@@ -32,7 +32,7 @@ from redis.asyncio import Redis
 
 from dbgrains.actor.reading_timeout import ROUNDS, ReadingTimeout
 from dbgrains.actor.task_set import TaskSet
-from dbgrains.errors import StorageError, StorageUnavailableError
+from dbgrains.errors import DbgrainsError, StorageError, StorageUnavailableError
 from dbgrains.logger import get_logger
 from dbgrains.redisio.acl import OLDEST, known_to
 from dbgrains.redisio.connection import connection_to, silence_s
@@ -539,7 +539,7 @@ class Command:
     def fail(self, error: BaseException) -> None:
         self.timer.cancel()
         if not self.answer.done():
-            self.answer.set_exception(error)
+            self.answer.set_exception(error.again() if isinstance(error, DbgrainsError) else error)  # callers change it
 
 
 async def _ask_each(client: Redis, commands: list[Command]) -> list[Any]:

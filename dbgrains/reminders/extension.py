@@ -181,11 +181,8 @@ class Reminders:
         try:
             await self.store.set(grain, number, plan, progress.as_text(), due_us=due_us, delay_us=delay_us, keep=False)
         except StorageUnavailableError as error:
-            if not error.was_sent:
-                raise
-            unsure = error.again()  # other operations may have got the same object
-            unsure.outcome = Outcome.MAY_HAVE_RUN
-            raise unsure from error.__cause__
+            error.mark_as_write()
+            raise
         self.was_set(grain)
 
     async def _ask_to_store(self, question: StoreCall) -> None:

@@ -25,7 +25,7 @@ from dbgrains.errors import ConfigError, ReminderOutdatedError, StorageUnavailab
 from dbgrains.grains.atomic_step import AtomicStep, step_of
 from dbgrains.grains.client import attribute_of
 from dbgrains.grains.context import GrainBase
-from dbgrains.grains.effects import Operation, note_effect
+from dbgrains.grains.effects import Operation
 from dbgrains.grains.state_store import ReminderWrite
 from dbgrains.grains.turns import running_turn
 from dbgrains.reminders.calls import FORGET, CallId, calling_outbox, calling_reminder, check_method
@@ -275,17 +275,12 @@ class GrainReminders:
     @contextmanager
     def _as_effect(self) -> Iterator[None]:
         """Count a write outside of a step as an effect of the turn, also if it gets no answer."""
-        turn = running_turn(self._context)
-        with Operation(turn):
+        with Operation(running_turn(self._context)):
             try:
                 yield
             except StorageUnavailableError as error:
-                if not error.was_sent:
-                    raise
-                note_effect(turn)
-                unsure = error.again()  # other operations may have got the same object
-                unsure.may_have_written = True
-                raise unsure from error.__cause__
+                error.mark_as_write()
+                raise
 
     async def _settle(self, name: str) -> None:
         """Let no step without an answer change the reminder later."""

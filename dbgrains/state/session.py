@@ -28,6 +28,7 @@ from dbgrains.actor.messages import Stopping
 from dbgrains.actor.propagation import around_step
 from dbgrains.errors import (
     ConfigError,
+    Outcome,
     ReminderOutdatedError,
     StateConflictError,
     StateError,
@@ -119,7 +120,7 @@ class StateSession:
         self._doubts: tuple[Turn, ...] = ()
         """Running methods whose last write may have taken effect."""
         self._added: tuple[tuple[Turn, object], ...] = ()
-        """What running methods have added by writes that had no answer and are stored. They may not know that."""
+        """Items and calls that running methods have stored by writes without an answer. They may not know that."""
         self.corrections = 0
         """Number of times that the values were corrected, because a write that turns had missed was found."""
         self._corrected: Write | None = None
@@ -339,7 +340,7 @@ class StateSession:
             if others_run and save.is_in_place:  # the others may save this change with theirs
                 note_effect(method)
                 if isinstance(error, StorageUnavailableError):
-                    error.may_have_written = True
+                    error.outcome = Outcome.MAY_HAVE_RUN
         with suppress(StoppedError):
             self.context.run_next(self._restore)
 
@@ -385,7 +386,7 @@ class StateSession:
         replacements = [save.replacements for save in changes.saves]
         self._unanswered = UnansweredWrite(write, changes, turn, replacements, has_own_data)
         if isinstance(error, StorageUnavailableError):
-            error.may_have_written = error.was_sent
+            error.mark_as_write()
             if not error.was_sent:
                 return
         note_effect(running_turn(self.context))  # it may have been written
@@ -400,7 +401,7 @@ class StateSession:
             yield
         except StorageUnavailableError as error:
             if method_turn(self.context) in self._doubts:
-                error.may_have_written = True
+                error.outcome = Outcome.MAY_HAVE_RUN
             raise
 
     def _end_doubt(self) -> None:

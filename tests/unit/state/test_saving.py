@@ -547,6 +547,45 @@ async def test_a_repeated_step_is_refused_also_after_a_save_with_one_of_its_part
     assert (await stock.seen())[3] == ["once"]
 
 
+@pytest.mark.parametrize("way", ["save", "reminder", "outbox"])
+async def test_a_write_without_an_answer_may_have_run_but_the_calls_that_wait_for_its_start_have_not(way):
+    outcomes = []
+
+    async def lose_answer(*args, **kwargs):
+        raise StorageUnavailableError("lost")
+
+    class Starter(Grain):
+        total = State(int, default=0)
+
+        async def on_started(self) -> None:
+            if outcomes:
+                return
+            with pytest.MonkeyPatch.context() as patch:
+                patch.setattr(type(session.session_of(self).store), "write", lose_answer)
+                patch.setattr(type(self.context.system.cluster.reminders.store), "set", lose_answer)
+                try:
+                    await self._write()
+                except StorageUnavailableError as error:
+                    outcomes.append(error.outcome)
+                    raise
+
+        async def _write(self) -> None:
+            if way == "save":
+                await self.total.save(1)
+            elif way == "reminder":
+                await self.reminders.set("later", self.ping, after=timedelta(days=1))
+            else:
+                await self.outbox.call(self.ping)
+
+        async def ping(self) -> str:
+            return "pong"
+
+    async with cluster_of(1, kinds=[Starter], extensions=lambda: [Reminders()]) as cluster:
+        assert await cluster.members[0].grain(Starter, "a").ping() == "pong"
+
+    assert outcomes == [Outcome.MAY_HAVE_RUN]
+
+
 async def test_an_attempt_that_was_not_sent_does_not_hide_that_the_one_before_may_have_been_written(
     stock: Stock, site: MemorySite
 ):
