@@ -232,7 +232,7 @@ class DeclaredStateLoader:
         elif await is_unused(context):
             grain.__dbgrains_is_unused__ = True
         else:
-            await expect_use(context, forget_after)
+            await expect_use(context, forget_after, is_starting=True)
 
     def index_versions(self, cls: type) -> str:
         """The versions of the indexes that the grains of a class keep; empty if there is none."""

@@ -24,6 +24,8 @@ INTERVAL_SHARE: Final = 1 / 8
 
 INTERVAL_MAX_S: Final = 86_400.0
 
+RETRY_S: Final = 60.0
+
 log = get_logger(__name__)
 
 
@@ -41,8 +43,11 @@ async def is_unused(context: Any) -> bool:
     return all(one.version == int(version) if one.name == FORGET else one.read()[1].over for one in reminders)
 
 
-async def expect_use(context: Any, forget_after: timedelta) -> None:
-    """Note that the grain is used, and have it forgotten if that was the last time."""
+async def expect_use(context: Any, forget_after: timedelta, *, is_starting: bool = False) -> None:
+    """Note that the grain is used, and have it forgotten if that was the last time.
+
+    A start fails if that can't be noted: the reminder of an earlier activation could forget what this one saves.
+    """
     after_s = forget_after.total_seconds()
     interval_s = min(after_s * INTERVAL_SHARE, INTERVAL_MAX_S)
     extension, grain = context.system.cluster.reminders, key_form(context.kind, context.identity)
@@ -52,6 +57,9 @@ async def expect_use(context: Any, forget_after: timedelta) -> None:
         plan = Plan(FORGET, every_us=delay_us, times=1).as_text()
         await extension.store.set(grain, FORGET, plan, due_us=None, delay_us=delay_us, keep=False)
         extension.was_set(grain)
-    except DbgrainsError as error:  # the next time will do
+    except DbgrainsError as error:
+        if is_starting:
+            raise
+        interval_s = min(interval_s, RETRY_S)
         log.debug("use of a grain not noted", kind=context.kind, identity=context.identity, error=str(error))
     context.run_later(interval_s, partial(expect_use, context, forget_after))

@@ -208,6 +208,27 @@ async def test_a_grain_is_forgotten_when_it_was_not_used_for_so_long():
         assert [await used.seen(), await unused.seen()] == [1, 0]
 
 
+async def test_a_use_counts_although_the_first_attempt_to_note_it_has_failed(monkeypatch):
+    reminders = Reminders()
+    kind = Session.kind(forget_after=timedelta(days=30))
+    async with Cluster("sessions", kinds=[kind], extensions=[reminders]) as cluster:
+        session = cluster.grain(Session, "ada")
+        await session.visit()
+        await session.sleep()
+        await reminders.pass_time(timedelta(days=29))
+
+        async def refuse_once(*args, **kwargs):
+            monkeypatch.undo()
+            raise StorageUnavailableError("full")
+
+        monkeypatch.setattr(type(reminders.store), "set", refuse_once)
+        await session.visit()
+        await session.sleep()
+        await reminders.pass_time(timedelta(days=6))
+
+        assert await session.seen() == 2
+
+
 class LateSession(Session):
     """Saves when it ends."""
 
