@@ -88,6 +88,11 @@ class RedisGrainState(SavedValue[T]):
                 f"state of {identity}: its class declares a State, which is kept where RedisGrainState keeps its "
                 "value. Declare this one as another State"
             )
+        if session is not None and durability != "primary":
+            raise ConfigError(
+                f"state of {identity}: got durability={durability!r}, but its class declares states, which are saved "
+                "with it and wait for no replica. Leave out `durability`, or move these states to another grain"
+            )
         session = session or _LoadingSession(context, store_with_records(context, storage, durability))
         codec = VersionedCodec("RedisGrainState", type, TypeHistory(None, None), context, grain=identity)
         super().__init__(session, UNNAMED, codec, lambda: deepcopy(default), {})

@@ -204,8 +204,12 @@ class TestSentinel:
             there = replica.reply_to("HGET", "{dg:shop:0}:S:k/a", "d")
             replica.pause()
             try:
+                write = Write({"": b"two"})
                 with pytest.raises(StorageUnavailableError, match="no replica has confirmed"):
-                    await storage.write_replicated(0, "k/a", "a", granted.token, 1, Write({"": b"two"}))
+                    await storage.write_replicated(0, "k/a", "a", granted.token, 1, write)
+                async with storage_on(servers.url, timeout_s=1.0) as on_new_connection:
+                    with pytest.raises(StorageUnavailableError, match="no replica has confirmed"):
+                        await on_new_connection.write_replicated(0, "k/a", "a", granted.token, 1, write)
             finally:
                 replica.resume()
 

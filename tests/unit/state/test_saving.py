@@ -19,6 +19,7 @@ from dbgrains import (
     Grain,
     GrainError,
     Outcome,
+    RedisGrainState,
     RequestError,
     State,
     StateConflictError,
@@ -584,6 +585,18 @@ async def test_a_write_without_an_answer_may_have_run_but_the_calls_that_wait_fo
         assert await cluster.members[0].grain(Starter, "a").ping() == "pong"
 
     assert outcomes == [Outcome.MAY_HAVE_RUN]
+
+
+async def test_a_value_that_is_to_wait_for_a_replica_is_refused_beside_declared_states():
+    class Mixed(Grain):
+        prices = StateMap(str, int)
+
+        async def save(self) -> None:
+            await RedisGrainState(self.context, int, durability="replicated").save(1)
+
+    async with cluster_of(1, kinds=[Mixed]) as cluster:
+        with pytest.raises(GrainError, match="wait for no replica"):
+            await cluster.members[0].grain(Mixed, "a").save()
 
 
 async def test_an_attempt_that_was_not_sent_does_not_hide_that_the_one_before_may_have_been_written(
