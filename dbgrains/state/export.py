@@ -226,13 +226,22 @@ async def _write(place: GrainPlace, name: str, token: int, parts: Sequence[Expor
         return False if stored.write_id == write_id else None
     if not version and not any(part.values or part.maps for part in parts) and await place.reminders.count(name):
         return None  # reminders are all that this grain saves, and they may be newer than those of the file
-    # If something is stored, an import was stopped between its parts, perhaps one of another file.
-    values: dict[str, bytes | None] = dict.fromkeys(stored.values)
-    maps = {of: MapWrite(clears=True) for of in await place.maps_of(name)} if version else {}
+    # If something is stored, an import was stopped between its parts. One of this file goes on behind them, because
+    # their calls may have been made meanwhile. The parts of another file are removed.
     keeps = place.states.keeps(place.reminders)
+    part_id = write_id if keeps else f"{write_id}-apart"  # an import that keeps reminders elsewhere is another one
+    last_id, _, last_part = stored.write_id.rpartition("-")
+    done = int(last_part) if last_id == part_id else 0
+    values: dict[str, bytes | None] = {}
+    maps: dict[str, MapWrite] = {}
+    if done:
+        await _finish_part(place, name, parts[done - 1])
+    elif version:
+        values = dict.fromkeys(stored.values)
+        maps = {of: MapWrite(clears=True) for of in await place.maps_of(name)}
     if any(not keeps or _at_us(_reminder_of(place, name, one)) == NEVER_US for part in parts for one in part.reminders):
         parts = [*parts, ExportedGrain(parts[0].kind, parts[0].identity)]  # the grain is whole when they are there
-    for number, part in enumerate(parts, 1):
+    for number, part in enumerate(parts[done:], done + 1):
         is_last = number == len(parts)
         values |= part.values
         if not is_last:
@@ -242,17 +251,21 @@ async def _write(place: GrainPlace, name: str, token: int, parts: Sequence[Expor
         maps |= {of: MapWrite(dict(entries), clears=of in maps) for of, entries in part.maps.items()}
         reminders = [_reminder_of(place, name, one) for one in part.reminders]
         changes = {one.name: ReminderWrite(one.due_us, _at_us(one), one.plan, one.progress) for one in reminders}
-        write = Write(values, maps, changes if keeps else {}, id=write_id if is_last else f"{write_id}-{number}")
+        write = Write(values, maps, changes if keeps else {}, id=write_id if is_last else f"{part_id}-{number}")
         reply = await place.write(name, token, version, write)
         if reply.code is not SaveCode.OK:
             return None
-        for one in () if keeps else reminders:
-            await place.reminders.set(
-                name, one.name, one.plan, one.progress, due_us=_at_us(one), delay_us=0, keep=False
-            )
-        await _keep_ended(place, reminders)
+        await _finish_part(place, name, part)
         version, values, maps = reply.version, {}, {}
     return True
+
+
+async def _finish_part(place: GrainPlace, name: str, part: ExportedGrain) -> None:
+    """Store what the write of a part can't: its reminders in another database, and the end of those that have ended."""
+    reminders = [_reminder_of(place, name, one) for one in part.reminders]
+    for one in () if place.states.keeps(place.reminders) else reminders:
+        await place.reminders.set(name, one.name, one.plan, one.progress, due_us=_at_us(one), delay_us=0, keep=False)
+    await _keep_ended(place, reminders)
 
 
 def _digest_of(parts: Sequence[ExportedGrain]) -> str:

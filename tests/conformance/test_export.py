@@ -457,6 +457,35 @@ async def test_an_export_and_an_import_that_were_stopped_go_on(tmp_path: Path, v
         assert await seen_in(cluster, [MANY]) == [(MANY, MANY, [f"{MANY} lines"], 1, 2)]
 
 
+async def test_a_repeated_import_does_not_bring_back_the_calls_that_were_made_meanwhile(tmp_path, valkey):
+    name, path = f"parts-{uuid.uuid4().hex[:8]}", tmp_path / "carts.jsonl"
+    with ExportWriter(path, Head(FORMAT, "shop")) as writer:
+        for number in range(3):
+            call = ExportedReminder(f"pay {number}", 3, Plan("remind").as_text(), Progress().as_text())
+            writer.write(ExportedGrain("cart", "ada", 1, reminders=[call], more=number < 2))
+        writer.finish()
+    place = redis_place(name, valkey.url)
+    write, left = place.write, [None] * 2
+
+    async def stop_after_two(*arguments):
+        left.pop()
+        return await write(*arguments)
+
+    place.write = stop_after_two
+    with pytest.raises(IndexError):
+        await imported(place, path)
+    await place.close()
+    place = redis_place(name, valkey.url)
+    await place.open(is_new=False)
+    await place.reminders.cancel("cart/ada", "pay 0")
+
+    found = await imported(redis_place(name, valkey.url), path)
+
+    stored = await place.reminders.of_grain("cart/ada")
+    await place.close()
+    assert (found, sorted(one.name for one in stored)) == (Imported(1), ["pay 1", "pay 2"])
+
+
 async def test_an_import_into_a_new_redis_tells_that_it_waits_and_waits_once(tmp_path: Path, valkey: RedisServer):
     name, path, waits = f"new-{uuid.uuid4().hex[:8]}", tmp_path / "carts.jsonl", list[float]()
     with ExportWriter(path, Head(FORMAT, name, "")) as writer:
