@@ -740,11 +740,12 @@ class Node:
         if self._ordered is None:
             self._install(View(1 if self._provider is None else 0, change.topology))
         for member in change.left:
-            if not self.gossiper.has_announced_leaving(member.id):
+            is_announced = self.gossiper.has_announced_leaving(member.id)
+            if not is_announced:
                 self.activator.member_lost()
                 self.flapping.lost(member, now)
-            elif self.router is not None:
-                self.router.member_leaves(member)
+            if self.router is not None:
+                self.router.member_leaves(member, is_announced=is_announced)
             self.cache.forget_member(member.id)
             if self.remote is not None:
                 # Later, because a member leaves the list first, and then finishes the requests that it has.

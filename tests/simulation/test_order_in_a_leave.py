@@ -6,6 +6,7 @@ import pytest
 
 from dbgrains import CallCycleError, ConsistentHashIdentityLookup, Grain, RemoteConfig, oneway
 from dbgrains.config import ClusterConfig
+from dbgrains.testing.simulation.network import ALL_PROCESSES
 from dbgrains.testing.simulation.simulation import OrderedRegistry, Simulation, Stage
 
 
@@ -113,6 +114,60 @@ def test_a_call_that_is_awaited_is_not_overtaken_on_its_way_to_a_leaving_member(
     Simulation(Stage(kinds=lambda _: kinds.pop(0), config=ClusterConfig(), links=RemoteConfig()), seed=seed).run(story)
 
     assert got == [0, 1, 2]
+
+
+@pytest.mark.parametrize("way", ["to the member", "from the member", "both"])
+@pytest.mark.parametrize("stop_s", [0, 0.3, 2])
+@pytest.mark.parametrize("is_goodbye_first", [False, True])
+def test_calls_keep_their_order_when_the_links_of_a_leaving_member_stall(seed, way, stop_s, is_goodbye_first):
+    got = []
+
+    class Sink(Grain):
+        @oneway
+        async def tell(self, number: int) -> None:
+            got.append(number)
+
+    class Slow(Grain):
+        async def on_stopping(self) -> None:
+            await asyncio.sleep(stop_s)
+
+    class Teller(Grain):
+        async def tell(self) -> None:
+            for number in range(200):
+                await self.context.grain(Sink, "s").tell(number)
+                await asyncio.sleep(0.02)
+
+    async def story(simulation):
+        await simulation.open_database()
+        leaver, sender = [await simulation.add_member(name) for name in "ac"]
+        await simulation.sleep(2)
+        await sender.process.run(sender.cluster.get("s", "sink"))
+        await sender.process.run(sender.cluster.get("s", "slow"))
+        await simulation.add_member("b")
+        await simulation.sleep(1)
+        telling = sender.spawn(sender.cluster.grain(Teller, "t", timeout=60).tell())
+        await simulation.sleep(0.5)
+
+        if is_goodbye_first:  # the list is late, and the member can't send its gossip
+            simulation.registry.news_s = 0.6
+            for other in "bc":
+                simulation.network.reject("a", other)
+        if way != "from the member":
+            simulation.network.block(ALL_PROCESSES, "a")
+        if way != "to the member":
+            simulation.network.block("a", ALL_PROCESSES)
+        await simulation.sleep(0.1)
+        leaving = asyncio.create_task(leaver.leave())
+        await simulation.sleep(0.8)  # the streams break after a second
+        simulation.network.heal_everything()
+        await leaving
+        await simulation.until(telling.done, 60)
+        await simulation.sleep(5)
+
+    kinds = [[Sink, Slow], [Teller], [Sink, Slow]]
+    Simulation(Stage(kinds=lambda _: kinds.pop(0), config=ClusterConfig(), links=RemoteConfig()), seed=seed).run(story)
+
+    assert got == list(range(200))
 
 
 def test_a_request_that_a_grain_has_forwarded_before_its_end_holds_up_no_calls_while_its_member_leaves(seed):
