@@ -210,8 +210,12 @@ class KeptTopic:
         self._trims_at = 0.0
         self._trimmer: asyncio.Task[None] | None = None
 
-    async def open(self) -> None:
-        """Find out where the messages and the subscribers are."""
+    async def open(self, subscriptions: Iterable[TopicSubscription]) -> None:
+        """Find out where the messages and the subscribers are.
+
+        A subscriber without a position has subscribed while the topic kept nothing. All kept messages are older than
+        that, so it begins behind them. That is stored before the next message is.
+        """
         summary = await self.look()
         if summary is not None:
             # The last activation may have handed on a larger number than the log has, if the database lost some writes.
@@ -223,7 +227,12 @@ class KeptTopic:
                 await self._log.move(self.topic, self.epoch, {}, left_s)
             if self._is_remembered(summary.at_ms):
                 await self._read_keys(summary.size_bytes)
-        self._positions = await self._log.positions(self.topic)
+        positions = await self._log.positions(self.topic)
+        now, new = await self._place_of(""), [one.key for one in subscriptions if one.key not in positions]
+        for first in range(0, len(new), BATCH_COUNT_MAX):
+            some = dict.fromkeys(new[first : first + BATCH_COUNT_MAX], now)
+            await self._log.move(self.topic, self.epoch, some, self._keep_s)
+        self._positions = {**positions, **dict.fromkeys(new, now)}
         await self._log.note_active(self.topic, True)
 
     async def _read_keys(self, size_bytes: int) -> None:
@@ -662,7 +671,7 @@ class KeptTopic:
 
     async def prepare(self, starts: Mapping[str, str]) -> None:
         """Store where new subscribers begin, before they are subscribed. NotHereError if the topic ends: their
-        positions may not be stored then, and the next activation would bring them all that is kept."""
+        positions may not be stored then, and the next activation would not know where they begin."""
         for key, start in starts.items():
             self._starts[key] = await self._place_of(start)
             self._asked[key] = Position.of(start).sequence if start[:1].isdigit() else 0
@@ -674,7 +683,7 @@ class KeptTopic:
                 raise NotHereError(f"topic {self.topic!r} ended here; nothing was changed")
 
     async def store_positions(self, keys: Iterable[str]) -> None:
-        """Store again how far these subscribers are. One without a position would get all that is kept."""
+        """Store again how far these subscribers are. One without a position would miss what it is behind."""
         for key in keys:
             if (reader := self.by_key.get(key)) is not None:
                 reader.store_again()

@@ -159,6 +159,22 @@ async def test_subscribers_go_on_where_they_were_when_the_topic_begins_again():
         assert [message for message, _ in inbox["ada"]] == [Number(0), Number(1), Number(2)]
 
 
+@pytest.mark.parametrize("guarantee", ["at_most_once", "at_least_once"])
+async def test_who_has_subscribed_while_a_topic_kept_nothing_gets_no_older_messages_and_all_later_ones(guarantee):
+    store, inbox = MemorySubscriberStore(), {}
+    async with keeping(store) as cluster:
+        await cluster.publisher().publish("kept", Number(0))
+    async with Cluster("kept", kinds=[user_kind(inbox)], extensions=[Topics(store, QUICK)]) as cluster:
+        await cluster.subscribe("kept", ClusterIdentity("user", "ada"), guarantee=guarantee)
+    async with keeping(store) as cluster:  # no member hosts the subscriber
+        await numbers(cluster, "kept", 1, start="first")
+        assert "grain:user/ada" in await store.log.positions("kept")
+    async with keeping(store, kinds=[user_kind(inbox)]) as cluster:
+        await cluster.publisher().publish("kept", Number(1), wait_for="delivered")
+
+    assert [message for message, _ in inbox["ada"]] == [Number(1)]
+
+
 async def test_a_subscriber_that_leaves_and_comes_back_at_once_gets_nothing_twice():
     inbox, ada = dict[str, list[Any]](), ClusterIdentity("user", "ada")
     async with keeping(kinds=[user_kind(inbox)]) as cluster:
