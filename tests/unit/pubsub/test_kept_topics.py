@@ -175,6 +175,18 @@ async def test_who_has_subscribed_while_a_topic_kept_nothing_gets_no_older_messa
     assert [message for message, _ in inbox["ada"]] == [Number(1)]
 
 
+async def test_subscribers_have_positions_again_when_their_lost_list_was_written_again():
+    store = MemorySubscriberStore()
+    async with keeping(store, kinds=[user_kind({})]) as cluster:
+        await cluster.subscribe("kept", ClusterIdentity("user", "ada"), guarantee="at_least_once")
+        store.forget("kept")
+        assert not await store.log.positions("kept")
+
+        await cluster.pubsub._runtime.topics["kept"].look()
+
+        assert "grain:user/ada" in await store.log.positions("kept")
+
+
 async def test_a_subscriber_that_leaves_and_comes_back_at_once_gets_nothing_twice():
     inbox, ada = dict[str, list[Any]](), ClusterIdentity("user", "ada")
     async with keeping(kinds=[user_kind(inbox)]) as cluster:
