@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from dbgrains import CallCycleError, ConsistentHashIdentityLookup, Grain, RemoteConfig, oneway
+from dbgrains import CallCycleError, ConsistentHashIdentityLookup, Grain, LeaseConfig, RemoteConfig, oneway, reentrant
 from dbgrains.config import ClusterConfig
 from dbgrains.testing.simulation.network import ALL_PROCESSES
 from dbgrains.testing.simulation.simulation import OrderedRegistry, Simulation, Stage
@@ -168,6 +168,35 @@ def test_calls_keep_their_order_when_the_links_of_a_leaving_member_stall(seed, w
     Simulation(Stage(kinds=lambda _: kinds.pop(0), config=ClusterConfig(), links=RemoteConfig()), seed=seed).run(story)
 
     assert got == list(range(200))
+
+
+def test_a_long_call_holds_up_no_others_for_long_when_its_member_was_missing_in_the_list(seed):
+    class Room(Grain):
+        @reentrant
+        async def wait(self) -> None:
+            await asyncio.sleep(40)
+
+        async def touch(self) -> None: ...
+
+    async def story(simulation):
+        simulation.network.keepalive_s = 3.0
+        await simulation.open_database()
+        host, sender = [await simulation.add_member(name) for name in "ac"]
+        await simulation.sleep(2)
+        await sender.process.run(sender.cluster.grain(Room, "r").touch())
+        waiting = sender.spawn(sender.cluster.grain(Room, "r", timeout=60).wait())
+        await simulation.sleep(1)
+        host.pause(2)
+        await simulation.sleep(1.5)
+
+        await sender.process.run(sender.cluster.grain(Room, "r", timeout=5).touch())
+
+        assert not waiting.done()
+        waiting.cancel()
+
+    kinds = [[Room], []]
+    stage = Stage(kinds=lambda _: kinds.pop(0), config=ClusterConfig(lease=LeaseConfig()), links=RemoteConfig())
+    Simulation(stage, seed=seed).run(story)
 
 
 def test_a_request_that_a_grain_has_forwarded_before_its_end_holds_up_no_calls_while_its_member_leaves(seed):
