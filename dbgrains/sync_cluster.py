@@ -247,6 +247,8 @@ class SyncCluster:
             Cluster, name, kinds=tuple(kinds), redis=redis, client=client, **options
         )
         self._is_client = client
+        self._shares_parts = options.get("lookup") is not None or options.get("provider") is not None
+        """True if each of its clusters gets the same lookup or provider, which serves one at a time."""
         self._start_context = StartContext()
         self._thread = ClusterThread(self._make(), self._start_context.new())  # now, to refuse wrong arguments
         self._locks: dict[int, threading.Lock] = {}
@@ -313,10 +315,15 @@ class SyncCluster:
                     f"cluster {thread.cluster.name!r} runs in the process from which this one was forked, and has no "
                     "other members; add redis='redis://localhost:6379', so that processes share their grains"
                 )
-            if thread.is_over and not thread.has_left and thread.cluster.provider is None:
+            if is_inherited and self._shares_parts and not thread.has_left:
+                raise ClusterNotRunningError(
+                    f"the lookup or provider of cluster {thread.cluster.name!r} belongs to the process from which this "
+                    "one was forked; fork before its first call, or close it before"
+                )
+            if thread.is_over and not thread.has_left and (thread.cluster.provider is None or self._shares_parts):
                 if not starts:
                     return thread
-                # The next cluster would not know the grains that still stop in this one, and start them a second time.
+                # The next cluster would start the grains that still stop in this one a second time, or stop its parts.
                 raise ClusterNotRunningError(f"cluster {thread.cluster.name!r} is leaving; call again when it has left")
             if is_inherited or thread.is_over:
                 thread = self._thread = ClusterThread(self._make_another(is_inherited), self._start_context.new())

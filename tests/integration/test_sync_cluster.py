@@ -249,6 +249,35 @@ def test_a_forked_process_is_told_what_helps_when_the_parent_uses_its_extensions
         assert "fork before its first call" in forked(lambda: refusal_of(cluster.start))
 
 
+def test_a_forked_process_is_told_what_helps_when_the_parent_uses_its_provider():
+    with SyncCluster("shop", provider=InMemoryProvider(InMemoryAgent()), lookup=PartitionIdentityLookup()) as cluster:
+        assert "fork before its first call" in forked(lambda: refusal_of(cluster.start))
+
+
+def test_a_call_during_a_close_starts_no_second_cluster_with_the_same_provider():
+    is_stopping, may_stop = threading.Event(), threading.Event()
+
+    class Slow(Grain):
+        async def touch(self) -> None: ...
+
+        async def on_stopping(self) -> None:
+            is_stopping.set()
+            await asyncio.to_thread(may_stop.wait, 10)
+
+    provider, lookup = InMemoryProvider(InMemoryAgent()), PartitionIdentityLookup()
+    with SyncCluster("shop", kinds=[Slow], provider=provider, lookup=lookup) as cluster, ThreadPoolExecutor() as pool:
+        cluster.grain(Slow, "a").touch()
+        closed = pool.submit(cluster.close)
+        assert is_stopping.wait(10)
+
+        with pytest.raises(ClusterNotRunningError, match="is leaving"):
+            cluster.grain(Slow, "a").touch()
+
+        may_stop.set()
+        closed.result()
+        cluster.grain(Slow, "a").touch()
+
+
 def test_a_publisher_that_was_kept_across_a_close_says_that_its_cluster_has_stopped(cluster: SyncCluster):
     cluster.start()
     publisher = cluster.cluster.publisher()
