@@ -101,13 +101,17 @@ class MemorySubscriberStore:
         self._lists: dict[str, _List] = {}
         self.log = MemoryMessageLog(self._check)
         """The messages that topics keep."""
+        self.members_count = 0
+        """Number of members that use this store."""
         self._epoch = 0
 
     async def start(self, cluster: str) -> None:
+        self.members_count += 1
         self._lists, self.log = self._clusters.setdefault(cluster, ({}, MemoryMessageLog(self._check)))
 
     async def stop(self) -> None:
-        """Do nothing: other members may still use the store."""
+        """Keep the lists: other members may still use the store."""
+        self.members_count -= 1
 
     async def open(self, topic: str) -> OpenedTopic:
         found = self._lists.setdefault(topic, _List())

@@ -803,7 +803,7 @@ class Topics:
                 else:
                     async with runtime.own.change(topic, one.local_id, timeout_s) as (own, _):
                         own.forget()
-            for one in await self._find_missing(topic, present):
+            for one in present if self._may_be_in_other_store(topic) else await self._find_missing(topic, present):
                 async with runtime.own.change(topic, one.local_id, timeout_s) as (own, left_s):
                     known = own.subscription
                     if known is not None and known.guarantee == one.guarantee:  # it was not changed meanwhile
@@ -815,6 +815,13 @@ class Topics:
             )
             return False
         return True
+
+    def _may_be_in_other_store(self, topic: str) -> bool:
+        """True if other members have stores of their own, and the topic isn't here: so its list here may be old."""
+        runtime = self._attached()
+        if not self._is_host or not isinstance(self._store, MemorySubscriberStore) or topic in runtime.fan_outs:
+            return False
+        return len(runtime.cluster.member_list.select(TOPIC_KIND)) > self._store.members_count
 
     def _unsubscribed(self, news: Unsubscribed) -> None:
         """Handle the news that a topic has unsubscribed an actor. This process may have asked for it, and may have
