@@ -295,6 +295,7 @@ class StateSession:
             is_committing = False
             try:
                 self._check_may_write()
+                self._refuse_second_time(changes)
                 reply = await transaction.write(self.version, write)
                 if reply.code is not SaveCode.OK:
                     raise self._refused(reply)
@@ -513,7 +514,7 @@ class StateSession:
                 self.corrections += 1
                 self._corrected = lost.write
             lost.changes.saved()
-            if not is_repeat and not lost.has_own_data and isinstance(lost.turn, Turn) and not lost.turn.is_over:
+            if not is_repeat and isinstance(lost.turn, Turn) and not lost.turn.is_over:
                 self._added += tuple((lost.turn, part) for part in lost.changes.additions())
         await self._note_first_save()
         return has_arrived

@@ -34,6 +34,7 @@ from dbgrains.grains.state_store import FencedContext, ReminderWrite, StateStore
 from dbgrains.reminders.store import PAGE_MAX, Place
 from dbgrains.sansio.identity import ClusterIdentity, key_form, shard_of
 from dbgrains.storage import postgres_pool
+from dbgrains.storage.postgres import PostgresTransaction
 from dbgrains.storage.postgres_reminders import PostgresReminderStore
 from dbgrains.testing.conformance.reminder_store import MakeStore, ReminderStoreSuite
 from dbgrains.testing.conformance.state_index import IndexedStoreSuite
@@ -421,3 +422,44 @@ async def test_who_waits_for_a_connection_may_wait_as_long_as_others_get_one(
         await asyncio.gather(*(use() for _ in range(8)))
     finally:
         await states.detach()
+
+
+@pytest.mark.parametrize("has_own_rows", [(True, True), (True, False), (False, True)])
+async def test_a_step_with_own_rows_does_not_append_again_what_an_unanswered_one_has(server, has_own_rows):
+    class Ledger(Grain):
+        lines = StateList(str, maxlen=9)
+        failures = State(int, default=0)
+
+        async def _book(self, *, with_connection: bool) -> None:
+            async with atomic(self) as step:
+                if with_connection:
+                    await (await step.connection()).execute("SELECT 1")
+                await self.lines.append("paid")
+
+        async def pay(self) -> None:
+            with pytest.MonkeyPatch.context() as patch, pytest.raises(StorageUnavailableError):
+                lose_answer(
+                    patch, *((PostgresTransaction, "end") if has_own_rows[0] else (PostgresStateStore, "write"))
+                )
+                await self._book(with_connection=has_own_rows[0])
+            await self.failures.save(1)
+            await self._book(with_connection=has_own_rows[1])
+
+        async def seen(self) -> list[str]:
+            return self.lines[:]
+
+    def lose_answer(patch, cls, name):
+        original = getattr(cls, name)
+
+        async def unanswered(*args, **kwargs):
+            await original(*args, **kwargs)
+            raise StorageUnavailableError("no answer")
+
+        patch.setattr(cls, name, unanswered)
+
+    async with Cluster("shop", kinds=[Ledger], extensions=[PostgresStateStore(server.dsn)]) as cluster:
+        ledger = cluster.grain(Ledger, uuid.uuid4().hex)
+        with pytest.raises(GrainError, match="has appended or stored the same before"):
+            await ledger.pay()
+
+        assert await ledger.seen() == ["paid"]
