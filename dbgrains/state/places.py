@@ -11,11 +11,12 @@ import socket
 from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final, Protocol
 
 from dbgrains.config import LeaseConfig
 from dbgrains.errors import ConfigError, DbgrainsError, StorageUnavailableError
-from dbgrains.grains.state_store import SaveReply, Write
+from dbgrains.grains.state_store import SaveCode, SaveReply, Write
 from dbgrains.lookups.db.storage import Claimed, Held, LeaseCode, LeaseReply, LeaseTerms, Quarantined
 from dbgrains.reminders.store import ReminderStore
 from dbgrains.sansio.identity import encoded, from_key_form, shard_of
@@ -25,6 +26,10 @@ from dbgrains.storage.redis import RedisIdentityStorage
 from dbgrains.storage.state_stores import DatabaseStateStore
 
 TIMEOUT_S: Final = 10.0
+
+
+STARTS_MAX: Final = 10
+"""Starts of a grain that may come between two parts of its import. After more, the import must be repeated."""
 
 
 class ListedReminders(ReminderStore, Protocol):
@@ -239,9 +244,14 @@ class PostgresPlace:
         return dict.fromkeys(grains, 0)
 
     async def write(self, grain: str, token: int, version: int, write: Write) -> SaveReply:
-        return await self.states.write(
-            StateReader(from_key_form(grain), None, self.states, token=token), version, write
-        )
+        """Write a part of a grain. A start between two parts is refused, but leaves its token: go on with that one."""
+        writer = partial(StateReader, from_key_form(grain), None, self.states)
+        reply = await self.states.write(writer(token=token), version, write)
+        for _ in range(STARTS_MAX if version else 0):
+            if reply.code is not SaveCode.FENCED:
+                break
+            reply = await self.states.write(writer(token=await self.states.stored_token(grain)), version, write)
+        return reply
 
     async def release(self, tokens: Mapping[str, int]) -> None:
         await self._note_writer(tokens)  # again, for indexes that became complete meanwhile

@@ -103,6 +103,8 @@ UPDATE dbgrains_grains SET token = token + 1, version = 0, write_id = $3 WHERE c
 
 _GET_VERSION: Final = "SELECT version, write_id FROM dbgrains_grains WHERE cluster = $1 AND grain = $2"
 
+_GET_TOKEN: Final = "SELECT token FROM dbgrains_grains WHERE cluster = $1 AND grain = $2"
+
 _GET_VALUES: Final = "SELECT name, value FROM dbgrains_values WHERE cluster = $1 AND grain = $2"
 
 _SET_VERSION: Final = "UPDATE dbgrains_grains SET version = $3, write_id = $4 WHERE cluster = $1 AND grain = $2"
@@ -252,6 +254,11 @@ class PostgresStateStore(PostgresIndexes):
             rows = await connection.fetch(_GET_VALUES, *place)
         version, write_id = known or (0, "")
         return StoredValues(version, dict(rows), *split_write_id(write_id))
+
+    async def stored_token(self, grain: str) -> int:
+        """The largest token with which the grain was opened or written; 0 if nothing is stored."""
+        async with self.pool.connection() as connection:
+            return await connection.fetchval(_GET_TOKEN, self.cluster, grain) or 0
 
     async def write(self, activation: FencedContext, version: int, write: Write) -> SaveReply:
         if await self._save_at_once(activation, version, write):

@@ -486,6 +486,28 @@ async def test_a_repeated_import_does_not_bring_back_the_calls_that_were_made_me
     assert (found, sorted(one.name for one in stored)) == (Imported(1), ["pay 1", "pay 2"])
 
 
+async def test_an_import_into_postgres_goes_on_after_a_call_between_two_parts(tmp_path, postgres):  # noqa: F811
+    name, path = f"called-{uuid.uuid4().hex[:8]}", tmp_path / "carts.jsonl"
+    async with in_postgres(name, postgres.dsn) as cluster:
+        await cluster.grain(Cart, f"c {MANY}").fill(MANY)
+    await exported(postgres_place(name, postgres.dsn), path, name)
+    place = postgres_place(f"{name}-new", postgres.dsn)
+    write = place.write
+
+    async def call_before(grain, token, version, change):
+        if version == 1:
+            async with in_postgres(f"{name}-new", postgres.dsn) as cluster:
+                with pytest.raises(DbgrainsError, match="only a part"):
+                    await seen_in(cluster, [MANY])
+        return await write(grain, token, version, change)
+
+    place.write = call_before
+
+    assert await imported(place, path) == Imported(1)
+    async with in_postgres(f"{name}-new", postgres.dsn) as cluster:
+        assert await seen_in(cluster, [MANY]) == [(MANY, MANY, [f"{MANY} lines"], 1, 2)]
+
+
 async def test_an_import_into_a_new_redis_tells_that_it_waits_and_waits_once(tmp_path: Path, valkey: RedisServer):
     name, path, waits = f"new-{uuid.uuid4().hex[:8]}", tmp_path / "carts.jsonl", list[float]()
     with ExportWriter(path, Head(FORMAT, name, "")) as writer:
