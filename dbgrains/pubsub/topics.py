@@ -144,7 +144,8 @@ class SubscriptionChecker(Process):
     async def _answer(self, question: FindMissing | LookAtTopic | ReadTopic, sender: ReplyTo) -> None:
         try:
             if isinstance(question, FindMissing):
-                sender.reply(Missing(await self._store.find_missing(question.topic, question.subscriptions)))
+                places = await _missing_in(self._runtime, self._store, question.topic, question.subscriptions)
+                sender.reply(Missing(places))
             else:  # of an operator, whose process can't find topics
                 wait_s = question.wait_s if isinstance(question, ReadTopic) else 0.0
                 asked = ReadKept(question.start, wait_s) if isinstance(question, ReadTopic) else question
@@ -166,11 +167,24 @@ async def find_missing(
             await runtime.slices.room()
         some = subscriptions[start : start + QUESTION_MAX]
         if store is not None:
-            places = await store.find_missing(topic, some)
+            places = await _missing_in(runtime, store, topic, some)
         else:
             places = await _ask(runtime, FindMissing(topic, some))
         missing += (some[place] for place in places if place < len(some))
     return missing
+
+
+async def _missing_in(
+    runtime: TopicRuntime, store: SubscriberStore, topic: str, subscriptions: Sequence[TopicSubscription]
+) -> Sequence[int]:
+    """Return the places of the subscriptions that `store` lacks.
+
+    If members have a store each, the list of a topic that isn't active here may be old. Then all count as missing.
+    """
+    hosts = runtime.cluster.member_list.select(TOPIC_KIND)
+    if isinstance(store, MemorySubscriberStore) and len(hosts) > store.members_count and topic not in runtime.fan_outs:
+        return list(range(len(subscriptions)))
+    return await store.find_missing(topic, subscriptions)
 
 
 async def _ask(runtime: TopicRuntime, question: FindMissing) -> Sequence[int]:
@@ -803,7 +817,7 @@ class Topics:
                 else:
                     async with runtime.own.change(topic, one.local_id, timeout_s) as (own, _):
                         own.forget()
-            for one in present if self._may_be_in_other_store(topic) else await self._find_missing(topic, present):
+            for one in await self._find_missing(topic, present):
                 async with runtime.own.change(topic, one.local_id, timeout_s) as (own, left_s):
                     known = own.subscription
                     if known is not None and known.guarantee == one.guarantee:  # it was not changed meanwhile
@@ -815,13 +829,6 @@ class Topics:
             )
             return False
         return True
-
-    def _may_be_in_other_store(self, topic: str) -> bool:
-        """True if other members have stores of their own, and the topic isn't here: so its list here may be old."""
-        runtime = self._attached()
-        if not self._is_host or not isinstance(self._store, MemorySubscriberStore) or topic in runtime.fan_outs:
-            return False
-        return len(runtime.cluster.member_list.select(TOPIC_KIND)) > self._store.members_count
 
     def _unsubscribed(self, news: Unsubscribed) -> None:
         """Handle the news that a topic has unsubscribed an actor. This process may have asked for it, and may have

@@ -1,5 +1,7 @@
 """Members that each keep the subscribers of their topics in their own memory."""
 
+import pytest
+
 from dbgrains import (
     Cluster,
     ConsistentHashIdentityLookup,
@@ -9,34 +11,46 @@ from dbgrains import (
     RemoteConfig,
     TopicMessage,
     Topics,
-    TopicsConfig,
 )
 from tests.waiting import until
 
+TOPICS = {f"news {number}" for number in range(20)}
 
-async def test_a_function_is_subscribed_again_to_the_topics_that_have_moved_to_a_new_member():
-    agent, topics, got = InMemoryAgent(), {f"news {number}" for number in range(20)}, set()
 
-    def member():
-        return Cluster(
-            "shop",
-            provider=InMemoryProvider(agent),
-            lookup=ConsistentHashIdentityLookup(),
-            remote=RemoteConfig.bind_to_localhost(),
-            extensions=[Topics(MemorySubscriberStore(), TopicsConfig(refresh_interval_s=0.2))],
-        )
+def member(agent):
+    return Cluster(
+        "shop",
+        provider=InMemoryProvider(agent),
+        lookup=ConsistentHashIdentityLookup(),
+        remote=RemoteConfig.bind_to_localhost(),
+        extensions=[Topics(MemorySubscriberStore())],
+    )
+
+
+@pytest.mark.parametrize("unsubscribes", [False, True])
+async def test_a_function_follows_the_topics_that_move_to_a_new_member_until_it_is_unsubscribed(unsubscribes):
+    agent, got = InMemoryAgent(), set()
 
     async def receive(context):
         got.add(TopicMessage.of(context).topic)
 
-    async def all_arrive():
+    async def reached():
+        await first.pubsub._refresh()
         got.clear()
-        for topic in topics:
+        for topic in TOPICS:
             await first.publisher().publish(topic, "hello", wait_for="delivered")
-        return got == topics and bool(second.pubsub._runtime.fan_outs)
+        return set(got)
 
-    async with member() as first:
-        for topic in topics:
-            await first.subscribe(topic, receive)
-        async with member() as second:
-            await until(all_arrive, timeout=15)
+    async def have_moved():
+        return await reached() == TOPICS and bool(second.pubsub._runtime.fan_outs)
+
+    async with member(agent) as first:
+        pids = {topic: await first.subscribe(topic, receive) for topic in TOPICS}
+        async with member(agent) as second:
+            await until(have_moved, timeout=15)
+            if unsubscribes:
+                for topic, pid in pids.items():
+                    assert await second.unsubscribe(topic, pid)
+                await until(lambda: not first.pubsub.topics_of_functions())
+
+            assert await reached() == (set() if unsubscribes else TOPICS)
