@@ -122,9 +122,9 @@ async def replay(
     away_since: float | None = None
     while True:
         try:
-            # One that wants only new messages learns its place first, so that it misses none if the topic is lost then.
+            # One that begins now or at a moment learns its place first, so it misses nothing if the topic is lost then.
             # After an error it learns first that the topic is back: a topic without news may end during each wait.
-            wait_s = WAIT_S if start and away_since is None else 0.0
+            wait_s = WAIT_S if start and not start.startswith("@") and away_since is None else 0.0
             found: KeptMessages = await requests.request(topic, TOPIC_KIND, ReadKept(start, wait_s), wait_s + ANSWER_S)
         except DbgrainsError as error:
             away_since = away_since or loop.time()

@@ -21,6 +21,7 @@ from dataclasses import dataclass, field
 from typing import Final, Protocol
 
 from dbgrains.actor.pid import PID
+from dbgrains.errors import ConfigError
 from dbgrains.pubsub.message_log import Changed as Changed
 from dbgrains.pubsub.message_log import MemoryMessageLog
 from dbgrains.pubsub.subscription import TopicSubscription, subscriber_key
@@ -104,8 +105,14 @@ class MemorySubscriberStore:
         self.members_count = 0
         """Number of members that use this store."""
         self._epoch = 0
+        self._cluster = ""
 
     async def start(self, cluster: str) -> None:
+        if self.members_count and cluster != self._cluster:
+            raise ConfigError(
+                f"cluster {cluster!r}: its MemorySubscriberStore serves cluster {self._cluster!r} already; make another"
+            )
+        self._cluster = cluster
         self.members_count += 1
         self._lists, self.log = self._clusters.setdefault(cluster, ({}, MemoryMessageLog(self._check)))
 

@@ -187,6 +187,31 @@ async def test_subscribers_have_positions_again_when_their_lost_list_was_written
         assert "grain:user/ada" in await store.log.positions("kept")
 
 
+async def test_a_store_in_memory_serves_one_cluster_at_a_time():
+    store = MemorySubscriberStore()
+    async with keeping(store):
+        with pytest.raises(ConfigError, match="serves cluster 'kept' already"):
+            await Cluster("other", extensions=[Topics(store)]).start_member()
+    async with Cluster("other", extensions=[Topics(store)]) as other:
+        assert (await other.publisher().publish("kept", Number(0))).subscribers == 0
+
+
+async def test_a_reader_from_a_future_moment_learns_its_position_before_it_waits():
+    asked = []
+
+    class Requests:
+        async def request(self, topic, kind, question, timeout_s):
+            asked.append((question.start, question.wait_s > 0))
+            if len(asked) == 2:
+                raise AccessDeniedError("enough")
+            return KeptMessages([], "1-5")
+
+    with pytest.raises(AccessDeniedError):
+        await anext(replay(Requests(), "kept", "@99999999999999", None, print))
+
+    assert asked == [("@99999999999999", False), ("1-5", True)]
+
+
 async def test_a_subscriber_that_leaves_and_comes_back_at_once_gets_nothing_twice():
     inbox, ada = dict[str, list[Any]](), ClusterIdentity("user", "ada")
     async with keeping(kinds=[user_kind(inbox)]) as cluster:
