@@ -620,8 +620,11 @@ def session_of(grain: Any) -> StateSession | None:
 
 
 def is_partial(stored: StoredValues) -> bool:
-    """True if an import has written some parts of the grain, and not the last one."""
-    return stored.values.get(IMPORTED) == b"%d" % stored.version
+    """True if an import has written some parts of the grain, and not the last one.
+
+    The note may be newer than the version: a store can read the two in separate statements, while the import goes on.
+    """
+    return IMPORTED in stored.values and int(stored.values[IMPORTED]) >= stored.version
 
 
 def check_whole(grain: str, stored: StoredValues) -> None:

@@ -28,6 +28,7 @@ from dbgrains import (
     StateMap,
     atomic,
 )
+from dbgrains.grains.state_store import StoredValues
 from dbgrains.reminders.calls import FORGET
 from dbgrains.reminders.rules import Plan, Progress
 from dbgrains.reminders.store import Place, StoredReminder
@@ -43,6 +44,7 @@ from dbgrains.state.export_file import (
     read_export,
 )
 from dbgrains.state.places import GrainPlace, PostgresPlace, RedisPlace
+from dbgrains.state.session import IMPORTED, is_partial
 from dbgrains.testing.postgres_server import PostgresServer
 from dbgrains.testing.redis_deployments import ClusterServers
 from dbgrains.testing.redis_server import RedisServer
@@ -506,6 +508,11 @@ async def test_an_import_into_postgres_goes_on_after_a_call_between_two_parts(tm
     assert await imported(place, path) == Imported(1)
     async with in_postgres(f"{name}-new", postgres.dsn) as cluster:
         assert await seen_in(cluster, [MANY]) == [(MANY, MANY, [f"{MANY} lines"], 1, 2)]
+
+
+@pytest.mark.parametrize(("version", "expected"), [(2, True), (3, True), (4, False)])
+def test_a_grain_is_partial_also_if_its_version_was_read_before_the_next_part_came(version, expected):
+    assert is_partial(StoredValues(version, {IMPORTED: b"3"})) is expected
 
 
 async def test_an_import_into_a_new_redis_tells_that_it_waits_and_waits_once(tmp_path: Path, valkey: RedisServer):
