@@ -102,23 +102,24 @@ class MemorySubscriberStore:
         self._lists: dict[str, _List] = {}
         self.log = MemoryMessageLog(self._check)
         """The messages that topics keep."""
-        self.members_count = 0
-        """Number of members that use this store."""
+        self.addresses: set[str] = set()
+        """Addresses of the members that have used this store. Other members have stores of their own."""
+        self._members_count = 0
         self._epoch = 0
         self._cluster = ""
 
     async def start(self, cluster: str) -> None:
-        if self.members_count and cluster != self._cluster:
+        if self._members_count and cluster != self._cluster:
             raise ConfigError(
                 f"cluster {cluster!r}: its MemorySubscriberStore serves cluster {self._cluster!r} already; make another"
             )
         self._cluster = cluster
-        self.members_count += 1
+        self._members_count += 1
         self._lists, self.log = self._clusters.setdefault(cluster, ({}, MemoryMessageLog(self._check)))
 
     async def stop(self) -> None:
         """Keep the lists: other members may still use the store."""
-        self.members_count -= 1
+        self._members_count -= 1
 
     async def open(self, topic: str) -> OpenedTopic:
         found = self._lists.setdefault(topic, _List())

@@ -181,9 +181,10 @@ async def _missing_in(
 
     If members have a store each, the list of a topic that isn't active here may be old. Then all count as missing.
     """
-    hosts = runtime.cluster.member_list.select(TOPIC_KIND)
-    if isinstance(store, MemorySubscriberStore) and len(hosts) > store.members_count and topic not in runtime.fan_outs:
-        return list(range(len(subscriptions)))
+    if isinstance(store, MemorySubscriberStore) and topic not in runtime.fan_outs:
+        hosts = runtime.cluster.member_list.select(TOPIC_KIND)
+        if any(host.address not in store.addresses for host in hosts):
+            return list(range(len(subscriptions)))
     return await store.find_missing(topic, subscriptions)
 
 
@@ -349,6 +350,8 @@ class Topics:
         cluster = runtime.cluster
         if self._store is not None and not cluster.is_client:
             await self._store.start(cluster.name)
+            if isinstance(self._store, MemorySubscriberStore):
+                self._store.addresses.add(cluster.system.address)
             cluster.system.registry.add(SUBSCRIBERS_ID, SubscriptionChecker(runtime, self._store))
             self._is_host = True
         self._member_id = cluster.system.id
