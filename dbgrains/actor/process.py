@@ -197,10 +197,11 @@ def passed_on(headers: Headers | None) -> Headers | None:
     take each message that has them for the same one. Only the chain of calls goes on. The result is a copy, because
     the owner may change them for the next message. Only `GatedHeaders`, which dbgrains has made, stay the same object.
     """
-    if headers is None or (hasattr(type(headers), "cell") and all(map(_goes_on, headers))):
+    if headers is None or (hasattr(type(headers), "cell") and all(map(goes_on, headers))):
         return headers
-    return {name: text for name, text in headers.items() if _goes_on(name)}
+    return {name: text for name, text in headers.items() if goes_on(name)}
 
 
-def _goes_on(name: str) -> bool:
+def goes_on(name: str) -> bool:
+    """True if a new message may have this header of the one that its sender handles."""
     return name == CHAIN_HEADER or not name.startswith("dbgrains-")

@@ -33,7 +33,8 @@ class Request(Protocol):
 
 Around: TypeAlias = Callable[["TypedCell", Headers], AbstractContextManager[object] | None]
 """`around(context, headers)` returns a context manager, in which the method runs that an activation was called for.
-None: nothing is to be done when the method ends. The headers are those of the call."""
+None: nothing is to be done when the method ends. The headers are those of the call: give them to other calls only
+through `passed_on`, or these get its idempotency key."""
 
 
 @runtime_checkable
