@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from dbgrains import PID, Cluster, Props
+from dbgrains import PID, Cluster, Grain, Props, TopicMessage
 from dbgrains.actor.batching_mailbox import MessageBatch, batching
 from dbgrains.actor.mailbox import bounded
 from dbgrains.actor.process import ReplyTo
@@ -146,6 +146,84 @@ async def test_a_handler_that_only_looks_at_its_sender_has_handled_the_message(g
 
         assert got == [1, 2, 3, 4, 5, 6]
         assert [result.failed for result in results] == [0, 0, 0]
+
+
+@pytest.mark.parametrize("way", ["grain", "forward", "broadcast", "batches", "reenter_after"])
+@pytest.mark.parametrize("waits", [True, False])
+async def test_looking_at_the_sender_brings_no_message_again_whatever_way_it_takes(way, waits):
+    got = []
+
+    async def look(context):
+        if isinstance(context.message, int | MessageBatch):
+            if waits:
+                await asyncio.sleep(0)
+            got.extend(context.message.messages if way == "batches" else [context.message])
+            str(context.sender)
+            if way == "reenter_after":
+                context.reenter_after(asyncio.sleep(0), lambda _: str(context.sender))
+
+    async def slow(context):
+        for _ in range(5):
+            await asyncio.sleep(0)
+
+    class Looking(Grain):
+        async def on_receive(self, _: int) -> None:
+            await look(self.context)
+
+    async with alone(kinds=(Looking,)) as cluster:
+        spawn, props = cluster.system.root.spawn, Props.from_function(look)
+        subscriber = looking = spawn(props.with_mailbox(batching(10)) if way == "batches" else props)
+        if way == "grain":
+            subscriber = cluster.grain(Looking, "a")
+        elif way == "forward":
+            subscriber = spawn(Props.from_function(lambda context: context.forward(looking)))
+        elif way == "broadcast":
+            subscriber = spawn(group([looking, spawn(Props.from_function(slow))], Broadcast()))
+        await cluster.subscribe("news", subscriber, guarantee="at_least_once")
+
+        result = await cluster.publisher().publish_batch("news", [1, 2, 3], wait_for="delivered")
+
+        assert (got, result.failed) == ([1, 2, 3], 0)
+
+
+async def test_a_message_comes_again_if_its_kept_sender_is_lost_without_an_answer():
+    kept, got = [], []
+    async with alone() as cluster:
+        await _keep_sender_of_the_first(cluster, kept, got, "at_least_once")
+        published = asyncio.create_task(cluster.publisher().publish_batch("news", [1, 2], wait_for="delivered"))
+        await until(lambda: kept)
+        await asyncio.sleep(0)
+
+        kept.clear()
+
+        await until(lambda: kept)
+        kept[0].reply(None)
+        assert ((await published).failed, got) == (0, [1, 1, 2])
+
+
+async def test_sender_middleware_that_copies_headers_gives_no_message_the_place_of_another_in_its_topic():
+    seen = []
+
+    def copy_headers(context, target, envelope, following):
+        following(context, target, envelope._replace(headers={**context.headers, "tenant": "a"}))
+
+    def note(context):
+        if context.message == "line":
+            seen.append((TopicMessage.of(context), context.headers["tenant"]))
+
+    def split(context):
+        if context.message == "order":
+            context.send(receiver, "line")
+
+    async with alone() as cluster:
+        receiver = cluster.system.root.spawn(Props.from_function(note))
+        splitter = cluster.system.root.spawn(Props.from_function(split).with_sender_middleware(copy_headers))
+        await cluster.subscribe("news", splitter)
+
+        await cluster.publisher().publish("news", "order")
+
+        await until(lambda: seen)
+        assert seen == [(None, "a")]
 
 
 async def _keep_sender_of_the_first(cluster: Cluster, kept: list[ReplyTo], got: list[int], guarantee: Guarantee) -> PID:
