@@ -18,7 +18,7 @@ from dbgrains.actor.mailbox import Envelope, Mailbox, MailboxFactory, Queued, Se
 from dbgrains.actor.mailbox_wrapper import MailboxWrapper
 from dbgrains.actor.messages import Lifecycle, PoisonPill
 from dbgrains.actor.pid import PID
-from dbgrains.actor.process import Headers, ReplyTo, has_given_up, turn_not_reached
+from dbgrains.actor.process import Headers, Keeper, ReplyTo, has_given_up, turn_not_reached
 from dbgrains.actor.turn import PassedOnReply
 from dbgrains.config import check_count
 from dbgrains.errors import DbgrainsError, GrainError
@@ -78,9 +78,9 @@ class BatchReply(ReplyTo):
         for sender in self._waiting:
             sender.begins()
 
-    def kept(self) -> None:
+    def kept(self, by: Keeper | None) -> None:
         for sender in self._waiting:
-            sender.kept()
+            sender.kept(by)
 
     @property
     def is_answered(self) -> bool:

@@ -7,8 +7,9 @@ sent as a message), a ReplyTo (the answer is given directly), or None.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Mapping
-from typing import Final, TypeAlias
+from typing import Final, Protocol, TypeAlias
 
 from dbgrains.actor.pid import PID
 from dbgrains.config import EVERY_KIND, Action, Right
@@ -30,6 +31,15 @@ LATER_STEP: Final = "later"
 
 GIVEN_UP: Final = float("-inf")
 """`waits_until` of a caller that does not wait any more."""
+
+
+class Keeper(Protocol):
+    """An actor that has kept a sender."""
+
+    @property
+    def cancellation(self) -> asyncio.Event:
+        """Is set when its present instance stops or restarts."""
+        ...
 
 
 class ReplyTo:
@@ -64,8 +74,11 @@ class ReplyTo:
     def waits_again(self) -> None:
         """Called when the turn has to wait for others before anything of the request runs. `begins` comes again."""
 
-    def kept(self) -> None:
-        """Called when the turn has ended well, and its handler has kept this sender: the answer may come later."""
+    def kept(self, by: Keeper | None) -> None:
+        """Called when the turn has ended well, and its handler has kept this sender: the answer may come later.
+
+        `by` is None for an actor of another process.
+        """
 
     def knows_key(self) -> None:
         """Called when the receiver remembers the idempotency key itself: after an error the request may come again."""

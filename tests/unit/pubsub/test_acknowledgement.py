@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from typing import Any
 
 import pytest
@@ -186,19 +187,47 @@ async def test_looking_at_the_sender_brings_no_message_again_whatever_way_it_tak
         assert (got, result.failed) == ([1, 2, 3], 0)
 
 
-async def test_a_message_comes_again_if_its_kept_sender_is_lost_without_an_answer():
-    kept, got = [], []
+@pytest.mark.parametrize(("then", "expected"), [("restart", [1, 1, 2]), ("drop", [1, 2])])
+async def test_a_message_comes_again_if_its_kept_sender_is_lost_with_its_actor(then, expected):
+    got = []
+
+    class Later:
+        def receive(self, context):
+            if isinstance(context.message, int):
+                self.sender = None if got else context.sender
+                got.append(context.message)
+            elif context.message == "drop":
+                self.sender = None
+            elif context.message == "restart":
+                raise ConnectionError
+
     async with alone() as cluster:
-        await _keep_sender_of_the_first(cluster, kept, got, "at_least_once")
+        later = cluster.system.root.spawn(Props.from_producer(Later))
+        await cluster.subscribe("news", later, guarantee="at_least_once")
         published = asyncio.create_task(cluster.publisher().publish_batch("news", [1, 2], wait_for="delivered"))
-        await until(lambda: kept)
-        await asyncio.sleep(0)
+        await until(lambda: got)
 
-        kept.clear()
+        cluster.system.root.send(later, then)
 
-        await until(lambda: kept)
-        kept[0].reply(None)
-        assert ((await published).failed, got) == (0, [1, 1, 2])
+        assert ((await published).failed, got) == (0, expected)
+
+
+async def test_a_handler_that_has_looked_at_its_sender_may_catch_a_timeout():
+    got = []
+
+    async def handler(context):
+        sender = context.sender
+        with suppress(TimeoutError):
+            async with asyncio.timeout(0):
+                await asyncio.Event().wait()
+        got.append((context.message, sender is not None))
+
+    async with alone(IMPATIENT) as cluster:
+        await cluster.subscribe("news", handler, guarantee="at_least_once")
+
+        result = await cluster.publisher().publish_batch("news", [1, 2], wait_for="delivered")
+
+        assert (got, result.failed) == ([(1, True), (2, True)], 0)
 
 
 async def test_sender_middleware_that_copies_headers_gives_no_message_the_place_of_another_in_its_topic():
