@@ -212,6 +212,27 @@ async def test_a_message_comes_again_if_its_kept_sender_is_lost_with_its_actor(t
         assert ((await published).failed, got) == (0, expected)
 
 
+async def test_an_actor_that_looks_at_its_sender_and_stops_has_handled_the_message():
+    got = []
+
+    def once(context):
+        if isinstance(context.message, int):
+            got.append((context.message, context.sender is not None))
+            context.stop(context.self)
+
+    def parent(context):
+        if isinstance(context.message, int):
+            context.forward(context.spawn(Props.from_function(once)))
+
+    async with alone(IMPATIENT) as cluster:
+        subscriber = cluster.system.root.spawn(Props.from_function(parent))
+        await cluster.subscribe("news", subscriber, guarantee="at_least_once")
+
+        result = await cluster.publisher().publish_batch("news", [1, 2], wait_for="delivered")
+
+        assert (got, result.failed) == ([(1, True), (2, True)], 0)
+
+
 async def test_a_handler_that_has_looked_at_its_sender_may_catch_a_timeout():
     got = []
 
