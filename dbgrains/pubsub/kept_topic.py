@@ -228,11 +228,12 @@ class KeptTopic:
             if self._is_remembered(summary.at_ms):
                 await self._read_keys(summary.size_bytes)
         positions = await self._log.positions(self.topic)
-        now, new = await self._place_of(""), [one.key for one in subscriptions if one.key not in positions]
+        end = await self._place_of("")
+        new = [one.key for one in subscriptions if one.key not in positions]
         for first in range(0, len(new), BATCH_COUNT_MAX):
-            some = dict.fromkeys(new[first : first + BATCH_COUNT_MAX], now)
+            some = dict.fromkeys(new[first : first + BATCH_COUNT_MAX], end)
             await self._log.move(self.topic, self.epoch, some, self._keep_s)
-        self._positions = {**positions, **dict.fromkeys(new, now)}
+        self._positions = {**positions, **dict.fromkeys(new, end)}
         await self._log.note_active(self.topic, True)
 
     async def _read_keys(self, size_bytes: int) -> None:
