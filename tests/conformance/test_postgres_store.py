@@ -24,6 +24,7 @@ from dbgrains import (
     Reminders,
     SingleNodeIdentityLookup,
     State,
+    StateError,
     StateList,
     StateMap,
     StorageConfigError,
@@ -135,6 +136,8 @@ class Hall(Grain):
             async with atomic(self) as step:
                 await (await step.connection()).execute("INSERT INTO outbox VALUES ('by post')")
                 await self.sales.append("A1")
+        with pytest.raises(StateError, match="only if it is to count twice"):
+            await self.sales.append("A1")
         await self.sales.append("A1")
 
     async def count_sales(self) -> int:
