@@ -120,8 +120,12 @@ def with_header(headers: Headers | None, name: str, value: str) -> Headers:
 
 def with_headers(headers: Headers | None, added: Headers) -> Headers:
     """Return `headers` with more of them. The result has the gate that `headers` has, even when they are empty."""
-    more = {**(headers or {}), **added}
-    return GatedHeaders.of(headers.cell, more) if type(headers) is GatedHeaders else more
+    return with_gate_of(headers, {**(headers or {}), **added})
+
+
+def with_gate_of(old: Headers | None, new: Headers) -> Headers:
+    """Return `new`, with the gate of `old` if that has one."""
+    return GatedHeaders.of(old.cell, new) if type(old) is GatedHeaders else new
 
 
 def refusal(headers: Headers | None) -> FencedError | None:

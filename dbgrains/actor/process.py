@@ -38,7 +38,7 @@ class Keeper(Protocol):
 
     @property
     def cancellation(self) -> asyncio.Event:
-        """Is set when its present instance stops or restarts."""
+        """Event that is set when the actor stops or restarts."""
         ...
 
 
@@ -216,5 +216,5 @@ def passed_on(headers: Headers | None) -> Headers | None:
 
 
 def goes_on(name: str) -> bool:
-    """True if a new message may have this header of the one that its sender handles."""
+    """True if this header may be copied from a received message to a new one."""
     return name == CHAIN_HEADER or not name.startswith("dbgrains-")

@@ -264,7 +264,7 @@ class ActivationStarter:
                 return
             if isinstance(reason, ActivationFailedError | StorageUnavailableError):
                 pending.error = reason.again()
-                pending.error.outcome = Outcome.NOT_STARTED  # of the waiting calls, whatever the start has written
+                pending.error.outcome = Outcome.NOT_STARTED  # the waiting calls did not run, even if the start wrote
             else:
                 pending.error = _activation_failed(cell.hosted, cell.identity, reason)
 

@@ -214,7 +214,7 @@ class KeptTopic:
         """Find out where the messages and the subscribers are.
 
         A subscriber without a position has subscribed while the topic kept nothing. All kept messages are older than
-        that, so it begins behind them. That is stored before the next message is.
+        that, so it begins after them. This position is stored before any new message.
         """
         summary = await self.look()
         if summary is not None:
@@ -684,7 +684,7 @@ class KeptTopic:
                 raise NotHereError(f"topic {self.topic!r} ended here; nothing was changed")
 
     async def store_positions(self, keys: Iterable[str]) -> None:
-        """Store again how far these subscribers are. One without a position would miss what it is behind."""
+        """Store again how far these subscribers are. Without a position, one would skip its unhandled messages."""
         for key in keys:
             if (reader := self.by_key.get(key)) is not None:
                 reader.store_again()

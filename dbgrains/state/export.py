@@ -226,16 +226,16 @@ async def _write(place: GrainPlace, name: str, token: int, parts: Sequence[Expor
         return False if stored.write_id == write_id else None
     if not version and not any(part.values or part.maps for part in parts) and await place.reminders.count(name):
         return None  # reminders are all that this grain saves, and they may be newer than those of the file
-    # If something is stored, an import was stopped between its parts. One of this file goes on behind them, because
-    # their calls may have been made meanwhile. The parts of another file are removed.
+    # If something is stored, an import was stopped between its parts. If it was of this file, skip the written parts,
+    # because their calls may have been made meanwhile. If it was of another file, remove them.
     keeps = place.states.keeps(place.reminders)
-    part_id = write_id if keeps else f"{write_id}-apart"  # an import that keeps reminders elsewhere is another one
+    part_id = write_id if keeps else f"{write_id}-apart"  # with another place for reminders, begin at part 1
     last_id, _, last_part = stored.write_id.rpartition("-")
     done = int(last_part) if last_id == part_id else 0
     values: dict[str, bytes | None] = {}
     maps: dict[str, MapWrite] = {}
     if done:
-        await _finish_part(place, name, parts[done - 1])
+        await _finish_reminders(place, [_reminder_of(place, name, one) for one in parts[done - 1].reminders])
     elif version:
         values = dict.fromkeys(stored.values)
         maps = {of: MapWrite(clears=True) for of in await place.maps_of(name)}
@@ -255,16 +255,17 @@ async def _write(place: GrainPlace, name: str, token: int, parts: Sequence[Expor
         reply = await place.write(name, token, version, write)
         if reply.code is not SaveCode.OK:
             return None
-        await _finish_part(place, name, part)
+        await _finish_reminders(place, reminders)
         version, values, maps = reply.version, {}, {}
     return True
 
 
-async def _finish_part(place: GrainPlace, name: str, part: ExportedGrain) -> None:
-    """Store what the write of a part can't: its reminders in another database, and the end of those that have ended."""
-    reminders = [_reminder_of(place, name, one) for one in part.reminders]
+async def _finish_reminders(place: GrainPlace, reminders: Sequence[StoredReminder]) -> None:
+    """After the write of a part, store its reminders if they are in another database, and mark the ended ones."""
     for one in () if place.states.keeps(place.reminders) else reminders:
-        await place.reminders.set(name, one.name, one.plan, one.progress, due_us=_at_us(one), delay_us=0, keep=False)
+        await place.reminders.set(
+            one.grain, one.name, one.plan, one.progress, due_us=_at_us(one), delay_us=0, keep=False
+        )
     await _keep_ended(place, reminders)
 
 

@@ -25,6 +25,7 @@ INTERVAL_SHARE: Final = 1 / 8
 INTERVAL_MAX_S: Final = 86_400.0
 
 RETRY_S: Final = 60.0
+"""Longest pause before the next attempt, after the reminder could not be set."""
 
 log = get_logger(__name__)
 
