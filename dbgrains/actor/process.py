@@ -80,6 +80,13 @@ class ReplyTo:
         `by` is None for an actor of another process.
         """
 
+    def for_next_receiver(self) -> ReplyTo:
+        """Return the sender for an actor to which the request is forwarded.
+
+        That is this one if the first answer counts, and a new one if the caller waits for each receiver.
+        """
+        return self
+
     def knows_key(self) -> None:
         """Called when the receiver remembers the idempotency key itself: after an error the request may come again."""
 

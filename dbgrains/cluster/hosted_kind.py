@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from dbgrains.actor.batching_mailbox import MessageBatch
 from dbgrains.actor.future import Future
 from dbgrains.actor.mailbox import Overflow, bounded
-from dbgrains.actor.process import CHAIN_HEADER, GIVEN_UP, ReplyTo, Sender, has_given_up, turn_not_reached
+from dbgrains.actor.process import CHAIN_HEADER, GIVEN_UP, ReplyTo, has_given_up, turn_not_reached
 from dbgrains.actor.task_set import TaskSet
 from dbgrains.cluster.call import GONE_ON_HEADER, IN_LINE_HEADER, Activate
 from dbgrains.cluster.idempotency import DIGEST_HEADER, IdempotencyCache
@@ -145,11 +145,11 @@ class HostedKind:
         message, sender, _, _ = oldest
         before = self.starts_without_turn.pop(identity, None)
         number = 1
-        if before is not None and before.message is message and before.sender is sender:
+        if before is not None and before.message is message and before.sender_id == id(sender):
             number = before.number + 1
         if number > STARTS_WITHOUT_TURN_MAX:
             return False
-        starts = self.starts_without_turn[identity] = StartsWithoutTurn(message, sender, number)
+        starts = self.starts_without_turn[identity] = StartsWithoutTurn(message, id(sender), number)
         loop.call_later(START_WITHOUT_TURN_S, self._forget_starts_without_turn, identity, starts)
         return True
 
@@ -226,7 +226,8 @@ class StartsWithoutTurn(NamedTuple):
     """Activations in a row that were started for a request and ended without running it."""
 
     message: object
-    sender: Sender
+    sender_id: int
+    """Not the sender itself: a topic would take that for one that the handler has kept."""
     number: int
 
 

@@ -15,7 +15,7 @@ from dbgrains.actor.process import ReplyTo
 from dbgrains.actor.router import AddRoutee, group
 from dbgrains.actor.routing import Broadcast, RoundRobin
 from dbgrains.config import TopicsConfig
-from dbgrains.errors import Outcome
+from dbgrains.errors import GrainError, Outcome
 from dbgrains.pubsub.subscription import Guarantee
 from tests.unit.pubsub.scene import Collector, alone, several, spawn_inbox
 from tests.waiting import until
@@ -231,6 +231,113 @@ async def test_an_actor_that_looks_at_its_sender_and_stops_has_handled_the_messa
         result = await cluster.publisher().publish_batch("news", [1, 2], wait_for="delivered")
 
         assert (got, result.failed) == ([(1, True), (2, True)], 0)
+
+
+async def test_a_grain_that_looks_at_its_sender_and_ends_after_each_message_gets_each_once():
+    got = []
+
+    class Once(Grain):
+        async def on_receive(self, number: int) -> None:
+            got.append((number, self.context.sender is not None))
+            self.context.deactivate()
+
+    async with alone(kinds=(Once,)) as cluster:
+        await cluster.subscribe("news", cluster.grain(Once, "a"), guarantee="at_least_once")
+
+        await cluster.publisher().publish_batch("news", [1, 2, 3], wait_for="delivered")
+
+        assert got == [(1, True), (2, True), (3, True)]
+
+
+@pytest.mark.parametrize("failing", ["its turn", "a later turn", "a later answer", "a second receiver"])
+async def test_a_forwarded_message_comes_again_if_anything_fails_after_one_receiver_has_handled_it(failing):
+    booked, failed, tasks = [], [], []
+
+    async def book(order):
+        await until(lambda: order in audited)
+        if not failed:
+            failed.append(order)
+            raise ConnectionError
+        booked.append(order)
+
+    async def book_and_answer(order, sender):
+        try:
+            sender.reply(await book(order))
+        except ConnectionError:
+            sender.fail(GrainError("not booked"))
+
+    async def second(context):
+        if isinstance(context.message, str):
+            await book(context.message)
+
+    async def subscriber(context):
+        context.forward(audit)
+        if failing == "its turn":
+            await book(context.message)
+        elif failing == "a later turn":
+            context.reenter_after(book(context.message), lambda done: done.result())
+        elif failing == "a later answer":
+            tasks.append(asyncio.create_task(book_and_answer(context.message, context.sender)))
+        else:
+            context.forward(bookkeeper)
+
+    async with alone() as cluster:
+        audit, audited = spawn_inbox(cluster)
+        bookkeeper = cluster.system.root.spawn(Props.from_function(second))
+        await cluster.subscribe("orders", subscriber, guarantee="at_least_once")
+
+        result = await cluster.publisher().publish_batch("orders", ["a", "b"], wait_for="delivered")
+
+        assert (booked, audited, result.failed) == (["a", "b"], ["a", "a", "b"], 0)
+
+
+async def test_a_forwarder_whose_turn_ends_last_does_not_hide_the_restart_of_the_actor_that_kept_the_sender():
+    got = []
+
+    class Later:
+        def receive(self, context):
+            if isinstance(context.message, int):
+                self.sender = None if got else context.sender
+                got.append(context.message)
+            elif context.message == "restart":
+                raise ConnectionError
+
+    async def forward(context):
+        context.forward(later)
+        await until(lambda: got)
+        if len(got) == 1:
+            context.send(later, "restart")
+
+    async with alone() as cluster:
+        later = cluster.system.root.spawn(Props.from_producer(Later))
+        await cluster.subscribe("news", forward, guarantee="at_least_once")
+
+        result = await cluster.publisher().publish("news", 1, wait_for="delivered")
+
+        assert (got, result.failed) == ([1, 1], 0)
+
+
+@GUARANTEES
+async def test_a_message_is_handled_if_sender_middleware_does_not_let_its_forward_through(guarantee):
+    seen = []
+
+    def forward(context):
+        if isinstance(context.message, str):
+            seen.append(context.message)
+            context.forward(receiver)
+
+    def only_b(context, target, envelope, following):
+        if envelope.message == "b":
+            following(context, target, envelope)
+
+    async with alone(IMPATIENT) as cluster:
+        receiver, got = spawn_inbox(cluster)
+        subscriber = cluster.system.root.spawn(Props.from_function(forward).with_sender_middleware(only_b))
+        await cluster.subscribe("news", subscriber, guarantee=guarantee)
+
+        result = await cluster.publisher().publish_batch("news", ["a", "b", "c"], wait_for="delivered")
+
+        assert (seen, got, result.failed) == (["a", "b", "c"], ["b"], 0)
 
 
 async def test_a_handler_that_has_looked_at_its_sender_may_catch_a_timeout():
