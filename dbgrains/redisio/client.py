@@ -322,9 +322,10 @@ class CommandQueue:
         self._closing = TaskSet(log, "closing a redis connection failed")
 
     def start(self) -> None:
-        self._tasks = [
-            asyncio.create_task(self._serve(), name=f"redis {self.name} {n}") for n in range(self._connections)
-        ]
+        self._tasks = [self._new_task(number) for number in range(self._connections)]
+
+    def _new_task(self, number: int) -> asyncio.Task[None]:
+        return asyncio.create_task(self._serve(), name=f"redis {self.name} {number}")
 
     async def stop(self) -> None:
         """End the tasks and close the connections. Commands that still wait fail."""
@@ -340,6 +341,8 @@ class CommandQueue:
         """Add a command; the future has the reply, or fails at the deadline."""
         if not self._tasks:
             raise self._stopped()
+        if self._tasks[0].cancelling():  # `asyncio.run` cancels all tasks at its end, and the member leaves after that
+            self._tasks = [self._new_task(n) if task.cancelling() else task for n, task in enumerate(self._tasks)]
         if len(self._waiting) >= self._waiting_max:
             full = StorageUnavailableError(
                 f"redis: {len(self._waiting)} operations wait already", retry_after_s=self._timeout_s
