@@ -143,7 +143,8 @@ class ExportWriter:
     def _go_on(self, head: Head) -> None:
         """Read what an export that was stopped has written, and go on behind its last whole grain."""
         first = self._file.readline()
-        if not first:
+        if msgspec.json.encode(head).startswith(first):  # nothing, or only a part of the first line
+            self.return_to((0, self._digest))
             self._write(head)
             return
         if (found := _head(self._path, first)) != head:

@@ -89,3 +89,13 @@ def test_an_export_goes_on_after_there_was_no_more_room(tmp_path: Path):
 
     head, end = check_export(path)
     assert (head, end.grains) == (Head(FORMAT, "shop"), 2)
+
+
+def test_an_export_that_was_stopped_within_its_first_line_begins_anew(path):
+    path.write_bytes(path.read_bytes()[:20])
+
+    with ExportWriter(path, Head(FORMAT, "shop")) as writer:
+        writer.write(ExportedGrain("cart", "ada", 3, {}))
+        writer.finish()
+
+    assert check_export(path)[1].grains == 1
