@@ -59,10 +59,15 @@ class EventStream:
         if self._coming.done():
             self._coming.result()
 
-    async def send(self, receive: Receive, send: Send) -> None:
-        """Send events until the stream has ended or the client has gone."""
+    async def send(self, receive: Receive, send: Send, *, opens_with_item: bool = False) -> None:
+        """Send events until the stream has ended or the client has gone.
+
+        `opens_with_item`: the answer begins only with the first item or an error. The items must limit that time.
+        """
         gone = asyncio.ensure_future(client_gone(receive))
         try:
+            if opens_with_item:
+                await asyncio.wait((self._coming, self._closing, gone), return_when=asyncio.FIRST_COMPLETED)
             await send({"type": "http.response.start", "status": int(HTTPStatus.OK), "headers": list(_HEADERS)})
             goes_on = True
             while goes_on:

@@ -204,8 +204,13 @@ class Gateway:
         request = Request(scope, receive)
         try:
             response = await self._answer(request, send)
-        except (ClientDisconnect, HTTPException):  # before it had said all, or had the answer
+        except ClientDisconnect:  # before it had said all
             response = _json_bytes(b"", CLIENT_GONE)
+        except HTTPException as error:
+            if error.status_code == CLIENT_GONE:  # before it had the answer
+                response = _json_bytes(b"", CLIENT_GONE)
+            else:  # the function `caller` has raised it
+                response = _json(error.status_code, {"error": error.detail, "outcome": "NOT_STARTED"}, error.headers)
         except Refused as refused:
             response = _json(refused.status, {"error": str(refused), "outcome": "NOT_STARTED"}, refused.headers)
         except DbgrainsError as error:
@@ -270,7 +275,9 @@ class Gateway:
         assert isinstance(messages, MessageReader)
         messages.is_raw = True  # after an error a browser would connect again, and fail at the same message
         with self._callers.asks(caller_of(request, names)), self._callers.runs():
-            await _send_events(EventStream(messages, _event_of_message, cluster.closing), request, send)
+            events = EventStream(messages, _event_of_message, cluster.closing)
+            # A page that begins with what is new misses what is published before the topic has named its position.
+            await _send_events(events, request, send, opens_with_item=not after)
 
     async def _body(self, request: Request) -> bytes:
         """The arguments of a call. Refuses forms, and empty requests of foreign pages: browsers send them."""
@@ -367,10 +374,10 @@ async def _event_of_message(message: KeptMessage | TopicGap | Position) -> bytes
         return event + b"event: unreadable\ndata: " + to_json(http_body(SerializationError("it has no form in JSON")))
 
 
-async def _send_events(events: EventStream, request: Request, send: Send) -> None:
+async def _send_events(events: EventStream, request: Request, send: Send, *, opens_with_item: bool = False) -> None:
     try:
         await events.begin()
-        await events.send(request.receive, send)
+        await events.send(request.receive, send, opens_with_item=opens_with_item)
     finally:  # also when the client has gone
         await events.close()
 

@@ -15,10 +15,13 @@ from dbgrains.grains.annotations import StandIn
 
 _SHORT: Final = re.compile(r"(?P<time>(\d{4}-\d\d-\d\d[T ])?\d\d:\d\d)(?P<zone>Z|[+-]\d\d:?\d\d)?", re.ASCII | re.I)
 
+_PLAIN: Final = msgspec.json.Decoder(float_hook=lambda number: msgspec.Raw(number.encode()))
+"""Keeps numbers as they are written: a float would round a `Decimal`."""
+
 
 def with_seconds(annotation: Any, text: bytes) -> bytes:
     """The JSON `text` of a value of `annotation`, with seconds in all its times."""
-    return msgspec.json.encode(_completed(_description(annotation), msgspec.json.decode(text)))
+    return msgspec.json.encode(_completed(_description(annotation), _PLAIN.decode(text)))
 
 
 def _completed(info: inspect.Type, plain: Any) -> Any:

@@ -17,7 +17,7 @@ import httpx
 import pydantic
 import pytest
 import uvicorn
-from fastapi import Body, FastAPI, Request
+from fastapi import Body, FastAPI, HTTPException, Request
 from structlog.testing import capture_logs
 
 from dbgrains import (
@@ -358,6 +358,17 @@ async def test_one_idempotency_key_belongs_to_one_caller():
         ]
 
     assert answers == [1, 2, 1, 3, 4]
+
+
+async def test_a_client_gets_the_refusal_that_the_function_for_its_name_raises():
+    def caller(_):
+        raise HTTPException(401, "log in first", {"WWW-Authenticate": "Bearer"})
+
+    async with served(caller=caller) as client:
+        answer = await client.post("/shop/x/count")
+
+    assert (answer.status_code, answer.headers["www-authenticate"]) == (401, "Bearer")
+    assert answer.json() == {"error": "log in first", "outcome": "NOT_STARTED"}
 
 
 async def test_the_calls_of_clients_that_have_gone_end():

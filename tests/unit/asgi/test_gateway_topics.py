@@ -6,7 +6,7 @@ import asyncio
 import json
 import math
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from datetime import timedelta
 
@@ -18,6 +18,7 @@ from google.protobuf.duration_pb2 import Duration
 from dbgrains import AccessPolicy, Cluster, ClusterConfig, Grain, Topics
 from dbgrains.asgi import gateway
 from dbgrains.errors import ConfigError
+from dbgrains.pubsub import replay
 from dbgrains.remote.serializer import EncodedMessage
 from dbgrains.testing.cluster_fixture import cluster_of
 from tests.unit.asgi.test_gateway import a_server
@@ -99,6 +100,30 @@ async def test_a_page_that_was_cut_off_before_its_first_message_misses_none():
 
         assert name == "id"
         assert [text for _, text in await events(f"{url}/topics/room/7", 1, last=position)] == ["meanwhile"]
+
+
+async def test_a_page_that_is_open_misses_nothing_although_its_topic_was_slow_to_answer(monkeypatch):
+    is_published = asyncio.Event()
+    at_once = replay.replay
+
+    async def slowly(*arguments):
+        with suppress(TimeoutError):
+            await asyncio.wait_for(is_published.wait(), 0.2)
+        async for batch in at_once(*arguments):
+            yield batch
+
+    monkeypatch.setattr("dbgrains.asgi.event_stream.FIRST_ITEM_S", 0.0)
+    monkeypatch.setattr("dbgrains.pubsub.topics.replay", slowly)
+    async with (
+        asyncio.timeout(10),
+        served() as (cluster, url),
+        httpx.AsyncClient() as client,
+        client.stream("GET", f"{url}/topics/room/7") as answer,
+    ):
+        await cluster.publisher().publish("room/7", Said("hello"))
+        is_published.set()
+
+        assert await anext(line async for line in answer.aiter_lines() if "data" in line) == 'data: {"text":"hello"}'
 
 
 async def first_lines(url: str, count: int) -> list[str]:

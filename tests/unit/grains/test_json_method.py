@@ -5,6 +5,7 @@ from __future__ import annotations
 import datetime
 import json
 from dataclasses import dataclass
+from decimal import Decimal
 from enum import Enum
 from typing import Any, NamedTuple, Self, TypedDict
 
@@ -51,6 +52,7 @@ class Diary(Grain):
         slots: dict[datetime.time, tuple[Slot, str]] = {},  # noqa: B006
         options: Options = {},  # noqa: B006
         guest: Guest = Guest(),  # noqa: B008
+        fee: Decimal = Decimal(0),
     ) -> None: ...
 
 
@@ -58,8 +60,12 @@ PLAN = TypedJson(Diary.contract().methods["plan"])
 
 
 def planned(**arguments: Any) -> tuple[Any, ...]:
+    return arguments_of(json.dumps(arguments).encode())
+
+
+def arguments_of(body):
     """The arguments that the grain gets."""
-    call = PLAN.call(json.dumps(arguments).encode(), NO_CALLER)
+    call = PLAN.call(body, NO_CALLER)
     found: list[Any] = []
     for _, invoke in PLAN.method.invokers(lambda _, *values: found.extend(values)):
         if _ is type(call):
@@ -80,6 +86,14 @@ def test_times_may_come_as_web_forms_write_them():
     assert visits == [Visit("2026-05-01T08:30", morning), Visit("b", morning.replace(tzinfo=datetime.UTC))]
     assert slots == {datetime.time(8, 30): (Slot(morning, 2), "08:30")}
     assert (options, guest) == ({"until": datetime.time(17)}, Guest(comes=morning))
+
+
+def test_a_time_without_seconds_does_not_round_a_decimal_beside_it():
+    body = b'{"visits": [{"name": "a", "at": "2026-05-01T08:30", "tax": 0.19}], "fee": 1.123456789012345678}'
+
+    visits, *_, fee = arguments_of(body)
+
+    assert (fee, visits[0].tax) == (Decimal("1.123456789012345678"), Tax.FULL)
 
 
 @pytest.mark.parametrize("at", ["2026-05-01T08", "2026-05-01T25:00", "tomorrow", "08:30"])
