@@ -33,6 +33,9 @@ service Desk {
   rpc Ask (google.protobuf.Empty) returns (google.protobuf.Int32Value) {
     option (dbgrains.method).reentrant = true;
   }
+  rpc File (google.protobuf.Empty) returns (google.protobuf.Empty) {
+    option (dbgrains.method).oneway = true;
+  }
 }
 """
 
@@ -73,6 +76,8 @@ def desk_type(desks: ModuleType) -> type[Any]:
 
         def ask_reenter(self, respond: Any, on_error: Any) -> None:
             raise LookupError("nothing to say")
+
+        async def file(self): ...
 
     return Desk
 
@@ -154,3 +159,22 @@ async def test_a_grain_stores_a_call_to_its_own_method_that_answers_later(desks:
     async with Cluster("test", kinds=[desks.DeskActor.kind(lambda context, _: Desk(context))]) as cluster:
         await desks.get_desk(cluster, "one").hold()
         await until(lambda: signed)
+
+
+async def test_a_member_that_leaves_waits_for_a_one_way_method_that_ends_later(desks, desk_type):
+    steps = []
+
+    class Desk(desk_type):
+        def file_reenter(self, respond, on_error):
+            steps.append("begun")
+            self.context.reenter_after(self.during_the_leave(), lambda _: respond(steps.append("filed")))
+
+        async def during_the_leave(self):
+            await cluster.closing
+            await asyncio.sleep(0.1)  # work for which the member has to wait
+
+    async with Cluster("test", kinds=[desks.DeskActor.kind(lambda context, _: Desk(context))]) as cluster:
+        await desks.get_desk(cluster, "one").file()
+        await until(lambda: steps)
+
+    assert steps == ["begun", "filed"]
