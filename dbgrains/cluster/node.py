@@ -46,7 +46,7 @@ from dbgrains.cluster.router import Router
 from dbgrains.cluster.service import Service
 from dbgrains.cluster.stopping import drain, drop, fence
 from dbgrains.cluster.version_moves import VersionMoves
-from dbgrains.errors import ClusterNotRunningError, ConfigError, HandshakeError, UnreachableError
+from dbgrains.errors import AlreadyStartedError, ClusterNotRunningError, ConfigError, HandshakeError, UnreachableError
 from dbgrains.grains.cell import GrainCell
 from dbgrains.logger import get_logger
 from dbgrains.membership.block_list import MemberBlocked, MemberCleared
@@ -206,7 +206,7 @@ class Node:
         try:
             await self._start_remote()
             self._undo.append(("lookup", self._stop_lookup))
-            await self._lookup.start(self)
+            await self._start_part(self._lookup, "lookup")
             self._begin_hard_fence()
             await open_stores()
             router = self.router = Router(
@@ -237,7 +237,7 @@ class Node:
                     self._undo.append(("provider", self._stop_provider))
                 if self._withdraws:
                     self._undo.append(("withdrawal", self._withdraw))
-                await self._provider.start(self)
+                await self._start_part(self._provider, "provider", "withdrawal")
             self._note_earlier_members()
             if not self.is_client:
                 await self._await_reached_by_one()
@@ -407,6 +407,14 @@ class Node:
             handle.cancel()
         if self._expecting is not None:
             self._expecting.cancel()
+
+    async def _start_part(self, part: IdentityLookup | ClusterProvider, *undone_by: str) -> None:
+        """Start the lookup or the provider. One that serves another cluster must not be stopped by this one."""
+        try:
+            await part.start(self)
+        except AlreadyStartedError:
+            self._undo = [step for step in self._undo if step[0] not in undone_by]
+            raise
 
     async def _stop_lookup(self) -> None:
         try:

@@ -11,6 +11,7 @@ from functools import partial
 import pytest
 import structlog.testing
 
+import dbgrains
 from dbgrains import (
     ActorSystem,
     AlreadyStartedError,
@@ -39,10 +40,12 @@ from dbgrains import (
 )
 from dbgrains.cluster.stopping import STOPS_PER_STEP
 from dbgrains.errors import NotHereError, UnreachableError
+from dbgrains.providers.redis import RedisProvider
 from dbgrains.remote.handshake import Hello
 from dbgrains.remote.health import NOT_SERVING, SERVING
 from dbgrains.storage.memory import MemoryIdentityStorage
 from dbgrains.testing.cluster_fixture import MemorySite, cluster_of
+from dbgrains.testing.redis_server import RedisServer
 from tests.integration.grains import MESSAGES, Diary, Grain, Say, Self, Wait, kinds
 from tests.integration.worlds import LEASE, fixture_in
 from tests.waiting import until
@@ -647,3 +650,20 @@ class TestLeaving:
 
 async def _waited(milestone) -> None:
     await milestone
+
+
+@pytest.mark.parametrize("part", ["lookup", "provider"])
+async def test_a_cluster_that_is_refused_a_part_of_another_leaves_that_part_running(part):
+    class Echo(dbgrains.Grain):
+        async def ping(self) -> int:
+            return 1
+
+    with RedisServer() as redis:
+        shared = PartitionIdentityLookup() if part == "lookup" else RedisProvider(redis.url)
+        make = partial(Cluster, "shop", kinds=[Echo], redis=redis.url, **{part: shared})
+        async with make() as first:
+            for _ in range(2):  # a part that was stopped could be started again
+                with pytest.raises(AlreadyStartedError):
+                    await make().start_member()
+
+            assert await first.grain(Echo, "a").ping() == 1
