@@ -139,9 +139,12 @@ class Timer:
 class Timers:
     """Starts the timers of one owner, and ends them when the owner ends."""
 
-    __slots__ = ("_active", "_closed", "_on_start", "_owner")
+    __slots__ = ("_active", "_closed", "_on_start", "_own_pid", "_owner")
 
-    def __init__(self, owner: TimerOwner, on_start: Callable[[], None] = lambda: None) -> None:
+    def __init__(
+        self, owner: TimerOwner, on_start: Callable[[], None] = lambda: None, own_pid: PID | None = None
+    ) -> None:
+        self._own_pid = own_pid
         self._on_start = on_start
         self._owner = owner
         self._active: set[Timer] = set()
@@ -186,6 +189,8 @@ class Timers:
             raise ConfigError(f"delay_s: got {delay_s!r}; expected a number >= 0")
         if self._closed:
             raise StoppedError("no timer can be started: the actor that wants it has stopped or was restarted")
+        if self._own_pid is not None and target == self._own_pid:
+            target = self._own_pid  # an actor knows a message to itself by this very object
         timer = Timer(self._active, self._owner, target, message, delay_s, interval_s, requests)
         self._on_start()
         return timer

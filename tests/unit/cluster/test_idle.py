@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from copy import copy
 from types import SimpleNamespace
 from typing import Any
 
@@ -64,7 +65,13 @@ async def asking(context: Context) -> object:
     return 1
 
 
-@pytest.mark.parametrize("receive", [quick, waiting, asking])
+async def by_a_copy_of_its_pid(context):
+    if context.message == "begin":
+        context.timers.send_repeatedly(1.0, copy(context.self), "look after yourself")
+    return 1
+
+
+@pytest.mark.parametrize("receive", [quick, waiting, asking, by_a_copy_of_its_pid])
 def test_messages_of_a_grain_to_itself_and_timeouts_do_not_keep_it(receive: Any) -> None:
     async def story(system: ActorSystem) -> None:
         pid = system.root.spawn(Props.from_function(receive, messages_only=True))
