@@ -68,7 +68,8 @@ def code_of(error: DbgrainsError) -> grpc.StatusCode:
     if isinstance(error, GrainError) and error.code != GrainError.code:
         return _OWN_CODES.get(error.code, grpc.StatusCode.FAILED_PRECONDITION)
     if isinstance(error, ActorFailedError):
-        return grpc.StatusCode.ABORTED if error.retryable else grpc.StatusCode.UNKNOWN
+        lacks_answer = error.retryable or error.outcome is Outcome.MAY_HAVE_RUN
+        return grpc.StatusCode.ABORTED if lacks_answer else grpc.StatusCode.UNKNOWN
     for cls, code in _CODES:
         if isinstance(error, cls) and not (code is grpc.StatusCode.UNAVAILABLE and error.outcome is Outcome.RAN):
             return code

@@ -28,6 +28,7 @@ from dbgrains import (
     ConfigError,
     Grain,
     GrainError,
+    Props,
     StorageUnavailableError,
     internal,
 )
@@ -97,6 +98,9 @@ def kitchen(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SimpleNamespac
                     raise LookupError("no flour")
                 case "no power":
                     raise StorageUnavailableError("no power", retry_after_s=0.25)
+                case "no answer":
+                    silent = self.context.spawn(Props.from_function(lambda context: context.sender and None))
+                    await self.context.request_async(silent, "flour?", 0.01)
                 case "slow":
                     self.log.append("begun")
                     await asyncio.sleep(cake.count)
@@ -249,7 +253,7 @@ def test_a_mark_that_belongs_into_the_proto_is_refused(kitchen):
 
 async def test_errors_of_grains_have_a_status_with_details(served, kitchen):
     found = {}
-    for name in ("burnt", "own code", "broken", "no power"):
+    for name in ("burnt", "own code", "broken", "no power", "no answer"):
         error = await served.caller.error("Bake", kitchen.Cake(name=name))
         found[name] = (error.code().name, error.details(), *details_of(error))
 
@@ -259,7 +263,7 @@ async def test_errors_of_grains_have_a_status_with_details(served, kitchen):
     code, text, info, _ = found["own code"]  # what is too long for metadata is cut
     assert (code, text[-4:], info.reason, dict(info.metadata)) == ("FAILED_PRECONDITION", "ü...", "too_sweet", {})
     assert found["broken"][:2] == ("UNKNOWN", "the call failed")
-    assert found["no power"][0] == "ABORTED"
+    assert found["no power"][0] == found["no answer"][0] == "ABORTED"
     assert found["no power"][3].retry_delay.ToMilliseconds() == 250
 
 
