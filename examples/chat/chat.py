@@ -109,7 +109,10 @@ async def show(socket: WebSocket, room: str, after: str) -> None:
     cluster: Cluster = socket.state.cluster
     async for message in cluster.messages(topic_of(room), start=after):
         kind = "line" if isinstance(message.value, Line) else "people"
-        await socket.send_json({kind: asdict(message.value), "position": message.position})
+        try:
+            await socket.send_json({kind: asdict(message.value), "position": message.position})
+        except WebSocketDisconnect:
+            return  # no failure: the last lines of the page are still to be read
 
 
 @app.websocket("/rooms/{room}/socket")
@@ -123,8 +126,8 @@ async def connect(socket: WebSocket, room: str, who: str, after: str = "first") 
         showing = tasks.create_task(show(socket, room, after))
         try:
             await grain.enter(who[:NAME_MAX], actor)
-            while True:
-                text = await socket.receive_text()
+            # After a failed send, `receive_text` would refuse to give the lines that have arrived.
+            while (text := (await socket.receive()).get("text")) is not None:
                 try:
                     await grain.say(who[:NAME_MAX], text)
                 except DbgrainsError as error:  # the handler for HTTP can't answer any more

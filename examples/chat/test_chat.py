@@ -69,6 +69,27 @@ def test_a_page_that_connects_again_gets_what_it_missed_and_nothing_twice(client
         assert again.lines == [("Ada", "line 3"), ("Ada", "line 4")]
 
 
+def test_the_last_lines_of_a_page_that_has_closed_reach_the_room(client: TestClient):
+    texts = [f"line {number}" for number in range(20)]
+    events = [{"type": "websocket.connect"}, *({"type": "websocket.receive", "text": text} for text in texts)]
+
+    async def receive():
+        await asyncio.sleep(0)
+        return events.pop(0) if events else {"type": "websocket.disconnect", "code": 1000}
+
+    async def send(event):
+        if event["type"] == "websocket.send":
+            raise ConnectionResetError  # as a server does whose client has gone
+
+    scope = {"type": "websocket", "path": "/rooms/tea/socket", "query_string": b"who=Ada", "headers": []}
+    client.portal.call(chat.app, {**scope, "state": client.app_state}, receive, send)
+
+    with client.websocket_connect("/rooms/tea/socket?who=Bob") as socket:
+        bob = Browser(socket)
+        bob.until(lambda: "Bob" in bob.people)
+        assert [text for _, text in bob.lines] == texts
+
+
 def test_a_refused_line_is_told_to_its_writer(client: TestClient):
     with client.websocket_connect("/rooms/tea/socket?who=Ada") as socket:
         ada = Browser(socket)

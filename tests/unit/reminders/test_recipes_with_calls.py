@@ -9,6 +9,7 @@ from datetime import timedelta
 import pytest
 
 from dbgrains.cluster.cluster import Cluster
+from dbgrains.errors import GrainError
 from tests.integration import test_recipes
 from tests.waiting import until
 
@@ -36,6 +37,54 @@ async def test_an_order_can_not_be_called_off_once_it_was_paid_though_the_parcel
         assert await purchase.call_off() == "being sent"
         await cluster.reminders.pass_time(timedelta(minutes=1))
         assert await purchase.get_status() == "parcel 7"
+
+
+@pytest.mark.parametrize(("is_called_off", "status", "charged"), [(False, "parcel 7", [500]), (True, "called off", [])])
+async def test_an_order_that_is_sent_again_changes_nothing(monkeypatch, is_called_off, status, charged):
+    monkeypatch.setattr(recipes, "account", [])
+    async with Cluster("recipes", kinds=[recipes.Purchase]) as cluster:
+        purchase = cluster.grain(recipes.Purchase, "1")
+        await purchase.order("tea", 500)
+        if is_called_off:
+            await purchase.call_off()
+
+        await purchase.order("tea", 500)
+        await cluster.reminders.pass_time(timedelta(minutes=1))
+
+        assert (await purchase.order("tea", 500), recipes.account) == (status, charged)
+
+
+@pytest.mark.parametrize("is_asked_again", [False, True])
+async def test_a_slow_reader_gets_the_whole_answer_of_an_agent_or_an_error(monkeypatch, is_asked_again):
+    words = [f"{number} " for number in range(400)]
+    is_read, written = asyncio.Event(), []
+
+    async def language_model(question, _):
+        for word in words:
+            yield question + word
+            await is_read.wait()
+            await asyncio.sleep(0)
+        written.append(question)
+
+    async def text_of(reader):
+        return "".join([part async for part in reader])
+
+    monkeypatch.setattr(recipes, "language_model", language_model)
+    async with Cluster("recipes", kinds=[recipes.Agent]) as cluster:
+        agent = cluster.grain(recipes.Agent, "ada")
+        await agent.ask("")
+        reader = agent.read()
+        first = await anext(reader)
+        is_read.set()
+        await until(lambda: written)
+
+        if is_asked_again:
+            await agent.stop()
+            await agent.ask("another")
+            with pytest.raises(GrainError, match="the next question was asked"):
+                await text_of(reader)
+        else:
+            assert first + await text_of(reader) == "".join(words)
 
 
 async def test_an_agent_that_was_stopped_writes_no_word_of_the_next_answer_twice(monkeypatch: pytest.MonkeyPatch):
