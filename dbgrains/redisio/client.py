@@ -325,7 +325,17 @@ class CommandQueue:
         self._tasks = [self._new_task(number) for number in range(self._connections)]
 
     def _new_task(self, number: int) -> asyncio.Task[None]:
-        return asyncio.create_task(self._serve(), name=f"redis {self.name} {number}")
+        task = asyncio.create_task(self._serve(), name=f"redis {self.name} {number}")
+        task.add_done_callback(self._replace_cancelled)
+        return task
+
+    def _replace_cancelled(self, _: object = None) -> None:
+        """Go on if commands wait. `asyncio.run` cancels all tasks at its end, and the member leaves after that."""
+        if any(not command.answer.done() for command in self._waiting):
+            self._tasks = [
+                self._new_task(number) if task.done() and task.cancelling() else task
+                for number, task in enumerate(self._tasks)
+            ]
 
     async def stop(self) -> None:
         """End the tasks and close the connections. Commands that still wait fail."""
@@ -341,8 +351,6 @@ class CommandQueue:
         """Add a command; the future has the reply, or fails at the deadline."""
         if not self._tasks:
             raise self._stopped()
-        if self._tasks[0].cancelling():  # `asyncio.run` cancels all tasks at its end, and the member leaves after that
-            self._tasks = [self._new_task(n) if task.cancelling() else task for n, task in enumerate(self._tasks)]
         if len(self._waiting) >= self._waiting_max:
             full = StorageUnavailableError(
                 f"redis: {len(self._waiting)} operations wait already", retry_after_s=self._timeout_s
@@ -355,6 +363,8 @@ class CommandQueue:
         command.queued_at = loop.time()
         self._limit(command, command.queued_at + self._timeout_s)
         self._waiting.append(command)
+        if self._tasks[0].done():
+            self._replace_cancelled()
         self._wake()
         return command.answer
 

@@ -13,6 +13,7 @@ from redis import exceptions as redis_errors
 from dbgrains.errors import StorageUnavailableError
 from dbgrains.redisio.client import Command, CommandQueue
 from dbgrains.testing import virtual_clock
+from tests.waiting import until
 
 TIMEOUT_S = 0.2
 
@@ -86,6 +87,24 @@ class World:
             yield queue
         finally:
             await queue.stop()
+
+
+@pytest.mark.parametrize("sends_at_once", [True, False])
+async def test_a_queue_goes_on_with_as_many_tasks_after_they_were_cancelled_from_outside(sends_at_once):
+    def tasks():
+        return [task for task in asyncio.all_tasks() if task.get_name().startswith("redis test")]
+
+    async with World(lambda words: words[0] * 2).queue(connections=2) as queue:
+        await queue.send(Command((1,)))
+        for task in tasks():
+            task.cancel()
+        if not sends_at_once:
+            await until(lambda: not tasks())
+
+        assert await queue.send(Command((2,))) == 4
+        await until(lambda: len(tasks()) == 2)
+
+    assert not tasks()
 
 
 async def test_what_is_queued_together_leaves_together_and_answers_match():
