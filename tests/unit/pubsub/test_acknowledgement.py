@@ -8,15 +8,16 @@ from typing import Any
 
 import pytest
 
-from dbgrains import PID, Cluster, Grain, Props, TopicMessage
+from dbgrains import PID, Cluster, Grain, Props, TopicMessage, Topics
 from dbgrains.actor.batching_mailbox import MessageBatch, batching
 from dbgrains.actor.mailbox import bounded
 from dbgrains.actor.process import ReplyTo
-from dbgrains.actor.router import AddRoutee, group
+from dbgrains.actor.router import AddRoutee, group, pool
 from dbgrains.actor.routing import Broadcast, RoundRobin
 from dbgrains.config import TopicsConfig
 from dbgrains.errors import GrainError, Outcome
 from dbgrains.pubsub.subscription import Guarantee
+from dbgrains.testing.redis_server import RedisServer
 from tests.unit.pubsub.scene import Collector, alone, several, spawn_inbox
 from tests.waiting import until
 
@@ -289,6 +290,30 @@ async def test_a_forwarded_message_comes_again_if_anything_fails_after_one_recei
         result = await cluster.publisher().publish_batch("orders", ["a", "b"], wait_for="delivered")
 
         assert (booked, audited, result.failed) == (["a", "b"], ["a", "a", "b"], 0)
+
+
+async def test_a_message_comes_again_if_a_routee_of_a_new_pool_of_a_grain_fails_after_it_has_forwarded():
+    async def book(context):
+        if isinstance(context.message, str):
+            context.forward(audit)
+            await until(lambda: audited)
+            if len(audited) == 1 and not failed:
+                failed.append(context.message)
+                raise ConnectionError
+
+    class Front(Grain):
+        async def on_receive(self, _: str) -> None:
+            self.context.forward(self.context.spawn(pool(Props.from_function(book), 1, RoundRobin())))
+
+    failed = []
+    with RedisServer() as redis:  # with a lease, the pool checks it for each answer
+        async with Cluster("shop", kinds=[Front], redis=redis.url, extensions=[Topics()]) as cluster:
+            audit, audited = spawn_inbox(cluster)
+            await cluster.subscribe("orders", cluster.grain(Front, "a"), guarantee="at_least_once")
+
+            await cluster.publisher().publish("orders", "a", wait_for="delivered")
+
+            assert audited == ["a", "a"]
 
 
 async def test_a_forwarder_whose_turn_ends_last_does_not_hide_the_restart_of_the_actor_that_kept_the_sender():
