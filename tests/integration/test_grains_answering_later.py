@@ -35,6 +35,7 @@ service Desk {
   }
   rpc File (google.protobuf.Empty) returns (google.protobuf.Empty) {
     option (dbgrains.method).oneway = true;
+    option (dbgrains.method).reentrant = true;
   }
 }
 """
@@ -161,10 +162,16 @@ async def test_a_grain_stores_a_call_to_its_own_method_that_answers_later(desks:
         await until(lambda: signed)
 
 
-async def test_a_member_that_leaves_waits_for_a_one_way_method_that_ends_later(desks, desk_type):
+@pytest.mark.parametrize("is_busy", [False, True])
+async def test_a_member_that_leaves_waits_for_a_one_way_method_that_ends_later(desks, desk_type, is_busy):
     steps = []
 
     class Desk(desk_type):
+        async def hold(self):
+            steps.append("held")
+            await until(lambda: "begun" in steps or not is_busy)
+            return Int32Value()
+
         def file_reenter(self, respond, on_error):
             steps.append("begun")
             self.context.reenter_after(self.during_the_leave(), lambda _: respond(steps.append("filed")))
@@ -174,7 +181,21 @@ async def test_a_member_that_leaves_waits_for_a_one_way_method_that_ends_later(d
             await asyncio.sleep(0.1)  # work for which the member has to wait
 
     async with Cluster("test", kinds=[desks.DeskActor.kind(lambda context, _: Desk(context))]) as cluster:
+        holding = asyncio.create_task(desks.get_desk(cluster, "one").hold())
+        await until(lambda: steps if is_busy else holding.done())
         await desks.get_desk(cluster, "one").file()
-        await until(lambda: steps)
+        await holding
+        await until(lambda: "begun" in steps)
 
-    assert steps == ["begun", "filed"]
+    assert steps == ["held", "begun", "filed"]
+
+
+async def test_the_log_warns_of_a_one_way_method_that_has_not_ended_when_its_grain_does(desks, desk_type, caplog):
+    class Desk(desk_type):
+        def file_reenter(self, respond, on_error):
+            self.context.deactivate()
+
+    async with Cluster("test", kinds=[desks.DeskActor.kind(lambda context, _: Desk(context))]) as cluster:
+        await desks.get_desk(cluster, "one").file()
+
+        await until(lambda: "one-way call cancelled while it ran" in caplog.text)

@@ -45,19 +45,18 @@ asyncio.run(main())
 
 IS_INTERRUPTED = """
 import asyncio, signal, sys
-from dbgrains import Cluster, DbgrainsError, Grain
+from dbgrains import Cluster, Grain, oneway
 
 class Busy(Grain):
+    @oneway
     async def work(self) -> None:
         signal.raise_signal(signal.SIGTERM)
 
 async def main():
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(7))
     async with Cluster("shop", kinds=[Busy]) as cluster:
-        try:
-            await cluster.grain(Busy, "a").work()
-        except DbgrainsError:
-            await asyncio.Event().wait()
+        await cluster.grain(Busy, "a").work()
+        await asyncio.Event().wait()
 
 asyncio.run(main())
 """
@@ -86,4 +85,7 @@ async def test_a_member_in_a_task_that_is_cancelled_with_all_others_still_saves_
 
 
 def test_a_signal_handler_that_interrupts_a_grain_ends_the_program_with_its_exit_code():
-    assert run(IS_INTERRUPTED).returncode == 7
+    ended = run(IS_INTERRUPTED)
+
+    assert ended.returncode == 7
+    assert "one-way call cancelled while it ran" in ended.stderr + ended.stdout
