@@ -6,7 +6,8 @@
 docs/deployment.md runs it in containers.
 
 A seat is held for 15 minutes. If it isn't paid by then, a reminder frees it, also when all processes have been stopped
-meanwhile. Open pages see each change at once.
+meanwhile. Open pages see each change at once. They can miss the last ones of a process that is killed, until they are
+loaded again; "Publish what was saved" in docs/outbox.md shows how to miss none.
 """
 
 from __future__ import annotations
@@ -91,6 +92,7 @@ class Concert(Grain):
             raise GrainError(f"there is no seat {seat!r:.20}", code="unknown_seat")
         if (sale := await self.sales.get(seat)) is not None:
             if sale.buyer == buyer and not sale.paid:  # asks again, because the answer was lost
+                await self._publish(seat, "held")  # the news may have been lost with it
                 return sale.held_until
             raise GrainError(f"{seat} is taken", code="taken")
         if visitor and (most := held_max()) is not None:

@@ -62,9 +62,10 @@ class Reading(NamedTuple):
 
 @dataclass(frozen=True)
 class Alarm:
-    """A device has become too hot. Published to the topic `alarms`, once each time."""
+    """A device has become too hot. Published to the topic `alarms`. After a crash it may come twice, with one `at`."""
 
     device: str
+    at: datetime
     celsius: float
 
 
@@ -83,8 +84,8 @@ class Device(Grain):
         await self.archive.write(reading)
         if (is_hot := celsius > HOT_ABOVE) != self.is_hot.value:
             if is_hot:
-                await self.archive.alarm(Alarm(reading.device, celsius))
-            await self.is_hot.save(is_hot)  # whoever has the device next raises no second alarm
+                await self.archive.alarm(Alarm(reading.device, at, celsius))
+            await self.is_hot.save(is_hot)  # after the alarm: a crash in between repeats it, and doesn't lose it
         self.last = reading
 
     @readonly

@@ -68,7 +68,6 @@ class Order(OrderBase):
     stored = State(bytes, default=b"")  # a Details, encoded
 
     async def on_started(self) -> None:
-        self.details = Details.FromString(self.stored.value)
         self.changed = asyncio.Event()
 
     async def add(self, request: Item) -> Details:
@@ -98,8 +97,9 @@ class Order(OrderBase):
     async def watch(self) -> AsyncIterator[Details]:
         while True:
             changed = self.changed  # before the caller gets the order, so that no change is missed meanwhile
-            yield self.details
-            if self.details.status in (Details.SHIPPED, Details.CALLED_OFF):
+            details = self._details()  # the order may change while `yield` waits for a slow caller
+            yield details
+            if details.status in (Details.SHIPPED, Details.CALLED_OFF):
                 return
             await changed.wait()
 
@@ -109,17 +109,20 @@ class Order(OrderBase):
     def _stock(self, sku: str) -> Stock:
         return self.context.grain(Stock, sku)
 
+    def _details(self) -> Details:
+        """The order as it is stored. A copy in an attribute would miss a save whose answer was lost."""
+        return Details.FromString(self.stored.value)
+
     def _copy(self, what: str, *expected: int) -> Details:
         """A copy to change, if the order has one of the expected statuses."""
-        if self.details.status not in expected:
-            status = Details.Status.Name(self.details.status)
+        details = self._details()
+        if details.status not in expected:
+            status = Details.Status.Name(details.status)
             # The code is the name of a gRPC status; the details are for programs.
             raise GrainError(
                 f"cannot {what} an order that is {status}", code="failed_precondition", details={"status": status}
             )
-        copy = Details()
-        copy.CopyFrom(self.details)
-        return copy
+        return details
 
     async def _save(self, changed: Details, *calls: list[Any]) -> Details:
         """Save the order and have calls made that follow from it: both, or neither."""
@@ -127,7 +130,6 @@ class Order(OrderBase):
             for call in calls:
                 await self.outbox.call(*call)
             await self.stored.save(changed.SerializeToString())
-        self.details = changed
         self.changed.set()
         self.changed = asyncio.Event()
         return changed

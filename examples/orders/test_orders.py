@@ -93,6 +93,23 @@ async def test_what_is_shipped_leaves_the_stock_once(orders: Any, monkeypatch: p
         assert await cluster.grain(orders.Stock, "tea").has_taken() == 2
 
 
+async def test_a_slow_watcher_learns_that_the_order_was_shipped(orders, monkeypatch):
+    monkeypatch.setenv("ORDERS_PORT", "0")
+    async with orders.new_cluster() as cluster:
+        order = importlib.import_module("orders_grain").get_order(cluster, "1001")
+        changes = order.watch()
+        await anext(changes)
+        for _ in range(200):
+            await order.add(orders.Item(sku="tea", count=1))
+            await asyncio.sleep(0)
+        await order.place()
+        await order.ship()
+
+        *_, last = [details async for details in changes]
+
+        assert (last.status, last.items["tea"]) == (orders.Details.SHIPPED, 200)
+
+
 async def test_an_order_that_is_called_off_is_paid_back(orders: Any, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setenv("ORDERS_PORT", "0")
     async with orders.new_cluster() as cluster:

@@ -31,11 +31,16 @@ import (
 )
 
 // Calls go to all members in turn. UNAVAILABLE says that the grain has done nothing, or that the connection broke. Then a
-// call is sent again, with the same idempotency key, so that the grain runs it once.
+// call is sent again, with the same idempotency key. But a grain forgets its keys when its member is killed, so this is
+// only for methods that refuse to run twice by themselves. Add would add twice.
 const serviceConfig = `{
 	"loadBalancingConfig": [{"round_robin": {}}],
 	"methodConfig": [{
-		"name": [{"service": "orders.v1.Order"}],
+		"name": [
+			{"service": "orders.v1.Order", "method": "Place"},
+			{"service": "orders.v1.Order", "method": "Ship"},
+			{"service": "orders.v1.Order", "method": "CallOff"}
+		],
 		"retryPolicy": {
 			"maxAttempts": 5,
 			"initialBackoff": "0.1s",
