@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+from contextlib import suppress
 from dataclasses import asdict, dataclass
 from datetime import timedelta
 from pathlib import Path
@@ -131,7 +132,8 @@ async def connect(socket: WebSocket, room: str, who: str, after: str = "first") 
                 try:
                     await grain.say(who[:NAME_MAX], text)
                 except DbgrainsError as error:  # the handler for HTTP can't answer any more
-                    await socket.send_json({"error": http_body(error)["error"], "text": text})
+                    with suppress(WebSocketDisconnect, RuntimeError):  # the page has gone, but more lines may be here
+                        await socket.send_json({"error": http_body(error)["error"], "text": text})
         except WebSocketDisconnect:
             pass
         finally:

@@ -71,7 +71,8 @@ def test_a_page_that_connects_again_gets_what_it_missed_and_nothing_twice(client
 
 def test_the_last_lines_of_a_page_that_has_closed_reach_the_room(client: TestClient):
     texts = [f"line {number}" for number in range(20)]
-    events = [{"type": "websocket.connect"}, *({"type": "websocket.receive", "text": text} for text in texts)]
+    sent = [*texts[:5], "x" * (chat.TEXT_MAX + 1), *texts[5:]]
+    events = [{"type": "websocket.connect"}, *({"type": "websocket.receive", "text": text} for text in sent)]
 
     async def receive():
         await asyncio.sleep(0)

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import AsyncIterator
+from contextlib import suppress
 from typing import Any
 
 from orders_grain import OrderBase
@@ -95,13 +96,16 @@ class Order(OrderBase):
         return await self._save(changed, [self._payment().pay_back])
 
     async def watch(self) -> AsyncIterator[Details]:
+        shown = None
         while True:
             changed = self.changed  # before the caller gets the order, so that no change is missed meanwhile
             details = self._details()  # the order may change while `yield` waits for a slow caller
-            yield details
+            if details != shown:
+                yield (shown := details)
             if details.status in (Details.SHIPPED, Details.CALLED_OFF):
                 return
-            await changed.wait()
+            with suppress(TimeoutError):  # a save whose answer was lost takes effect without the event
+                await asyncio.wait_for(changed.wait(), 1.0)
 
     def _payment(self) -> Payment:
         return self.context.grain(Payment, self.context.identity)
