@@ -20,6 +20,7 @@ from dbgrains.cluster.request import Requests
 from dbgrains.cluster.store_and_forward import OnewayCall, mark_of
 from dbgrains.grains.client import GrainCalls
 from dbgrains.grains.effects import Operation
+from dbgrains.grains.idempotency_key import IDEMPOTENCY_HEADER
 from dbgrains.grains.method import CallMessage
 from dbgrains.grains.one_way import TOLD_BY_HEADER
 from dbgrains.grains.streams import StreamOpened
@@ -233,7 +234,7 @@ class GrainRequests(Requests, TopicRequests, GrainCalls):
         own = self._headers_apart(headers)
         with Operation(running_turn(self._cell)):
             here = self._activator.find(kind, identity)
-            if here is not None and not here.is_full:
+            if here is not None and _accepts_at_once(here, message, own):
                 return await self._cluster.send_request(identity, kind, message, timeout, own)
             own[TOLD_BY_HEADER] = mark_of(self._cell)
             timeout_s = self._activator.config.request_timeout_s if timeout is None else timeout
@@ -268,3 +269,14 @@ class GrainRequests(Requests, TopicRequests, GrainCalls):
 
     def __repr__(self) -> str:
         return f"GrainRequests({self._cell.describe()})"
+
+
+def _accepts_at_once(receiver: GrainCell, message: object, headers: Headers) -> bool:
+    """True if a grain of this member can't let its caller wait.
+
+    A one-way call is accepted in the mailbox. A publish needs a turn, and in the mailbox it may have to wait for the
+    end of its topic. One with a key always passes through the mailbox.
+    """
+    if isinstance(message, CallMessage):
+        return not receiver.is_full
+    return receiver.is_idle and IDEMPOTENCY_HEADER not in headers

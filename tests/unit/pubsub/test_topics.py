@@ -1105,3 +1105,27 @@ async def test_a_handler_that_cancels_its_own_task_does_not_cancel_the_turns_of_
         result = await cluster.publisher().publish_batch("news", range(1, 6), wait_for="delivered")
 
         assert (ended, result.failed) == ([0, 1, 2, 3, 4, 5], 0)
+
+
+async def test_a_publish_with_a_key_does_not_hold_its_grain_while_a_topic_of_the_same_member_ends():
+    got, may_go_on = [], asyncio.Event()
+
+    async def behind(context):
+        await may_go_on.wait()
+        got.append(context.message)
+
+    class Feed(Grain):
+        async def send(self) -> int:
+            topic = cluster._node.activator.find("dbgrains.topic", "news")
+            asyncio.get_running_loop().call_soon(topic.deactivate)  # when the publish is in its mailbox
+            return (await self.context.cluster.publisher().publish("news", "b", idempotency_key="b")).accepted
+
+    async with alone(TopicsConfig(), kinds=(Feed,)) as cluster:
+        await cluster.subscribe("news", behind, guarantee="at_least_once")
+        await cluster.publisher().publish("news", "a")
+
+        accepted = await cluster.grain(Feed, "a").send()
+        may_go_on.set()
+
+        assert accepted == 0
+        await until(lambda: got == ["a", "b"])
