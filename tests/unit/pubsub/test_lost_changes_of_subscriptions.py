@@ -7,7 +7,15 @@ from datetime import timedelta
 import pytest
 from structlog.testing import capture_logs
 
-from dbgrains import Cluster, ClusterIdentity, Topics
+from dbgrains import (
+    Cluster,
+    ClusterIdentity,
+    DbgrainsError,
+    Grain,
+    Outcome,
+    StorageUnavailableError,
+    Topics,
+)
 from dbgrains.pubsub.subscriber_store import MemorySubscriberStore
 from tests.unit.pubsub.scene import QUICK, Number, user_kind
 from tests.waiting import until
@@ -76,3 +84,24 @@ async def test_a_topic_whose_changes_are_all_stored_writes_none_again():
             await cluster.unsubscribe("news", LEAVES)
 
     assert [line for line in lines if line["event"] == WARNING] == []
+
+
+async def test_an_unsubscribe_whose_store_does_not_answer_may_have_run():
+    class LosesAnswer(MemorySubscriberStore):
+        async def change(self, topic, epoch, added, removed):
+            changed = await super().change(topic, epoch, added, removed)
+            if removed:
+                raise StorageUnavailableError("no answer")
+            return changed
+
+    class Reader(Grain):
+        async def on_receive(self, _: str) -> None: ...
+
+    async with Cluster("news", kinds=[Reader], extensions=[Topics(LosesAnswer())]) as cluster:
+        reader = cluster.grain(Reader, "a")
+        await cluster.subscribe("news", reader)
+
+        with pytest.raises(DbgrainsError) as caught:
+            await cluster.unsubscribe("news", reader, timeout=0.3)
+
+    assert caught.value.outcome is Outcome.MAY_HAVE_RUN
