@@ -316,6 +316,65 @@ async def test_a_message_comes_again_if_a_routee_of_a_new_pool_of_a_grain_fails_
             assert audited == ["a", "a"]
 
 
+@pytest.mark.parametrize("waits", [True, False])
+@pytest.mark.parametrize("is_request", [True, False])
+@pytest.mark.parametrize(("raises", "expected"), [(False, [1, 2]), (True, [1, 1, 2])])
+async def test_a_message_whose_turn_applies_a_capture_is_handled_if_that_turn_ends_well(
+    waits, is_request, raises, expected
+):
+    stash, got = [], []
+
+    def handle(context):
+        if context.message == "job":
+            stash.append(context.capture())
+        elif isinstance(context.message, int):
+            got.append(context.message)
+            while stash:
+                context.apply(stash.pop())
+                context.respond("done")
+            if raises and got == [1]:
+                raise ConnectionError
+
+    async def handle_later(context):
+        await asyncio.sleep(0)
+        handle(context)
+
+    async with alone() as cluster:
+        root = cluster.system.root
+        actor = root.spawn(Props.from_function(handle_later if waits else handle))
+        await cluster.subscribe("news", root.spawn(group([actor], RoundRobin())), guarantee="at_least_once")
+        answer = root.request_future(actor, "job") if is_request else root.send(actor, "job")
+        await until(lambda: stash)
+
+        result = await cluster.publisher().publish_batch("news", [1, 2], wait_for="delivered")
+
+        assert (got, result.failed) == (expected, 0)
+        assert not is_request or await answer == "done"
+
+
+async def test_a_message_comes_again_if_a_grain_fails_after_it_has_applied_a_capture():
+    stash, got = [], []
+
+    class Releasing(Grain):
+        async def on_receive(self, number: int) -> None:
+            got.append(number)
+            if number == 0:
+                stash.append(self.context.capture())
+            elif stash:
+                self.context.apply(stash.pop())
+                raise ConnectionError
+
+    async with alone(kinds=(Releasing,)) as cluster:
+        grain = cluster.grain(Releasing, "a")
+        await cluster.subscribe("news", grain, guarantee="at_least_once")
+        cluster.system.root.send(await cluster.get("a", grain.cluster_identity.kind), 0)
+        await until(lambda: stash)
+
+        await cluster.publisher().publish("news", 1, wait_for="delivered")
+
+        assert got == [0, 1, 1]
+
+
 async def test_a_forwarder_whose_turn_ends_last_does_not_hide_the_restart_of_the_actor_that_kept_the_sender():
     got = []
 
