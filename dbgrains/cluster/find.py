@@ -53,6 +53,7 @@ def register_find_messages(serializers: Serializers) -> None:
 
 async def find_entries(cluster: Cluster, search: FindGrains) -> Sequence[bytes]:
     """The first entries of a search."""
+    cluster.system.check_loop()
     if not cluster.is_client and search.kind in cluster.kinds:
         return (await find_here(cluster, search)).entries
     return (await ask_host(cluster, search, FoundGrains, cluster.config.request_timeout_s)).entries

@@ -30,6 +30,7 @@ from typing import Any, Final, Protocol, TypeAlias
 from redis import exceptions as redis_errors
 from redis.asyncio import Redis
 
+from dbgrains.actor.own_loop import check_own_loop
 from dbgrains.actor.reading_timeout import ROUNDS, ReadingTimeout
 from dbgrains.actor.task_set import TaskSet
 from dbgrains.errors import DbgrainsError, StorageError, StorageUnavailableError
@@ -351,6 +352,7 @@ class CommandQueue:
         """Add a command; the future has the reply, or fails at the deadline."""
         if not self._tasks:
             raise self._stopped()
+        check_own_loop(self._tasks[0].get_loop(), "redis")
         if len(self._waiting) >= self._waiting_max:
             full = StorageUnavailableError(
                 f"redis: {len(self._waiting)} operations wait already", retry_after_s=self._timeout_s

@@ -169,6 +169,7 @@ class Reminders:
         """Store a call with the grain `holder`, or else with its receiver. A client lets a member do it."""
         if self.cluster.stopped.is_reached:
             raise ClusterNotRunningError(f"outbox: cluster {self.cluster.name!r} has stopped; the call was not stored")
+        self.cluster.system.check_loop()
         progress = progress_of(self) if headers is None else Progress(headers=dict(headers))
         if self.cluster.is_client:
             await self._ask_to_store(StoreCall(call, due_us, delay_us, progress.headers))

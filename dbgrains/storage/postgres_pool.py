@@ -16,6 +16,7 @@ from types import MappingProxyType
 from typing import Any, Final
 from urllib.parse import parse_qsl
 
+from dbgrains.actor.own_loop import check_own_loop
 from dbgrains.actor.reading_timeout import ReadingTimeout
 from dbgrains.errors import (
     ClusterNotRunningError,
@@ -74,6 +75,7 @@ class PostgresPool:
         self._options = options
         self._name = f"{name} ({place_of(dsn)})"
         self._pool: Any = None
+        self._loop: asyncio.AbstractEventLoop | None = None
         self._opening = asyncio.Lock()
         self._given_at = 0.0
         """Time at which a connection was last given out."""
@@ -122,6 +124,7 @@ class PostgresPool:
             raise
 
     async def take(self) -> Any:
+        check_own_loop(self._loop, f"postgres: {self._name}")
         pool = await self._opened()
         loop = asyncio.get_running_loop()
         with self.translated():
@@ -216,7 +219,7 @@ class PostgresPool:
                     except BaseException:
                         await pool.close()
                         raise
-                self._pool = pool
+                self._pool, self._loop = pool, asyncio.get_running_loop()
         return self._pool
 
     async def _connected(self) -> Any:

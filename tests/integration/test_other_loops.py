@@ -11,14 +11,19 @@ from dbgrains import (
     ClusterConfig,
     DbIdentityLookup,
     Grain,
+    GrainError,
     InMemoryAgent,
     InMemoryProvider,
     RemoteConfig,
     SingleNodeIdentityLookup,
+    State,
     WrongLoopError,
 )
 from dbgrains.storage.memory import MemoryIdentityStorage
+from dbgrains.storage.postgres import PostgresStateStore
 from dbgrains.testing.cluster_fixture import cluster_of
+from dbgrains.testing.postgres_server import PostgresServer
+from dbgrains.testing.redis_server import RedisServer
 
 
 class Counter(Grain):
@@ -53,7 +58,35 @@ async def test_a_call_from_another_thread_is_refused_and_told_how_it_works(ident
         assert await elsewhere >= 1
 
 
-async def test_so_is_one_to_another_member():
+class Till(Grain):
+    total = State(int, default=0)
+
+    async def add(self) -> int:
+        await self.total.save(self.total.value + 1)
+        return self.total.value
+
+    async def add_in_a_thread(self) -> None:
+        await asyncio.to_thread(asyncio.run, self.add())
+
+
+@pytest.mark.parametrize("database", ["redis", "postgres"])
+async def test_the_database_of_a_member_is_not_used_from_another_thread(database):
+    with RedisServer() if database == "redis" else PostgresServer() as server:
+        is_redis = database == "redis"
+        options = {"redis": server.url} if is_redis else {"extensions": [PostgresStateStore(server.dsn)]}
+        async with Cluster("shop", kinds=[Till], **options) as cluster:
+            till = cluster.grain(Till, "door")
+            await till.add()
+
+            with pytest.raises(WrongLoopError):
+                await asyncio.to_thread(asyncio.run, cluster.outbox.call(till.add))
+            with pytest.raises(GrainError, match="another event loop"):
+                await till.add_in_a_thread()
+
+            assert await till.add() == 2
+
+
+async def test_a_call_from_another_thread_to_another_member_is_refused():
     async with cluster_of(2, kinds=[Counter], client=True) as cluster:
         counter = cluster.client.grain(Counter, "far")
         await counter.increment()

@@ -49,7 +49,15 @@ def work(cluster, answer):
         except Exception as error:
             return f"{type(error).__name__}: {error}"
 
+    async def tell(how):
+        return await sent if (sent := how(cluster.system.pid_of("inbox"))) else sent
+
+    root = cluster.system.root
     answer.send({
+        "inherited, send": outcome(tell(lambda pid: root.send(pid, "news"))),
+        "inherited, request": outcome(tell(lambda pid: root.request(pid, "news"))),
+        "inherited, send_wait": outcome(tell(lambda pid: root.send_wait(pid, "news"))),
+        "inherited, stop": outcome(tell(root.stop)),
         "inherited": outcome(cluster.grain(Invoice, "2026").next()),
         "inherited, waiting": outcome(cluster.grain(Invoice, "2026").next_later()),
         "inherited, new grain": outcome(cluster.grain(Invoice, "2027").next()),
@@ -95,7 +103,7 @@ def test_a_forked_process_has_no_part_in_the_cluster_that_it_inherits(forks: Any
     _, before, after, first, _ = forks
 
     assert (before, after) == (1, 2)
-    for what in ("inherited", "inherited, waiting", "inherited, new grain", "inherited, shutdown"):
+    for what in (what for what in first if what.startswith("inherited")):
         assert first[what].startswith("ClusterNotRunningError"), what
         assert "the process from which this one was forked" in first[what]
 
