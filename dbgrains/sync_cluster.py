@@ -341,11 +341,12 @@ class SyncCluster:
         try:
             return self._make()
         except ConfigError as error:  # the same arguments were right before: a part of the program is still in use
-            why = (
-                "runs in the process from which this one was forked; fork before its first call, or close it before"
-                if is_inherited
-                else "is leaving; call again when it has left"
-            )
+            if self._thread.has_left:
+                why = "has left, and one of them can't serve again; make a new SyncCluster with new extensions"
+            elif is_inherited:
+                why = "runs in the process from which this one was forked; fork before its first call, or close it"
+            else:
+                why = "is leaving; call again when it has left"
             name = self._thread.cluster.name
             raise ClusterNotRunningError(f"the extensions of cluster {name!r} belong to one that {why}") from error
 

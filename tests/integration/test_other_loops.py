@@ -58,6 +58,22 @@ async def test_a_call_from_another_thread_is_refused_and_told_how_it_works(ident
         assert await elsewhere >= 1
 
 
+@pytest.mark.parametrize("part", ["cluster", "system"])
+async def test_a_shutdown_from_another_thread_runs_on_the_loop_of_the_cluster(part):
+    loops = []
+
+    class Last(Counter):
+        async def on_stopping(self) -> None:
+            loops.append(asyncio.get_running_loop())
+
+    async with Cluster("one", kinds=[Last]) as cluster:
+        await cluster.grain(Last, "a").increment()
+
+        await asyncio.to_thread(asyncio.run, (cluster if part == "cluster" else cluster.system).shutdown())
+
+        assert loops == [asyncio.get_running_loop()]
+
+
 class Till(Grain):
     total = State(int, default=0)
 
