@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from dbgrains import PID, Cluster, Grain, Props, TopicMessage, Topics
+from dbgrains import PID, Cluster, Grain, Props, TopicMessage, Topics, oneway
 from dbgrains.actor.batching_mailbox import MessageBatch, batching
 from dbgrains.actor.mailbox import bounded
 from dbgrains.actor.process import ReplyTo
@@ -373,6 +373,63 @@ async def test_a_message_comes_again_if_a_grain_fails_after_it_has_applied_a_cap
         await cluster.publisher().publish("news", 1, wait_for="delivered")
 
         assert got == [0, 1, 1]
+
+
+@pytest.mark.parametrize("method", ["at_once", "later"])
+async def test_a_captured_message_comes_again_if_a_one_way_method_applies_it_and_fails(method):
+    stash, got = [], []
+
+    class Releasing(Grain):
+        async def on_receive(self, number: int) -> None:
+            got.append(number)
+            if len(got) == 1:
+                stash.append(self.context.capture())
+
+        @oneway
+        async def at_once(self) -> None:
+            self.context.apply(stash.pop())
+            raise ConnectionError
+
+        @oneway
+        async def later(self) -> None:
+            await asyncio.sleep(0)
+            self.context.apply(stash.pop())
+            raise ConnectionError
+
+    async with alone(kinds=(Releasing,)) as cluster:
+        grain = cluster.grain(Releasing, "a")
+        await cluster.subscribe("news", grain, guarantee="at_least_once")
+        published = asyncio.create_task(cluster.publisher().publish("news", 1, wait_for="delivered"))
+        await until(lambda: stash)
+
+        await getattr(grain, method)()
+
+        assert ((await published).failed, got) == (0, [1, 1])
+
+
+async def test_a_turn_that_fails_on_one_capture_leaves_the_answers_to_those_that_it_has_forwarded():
+    stash = []
+
+    def release(context):
+        if isinstance(context.message, int):
+            stash.append(context.capture())
+        elif context.message == "open":
+            for captured in stash:
+                context.apply(captured)
+                if context.message == 3:
+                    raise ConnectionError
+                context.forward(worker)
+
+    async with alone() as cluster:
+        root = cluster.system.root
+        worker, door = root.spawn(Props.from_function(lambda _: "done")), root.spawn(Props.from_function(release))
+        answers = [root.request_future(door, number) for number in (1, 2, 3)]
+        await until(lambda: len(stash) == 3)
+
+        root.send(door, "open")
+
+        first, second, third = await asyncio.gather(*answers, return_exceptions=True)
+        assert (first, second, third.type_name) == ("done", "done", "ConnectionError")
 
 
 async def test_a_forwarder_whose_turn_ends_last_does_not_hide_the_restart_of_the_actor_that_kept_the_sender():
