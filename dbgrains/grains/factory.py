@@ -12,7 +12,7 @@ from __future__ import annotations
 import inspect
 import typing
 from collections.abc import Awaitable, Callable
-from contextlib import AbstractAsyncContextManager, AbstractContextManager, AsyncExitStack
+from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from typing import Any, Final, TypeAlias
 
 from dbgrains.actor.actor_cell import ActorCell
@@ -20,10 +20,11 @@ from dbgrains.actor.context import Context
 from dbgrains.config import described
 from dbgrains.errors import ConfigError
 from dbgrains.grains.context import GrainBase, GrainContext
+from dbgrains.grains.resources import Resources
 from dbgrains.sansio.identity import ClusterIdentity
 
-MakeLater: TypeAlias = Callable[[AsyncExitStack], Awaitable[GrainBase]]
-"""Makes a grain that must be waited for. What is to be closed with the activation is put on the stack."""
+MakeLater: TypeAlias = Callable[[Resources], Awaitable[GrainBase]]
+"""Makes a grain that must be waited for. What is to be closed with the activation is put into the resources."""
 
 Make: TypeAlias = Callable[[GrainContext], GrainBase | MakeLater]
 
@@ -59,8 +60,8 @@ def _maker_by_function(kind: str, factory: Callable[..., Any], base: type[GrainB
         if isinstance(grain, GrainBase):
             return _checked(kind, grain, base)
 
-        async def make_later(stack: AsyncExitStack) -> GrainBase:
-            return _checked(kind, await _resolve(grain, base, stack), base)
+        async def make_later(resources: Resources) -> GrainBase:
+            return _checked(kind, await _resolve(grain, base, resources), base)
 
         return make_later
 
@@ -85,10 +86,10 @@ def _maker_by_class(kind: str, cls: type[GrainBase], provider: Any) -> Make:
         if all(parameters[name].is_ready(value) for name, value in ready.items()):
             return cls(**ready)
 
-        async def make_later(stack: AsyncExitStack) -> GrainBase:
+        async def make_later(resources: Resources) -> GrainBase:
             for name, value in ready.items():
                 if not parameters[name].is_ready(value):
-                    ready[name] = await _resolve(value, parameters[name].expected, stack)
+                    ready[name] = await _resolve(value, parameters[name].expected, resources)
             return cls(**ready)
 
         return make_later
@@ -205,16 +206,16 @@ def _must_be_resolved(value: Any) -> bool:
     return inspect.isawaitable(value) or isinstance(value, AbstractAsyncContextManager | AbstractContextManager)
 
 
-async def _resolve(value: Any, expected: Any, stack: AsyncExitStack) -> Any:
+async def _resolve(value: Any, expected: Any, resources: Resources) -> Any:
     """`value` itself, or the result of awaiting or entering it."""
     if not isinstance(value, expected) or expected is object:
         if inspect.isawaitable(value):
             value = await value
         if expected is object or not isinstance(value, expected):
             if isinstance(value, AbstractAsyncContextManager):
-                return await stack.enter_async_context(value)
+                return await resources.enter_in_own_task(value)
             if isinstance(value, AbstractContextManager):
-                return stack.enter_context(value)
+                return resources.enter_context(value)
     return value
 
 

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager
+from contextvars import ContextVar
 from typing import Any
 
+import anyio
 import pytest
 
 from dbgrains import (
@@ -207,3 +210,91 @@ async def test_a_subclass_may_stand_for_a_class():
             return "special"
 
     assert await ask(Plain.kind(Special), Plain) == "special"
+
+
+@pytest.mark.parametrize("ends_by", ["a failed task", "its cancel scope"])
+async def test_a_task_group_in_a_resource_cancels_no_turn_of_another_grain(ends_by, caplog):
+    fails, goes_on, log = asyncio.Event(), asyncio.Event(), []
+
+    async def background():
+        await fails.wait()
+        raise ConnectionError("the service has gone")
+
+    @asynccontextmanager
+    async def session():
+        try:
+            if ends_by == "a failed task":
+                async with asyncio.TaskGroup() as tasks:
+                    task = tasks.create_task(background())
+                    yield Session()
+                    task.cancel()
+            else:
+                async with anyio.create_task_group() as tasks:
+                    tasks.start_soon(anyio.sleep_forever)
+                    yield Session()
+                    tasks.cancel_scope.cancel()
+        finally:
+            log.append("left")
+
+    class Session(Grain):
+        async def open(self) -> None: ...
+
+        async def close(self) -> None:
+            self.context.deactivate()
+
+    class Account(Grain):
+        async def book(self) -> str:
+            log.append("waits")
+            await goes_on.wait()
+            return "booked"
+
+    async with Cluster("shop", kinds=[Session.kind(session), Account]) as cluster:
+        await cluster.grain(Session, "a").open()
+        bookings = asyncio.gather(*(cluster.grain(Account, str(number)).book() for number in range(20)))
+        await until(lambda: len(log) == 20)
+
+        if ends_by == "a failed task":
+            fails.set()
+        else:
+            await cluster.grain(Session, "a").close()
+        await until(lambda: "left" in log and cluster.activation_count == 20)
+        goes_on.set()
+
+        assert await bookings == ["booked"] * 20
+        assert ("the service has gone" in caplog.text) == (ends_by == "a failed task")
+
+
+async def test_on_started_sees_a_context_variable_that_a_resource_has_set():
+    tenant = ContextVar("tenant")
+
+    class Shop(Grain):
+        async def on_started(self) -> None:
+            self.tenant = tenant.get()
+
+        async def ask(self) -> str:
+            return self.tenant
+
+    @asynccontextmanager
+    async def of_tenant():
+        token = tenant.set("ada")
+        yield Shop()
+        tenant.reset(token)
+        left.append(True)
+
+    left = []
+    async with Cluster("shop", kinds=[Shop.kind(of_tenant)]) as cluster:
+        assert await cluster.grain(Shop, "a").ask() == "ada"
+
+    assert left == [True]
+
+
+@pytest.mark.parametrize("error", [ConnectionError, SystemExit, asyncio.CancelledError])
+async def test_a_resource_that_fails_to_open_fails_only_the_start_of_its_grain(error):
+    @asynccontextmanager
+    async def broken():
+        await asyncio.sleep(0)
+        raise error("not today")
+        yield
+
+    with pytest.raises(ActivationFailedError, match=error.__name__):
+        await ask(Plain.kind(broken), Plain)
