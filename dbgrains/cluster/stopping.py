@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING, Final
 from dbgrains.actor.can_wait import Handling, handling_of
 from dbgrains.actor.gate import Gate
 from dbgrains.actor.log_summary import LogSummary
-from dbgrains.actor.messages import PoisonPill, Stopping
+from dbgrains.actor.messages import PoisonPill, Stopped, Stopping
 from dbgrains.actor.process import ReplyTo
 from dbgrains.actor.slices import Slices
 from dbgrains.actor.turn import step_to_end
@@ -543,9 +543,10 @@ def _cancel_turns(activator: Activator, reason: str) -> None:
     for cell in activator.cells():
         if cell.is_idle:
             continue
-        if isinstance(cell.message, Stopping) and not cell.kind.startswith(OWN_KINDS):  # no caller gets the error
-            activator.system.summary.warning(
-                "on_stopping cancelled, because it took too long",
+        if isinstance(cell.message, Stopping | Stopped) and not cell.kind.startswith(OWN_KINDS):
+            hook = "on_stopping" if isinstance(cell.message, Stopping) else "on_stopped"
+            activator.system.summary.warning(  # no caller gets the error
+                f"{hook} cancelled, because it took too long",
                 {"identity": cell.identity},
                 member=activator.system.id,
                 kind=cell.kind,

@@ -2,53 +2,66 @@
 
 Each asynchronous one has a task of its own. A task group or a cancel scope in it belongs to the task that has entered
 it, and cancels that task. In a turn this would be a worker, which by then runs the turns of other actors.
+
+`asyncio.run` cancels all tasks at its end, and the member may leave after that. Such a cancellation must not close a
+resource before `on_stopping`: its task ends, and the last turn leaves the resource itself.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager, AsyncExitStack
 from contextvars import copy_context
-from typing import Any
+from types import TracebackType
+from typing import TYPE_CHECKING, Any
 
 from dbgrains.actor.task_set import ends_task
+from dbgrains.grains.turns import CURRENT_TURN
+
+if TYPE_CHECKING:
+    from dbgrains.grains.cell import GrainCell
 
 
 class Resources(AsyncExitStack):
-    """`on_lost` is called when a resource has ended by itself, with its error if it has one."""
+    """The resources of one activation."""
 
-    def __init__(self, on_lost: Callable[[BaseException | None], None]) -> None:
+    def __init__(self, cell: GrainCell) -> None:
         super().__init__()
-        self._on_lost = on_lost
+        self._cell = cell
 
     async def enter_in_own_task(self, manager: AbstractAsyncContextManager[Any]) -> Any:
-        return await self.enter_async_context(_InOwnTask(manager, self._on_lost))
+        return await self.enter_async_context(_InOwnTask(manager, self._cell))
 
 
 class _InOwnTask:
-    """Enters and leaves a context manager in a new task."""
+    """Enters and leaves a context manager in a new task, as a part of the turn that waits for this."""
 
-    __slots__ = ("_entered", "_leaves", "_manager", "_on_lost", "_task")
-
-    _task: asyncio.Task[BaseException | None]
-
-    def __init__(
-        self, manager: AbstractAsyncContextManager[Any], on_lost: Callable[[BaseException | None], None]
-    ) -> None:
+    def __init__(self, manager: AbstractAsyncContextManager[Any], cell: GrainCell) -> None:
         loop = asyncio.get_running_loop()
         self._manager = manager
-        self._on_lost = on_lost
+        self._cell = cell
         self._entered: asyncio.Future[Any] = loop.create_future()
         self._leaves: asyncio.Future[BaseException | None] = loop.create_future()
         """Its result is the error with which the block ends."""
+        self._left_open: AsyncExitStack | None = None
+        cell.current_turn()  # sets `CURRENT_TURN`, so that the task inherits it
+        self._context = copy_context()
+        self._task = loop.create_task(self._hold(), name="dbgrains resource", context=self._context)
+        self._sentinel = loop.create_task(asyncio.wait((self._task,)), name="dbgrains resource sentinel")
+        """Nothing but a cancellation of all tasks cancels this one."""
 
     async def _hold(self) -> BaseException | None:
         """Returns its error: a task that raises SystemExit would end the program."""
         try:
-            async with self._manager as value:
-                self._entered.set_result(value)
-                if (given := await asyncio.shield(self._leaves)) is not None:
+            async with AsyncExitStack() as stack:
+                self._entered.set_result(await stack.enter_async_context(self._manager))
+                try:
+                    given = await asyncio.shield(self._leaves)
+                except asyncio.CancelledError:
+                    if not self._sentinel.cancelling():
+                        raise
+                    given, self._left_open = None, stack.pop_all()
+                if given is not None:
                     raise given
         except BaseException as error:
             if ends_task(error):
@@ -57,30 +70,36 @@ class _InOwnTask:
         return None
 
     async def __aenter__(self) -> Any:
-        context = copy_context()
-        self._task = asyncio.create_task(self._hold(), name="dbgrains resource", context=context)
         try:
             await asyncio.wait((self._entered, self._task), return_when=asyncio.FIRST_COMPLETED)
-        except asyncio.CancelledError:
+        except asyncio.CancelledError as cancelled:
+            self._leaves.set_result(cancelled)  # if the manager goes on although it is cancelled
             self._task.cancel()
             await self._task
             raise
         if self._task.done() and (error := self._task.result()) is not None:
             raise error
         self._task.add_done_callback(self._ended)
-        for variable, value in context.items():  # the rest of the start sees what the manager has set
+        for variable, value in self._context.items():  # the rest of the start sees what the manager has set
             variable.set(value)
         return self._entered.result()
 
     def _ended(self, task: asyncio.Task[BaseException | None]) -> None:
-        if not self._leaves.done() and not task.cancelled():  # `asyncio.run` cancels all tasks at its end
-            self._on_lost(task.exception() or task.result())
+        """End the activation if its resource has ended by itself. The next one enters it anew."""
+        if not self._leaves.done() and self._left_open is None:
+            cell, error = self._cell, None if task.cancelled() else task.exception() or task.result()
+            about = {"identity": cell.identity}
+            cell.system.summary.warning("a resource of a grain has ended", about, error, kind=cell.kind)
+            cell.deactivate()
 
-    async def __aexit__(self, _: object, error: BaseException | None, __: object) -> bool:
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> bool | None:
         """Returns True if the manager has suppressed `error`."""
-        if self._task.done():
-            return False
-        self._leaves.set_result(error)
-        if (raised := await self._task) is not None:
-            raise raised
-        return True
+        is_held = not self._task.done()
+        if is_held:
+            self._context.run(CURRENT_TURN.set, self._cell.current_turn())
+            self._leaves.set_result(error)
+            if (raised := await self._task) is not None:
+                raise raised
+        return is_held if self._left_open is None else await self._left_open.__aexit__(kind, error, traceback)

@@ -13,7 +13,9 @@ import pytest
 
 from dbgrains import (
     ActivationFailedError,
+    CallCycleError,
     Cluster,
+    ClusterConfig,
     ClusterIdentity,
     ConfigError,
     Context,
@@ -298,3 +300,69 @@ async def test_a_resource_that_fails_to_open_fails_only_the_start_of_its_grain(e
 
     with pytest.raises(ActivationFailedError, match=error.__name__):
         await ask(Plain.kind(broken), Plain)
+
+
+def test_a_resource_is_left_after_the_last_hook_although_all_tasks_were_cancelled_before():
+    log = []
+
+    class Ledger(Grain):
+        async def open(self) -> None: ...
+
+        async def on_stopping(self) -> None:
+            log.append("stopping")
+
+    @asynccontextmanager
+    async def book():
+        yield Ledger()
+        log.append("committed")
+
+    async def serve(is_ready):
+        async with Cluster("shop", kinds=[Ledger.kind(book)]) as cluster:
+            await cluster.grain(Ledger, "a").open()
+            is_ready.set()
+            await asyncio.Event().wait()
+
+    async def main():
+        serving = asyncio.create_task(serve(is_ready := asyncio.Event()))
+        await is_ready.wait()
+        return serving
+
+    asyncio.run(main())
+
+    assert log == ["stopping", "committed"]
+
+
+async def test_the_code_of_a_resource_is_a_part_of_the_turns_that_start_and_end_its_grain():
+    log = []
+
+    class Meter(Grain):
+        async def read(self) -> None: ...
+
+    class Store(Grain):
+        async def put(self) -> None:
+            log.append("stored")
+
+    @asynccontextmanager
+    async def meter(context):
+        with pytest.raises(CallCycleError):
+            await context.grain(Meter, "a").read()
+        yield Meter()
+        await cluster.grain(Store, "a").put()  # only a turn may still call on the last member
+
+    async with Cluster("shop", kinds=[Meter.kind(meter), Store]) as cluster:
+        await cluster.grain(Store, "a").put()
+        await cluster.grain(Meter, "a").read()
+
+    assert log == ["stored", "stored"]
+
+
+async def test_the_log_warns_of_a_resource_whose_end_a_leave_cuts_off(caplog):
+    @asynccontextmanager
+    async def hangs():
+        yield Plain()
+        await asyncio.Event().wait()
+
+    async with Cluster("shop", kinds=[Plain.kind(hangs)], config=ClusterConfig(shutdown_timeout_s=0.3)) as cluster:
+        await cluster.get("a", "plain")
+
+    assert "on_stopped cancelled, because it took too long" in caplog.text
