@@ -44,6 +44,8 @@ class _InOwnTask:
         self._leaves: asyncio.Future[BaseException | None] = loop.create_future()
         """Its result is the error with which the block ends."""
         self._left_open: AsyncExitStack | None = None
+        self._is_lost = False
+        """True if the manager has begun to end by itself."""
         cell.current_turn()  # sets `CURRENT_TURN`, so that the task inherits it
         self._context = copy_context()
         self._task = loop.create_task(self._hold(), name="dbgrains resource", context=self._context)
@@ -59,6 +61,7 @@ class _InOwnTask:
                     given = await asyncio.shield(self._leaves)
                 except asyncio.CancelledError:
                     if not self._sentinel.cancelling():
+                        self._lose()
                         raise
                     given, self._left_open = None, stack.pop_all()
                 if given is not None:
@@ -74,23 +77,29 @@ class _InOwnTask:
             await asyncio.wait((self._entered, self._task), return_when=asyncio.FIRST_COMPLETED)
         except asyncio.CancelledError as cancelled:
             self._leaves.set_result(cancelled)  # if the manager goes on although it is cancelled
-            self._task.cancel()
+            if not self._sentinel.cancelling():  # a second cancellation would cut off the manager's clean-up
+                self._task.cancel()
             await self._task
+            if self._left_open is not None:
+                await self._left_open.__aexit__(type(cancelled), cancelled, cancelled.__traceback__)
             raise
         if self._task.done() and (error := self._task.result()) is not None:
             raise error
-        self._task.add_done_callback(self._ended)
         for variable, value in self._context.items():  # the rest of the start sees what the manager has set
             variable.set(value)
         return self._entered.result()
 
-    def _ended(self, task: asyncio.Task[BaseException | None]) -> None:
-        """End the activation if its resource has ended by itself. The next one enters it anew."""
-        if not self._leaves.done() and self._left_open is None:
-            cell, error = self._cell, None if task.cancelled() else task.exception() or task.result()
-            about = {"identity": cell.identity}
-            cell.system.summary.warning("a resource of a grain has ended", about, error, kind=cell.kind)
-            cell.deactivate()
+    def _lose(self) -> None:
+        """End the activation, before it takes more calls without its resource. The next one enters it anew."""
+        if not self._leaves.done():
+            self._is_lost = True
+            self._task.add_done_callback(self._warn)
+            self._cell.deactivate()
+
+    def _warn(self, task: asyncio.Task[BaseException | None]) -> None:
+        cell, error = self._cell, None if task.cancelled() else task.exception() or task.result()
+        about = {"identity": cell.identity}
+        cell.system.summary.warning("a resource of a grain has ended", about, error, kind=cell.kind)
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
@@ -100,6 +109,8 @@ class _InOwnTask:
         if is_held:
             self._context.run(CURRENT_TURN.set, self._cell.current_turn())
             self._leaves.set_result(error)
-            if (raised := await self._task) is not None:
+            if (raised := await self._task) is not None and not self._is_lost:
                 raise raised
-        return is_held if self._left_open is None else await self._left_open.__aexit__(kind, error, traceback)
+        if self._left_open is not None:
+            return await self._left_open.__aexit__(kind, error, traceback)
+        return is_held and not self._is_lost

@@ -366,3 +366,43 @@ async def test_the_log_warns_of_a_resource_whose_end_a_leave_cuts_off(caplog):
         await cluster.get("a", "plain")
 
     assert "on_stopped cancelled, because it took too long" in caplog.text
+
+
+async def test_a_grain_takes_no_calls_while_its_failed_resource_closes(caplog):
+    fails, is_closing, may_close, books = asyncio.Event(), asyncio.Event(), asyncio.Event(), []
+
+    class Ledger(Grain):
+        async def write(self, line: str) -> None:
+            books[-1].append(line)
+
+    async def reader():
+        await fails.wait()
+        fails.clear()
+        raise ConnectionError
+
+    @asynccontextmanager
+    async def book():
+        books.append([])
+        async with asyncio.TaskGroup() as tasks:
+            reading = tasks.create_task(reader())
+            try:
+                yield Ledger()
+            finally:
+                reading.cancel()
+                is_closing.set()
+                await may_close.wait()
+
+    async with Cluster("shop", kinds=[Ledger.kind(book)]) as cluster:
+        ledger = cluster.grain(Ledger, "a")
+        await ledger.write("first")
+        fails.set()
+        await is_closing.wait()
+
+        writing = asyncio.create_task(ledger.write("second"))
+        for _ in range(20):  # it comes as far as it can
+            await asyncio.sleep(0)
+        may_close.set()
+        await writing
+
+    assert books == [["first"], ["second"]]
+    assert "a resource of a grain has ended" in caplog.text
