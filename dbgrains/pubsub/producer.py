@@ -355,7 +355,7 @@ class BatchingProducer:
     def produce(self, message: object) -> asyncio.Future[int]:
         """Take a message. The future resolves to its number in the topic when its batch was published.
 
-        Cancel the future to withdraw the message: one that waits, also for a retry, is then not published.
+        Cancel the future to withdraw the message: one that waits here, also for a retry, is then not published.
         Raises ProducerQueueFullError when too many wait, ProducerStoppedError after the end. A message that
         cannot travel fails alone, by its future. Each message that fails is counted in the log, too.
         """

@@ -1129,3 +1129,23 @@ async def test_a_publish_with_a_key_does_not_hold_its_grain_while_a_topic_of_the
 
         assert accepted == 0
         await until(lambda: got == ["a", "b"])
+
+
+async def test_messages_of_a_topic_count_as_use_for_max_active():
+    class Sensor(Grain):
+        seen = 0
+
+        async def on_receive(self, _: str) -> None:
+            self.seen += 1
+
+        async def count(self) -> int:
+            return self.seen
+
+    async with alone(kinds=(Sensor.kind(max_active=5),)) as cluster:
+        await cluster.subscribe("news", cluster.grain(Sensor, "busy"))
+
+        for number in range(30):
+            await cluster.publisher().publish("news", "reading", wait_for="delivered")
+            await cluster.grain(Sensor, str(number)).count()
+
+        assert await cluster.grain(Sensor, "busy").count() == 30
