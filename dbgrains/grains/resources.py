@@ -42,7 +42,7 @@ class _InOwnTask:
         self._cell = cell
         self._entered: asyncio.Future[Any] = loop.create_future()
         self._leaves: asyncio.Future[BaseException | None] = loop.create_future()
-        """Its result is the error with which the block ends."""
+        """Future for the end of the block, with its error if there is one."""
         self._left_open: AsyncExitStack | None = None
         self._is_lost = False
         """True if the manager has begun to end by itself."""
@@ -50,7 +50,7 @@ class _InOwnTask:
         self._context = copy_context()
         self._task = loop.create_task(self._hold(), name="dbgrains resource", context=self._context)
         self._sentinel = loop.create_task(asyncio.wait((self._task,)), name="dbgrains resource sentinel")
-        """Nothing but a cancellation of all tasks cancels this one."""
+        """Task that is cancelled only when all tasks are."""
 
     async def _hold(self) -> BaseException | None:
         """Returns its error: a task that raises SystemExit would end the program."""
