@@ -190,7 +190,7 @@ class Timers:
         if self._closed:
             raise StoppedError("no timer can be started: the actor that wants it has stopped or was restarted")
         if self._own_pid is not None and target == self._own_pid:
-            target = self._own_pid  # an actor knows a message to itself by this very object
+            target = self._own_pid  # a message to the actor itself is recognised by `is`, not by `==`
         timer = Timer(self._active, self._owner, target, message, delay_s, interval_s, requests)
         self._on_start()
         return timer

@@ -210,9 +210,9 @@ class Gateway:
             if error.status_code == CLIENT_GONE:  # before it had the answer
                 response = _json_bytes(b"", CLIENT_GONE)
             else:  # the function `caller` has raised it
-                response = _json(error.status_code, {"error": error.detail, "outcome": "NOT_STARTED"}, error.headers)
+                response = _not_started(error.status_code, error.detail, error.headers)
         except Refused as refused:
-            response = _json(refused.status, {"error": str(refused), "outcome": "NOT_STARTED"}, refused.headers)
+            response = _not_started(refused.status, str(refused), refused.headers)
         except DbgrainsError as error:
             if is_only_for_the_log(error):
                 self._failures.add("call of a web client failed", caller_of(request, ())[-1], str(error))
@@ -276,7 +276,7 @@ class Gateway:
         messages.is_raw = True  # after an error a browser would connect again, and fail at the same message
         with self._callers.asks(caller_of(request, names)), self._callers.runs():
             events = EventStream(messages, _event_of_message, cluster.closing)
-            # A page that begins with what is new misses what is published before the topic has named its position.
+            # Without `after`, wait for the position. A page that is open before that would miss messages.
             await _send_events(events, request, send, opens_with_item=not after)
 
     async def _body(self, request: Request) -> bytes:
@@ -423,6 +423,10 @@ def _failed(error: DbgrainsError) -> Response:
     if isinstance(error, ArgumentsError):
         status = HTTPStatus.UNPROCESSABLE_ENTITY if error.is_json else HTTPStatus.BAD_REQUEST
     return _json(status, http_body(error), http_headers(error))
+
+
+def _not_started(status: int, text: object, headers: Mapping[str, str] | None) -> Response:
+    return _json(status, {"error": text, "outcome": "NOT_STARTED"}, headers)
 
 
 def _json(status: int, body: Mapping[str, Any], headers: Mapping[str, str] | None = None) -> Response:

@@ -272,7 +272,7 @@ class GrainRequests(Requests, TopicRequests, GrainCalls):
 
 
 def _accepts_at_once(receiver: GrainCell, message: object, headers: Headers) -> bool:
-    """True if a grain of this member can't let its caller wait.
+    """True if `receiver`, a grain of this member, accepts the message without a wait.
 
     A one-way call is accepted in the mailbox. A publish needs a turn, and in the mailbox it may have to wait for the
     end of its topic. One with a key always passes through the mailbox.

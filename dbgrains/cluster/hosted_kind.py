@@ -227,7 +227,7 @@ class StartsWithoutTurn(NamedTuple):
 
     message: object
     sender_id: int
-    """Not the sender itself: a topic would take that for one that the handler has kept."""
+    """The `id` of the sender. With a reference here, a topic would think that the handler has kept the sender."""
     number: int
 
 

@@ -44,6 +44,7 @@ class _InOwnTask:
         self._leaves: asyncio.Future[BaseException | None] = loop.create_future()
         """Future for the end of the block, with its error if there is one."""
         self._left_open: AsyncExitStack | None = None
+        """The entered manager, after its task was cancelled with all others. A turn must leave it then."""
         self._is_lost = False
         """True if the manager has begun to end by itself."""
         cell.current_turn()  # sets `CURRENT_TURN`, so that the task inherits it
@@ -53,7 +54,7 @@ class _InOwnTask:
         """Task that is cancelled only when all tasks are."""
 
     async def _hold(self) -> BaseException | None:
-        """Returns its error: a task that raises SystemExit would end the program."""
+        """Run the manager. Its error is returned, because a task that raises SystemExit ends the program."""
         try:
             async with AsyncExitStack() as stack:
                 self._entered.set_result(await stack.enter_async_context(self._manager))

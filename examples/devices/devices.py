@@ -62,7 +62,7 @@ class Reading(NamedTuple):
 
 @dataclass(frozen=True)
 class Alarm:
-    """A device has become too hot. Published to the topic `alarms`. After a crash it may come twice, with one `at`."""
+    """A device has become too hot. Published to the topic `alarms`. After a crash it may repeat, with the same `at`."""
 
     device: str
     at: datetime

@@ -188,22 +188,26 @@ async def test_looking_at_the_sender_brings_no_message_again_whatever_way_it_tak
         assert (got, result.failed) == ([1, 2, 3], 0)
 
 
+class KeepsFirstSender:
+    def __init__(self, got):
+        self.got = got
+
+    def receive(self, context):
+        if isinstance(context.message, int):
+            self.sender = None if self.got else context.sender
+            self.got.append(context.message)
+        elif context.message == "drop":
+            self.sender = None
+        elif context.message == "restart":
+            raise ConnectionError
+
+
 @pytest.mark.parametrize(("then", "expected"), [("restart", [1, 1, 2]), ("drop", [1, 2])])
 async def test_a_message_comes_again_if_its_kept_sender_is_lost_with_its_actor(then, expected):
     got = []
 
-    class Later:
-        def receive(self, context):
-            if isinstance(context.message, int):
-                self.sender = None if got else context.sender
-                got.append(context.message)
-            elif context.message == "drop":
-                self.sender = None
-            elif context.message == "restart":
-                raise ConnectionError
-
     async with alone() as cluster:
-        later = cluster.system.root.spawn(Props.from_producer(Later))
+        later = cluster.system.root.spawn(Props.from_producer(lambda: KeepsFirstSender(got)))
         await cluster.subscribe("news", later, guarantee="at_least_once")
         published = asyncio.create_task(cluster.publisher().publish_batch("news", [1, 2], wait_for="delivered"))
         await until(lambda: got)
@@ -435,14 +439,6 @@ async def test_a_turn_that_fails_on_one_capture_leaves_the_answers_to_those_that
 async def test_a_forwarder_whose_turn_ends_last_does_not_hide_the_restart_of_the_actor_that_kept_the_sender():
     got = []
 
-    class Later:
-        def receive(self, context):
-            if isinstance(context.message, int):
-                self.sender = None if got else context.sender
-                got.append(context.message)
-            elif context.message == "restart":
-                raise ConnectionError
-
     async def forward(context):
         context.forward(later)
         await until(lambda: got)
@@ -450,7 +446,7 @@ async def test_a_forwarder_whose_turn_ends_last_does_not_hide_the_restart_of_the
             context.send(later, "restart")
 
     async with alone() as cluster:
-        later = cluster.system.root.spawn(Props.from_producer(Later))
+        later = cluster.system.root.spawn(Props.from_producer(lambda: KeepsFirstSender(got)))
         await cluster.subscribe("news", forward, guarantee="at_least_once")
 
         result = await cluster.publisher().publish("news", 1, wait_for="delivered")
