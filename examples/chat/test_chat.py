@@ -61,8 +61,10 @@ def test_a_page_that_connects_again_gets_what_it_missed_and_nothing_twice(client
         for number in range(5):
             socket.send_text(f"line {number}")
         ada.until(lambda: len(ada.lines) == 3)
+        after_three = ada.position
+        ada.until(lambda: len(ada.lines) == 5)  # a test client that closes cancels the handler, also with unread lines
 
-    with client.websocket_connect(f"/rooms/tea/socket?who=Ada&after={ada.position}") as socket:
+    with client.websocket_connect(f"/rooms/tea/socket?who=Ada&after={after_three}") as socket:
         again = Browser(socket)
         again.until(lambda: len(again.lines) == 2)
 
