@@ -9,7 +9,7 @@ Start reading at `system` (`ActorSystem`: what runs) and `context` (`Context`: w
     mailbox, waiting_line                   where messages wait, and calls for which a mailbox has no room
     batching_mailbox, mailbox_statistics    mailboxes around another one, by `mailbox_wrapper`
     gate                                    the lease of an actor: it may act while the gate is open
-    supervisor, messages                    what happens after a failure; the messages that control actors
+    failure, supervisor, messages           what is a failure, what follows it; the messages that control actors
     props, middleware, behavior             how an actor is created, and what stands around it
     router, router_cell, routing            one PID for many actors
     timers, clock, slices, task_set         time, and work in the background

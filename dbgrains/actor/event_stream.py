@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, cast, get_args
 from dbgrains.actor.callback import QUEUE_MAX, Callback
 from dbgrains.actor.cell import Cell
 from dbgrains.actor.dead_letter import DeadLetterProcess
+from dbgrains.actor.failure import is_failure
 from dbgrains.actor.failure_text import failure_fields, repr_of
-from dbgrains.actor.isolation import is_failure
 from dbgrains.actor.message_copy import copied
 from dbgrains.actor.pid import PID
 from dbgrains.actor.task_set import TaskSet

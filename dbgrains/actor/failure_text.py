@@ -17,6 +17,7 @@ from collections.abc import Iterator
 from types import CodeType, TracebackType
 from typing import Final
 
+from dbgrains.actor.failure import is_failure
 from dbgrains.sansio.visible_text import one_line
 
 FRAMES_MAX = 12
@@ -87,7 +88,9 @@ def text_of(error: BaseException) -> str:
     """Return `str(error)`. If that fails, as it may for errors of users' code, return a text that says so."""
     try:
         return str(error)
-    except Exception as defect:  # noqa: BLE001  whatever it is, it says nothing about the first one
+    except BaseException as defect:  # whatever it is, it says nothing about the first one
+        if not is_failure(defect):
+            raise
         return f"(its text is not to be had: {type(defect).__name__})"
 
 
@@ -100,7 +103,9 @@ def repr_of(value: object) -> str:
     """Return `repr(value)`. If that fails, as it may for objects of users' code, return the name of its class."""
     try:
         return repr(value)
-    except Exception:  # noqa: BLE001  see above
+    except BaseException as defect:
+        if not is_failure(defect):
+            raise
         return f"{type(value).__qualname__}(...)"
 
 

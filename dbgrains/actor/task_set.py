@@ -14,8 +14,8 @@ from functools import partial
 from types import coroutine
 from typing import Any, TypeVar
 
+from dbgrains.actor.failure import is_failure
 from dbgrains.actor.failure_text import failure_fields
-from dbgrains.actor.isolation import is_failure
 from dbgrains.actor.turn import as_coroutine
 from dbgrains.logger import Logger
 

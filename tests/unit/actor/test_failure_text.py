@@ -158,12 +158,18 @@ def test_a_long_text_is_cut_and_says_how_long_it_was():
     assert error.endswith("(1000000 characters)")
 
 
-def test_an_error_that_cannot_be_printed_is_named():
+@pytest.mark.parametrize("defect", [RuntimeError, SystemExit, GeneratorExit])
+def test_an_error_that_cannot_be_printed_is_named(defect):
     class UnprintableError(Exception):
         def __str__(self) -> str:
-            raise RuntimeError("no")
+            raise defect
 
-    assert "UnprintableError: (its text is not to be had: RuntimeError)" in failure_fields(UnprintableError())["error"]
+        __repr__ = __str__
+
+    error = UnprintableError()
+
+    assert f"UnprintableError: (its text is not to be had: {defect.__name__})" in failure_fields(error)["error"]
+    assert repr_of(error).endswith("UnprintableError(...)")
 
 
 def test_a_line_break_in_the_text_of_an_error_makes_no_line_of_the_log():
