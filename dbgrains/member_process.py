@@ -22,6 +22,7 @@ from types import FrameType
 from typing import Any, Final, NoReturn
 
 from dbgrains.actor.failure_text import failure_fields, summary_of
+from dbgrains.actor.task_set import new_task
 from dbgrains.cluster.cluster import Cluster
 from dbgrains.cluster.garbage_collection import THRESHOLD as GC_THRESHOLD  # noqa: F401  old name, in released docs
 from dbgrains.config import described
@@ -153,12 +154,12 @@ async def serve(cluster: Cluster, *, until: Callable[[Cluster], Awaitable[object
     asked = asyncio.Event()
     _decide_hard_fence(cluster)
     with Signals(asked, 0.0 if until is None else cluster.config.shutdown_timeout_s):
-        signalled = asyncio.create_task(asked.wait())
+        signalled = new_task(asked.wait())
         if not await _joined_before(cluster, signalled):
             return EXIT_LEFT
         reasons: list[asyncio.Future[Any]] = [
             signalled,
-            asyncio.create_task(cluster.system.shutdown_event.wait()),
+            new_task(cluster.system.shutdown_event.wait()),
         ]
         if until is not None:
             reasons.append(asyncio.ensure_future(until(cluster)))
@@ -182,7 +183,7 @@ async def serve(cluster: Cluster, *, until: Callable[[Cluster], Awaitable[object
 
 async def _joined_before(cluster: Cluster, signalled: asyncio.Task[Any]) -> bool:
     """Join, unless a signal or an operator tells it to leave first."""
-    starting = asyncio.create_task(cluster.start_member())
+    starting = new_task(cluster.start_member())
     try:
         await asyncio.wait((starting, signalled), return_when=asyncio.FIRST_COMPLETED)
         if starting.done() and (starting.exception() is None or not cluster.asked_to_leave):

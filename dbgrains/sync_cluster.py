@@ -24,6 +24,7 @@ from types import TracebackType
 from typing import Any, Concatenate, Final, Generic, ParamSpec, Self, TypeVar, cast
 
 from dbgrains.actor.isolation import StartContext
+from dbgrains.actor.task_set import new_task
 from dbgrains.cluster.cluster import Cluster
 from dbgrains.errors import ClusterNotRunningError, ConfigError, DbgrainsError, Outcome, StreamLostError, WrongLoopError
 from dbgrains.grains.client import GrainReference, attribute_of, contract_of
@@ -190,8 +191,8 @@ class ClusterThread:
         async def serve() -> None:
             async with self.cluster:
                 self._joined.set_result(None)
-                closing = asyncio.create_task(self._closing.wait())
-                stopped = asyncio.create_task(_reached(self.cluster.stopped))  # it was lost too often, or sent away
+                closing = new_task(self._closing.wait())
+                stopped = new_task(_reached(self.cluster.stopped))  # it was lost too often, or sent away
                 await asyncio.wait((closing, stopped), return_when=asyncio.FIRST_COMPLETED)
                 if not self.is_over:  # not by `close`
                     self._warn_of_lost_subscribers()
@@ -202,7 +203,7 @@ class ClusterThread:
         try:
             with asyncio.Runner(loop_factory=lambda: self._loop) as runner:
                 try:
-                    serving = self._loop.create_task(serve())
+                    serving = new_task(serve(), loop=self._loop)
                     while not serving.done():
                         with suppress(SystemExit):  # of a coroutine of `run`: it is raised in the thread that waits
                             self._loop.run_until_complete(serving)

@@ -39,12 +39,19 @@ def ends_task(error: BaseException) -> bool:
     return not is_failure(error) or (isinstance(error, asyncio.CancelledError) and is_cancelled())
 
 
-def task_for_started(work: Coroutine[Any, Any, T], name: str, context: Context) -> asyncio.Task[T]:
-    """Return a task that goes on with a coroutine which has started.
+def new_task(
+    work: Coroutine[Any, Any, T],
+    *,
+    name: str | None = None,
+    context: Context | None = None,
+    loop: asyncio.AbstractEventLoop | None = None,
+) -> asyncio.Task[T]:
+    """Return a task that begins in a later step, as `asyncio.create_task` does by default.
 
-    The task factory of the event loop does not get it: those of tracing tools await it, which Python refuses.
+    The task factory of the event loop does not get it. An eager one would run it before its owner has stored it. Those
+    of tracing tools await the coroutine, which Python refuses if that has started.
     """
-    loop = asyncio.get_running_loop()
+    loop = loop or asyncio.get_running_loop()
     if loop.get_task_factory() is None:
         return loop.create_task(work, name=name, context=context)
     return asyncio.Task(work, loop=loop, name=name, context=context)
@@ -62,7 +69,7 @@ class TaskSet:
 
     def spawn(self, work: Coroutine[Any, Any, T], name: str) -> asyncio.Task[T]:
         """Run `work` as a task. The task goes on when its caller ends. `cancel` and `close` stop it."""
-        return self._add(asyncio.get_running_loop().create_task(work, name=name))
+        return self._add(new_task(work, name=name))
 
     def begin(self, work: Coroutine[Any, Any, T], name: str) -> asyncio.Task[T]:
         """Run `work` as `spawn` does, but make its first step now: before all that its caller does next.
@@ -75,7 +82,7 @@ class TaskSet:
             rest.send(None)
         except StopIteration as end:
             rest = _result(end.value)
-        return self._add(task_for_started(rest, name, context))
+        return self._add(new_task(rest, name=name, context=context))
 
     def _add(self, task: asyncio.Task[T]) -> asyncio.Task[T]:
         self._tasks[task] = None

@@ -13,6 +13,7 @@ from contextlib import suppress
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Any, Final
 
+from dbgrains.actor.task_set import new_task
 from dbgrains.asgi.disconnect import client_gone
 from dbgrains.asgi.grains import http_body
 from dbgrains.errors import DbgrainsError, GrainError, Outcome
@@ -120,7 +121,7 @@ class EventStream:
         async def next_item() -> Any:
             return await anext(self._items, _END)
 
-        return asyncio.get_running_loop().create_task(next_item(), name="dbgrains gateway stream")
+        return new_task(next_item(), name="dbgrains gateway stream")
 
 
 async def send_part(send: Send, part: bytes, *, more: bool) -> None:

@@ -21,6 +21,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from dbgrains.actor.failure_text import failure_fields
+from dbgrains.actor.task_set import new_task
 from dbgrains.cluster.service import Service
 from dbgrains.errors import DbgrainsError, MessageError
 from dbgrains.logger import get_logger
@@ -120,7 +121,7 @@ class ContractCheck:
                 self._reported.add((member_id, question))
                 self._report(KindsDiffer(member_id, question.kind, found.differences))
         if self._asking is None and any(question not in self._known for _, question in questions):
-            self._asking = asyncio.get_running_loop().create_task(self._ask(), name="dbgrains contracts")
+            self._asking = new_task(self._ask(), name="dbgrains contracts")
             self._asking.add_done_callback(self._asking_ended)
 
     def outdated_kinds(self) -> list[str]:

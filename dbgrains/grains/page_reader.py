@@ -13,6 +13,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from contextlib import suppress
 from typing import TypeVar
 
+from dbgrains.actor.task_set import new_task
 from dbgrains.errors import StreamLostError
 
 T = TypeVar("T")
@@ -41,7 +42,7 @@ class PageReader(AsyncIterator[T]):
             if self._loop is not asyncio.get_running_loop():
                 raise StreamLostError(f"{self._what}: reading has begun on another event loop, and can't go on here")
             if self._coming is None:
-                self._coming = self._loop.create_task(_next(self._pages), name=f"dbgrains {self._what}")
+                self._coming = new_task(_next(self._pages), name=f"dbgrains {self._what}", loop=self._loop)
                 self._coming.add_done_callback(lambda ended: ended.cancelled() or ended.exception())
             coming = self._coming
             await asyncio.wait((coming,))

@@ -15,7 +15,7 @@ from contextvars import copy_context
 from types import TracebackType
 from typing import TYPE_CHECKING, Any
 
-from dbgrains.actor.task_set import ends_task
+from dbgrains.actor.task_set import ends_task, new_task
 from dbgrains.grains.turns import CURRENT_TURN
 
 if TYPE_CHECKING:
@@ -49,8 +49,8 @@ class _InOwnTask:
         """True if the manager has begun to end by itself."""
         cell.current_turn()  # sets `CURRENT_TURN`, so that the task inherits it
         self._context = copy_context()
-        self._task = loop.create_task(self._hold(), name="dbgrains resource", context=self._context)
-        self._sentinel = loop.create_task(asyncio.wait((self._task,)), name="dbgrains resource sentinel")
+        self._task = new_task(self._hold(), name="dbgrains resource", context=self._context, loop=loop)
+        self._sentinel = new_task(asyncio.wait((self._task,)), name="dbgrains resource sentinel", loop=loop)
         """Task that is cancelled only when all tasks are."""
 
     async def _hold(self) -> BaseException | None:

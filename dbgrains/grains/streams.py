@@ -30,6 +30,7 @@ import msgspec
 
 from dbgrains.actor.pid import PID
 from dbgrains.actor.process import Headers, ReplyTo, Sender
+from dbgrains.actor.task_set import new_task
 from dbgrains.actor.turn import GatedReply
 from dbgrains.errors import DbgrainsError, Outcome, OverloadedError, SerializationError, StreamLostError
 from dbgrains.grains.annotation_codec import in_name_of
@@ -127,7 +128,7 @@ class StreamSource:
         self._room: asyncio.Future[None] = loop.create_future()
         """Done when the generator may begin, or go on."""
         self._idle: asyncio.TimerHandle | None = loop.call_later(READER_TIMEOUT_S, self.close)
-        self._task = loop.create_task(self._run(generator), name=f"dbgrains stream {turn.method}")
+        self._task = new_task(self._run(generator), name=f"dbgrains stream {turn.method}", loop=loop)
         self._task.add_done_callback(self._ended)
         context.running_turns.add_stream(self)
 
@@ -381,7 +382,7 @@ class StreamReader:
             exchange = reader.request_async(source, message, self._timeout_s)
         assert self._loop is not None
         self._asked_at = self._loop.time()
-        task = self._loop.create_task(exchange, name=f"dbgrains reader of {self._method.full_name}")
+        task = new_task(exchange, name=f"dbgrains reader of {self._method.full_name}", loop=self._loop)
         task.add_done_callback(lambda ended: ended.cancelled() or ended.exception())  # perhaps nobody reads on
         if opened is None:
             task.add_done_callback(partial(_take_opened, weakref.ref(self)))

@@ -8,6 +8,7 @@ from typing import Any, Final
 
 import grpc.aio as aio
 
+from dbgrains.actor.task_set import new_task
 from dbgrains.cluster.cluster import EXTENSION_SHARE, Cluster
 from dbgrains.config import GrpcServerConfig, check_function, check_list, check_settings
 from dbgrains.errors import ConfigError
@@ -114,7 +115,7 @@ class GrpcServer:
         files = None if config.tls is None else CertificateFiles(config.tls)
         GRPC_PROCESS.enter(self)
         self._server, self._port = await listen(config.host, config.port, files, new_server)
-        self._watching = asyncio.create_task(self._follow(cluster.health), name="dbgrains-grpc-server-health")
+        self._watching = new_task(self._follow(cluster.health), name="dbgrains-grpc-server-health")
         log.info(
             "grpc server started", cluster=cluster.name, address=join(config.host, self._port),
             services=[service.name for service in self._services], tls=config.tls is not None,

@@ -23,7 +23,7 @@ from typing import Final, TypeAlias
 
 import grpc.aio as aio
 
-from dbgrains.actor.task_set import TaskSet
+from dbgrains.actor.task_set import TaskSet, new_task
 from dbgrains.logger import get_logger
 from dbgrains.remote.certificates import LOOK_INTERVAL_S, CertificateFiles, Certificates
 
@@ -68,7 +68,7 @@ class TlsServer:
         """Start to listen. Raises ConfigError if the port can't be bound."""
         used = self._files.current()
         self._servers.append(await self._start(used, port))
-        self._renewing = asyncio.create_task(self._renew(used, port), name="dbgrains-certificates")
+        self._renewing = new_task(self._renew(used, port), name="dbgrains-certificates")
 
     async def stop(self, grace_s: float | None) -> None:
         """Stop listening, and break the streams that are still open after `grace_s`."""

@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Generic, TypeVar
 
+from dbgrains.actor.task_set import new_task
 from dbgrains.errors import DbgrainsError
 
 T = TypeVar("T")
@@ -30,7 +31,7 @@ class SharedAnswer(Generic[T]):
         """The last answer at once, and None before the first one. If it is old, a new one is on its way."""
         if (self._asking is None or self._asking.done()) and time.monotonic() - self._asked_at > self._fresh_s:
             self._asked_at = time.monotonic()
-            self._asking = asyncio.create_task(self._renew())
+            self._asking = new_task(self._renew())
         return None if self._known is None else self._known[0]
 
     async def _renew(self) -> None:

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 import msgspec
 
+from dbgrains.actor.task_set import new_task
 from dbgrains.cluster.operator import DescribeMember, MemberDescription
 from dbgrains.cluster.reports.messages import (
     ActivityReport,
@@ -175,9 +176,7 @@ class Survey:
             if member_id in listed and not (task.done() and now - began > LATE_ANSWER_S)
         }
         asked = {
-            member.id: (now, asyncio.create_task(self._report_of(member)))
-            for member in members
-            if member.id not in self._asked
+            member.id: (now, new_task(self._report_of(member))) for member in members if member.id not in self._asked
         }
         self._asked |= asked
         if asked:

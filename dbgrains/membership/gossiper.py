@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Final, Protocol
 
 from dbgrains.actor.failure_text import failure_fields
 from dbgrains.actor.process import Headers, Process, ReplyTo, Sender
+from dbgrains.actor.task_set import new_task
 from dbgrains.errors import DbgrainsError, MessageError, NotHereError, UnreachableError
 from dbgrains.logger import get_logger
 from dbgrains.membership import codec as gossip_codec
@@ -115,7 +116,7 @@ class Gossiper(Process):
         if not self.is_client:
             self._system.registry.add(GOSSIP_ID, self)
             self.beat()
-        self._task = asyncio.get_running_loop().create_task(self._run(), name="dbgrains gossip")
+        self._task = new_task(self._run(), name="dbgrains gossip")
         self._task.add_done_callback(self._ended)
 
     @property

@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from dbgrains.actor.failure_text import failure_fields, repr_of
 from dbgrains.actor.message_copy import FIXED
-from dbgrains.actor.task_set import ends_task
+from dbgrains.actor.task_set import ends_task, new_task
 from dbgrains.config import BatchingProducerConfig
 from dbgrains.config.topics import BatchAction
 from dbgrains.config.topics import PublishingErrorHandler as PublishingErrorHandler
@@ -372,7 +372,7 @@ class BatchingProducer:
             note_effect(running_turn(context))
         if self._sender is None or self._sender.done():
             name, context = f"dbgrains producer {self.topic}", self._context.copy()
-            self._sender = self._loop.create_task(self._send(), name=name, context=context)
+            self._sender = new_task(self._send(), name=name, context=context, loop=self._loop)
             self._sender.add_done_callback(self._sender_ended)
 
     def _check_room(self) -> None:
@@ -516,7 +516,7 @@ class BatchingProducer:
             if config.max_in_flight == 1:
                 await self._publish(batch)
                 continue
-            task = self._loop.create_task(self._publish(batch), name=f"dbgrains batch {batch.key}")
+            task = new_task(self._publish(batch), name=f"dbgrains batch {batch.key}", loop=self._loop)
             self._in_flight[task] = batch
             task.add_done_callback(self._batch_ended)
 

@@ -26,6 +26,7 @@ from dbgrains.actor.gate import with_header
 from dbgrains.actor.pid import PID
 from dbgrains.actor.process import Headers, Process, ReplyTo, Sender
 from dbgrains.actor.props import Props
+from dbgrains.actor.task_set import new_task
 from dbgrains.cluster.context_cluster import GrainRequests
 from dbgrains.config import (
     REQUEST_TIMEOUT_S_MAX,
@@ -363,7 +364,7 @@ class Topics:
         await self._open_store()
         self._listens = cluster.system.event_stream.subscribe(TopologyChanged, self._members_changed)
         self._refresh_at = cluster.system.now() + self.config.refresh_interval_s
-        self._ticker = asyncio.get_running_loop().create_task(self._tick_for_ever(), name="dbgrains topics")
+        self._ticker = new_task(self._tick_for_ever(), name="dbgrains topics")
         self._begin_lost()
 
     async def stop(self) -> None:

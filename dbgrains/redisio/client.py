@@ -32,7 +32,7 @@ from redis.asyncio import Redis
 
 from dbgrains.actor.own_loop import check_own_loop
 from dbgrains.actor.reading_timeout import ROUNDS, ReadingTimeout
-from dbgrains.actor.task_set import TaskSet
+from dbgrains.actor.task_set import TaskSet, new_task
 from dbgrains.errors import DbgrainsError, StorageError, StorageUnavailableError
 from dbgrains.logger import get_logger
 from dbgrains.redisio.acl import OLDEST, known_to
@@ -326,7 +326,7 @@ class CommandQueue:
         self._tasks = [self._new_task(number) for number in range(self._connections)]
 
     def _new_task(self, number: int) -> asyncio.Task[None]:
-        task = asyncio.create_task(self._serve(), name=f"redis {self.name} {number}")
+        task = new_task(self._serve(), name=f"redis {self.name} {number}")
         task.add_done_callback(self._replace_cancelled)
         return task
 

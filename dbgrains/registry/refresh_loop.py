@@ -11,6 +11,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 
 from dbgrains.actor.failure_text import failure_fields
+from dbgrains.actor.task_set import new_task
 from dbgrains.cluster.interfaces import ClusterServices
 from dbgrains.errors import ConfigError, StorageError
 from dbgrains.logger import get_logger
@@ -39,7 +40,7 @@ class RefreshLoop:
         """
         if interval_s is None:
             interval_s = services.config.lease.renew_interval_s
-        self._task = asyncio.create_task(self._run(services, refresh, interval_s), name="dbgrains member list")
+        self._task = new_task(self._run(services, refresh, interval_s), name="dbgrains member list")
 
     async def stop(self) -> None:
         """End the task, also within a refresh. Does nothing before `start`."""

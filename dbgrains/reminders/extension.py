@@ -21,7 +21,7 @@ from dbgrains.actor.pid import PID
 from dbgrains.actor.process import Headers, Process, ReplyTo, Sender
 from dbgrains.actor.props import Props
 from dbgrains.actor.slices import Slices
-from dbgrains.actor.task_set import TaskSet
+from dbgrains.actor.task_set import TaskSet, new_task
 from dbgrains.config import REQUEST_TIMEOUT_S_MAX, Action, Right, check_count, check_part, check_positive
 from dbgrains.errors import (
     ClusterNotRunningError,
@@ -256,7 +256,7 @@ class Reminders:
         if cluster.is_client:
             return
         cluster.system.registry.add(REMINDERS_ID, ReminderService(self))
-        self._tending = asyncio.get_running_loop().create_task(self._tend_for_ever(), name="dbgrains reminders")
+        self._tending = new_task(self._tend_for_ever(), name="dbgrains reminders")
 
     async def stop(self) -> None:
         """Leave the queues to the others. The cluster calls this before it leaves; its grains end afterwards."""

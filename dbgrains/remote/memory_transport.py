@@ -15,6 +15,7 @@ from collections import deque
 from collections.abc import MutableMapping
 from typing import Any, Final, Generic, TypeAlias, TypeVar
 
+from dbgrains.actor.task_set import new_task
 from dbgrains.errors import ConfigError, ConnectionLostError, UnreachableError
 from dbgrains.remote.addresses import join
 from dbgrains.remote.transport import Accept, Arrivals, Connection, Listener
@@ -247,7 +248,7 @@ class MemoryListener(Generic[OwnerT]):
 
     def accepted(self, connection: MemoryEnd) -> None:
         """Run the handler of a new connection in the event loop of the accepting process."""
-        task = connection.loop.create_task(self._run(connection), name=f"dbgrains-memory-{self._address}")
+        task = new_task(self._run(connection), name=f"dbgrains-memory-{self._address}", loop=connection.loop)
         self._running[task] = connection
         task.add_done_callback(self._running.pop)
 

@@ -14,6 +14,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final, Protocol
 
+from dbgrains.actor.task_set import new_task
 from dbgrains.config import LeaseConfig
 from dbgrains.errors import ConfigError, DbgrainsError, StorageUnavailableError
 from dbgrains.grains.state_store import SaveCode, SaveReply, Write
@@ -128,9 +129,7 @@ class RedisPlace:
             for key in keys:
                 name, _, grain = key.partition(":")
                 self._maps[grain.partition("/")[0]].add(name)
-        async for grains in self._storage.keys("S", kinds):
-            yield grains
-        async for grains in self.reminders.grains(kind):
+        async for grains in _all_grains(self._storage.keys("S", kinds), self.reminders, kind):
             yield grains
 
     async def maps_of(self, grain: str) -> Sequence[str]:
@@ -187,9 +186,7 @@ class RedisPlace:
         """Take a lease. A member that meets it finds the address of a process that can't be connected to."""
         if self._renewing is None:
             self._member = f"import.{socket.gethostname()}.{id(self):x}"
-            self._renewing = asyncio.get_running_loop().create_task(
-                self._renew_for_ever(), name="dbgrains import lease"
-            )
+            self._renewing = new_task(self._renew_for_ever(), name="dbgrains import lease")
         reply = await self._storage.join(shard, self._member, "import", f"client:{self._member}", 0)
         if reply.code is not LeaseCode.OK:
             raise StorageUnavailableError(f"no lease in shard {shard}: {reply.code.name}. Repeat the command")
@@ -230,11 +227,8 @@ class PostgresPlace:
         await self.reminders.stop()
         await self.states.detach()
 
-    async def grains(self, kind: str) -> AsyncIterator[Sequence[str]]:
-        async for grains in self.states.names("dbgrains_grains", kind):
-            yield grains
-        async for grains in self.reminders.grains(kind):
-            yield grains
+    def grains(self, kind: str) -> AsyncIterator[Sequence[str]]:
+        return _all_grains(self.states.names("dbgrains_grains", kind), self.reminders, kind)
 
     async def maps_of(self, grain: str) -> Sequence[str]:
         return await self.states.maps_of(grain)
@@ -259,6 +253,16 @@ class PostgresPlace:
     async def _note_writer(self, grains: Collection[str]) -> None:
         for kind in _kinds_of(grains):
             await self.states.note_writer(kind, "")
+
+
+async def _all_grains(
+    with_states: AsyncIterator[Sequence[str]], reminders: ListedReminders, kind: str
+) -> AsyncIterator[Sequence[str]]:
+    """The grains with states or reminders. A grain may exchange one for the other meanwhile: it saves when its only
+    reminder ends, or forgets and stores a call. So those with reminders are listed before and after the others."""
+    for listing in (reminders.grains(kind), with_states, reminders.grains(kind)):
+        async for grains in listing:
+            yield grains
 
 
 def _kinds_of(grains: Collection[str]) -> set[str]:

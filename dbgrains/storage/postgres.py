@@ -24,6 +24,7 @@ from dataclasses import replace
 from inspect import signature
 from typing import TYPE_CHECKING, Any, Final
 
+from dbgrains.actor.task_set import new_task
 from dbgrains.config import check_count, check_positive
 from dbgrains.config.checks import check_installed, check_text
 from dbgrains.errors import ConfigError, DbgrainsError, StorageUnavailableError
@@ -456,7 +457,7 @@ class _EmptyRows:
         self._looking: asyncio.Task[None] | None = None
 
     def begin(self) -> None:
-        self._looking = asyncio.get_running_loop().create_task(self._look_for_ever(), name="dbgrains empty rows")
+        self._looking = new_task(self._look_for_ever(), name="dbgrains empty rows")
 
     async def close(self) -> None:
         if self._looking is not None:

@@ -68,10 +68,25 @@ def test_every_task_is_held_by_somebody():
         for node in ast.walk(source.tree)
         if isinstance(node, ast.Expr)
         and isinstance(node.value, ast.Call)
-        and ast.unparse(node.value.func).endswith(("asyncio.create_task", "ensure_future", "loop.create_task"))
+        and ast.unparse(node.value.func).endswith(
+            ("asyncio.create_task", "ensure_future", "loop.create_task", "new_task")
+        )
     ]
 
     assert not lost, listed("keep the task in an object until it has ended:", lost)
+
+
+def test_no_task_of_a_member_depends_on_the_task_factory():
+    """An eager factory runs a task, perhaps to its end, before its owner has stored it."""
+    made = [
+        f"{source.name}:{node.lineno} {ast.unparse(node)[:80]}"
+        for source in sources(PACKAGE)
+        if not re.search("/(cli|demo|testing)/|/task_set.py", source.name)
+        for node in ast.walk(source.tree)
+        if isinstance(node, ast.Call) and ast.unparse(node.func).endswith(".create_task")
+    ]
+
+    assert not made, listed("use actor.task_set.new_task:", made)
 
 
 def test_no_logger_is_handed_an_exception_to_render():

@@ -16,7 +16,7 @@ import itertools
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 
 from dbgrains.actor.gate import Gate
-from dbgrains.actor.task_set import TaskSet
+from dbgrains.actor.task_set import TaskSet, new_task
 from dbgrains.cluster.health import HardFence
 from dbgrains.cluster.interfaces import Admission, Asker, ClusterServices, Placement
 from dbgrains.config import LeaseConfig, check_part
@@ -199,7 +199,7 @@ class DbIdentityLookup:
     async def stop(self) -> None:
         """Release all records, leave every shard and disconnect. Runs to its end even if the caller is cancelled."""
         if self._stopping is None or self._stopping.done():
-            self._stopping = asyncio.get_running_loop().create_task(self._stop(), name="stop identity lookup")
+            self._stopping = new_task(self._stop(), name="stop identity lookup")
         await asyncio.shield(self._stopping)
 
     async def _stop(self) -> None:

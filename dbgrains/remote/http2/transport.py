@@ -17,7 +17,7 @@ from typing import Final
 
 from google.protobuf.message import DecodeError
 
-from dbgrains.actor.task_set import TaskSet
+from dbgrains.actor.task_set import TaskSet, new_task
 from dbgrains.config import RemoteConfig
 from dbgrains.errors import ConfigError, ConnectionLostError, UnreachableError
 from dbgrains.logger import get_logger
@@ -289,8 +289,8 @@ class Http2Listener:
             accepted.setblocking(False)
             if len(self._without_stream) >= WITHOUT_STREAM_MAX:
                 next(iter(self._without_stream)).cancel()
-            task = loop.create_task(
-                self._wait_for_stream(accepted, join(address[0], address[1])), name="dbgrains-accepted"
+            task = new_task(
+                self._wait_for_stream(accepted, join(address[0], address[1])), name="dbgrains-accepted", loop=loop
             )
             self._without_stream[task] = None
             task.add_done_callback(self._without_stream.pop)

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 from contextvars import ContextVar
 
+import pytest
 from structlog.testing import capture_logs
 
 from dbgrains.actor.task_set import TaskSet
@@ -112,3 +114,21 @@ async def test_a_task_that_begins_at_once_can_be_cancelled_and_may_clean_up():
     await asyncio.wait([task])
 
     assert (task.cancelled(), ended) == (True, [True])
+
+
+@pytest.mark.skipif(sys.version_info < (3, 12), reason="eager tasks came with Python 3.12")
+def test_a_task_begins_after_its_owner_has_stored_it_also_in_a_loop_with_eager_tasks():
+    steps = []
+
+    async def work() -> None:
+        steps.append("begun")
+
+    async def main() -> None:
+        asyncio.get_running_loop().set_task_factory(asyncio.eager_task_factory)
+        task = TaskSet(log).spawn(work(), "work")
+        steps.append("stored")
+        await task
+
+    asyncio.run(main())
+
+    assert steps == ["stored", "begun"]
