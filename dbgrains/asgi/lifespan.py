@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Mapping
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from contextlib import AbstractAsyncContextManager, ExitStack, asynccontextmanager
 from typing import Any, Final
 
-from dbgrains.asgi.shutdown import ServerShutdown
+from dbgrains.asgi.shutdown import ServerShutdown, sigterm_postponed
 from dbgrains.cluster.cluster import Cluster
 from dbgrains.config import check_positive, described
 from dbgrains.errors import ConfigError
@@ -42,9 +42,13 @@ def cluster_lifespan(cluster: Cluster | Callable[[], Cluster], *, lame_duck_s: f
         made = cluster if isinstance(cluster, Cluster) else cluster()
         if not isinstance(made, Cluster):
             raise ConfigError(f"cluster_lifespan: its function returned {described(made)}; expected a Cluster")
-        async with made:
-            with ServerShutdown(made, lame_duck_s):
-                yield {STATE_KEY: made}
+        with ExitStack() as until_left:
+            async with made:
+                try:
+                    with ServerShutdown(made, lame_duck_s):
+                        yield {STATE_KEY: made}
+                finally:
+                    until_left.enter_context(sigterm_postponed())
 
     return lifespan
 

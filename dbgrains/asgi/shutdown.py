@@ -8,15 +8,43 @@ without its cluster would answer with errors for as long as it lives.
 from __future__ import annotations
 
 import asyncio
+import multiprocessing
 import signal
 import threading
-from contextlib import ExitStack
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
 
+from dbgrains.actor.task_set import new_task
 from dbgrains.cluster.cluster import Cluster
 from dbgrains.logger import get_logger
 from dbgrains.signals import LOOK_INTERVAL_S, FirstHandler
 
 log = get_logger(__name__)
+
+
+def _is_worker_without_handler() -> bool:
+    """True if SIGTERM would kill this worker of a server at once.
+
+    hypercorn tells its workers to end without signals, but sends SIGTERM to the others when the first has ended.
+    """
+    is_worker = multiprocessing.parent_process() is not None and threading.current_thread() is threading.main_thread()
+    return is_worker and signal.getsignal(signal.SIGTERM) == signal.SIG_DFL
+
+
+@contextmanager
+def sigterm_postponed() -> Iterator[None]:
+    """Let a SIGTERM that would kill this worker wait until the end of the block."""
+    if not _is_worker_without_handler():
+        yield
+        return
+    received: list[int] = []
+    signal.signal(signal.SIGTERM, lambda number, _: received.append(number))
+    try:
+        yield
+    finally:
+        signal.signal(signal.SIGTERM, signal.SIG_DFL)
+        if received:
+            signal.raise_signal(signal.SIGTERM)
 
 
 class ServerShutdown:
@@ -42,7 +70,7 @@ class ServerShutdown:
         # Requests get as long as grains do: after an operator's order there is no other limit.
         requests_s = self._cluster.config.shutdown_timeout_s
         self._cluster.on_leave_command(lambda: self._begin("an operator asked for it"), self._lame_duck_s + requests_s)
-        self._tasks.append(self._loop.create_task(self._end_when_cluster_stops(), name="dbgrains web process"))
+        self._tasks.append(new_task(self._end_when_cluster_stops(), name="dbgrains web process", loop=self._loop))
         if self._in_main_thread and (signals := self._signals_to_hear()):
             self._signals = self._at_exit.enter_context(FirstHandler(signals, self._signalled))
         if self._lame_duck_s > 0:
@@ -72,12 +100,13 @@ class ServerShutdown:
         """Signals that a server handles. Python's own handlers also end a process whose event loop is blocked."""
         own = (signal.SIG_DFL, signal.SIG_IGN, signal.default_int_handler, None)
         found = [number for number in (signal.SIGTERM, signal.SIGINT) if signal.getsignal(number) not in own]
-        if self._lame_duck_s > 0 and signal.SIGTERM not in found:
+        if (self._lame_duck_s > 0 or _is_worker_without_handler()) and signal.SIGTERM not in found:
             found.append(signal.SIGTERM)  # the server may set its handler later
         return found
 
     def _signalled(self, number: int) -> None:
-        if number != signal.SIGTERM or self._lame_duck_s == 0:
+        assert self._signals is not None
+        if number != signal.SIGTERM or (self._lame_duck_s == 0 and self._signals.is_handled(number)):
             self._pass_on(number)
             return
         self._got_sigterm = True
@@ -105,7 +134,9 @@ class ServerShutdown:
         elif self._signals is None and self._in_main_thread and callable(signal.getsignal(signal.SIGTERM)):
             signal.raise_signal(signal.SIGTERM)
         else:
-            self._tasks.append(self._loop.create_task(self._leave_without_server(), name="dbgrains web process leaves"))
+            self._tasks.append(
+                new_task(self._leave_without_server(), name="dbgrains web process leaves", loop=self._loop)
+            )
 
     def _pass_on(self, number: int) -> None:
         """Let the server have a signal, and end what it would wait for."""
