@@ -26,7 +26,7 @@ from dbgrains.actor.future import Future
 from dbgrains.actor.mailbox import Overflow, bounded
 from dbgrains.actor.process import CHAIN_HEADER, GIVEN_UP, ReplyTo, has_given_up, turn_not_reached
 from dbgrains.actor.task_set import TaskSet
-from dbgrains.cluster.call import GONE_ON_HEADER, IN_LINE_HEADER, Activate
+from dbgrains.cluster.call import GONE_ON_HEADER, IN_LINE_HEADER, MAX_ACTIVE_HEADER, Activate
 from dbgrains.cluster.idempotency import DIGEST_HEADER, IdempotencyCache
 from dbgrains.cluster.parked_requests import ParkedRequests
 from dbgrains.errors import DbgrainsError, StorageUnavailableError
@@ -421,7 +421,10 @@ def deliver(item: Queued, cell: GrainCell, config: ClusterConfig) -> None:
         if marks:
             cell.accept_left_behind(frozenset(marks.split()))
         if isinstance(sender, ReplyTo):
-            sender.reply(cell.self, None if marks is None else {IN_LINE_HEADER: str(cell.in_line)})
+            news = {} if marks is None else {IN_LINE_HEADER: str(cell.in_line)}
+            if (limit := cell.hosted.kind.max_active) is not None and len(cell.hosted.active) >= limit:
+                news[MAX_ACTIVE_HEADER] = str(limit)
+            sender.reply(cell.self, news or None)
         return
     if type(sender) is OnewaySender:  # the last activation may have ended in this step, and not have answered yet
         sender.leave_line()

@@ -201,12 +201,14 @@ class FanOut:
         *,
         restart: bool = False,
         only_first: bool = False,
+        on_taken: Callable[[], None] | None = None,
     ) -> None:
         """Send parts of batches to subscribers of one process, as one delivery.
 
         `restart`: these are what comes next, whatever the subscribers have got before; their queues take messages
         again. That is also true if no earlier delivery is under way or must be sent again.
         `only_first`: send one message of the only part. The rest is held again when that one is handled.
+        `on_taken` is called when the process has given the delivery to its subscribers.
         """
         if not restart and recipients.local_ids[1]:  # only at-least-once subscribers need to know it
             restart = not any(subscriber.in_flight or subscriber.held for subscriber in recipients.subscribers)
@@ -214,6 +216,7 @@ class FanOut:
         timeout_s = self._config.subscriber_timeout_s
         deadline = self._now() + timeout_s + REPORT_GRACE_S
         delivery = self._in_flight[number] = InFlightDelivery(parts, recipients, place, deadline, only_first)
+        delivery.on_taken = on_taken
         for subscriber in recipients.subscribers:
             subscriber.in_flight += 1
         content = Content.joined([part.batch.content.part(part.offset, len(part.batch.content)) for part in parts])
@@ -261,6 +264,9 @@ class FanOut:
         if delivery is None or self.is_closed:
             return
         delivery.deadline = self._now() + self._config.subscriber_timeout_s + REPORT_GRACE_S
+        if delivery.on_taken is not None:
+            delivery.on_taken()
+            delivery.on_taken = None
         recipients = delivery.recipients
         for cycle in report.cycles:
             if cycle.index < len(recipients) and cycle.index not in delivery.settled:
@@ -527,7 +533,7 @@ class OutgoingBatch:
 class InFlightDelivery:
     """A delivery that was sent, until its process has reported all subscribers."""
 
-    __slots__ = ("deadline", "has_left", "only_first", "parts", "place", "recipients", "settled")
+    __slots__ = ("deadline", "has_left", "on_taken", "only_first", "parts", "place", "recipients", "settled")
 
     def __init__(
         self,
@@ -544,6 +550,7 @@ class InFlightDelivery:
         self.recipients = recipients
         self.place = place
         self.deadline = deadline
+        self.on_taken: Callable[[], None] | None = None
         self.has_left = False
         """The member has left the list of members. It may be lost, or be about to end."""
         self.settled: set[int] = set()

@@ -39,7 +39,7 @@ from dbgrains.pubsub.backlog import TOPIC_ENDED, BatchSlice, FailureReports, Pub
 from dbgrains.pubsub.messages import Content, KeptBatch, PartialDelivery, describe
 from dbgrains.pubsub.redelivery import NOT_BEGUN, came_too_late, found_no_room, lacks_database
 from dbgrains.pubsub.rules import LOSSES_MAX, Position, Retry, after_failure
-from dbgrains.pubsub.searches import LONG_S
+from dbgrains.pubsub.searches import LONG_S, Searches, Slot
 from dbgrains.pubsub.subscribers import LOCAL
 from dbgrains.pubsub.subscription import AT_LEAST_ONCE
 from dbgrains.remote.handshake import CLIENT_PREFIX
@@ -49,6 +49,7 @@ if TYPE_CHECKING:
     from dbgrains.pubsub.kept_topic import KeptTopic
     from dbgrains.pubsub.runtime import TopicRuntime
     from dbgrains.pubsub.subscription import TopicSubscription
+    from dbgrains.sansio.identity import ClusterIdentity
 
 DELIVERY_COUNT_MAX: Final = 1_000
 """Messages in one delivery."""
@@ -99,6 +100,8 @@ class Reader:
         self._runtime = runtime
         self._config = runtime.config
         self._task: asyncio.Task[None] | None = None
+        self._slot: Slot | None = None
+        """Kept by a grain of a full kind from its search until it has its messages: see `searches`."""
 
     @property
     def ordered(self) -> bool:
@@ -192,6 +195,8 @@ class Reader:
                         pause_s = await self._go_on_with_old(place)
                 except DbgrainsError as error:  # of the log, or in search of the grain
                     pause_s = self._refused(error)
+                finally:
+                    self._free_slot()
                 if pause_s:
                     await asyncio.sleep(pause_s)
         finally:
@@ -203,19 +208,13 @@ class Reader:
 
         Only some subscribers read the log at the same time. One whose handler takes long gives its turn to the next.
         """
-        taken = [self._topic.old_readers]
-        await taken[0].acquire()
-
-        def make_room() -> None:
-            if taken:
-                taken.pop().release()
-
-        timer = self._runtime.system.loop.call_later(LONG_S, make_room)
+        await self._topic.old_readers.acquire()
+        slot = Slot(self._runtime.system.loop, self._topic.old_readers.release)
+        slot.free_after(LONG_S)
         try:
             return await self._go_on(place)
         finally:
-            timer.cancel()
-            make_room()
+            slot.free()
 
     async def _go_on(self, place: tuple[str, str]) -> float:
         """Bring what comes next to the subscriber at `place`. Returns the pause after it."""
@@ -279,6 +278,8 @@ class Reader:
             self.place = None
 
     async def _hand_over(self, first: int, content: Content, place: tuple[str, str]) -> float:
+        if self._slot is not None:
+            self._slot.free_after(LONG_S)
         try:
             partial = await self._topic.deliver(self, first, content, place, self._call_chain)
         except DbgrainsError as error:
@@ -322,13 +323,26 @@ class Reader:
         elif self._runtime.system.registry.get(self.subscription.local_id) is not None:
             self.place = LOCAL
         elif self.place is None or self.place == LOCAL:
-            call_chain, timeout_s = self._call_chain, 2 * self._config.subscriber_timeout_s
+            call_chain = self._call_chain
+            searches = self._runtime.searches_of_full_kinds.get(who.kind, self._runtime.searches)
             try:
-                self.place = await self._runtime.searches.run(lambda: self._runtime.find(who, timeout_s, call_chain))
+                self.place = await searches.run(lambda: self._search(searches, who, call_chain))
             except CallCycleError as error:
                 self.note_cycle(call_chain, *describe(error))
                 raise
         return self.place
+
+    async def _search(self, searches: Searches, identity: ClusterIdentity, call_chain: str | None) -> tuple[str, str]:
+        timeout_s = self._config.subscriber_timeout_s
+        place = await self._runtime.find(identity, 2 * timeout_s, call_chain)
+        if searches is not self._runtime.searches:
+            self._slot = searches.keep_slot(timeout_s)
+        return place
+
+    def _free_slot(self) -> None:
+        slot, self._slot = self._slot, None
+        if slot is not None:
+            slot.free()
 
     def _advance(self, position: int) -> None:
         """Note that the subscriber is done with all messages up to this one."""

@@ -15,10 +15,11 @@ way to the subscriber.
 
 from __future__ import annotations
 
+import functools
 import sys
 from collections import deque
-from collections.abc import Coroutine, Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Iterable, Mapping, Sequence
+from typing import TYPE_CHECKING, Final
 
 from dbgrains.actor.pid import PID
 from dbgrains.errors import (
@@ -38,6 +39,7 @@ from dbgrains.errors import (
 from dbgrains.pubsub.backlog import BatchSlice
 from dbgrains.pubsub.messages import PartialDelivery, describe
 from dbgrains.pubsub.rules import LOSSES_MAX, Retry, after_failure
+from dbgrains.pubsub.searches import LONG_S, Searches, Slot
 from dbgrains.pubsub.subscribers import LOCAL, PIECE, RECIPIENTS_MAX, Recipients
 from dbgrains.sansio.identity import ClusterIdentity
 
@@ -115,6 +117,8 @@ class Redelivery:
         """Subscribers whose search has not begun. `searches` has one entry for each, and all of these are the same
         object: a million others would make each collection of garbage long."""
         self._search_next = self._search_first
+        self._slots: dict[Subscriber, Slot] = {}
+        """Grains of full kinds that were found, and are not done with what was held for them: see `searches`."""
         self._found_timer: asyncio.TimerHandle | None = None
         """Runs while `found` waits for others that are searched for."""
         self._has_waited = False
@@ -128,6 +132,8 @@ class Redelivery:
         if self._found_timer is not None:
             self._found_timer.cancel()
         self.failures.clear()
+        for subscriber in list(self._slots):
+            self._free_slot(subscriber)
 
     # --- deliveries that were not handled -----------------------------------------------------------------
 
@@ -153,6 +159,8 @@ class Redelivery:
             self._partly_handled(delivery, subscriber, cause)
         else:
             self._not_delivered(delivery, subscriber, cause)
+        if not subscriber.in_flight:
+            self._free_slot(subscriber)
         self.advance_soon(subscriber)
 
     def _not_delivered(self, delivery: InFlightDelivery, subscriber: Subscriber, error: DbgrainsError) -> None:
@@ -299,9 +307,11 @@ class Redelivery:
 
     def handled(self, subscribers: Sequence[Subscriber]) -> None:
         """Forget the failures of subscribers that have handled a delivery, and send them what is held for them."""
-        if not self._failing and not self._subscribers.catching_up:
+        if not self._failing and not self._subscribers.catching_up and not self._slots:
             return
         for subscriber in subscribers:
+            if subscriber in self._slots and not subscriber.in_flight and not subscriber.held:
+                self._free_slot(subscriber)
             if subscriber in self._failing:
                 self._failing.discard(subscriber)
                 subscriber.attempts = subscriber.losses = subscriber.refusals = subscriber.timeouts = 0
@@ -311,6 +321,7 @@ class Redelivery:
 
     def forget(self, subscriber: Subscriber) -> None:
         self._failing.discard(subscriber)
+        self._free_slot(subscriber)
         while subscriber.held:
             self._backlog.missed(subscriber, subscriber.release())
 
@@ -409,17 +420,41 @@ class Redelivery:
         """True if the subscribed grain is active in this process, and so nowhere else."""
         return self._runtime.system.registry.get(subscriber.local_id) is not None
 
-    def _search_first(self) -> Coroutine[Any, Any, None]:
-        """Search for the grain that has waited longest for its turn, which doesn't use up its time to be found."""
+    async def _search_first(self) -> None:
+        """Search for the grain that has waited longest for its turn, or pass it on to the line of its kind."""
         subscriber = self._sought.popleft()
-        now, since = self._now(), subscriber.sought_since
-        subscriber.sought_since = now if since is None else since + now - subscriber.in_line_since
         identity = subscriber.subscription.subscriber
         assert isinstance(identity, ClusterIdentity), "actors have a place"
-        return self._search(subscriber, identity)
+        searches = self._runtime.searches_of_full_kinds.get(identity.kind)
+        if searches is None:
+            await self._search(subscriber, identity)
+        else:
+            self._searching -= 1  # those that were found must not wait for this one, which waits for them
+            searches.add(functools.partial(self._search_in_full_kind, searches, subscriber, identity))
+
+    async def _search_in_full_kind(self, searches: Searches, subscriber: Subscriber, identity: ClusterIdentity) -> None:
+        if self._fan_out.is_closed or subscriber.removed:
+            return
+        self._searching += 1
+        await self._search(subscriber, identity)
+        self._free_slot(subscriber)
+        if subscriber.place is not None and subscriber.held and not self._fan_out.is_closed:
+            self._slots[subscriber] = searches.keep_slot(self._config.subscriber_timeout_s)
+
+    def _free_slot(self, subscriber: Subscriber) -> None:
+        if (slot := self._slots.pop(subscriber, None)) is not None:
+            slot.free()
+
+    def _free_slots_soon(self, subscribers: Sequence[Subscriber]) -> None:
+        """Leave a short time to subscribers whose messages have arrived. Slow ones must not hold up the line."""
+        for subscriber in subscribers:
+            if (slot := self._slots.get(subscriber)) is not None:
+                slot.free_after(LONG_S)
 
     async def _search(self, subscriber: Subscriber, identity: ClusterIdentity) -> None:
-        """Find the activation of a subscribed grain; runs in a task."""
+        """Find the activation of a subscribed grain. The wait for its turn has not used up its time to be found."""
+        now, since = self._now(), subscriber.sought_since
+        subscriber.sought_since = now if since is None else since + now - subscriber.in_line_since
         failure: DbgrainsError | None = None
         awaited_by = subscriber.held[0].batch.awaited_by if subscriber.held else None
         last = self._backlog.sequence
@@ -526,8 +561,12 @@ class Redelivery:
                 alike.setdefault(key, (runs, []))[1].append(subscriber)
         for (restarts, only_first, _), (runs, some) in alike.items():
             for recipients in Recipients.groups(some, self._subscribers.names_bytes_max):
+                on_taken = functools.partial(self._free_slots_soon, recipients.subscribers) if self._slots else None
                 for number, run in enumerate(runs):
-                    self._fan_out.send(run, recipients, place, restart=restarts and number == 0, only_first=only_first)
+                    restart = restarts and number == 0
+                    self._fan_out.send(
+                        run, recipients, place, restart=restart, only_first=only_first, on_taken=on_taken
+                    )
 
     def _release_runs(self, subscriber: Subscriber) -> list[Sequence[BatchSlice]]:
         """Take what the subscriber is sent next; each run is one delivery."""

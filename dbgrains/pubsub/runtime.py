@@ -14,6 +14,7 @@ from dbgrains.actor.pid import PID
 from dbgrains.actor.process import CHAIN_HEADER
 from dbgrains.actor.slices import Slices
 from dbgrains.actor.task_set import TaskSet
+from dbgrains.cluster.call import MAX_ACTIVE_HEADER, Activate
 from dbgrains.errors import DbgrainsError, FencedError, OverloadedError, UnknownMessageTypeError
 from dbgrains.logger import get_logger
 from dbgrains.pubsub.delivery import Deliverer
@@ -95,6 +96,8 @@ class TopicRuntime:
         """Size of the deliveries to each process that it has not answered."""
         self._tasks = TaskSet(log.bind(cluster=cluster.name), "topic step failed")
         self.searches = Searches(self.system, self.slices, self._tasks)
+        self.searches_of_full_kinds: dict[str, Searches] = {}
+        """The lines of the kinds that have reached their `max_active` on some member."""
         self._poller_count = 0
 
     async def pause_in_drain(self) -> None:
@@ -197,7 +200,13 @@ class TopicRuntime:
     async def find(self, identity: ClusterIdentity, timeout_s: float, call_chain: str | None) -> tuple[str, str]:
         """Find the process of a grain, and start the grain if it isn't active. `call_chain` as in `post`."""
         headers = None if call_chain is None else {CHAIN_HEADER: call_chain}
-        return self.place_of(await self.cluster.get(identity.identity, identity.kind, timeout_s, headers=headers))
+        call = self.cluster.begin_request(identity.identity, identity.kind, Activate(), timeout_s, headers)
+        pid = await call.answer()
+        max_active = (call.headers or {}).get(MAX_ACTIVE_HEADER, "")
+        if max_active.isdecimal() and identity.kind not in self.searches_of_full_kinds:
+            count_max = max(1, int(max_active) // 2)
+            self.searches_of_full_kinds[identity.kind] = Searches(self.system, self.slices, self._tasks, count_max)
+        return self.place_of(pid)
 
     def move_if_type_unknown(self, subscriber: Reader | Subscriber, error_type: str, *, ran: bool) -> None:
         """Have a subscribed grain start on a newer member, if its own member doesn't know the type of a message.
@@ -232,7 +241,8 @@ class TopicRuntime:
         for fan_out in list(self.fan_outs.values()):
             fan_out.close()
         self.delivery.close()
-        self.searches.close()
+        for searches in (self.searches, *self.searches_of_full_kinds.values()):
+            searches.close()
         self.slices.close()
         if self.dead_letters is not None:
             await self.dead_letters.close()

@@ -4,6 +4,10 @@ A search also starts a grain that sleeps. When a message comes for 100,000 of th
 each take so long that none is ready in time. So there are about `SEARCHES_MAX` at a time in a process, and each has its
 whole time from its beginning on. One that takes longer waits for something else than this process, perhaps for a member
 that hosts the kind, and so makes room for the next.
+
+A kind that has reached its `max_active` is *full*, and gets a line of its own: each start there ends another grain,
+perhaps one that was just started and has not got its messages yet. So a grain that was found keeps a slot of this line
+until it has them, and there are only half as many slots as the kind may have activations.
 """
 
 from __future__ import annotations
@@ -26,15 +30,40 @@ LONG_S: Final = 0.25
 """Longest time for which a search counts, or a subscriber that gets old messages."""
 
 
-class Searches:
-    """The searches of all topics of one process, in the order in which they were asked for."""
+class Slot:
+    """Room for one search or grain in a line. It is freed once, by a call or when its time is over."""
 
-    def __init__(self, system: ActorSystem, slices: Slices, tasks: TaskSet) -> None:
+    __slots__ = ("_loop", "_on_free", "_timer")
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, on_free: Callable[[], None]) -> None:
+        self._loop = loop
+        self._on_free: Callable[[], None] | None = on_free
+        self._timer: asyncio.TimerHandle | None = None
+
+    def free_after(self, time_s: float) -> None:
+        """Set the time that is left, in the place of an earlier one."""
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer = None if self._on_free is None else self._loop.call_later(time_s, self.free)
+
+    def free(self) -> None:
+        on_free, self._on_free = self._on_free, None
+        if self._timer is not None:
+            self._timer.cancel()
+        if on_free is not None:
+            on_free()
+
+
+class Searches:
+    """A line of searches for all topics of one process, in the order in which they were asked for."""
+
+    def __init__(self, system: ActorSystem, slices: Slices, tasks: TaskSet, count_max: int = SEARCHES_MAX) -> None:
         self._system = system
         self._slices = slices
         self._tasks = tasks
         self._waiting: deque[Callable[[], Coroutine[Any, Any, None]]] = deque()
         self._count = 0
+        self._count_max = min(count_max, SEARCHES_MAX)
 
     def add(self, search: Callable[[], Coroutine[Any, Any, None]]) -> None:
         self._waiting.append(search)
@@ -57,34 +86,35 @@ class Searches:
         self.add(fill)
         return await found
 
+    def keep_slot(self, time_s: float) -> Slot:
+        """Return a slot for a grain that was just found. Call it in the search, before that frees its own."""
+        slot = self._take_slot()
+        slot.free_after(time_s)
+        return slot
+
     def close(self) -> None:
         self._waiting.clear()
 
+    def _take_slot(self) -> Slot:
+        self._count += 1
+        return Slot(self._system.loop, self._slot_freed)
+
     def _begin(self) -> None:
-        while self._waiting and self._count < SEARCHES_MAX:
-            self._count += 1
-            self._tasks.spawn(self._run(self._waiting.popleft()), "dbgrains topic search")
+        while self._waiting and self._count < self._count_max:
+            self._tasks.spawn(self._run(self._waiting.popleft(), self._take_slot()), "dbgrains topic search")
 
-    async def _run(self, search: Callable[[], Coroutine[Any, Any, None]]) -> None:
-        counts = True
-
-        def ended() -> None:
-            nonlocal counts
-            if counts:
-                counts = False
-                self._count -= 1
-                self._begin()
-
+    async def _run(self, search: Callable[[], Coroutine[Any, Any, None]], slot: Slot) -> None:
         try:
             if not self._slices.has_room():
                 await self._slices.room()
-            timer = self._system.loop.call_later(LONG_S, ended)
-            try:
-                await search()
-            finally:
-                timer.cancel()
+            slot.free_after(LONG_S)
+            await search()
         finally:
-            ended()
+            slot.free()
+
+    def _slot_freed(self) -> None:
+        self._count -= 1
+        self._begin()
 
     def __repr__(self) -> str:
         return f"Searches({self._count}, waiting={len(self._waiting)})"
