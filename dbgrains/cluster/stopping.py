@@ -248,6 +248,19 @@ class ActivationStopper:
             pending.end_timer()
             pending.timer = self._system.loop.call_later(self._timeout_s, self._is_late, cell)
 
+    def limit_restart(self, cell: GrainCell) -> asyncio.TimerHandle:
+        """Return the timer that ends `cell` if its restart takes too long. The next activation gets what waits."""
+        return self._system.loop.call_later(self._timeout_s, self._restart_is_late, cell)
+
+    def _restart_is_late(self, cell: GrainCell) -> None:
+        about = {"identity": cell.identity}
+        self.summary.warning(
+            "restart takes too long, the grain ends", about, member=self._system.id, kind=cell.kind,
+            after_s=self._timeout_s,
+        )  # fmt: skip
+        self._activator.passivate(cell)
+        self.cell_stopping(cell)  # now: the cell itself calls it only after its restart
+
     async def lease_decided(self, cell: GrainCell) -> None:
         """Wait while it is uncertain whether `cell` may still act, so that its last save is not lost needlessly.
 

@@ -6,7 +6,17 @@ import asyncio
 
 import pytest
 
-from dbgrains import ClusterConfig, Grain, Props, Stopping, reentrant
+from dbgrains import (
+    ActorFailedError,
+    ClusterConfig,
+    ClusterKind,
+    Grain,
+    Props,
+    Restarting,
+    Started,
+    Stopping,
+    reentrant,
+)
 from dbgrains.testing.simulation.simulation import Simulation, Stage
 
 
@@ -100,3 +110,36 @@ def test_a_child_has_time_to_save_after_a_slow_on_stopping():
     Simulation(Stage(config=ClusterConfig(), kinds=lambda sim: [Job]), seed=1).run(story)
 
     assert saved.is_set()
+
+
+@pytest.mark.parametrize("hanging", [Restarting, Started])
+def test_a_grain_whose_restart_hangs_ends_and_the_next_activation_gets_what_waits(hanging: type):
+    events = []
+
+    async def receive(context) -> int | None:
+        if context.message == "fail":
+            events.append("failed")
+            raise ConnectionError
+        if isinstance(context.message, hanging) and events == ["failed"]:
+            events.append("hangs")
+            await asyncio.Event().wait()
+        return context.token if context.message == "token" else None
+
+    async def story(sim: Simulation) -> None:
+        await sim.open_database()
+        member = await sim.add_member("only")
+
+        def request(message: str):
+            return member.process.run(member.cluster.request("one", "job", message, timeout=100))
+
+        first = await request("token")
+        with pytest.raises(ActorFailedError):
+            await request("fail")
+        began = sim.now
+
+        assert await request("token") > first
+        assert sim.now - began == pytest.approx(2 * config.activation_timeout_s, abs=1)
+
+    config = ClusterConfig()
+    kind = ClusterKind("job", Props.from_function(receive))
+    Simulation(Stage(config=config, kinds=lambda sim: [kind]), seed=1).run(story)
