@@ -81,6 +81,15 @@ class Cart(Grain):
     async def expect(self) -> None:
         await self.reminders.set("remind", self.remind, after=timedelta(days=2))
 
+    async def buy(self) -> None:
+        await self.total.save(1)
+        await self.reminders.cancel("remind")
+
+    async def start_over(self) -> None:
+        async with atomic(self):
+            await self.outbox.call_later(timedelta(days=2), self.remind)
+            await self.forget()
+
     async def remind(self) -> None:
         """Do nothing."""
 
@@ -216,6 +225,31 @@ async def test_an_export_has_the_reminders_of_a_step_just_before_its_states_are_
 
     (grain,) = read_export(path)
     assert (grain.values[""], len(grain.reminders)) == (b"\x02", 2)
+
+
+@pytest.mark.parametrize("has_saved_first", [False, True])
+async def test_an_export_has_a_grain_that_exchanges_its_reminder_and_its_state_meanwhile(
+    tmp_path: Path, valkey: RedisServer, has_saved_first: bool
+):
+    name, path = f"exchange-{uuid.uuid4().hex[:8]}", tmp_path / "carts.jsonl"
+    async with in_redis(name, valkey.url) as cluster:
+        ada = cluster.grain(Cart, "ada")
+        await (ada.add("tea") if has_saved_first else ada.expect())
+        place = redis_place(name, valkey.url)
+        listed, steps = place.reminders.grains, [ada.start_over if has_saved_first else ada.buy]
+
+        async def change_around(kind: str) -> AsyncIterator[Sequence[str]]:
+            grains = [some async for some in listed(kind)] if has_saved_first else None
+            if steps:
+                await steps.pop()()
+            for some in [some async for some in listed(kind)] if grains is None else grains:
+                yield some
+
+        place.reminders.grains = change_around
+        await exported(place, path, name)
+
+    (grain,) = read_export(path)
+    assert (bool(grain.values), bool(grain.reminders)) == (not has_saved_first, has_saved_first)
 
 
 async def test_an_export_has_maps_that_were_begun_after_it(tmp_path: Path, valkey: RedisServer):
