@@ -287,6 +287,7 @@ class UnpluggableStorage:
         for name, _ in inspect.getmembers(type(storage), inspect.isfunction):
             if not name.startswith("_"):
                 setattr(self, name, self._pluggable(name))
+        self.forgets_grains = getattr(storage, "forgets_grains", False)
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._storage, name)

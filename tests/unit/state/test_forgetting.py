@@ -154,7 +154,7 @@ async def test_a_grain_without_states_forgets_its_reminders():
 
 
 async def test_a_store_that_cannot_forget_is_refused(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.delattr(MemoryStateStore, "forgets_grains")
+    monkeypatch.setattr(MemoryStateStore, "forgets_grains", False)
     async with Cluster("bank", kinds=[Account]) as cluster:
         with pytest.raises(GrainError, match=f"{ConfigError.__name__}.*can't forget a grain"):
             await cluster.grain(Account, "ada").close()
