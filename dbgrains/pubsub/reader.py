@@ -210,7 +210,7 @@ class Reader:
         """
         await self._topic.old_readers.acquire()
         slot = Slot(self._runtime.system.loop, self._topic.old_readers.release)
-        slot.free_after(LONG_S)
+        slot.free_soon()
         try:
             return await self._go_on(place)
         finally:
@@ -279,7 +279,7 @@ class Reader:
 
     async def _hand_over(self, first: int, content: Content, place: tuple[str, str]) -> float:
         if self._slot is not None:
-            self._slot.free_after(LONG_S)
+            self._slot.free_after(LONG_S)  # not less: this time includes the way to its process
         try:
             partial = await self._topic.deliver(self, first, content, place, self._call_chain)
         except DbgrainsError as error:

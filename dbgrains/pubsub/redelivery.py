@@ -39,7 +39,7 @@ from dbgrains.errors import (
 from dbgrains.pubsub.backlog import BatchSlice
 from dbgrains.pubsub.messages import PartialDelivery, describe
 from dbgrains.pubsub.rules import LOSSES_MAX, Retry, after_failure
-from dbgrains.pubsub.searches import LONG_S, Searches, Slot
+from dbgrains.pubsub.searches import Searches, Slot
 from dbgrains.pubsub.subscribers import LOCAL, PIECE, RECIPIENTS_MAX, Recipients
 from dbgrains.sansio.identity import ClusterIdentity
 
@@ -449,7 +449,7 @@ class Redelivery:
         """Leave a short time to subscribers whose messages have arrived. Slow ones must not hold up the line."""
         for subscriber in subscribers:
             if (slot := self._slots.get(subscriber)) is not None:
-                slot.free_after(LONG_S)
+                slot.free_soon()
 
     async def _search(self, subscriber: Subscriber, identity: ClusterIdentity) -> None:
         """Find the activation of a subscribed grain. The wait for its turn has not used up its time to be found."""

@@ -29,13 +29,16 @@ SEARCHES_MAX: Final = 500
 LONG_S: Final = 0.25
 """Longest time for which a search counts, or a subscriber that gets old messages."""
 
+LONG_MIN_S: Final = 0.01
+
 
 class Slot:
     """Room for one search or grain in a line. It is freed once, by a call or when its time is over."""
 
-    __slots__ = ("_loop", "_on_free", "_timer")
+    __slots__ = ("_long_s", "_loop", "_on_free", "_timer")
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, on_free: Callable[[], None]) -> None:
+    def __init__(self, loop: asyncio.AbstractEventLoop, on_free: Callable[[], None], long_s: float = LONG_S) -> None:
+        self._long_s = long_s
         self._loop = loop
         self._on_free: Callable[[], None] | None = on_free
         self._timer: asyncio.TimerHandle | None = None
@@ -45,6 +48,10 @@ class Slot:
         if self._timer is not None:
             self._timer.cancel()
         self._timer = None if self._on_free is None else self._loop.call_later(time_s, self.free)
+
+    def free_soon(self) -> None:
+        """Leave the time after which slow work makes room for the next."""
+        self.free_after(self._long_s)
 
     def free(self) -> None:
         on_free, self._on_free = self._on_free, None
@@ -64,6 +71,8 @@ class Searches:
         self._waiting: deque[Callable[[], Coroutine[Any, Any, None]]] = deque()
         self._count = 0
         self._count_max = min(count_max, SEARCHES_MAX)
+        self._long_s = max(LONG_MIN_S, LONG_S * self._count_max / SEARCHES_MAX)
+        """Longest time for which a search counts: the fewer slots, the sooner a slow one makes room."""
 
     def add(self, search: Callable[[], Coroutine[Any, Any, None]]) -> None:
         self._waiting.append(search)
@@ -97,7 +106,7 @@ class Searches:
 
     def _take_slot(self) -> Slot:
         self._count += 1
-        return Slot(self._system.loop, self._slot_freed)
+        return Slot(self._system.loop, self._slot_freed, self._long_s)
 
     def _begin(self) -> None:
         while self._waiting and self._count < self._count_max:
@@ -107,7 +116,7 @@ class Searches:
         try:
             if not self._slices.has_room():
                 await self._slices.room()
-            slot.free_after(LONG_S)
+            slot.free_soon()
             await search()
         finally:
             slot.free()

@@ -63,4 +63,4 @@ def test_grains_do_not_wait_until_slow_ones_have_ended_their_turns(keeps):
     got, _, took_s = burst(1, keeps=keeps, turn_s=3.0)
 
     assert got == [[0]] * SUBSCRIBERS
-    assert took_s < 25  # ten at a time would take 210 s
+    assert took_s < (25 if keeps else 5)  # ten at a time would take 210 s
