@@ -20,6 +20,9 @@ Headers: TypeAlias = Mapping[str, str]
 CHAIN_HEADER: Final = "dbgrains-chain"
 """The header with the call chain, by which `grains.turns` finds cycles."""
 
+OUTBOX_HEADER: Final = "dbgrains-outbox"
+"""Header of a call that the outbox makes: the grain with whose reminders it is stored, and its number."""
+
 OWN_MESSAGE_HEADER: Final = "dbgrains-own-message"
 """Marks a message that a grain has sent to itself, with one of the next two values. Timers don't set it."""
 

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from urllib.parse import unquote
 
 from dbgrains.actor.pid import PID
+from dbgrains.actor.process import OUTBOX_HEADER
 from dbgrains.cluster.idempotency import WHILE_RUNNING
 from dbgrains.errors import (
     ActivationFailedError,
@@ -56,9 +57,6 @@ versions leave the call to others."""
 
 REMINDER_HEADER: Final = "dbgrains-reminder"
 """Header of a call with the name of the reminder that makes it, percent-encoded, and the version that was read."""
-
-OUTBOX_HEADER: Final = "dbgrains-outbox"
-"""Header of a call that the outbox makes: the grain with whose reminders it is stored, and its number."""
 
 
 class CallId(NamedTuple):

@@ -33,7 +33,7 @@ from dbgrains.actor.failure_text import text_of
 from dbgrains.actor.gate import GatedHeaders
 from dbgrains.actor.messages import Restarting, Started, Stopped, Stopping
 from dbgrains.actor.task_set import TaskSet
-from dbgrains.errors import DbgrainsError, NoMemberForKindError, Outcome, RequestTimeoutError
+from dbgrains.errors import DbgrainsError, NoMemberForKindError, Outcome, OverloadedError, RequestTimeoutError
 from dbgrains.grains.idempotency_key import IDEMPOTENCY_HEADER
 from dbgrains.grains.interleaving import TurnMode
 from dbgrains.grains.method import CallMessage
@@ -492,14 +492,19 @@ class QueueActor:
         elif isinstance(error, NoMemberForKindError):
             about = {"identity": (receiver := receiver_of(reminder, plan)).identity}
             self._cell.system.summary.warning("stored call waits for a member with its kind", about, kind=receiver.kind)
-        elif plan.call is not None and isinstance(error, RequestTimeoutError) and error.outcome is Outcome.NOT_STARTED:
-            receiver = receiver_of(reminder, plan)
-            self._cell.system.summary.warning(
-                "stored call waited too long for its turn, and later ones may come first",
-                {"identity": receiver.identity},
-                kind=receiver.kind,
-                help="raise Reminders(call_timeout_s=)",
-            )
+        elif plan.call is not None:
+            self._warn_if_overtaken(receiver_of(reminder, plan), error)
+
+    def _warn_if_overtaken(self, receiver: ClusterIdentity, error: BaseException) -> None:
+        """Warn of a stored call that did not begin because of too much load. No caller gets its error."""
+        if isinstance(error, RequestTimeoutError) and error.outcome is Outcome.NOT_STARTED:
+            what, advice = "waited too long for its turn", "raise Reminders(call_timeout_s=)"
+        elif isinstance(error, OverloadedError):
+            what, advice = "found no room", "let more calls wait, by ClusterConfig.waiting_line"
+        else:
+            return
+        text, about = f"stored call {what}, and later ones may come first", {"identity": receiver.identity}
+        self._cell.system.summary.warning(text, about, kind=receiver.kind, help=advice)
 
     async def _is_current(self, reminder: StoredReminder) -> bool:
         """False if the reminder has another version: its call was acknowledged, or it was set again or cancelled."""

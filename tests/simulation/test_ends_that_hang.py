@@ -112,6 +112,29 @@ def test_a_child_has_time_to_save_after_a_slow_on_stopping():
     assert saved.is_set()
 
 
+def test_a_grain_that_ends_after_a_slow_restart_has_its_full_time_to_stop():
+    ended = []
+
+    async def receive(context) -> None:
+        if context.message == "fail":
+            raise ConnectionError
+        await asyncio.sleep(0.9 * config.activation_timeout_s)
+        ended.append(type(context.message))
+
+    async def story(sim: Simulation) -> None:
+        await sim.open_database()
+        member = await sim.add_member("only")
+        with pytest.raises(ActorFailedError):
+            await member.process.run(member.cluster.request("one", "job", "fail", timeout=100))
+        await sim.sleep(3 * config.activation_timeout_s)
+
+        assert ended == [Started, Restarting, Started, Stopping]
+
+    config = ClusterConfig()
+    kind = ClusterKind("job", Props.from_function(receive))
+    Simulation(Stage(config=config, kinds=lambda sim: [kind]), seed=1).run(story)
+
+
 @pytest.mark.parametrize("hanging", [Restarting, Started])
 def test_a_grain_whose_restart_hangs_ends_and_the_next_activation_gets_what_waits(hanging: type):
     events = []

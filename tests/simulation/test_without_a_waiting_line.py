@@ -1,0 +1,85 @@
+"""With `waiting_line=None` callers are refused at a full mailbox. What has no caller any more waits all the same."""
+
+import asyncio
+from collections import defaultdict
+from contextlib import suppress
+from datetime import timedelta
+
+from dbgrains import ClusterConfig, Grain, OverloadedError, Topics, oneway
+from dbgrains.testing.simulation.simulation import Simulation, Stage
+
+
+def simulate(story, turn_s=0.01, **settings):
+    """Run `story(sim, Stock, Shop)`. Returns the numbers that each stock has got."""
+    got = defaultdict(list)
+
+    class Stock(Grain):
+        async def on_receive(self, number: int) -> None:
+            await self.set(number)
+
+        async def set(self, number: int) -> None:
+            await asyncio.sleep(turn_s)
+            got[self.context.identity].append(number)
+
+        @oneway
+        async def tell(self, number: int) -> None:
+            await self.set(number)
+
+    class Shop(Grain):
+        async def report(self, number: int) -> None:
+            await self.outbox.call(self.context.grain(Stock, "tea").set, number)
+
+    async def run(sim):
+        await sim.open_database()
+        await story(sim, Stock, Shop)
+        await sim.sleep(60)
+
+    stage = Stage(
+        kinds=lambda _: [Stock.kind(mailbox_count_max=20, **settings), Shop],
+        config=ClusterConfig(waiting_line=None),
+        extensions=lambda _: [Topics(keep={"news": timedelta(days=1)})],
+    )
+    Simulation(stage, seed=1).run(run)
+    return got
+
+
+def test_stored_calls_keep_their_order_at_a_full_mailbox():
+    async def story(sim, _, shop):
+        member = await sim.add_member("only")
+        for number in range(100):
+            await member.process.run(member.cluster.grain(shop, "a").report(number))
+
+    assert simulate(story, turn_s=0.1) == {"tea": list(range(100))}
+
+
+def test_one_way_calls_that_a_leaving_member_has_accepted_wait_at_the_next_activation():
+    accepted = []
+
+    async def story(sim, stock, _):
+        first = await sim.add_member("a")
+        client = await sim.add_client("client")
+
+        async def flood():
+            for number in range(1000):
+                with suppress(OverloadedError):
+                    await client.cluster.grain(stock, "tea").tell(number)
+                    accepted.append(number)
+                await asyncio.sleep(0.01)
+
+        client.process.spawn(flood())
+        await sim.sleep(1)
+        await sim.add_member("b")
+        await first.process.run(first.cluster.shutdown())
+
+    assert sorted(simulate(story, turn_s=0.2)["tea"]) == accepted
+
+
+def test_messages_of_a_topic_that_an_activation_leaves_wait_at_the_next_one():
+    async def story(sim, stock, _):
+        member = await sim.add_member("only")
+        cluster, run = member.cluster, member.process.run
+        for name in "abcdef":
+            await run(cluster.subscribe("news", cluster.grain(stock, name)))
+        await run(cluster.publisher().publish_batch("news", range(100)))
+
+    assert simulate(story, turn_s=0.1, max_active=2) == {name: list(range(100)) for name in "abcdef"}
