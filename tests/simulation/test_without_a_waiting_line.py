@@ -14,6 +14,9 @@ def simulate(story, turn_s=0.01, **settings):
     got = defaultdict(list)
 
     class Stock(Grain):
+        async def on_started(self) -> None:
+            await asyncio.sleep(0.05)
+
         async def on_receive(self, number: int) -> None:
             await self.set(number)
 
@@ -59,19 +62,23 @@ def test_one_way_calls_that_a_leaving_member_has_accepted_wait_at_the_next_activ
         first = await sim.add_member("a")
         client = await sim.add_client("client")
 
-        async def flood():
-            for number in range(1000):
-                with suppress(OverloadedError):
-                    await client.cluster.grain(stock, "tea").tell(number)
-                    accepted.append(number)
-                await asyncio.sleep(0.01)
+        async def tell(number):
+            with suppress(OverloadedError):
+                await client.cluster.grain(stock, "tea").tell(number)
+                accepted.append(number)
 
+        async def flood():
+            for number in range(3000):
+                client.process.spawn(tell(number))
+                await asyncio.sleep(0.001)
+
+        await client.process.run(client.cluster.get("tea", "stock"))
+        await sim.add_member("b")
         client.process.spawn(flood())
         await sim.sleep(1)
-        await sim.add_member("b")
         await first.process.run(first.cluster.shutdown())
 
-    assert sorted(simulate(story, turn_s=0.2)["tea"]) == accepted
+    assert sorted(simulate(story, turn_s=0.2)["tea"]) == sorted(accepted)
 
 
 def test_messages_of_a_topic_that_an_activation_leaves_wait_at_the_next_one():
