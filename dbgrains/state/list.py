@@ -15,7 +15,7 @@ what the attribute is on a grain's object.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final, Generic, TypeVar, Unpack, overload
 
 from dbgrains.config import check_count
@@ -102,6 +102,13 @@ class SavedList(Sequence[T], Generic[T]):
 
     def __len__(self) -> int:
         return len(self._items)
+
+    def __iter__(self) -> Iterator[T]:
+        """The items as they are now. An append to a full list moves the others, also while a loop waits."""
+        return iter(self._items.copy())
+
+    def __reversed__(self) -> Iterator[T]:
+        return iter(self._items[::-1])
 
     @overload
     def __getitem__(self, index: int) -> T: ...

@@ -14,7 +14,8 @@ the order of their keys. `StateMap` is the declaration, `SavedMap` what the attr
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Iterable, Mapping
+from collections import deque
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from itertools import islice
 from typing import Any, Final, Generic, TypeVar, Unpack, overload
 
@@ -121,25 +122,24 @@ class SavedMap(Generic[K, V]):
         self._incomplete.clear()
         await self._save(MapWrite(clears=True))
 
-    async def items(
+    def items(
         self, first: K | None = None, until: K | None = None, *, backwards: bool = False
     ) -> AsyncIterator[tuple[K, V]]:
         """The entries from key `first` to before key `until`, in the order of the keys, or the last one first.
 
-        They are read in pages while the loop goes on, so it may also see changes that are made meanwhile.
+        They are read in pages while the loop goes on, so it may also see changes that are made meanwhile. After an
+        error or a timeout the iterator goes on where it was.
         """
-        key_range = self._range(first, until)
-        while True:
+
+        async def scan(key_range: KeyRange) -> Sequence[tuple[bytes, bytes]]:
             with self._reading():
-                page = await self._session.store.scan(
-                    self._session.context, self._name, key_range, _PAGE, backwards=backwards
-                )
-            for data, payload in page:
-                yield self._keys.decode(data), self._decode(data, payload)
-            if is_last_page(page, _PAGE):
-                return
-            last = page[-1][0]
-            key_range = KeyRange(key_range.first, last) if backwards else KeyRange(last + b"\x00", key_range.until)
+                session = self._session
+                return await session.store.scan(session.context, self._name, key_range, _PAGE, backwards=backwards)
+
+        def decode(data: bytes, payload: bytes) -> tuple[K, V]:
+            return self._keys.decode(data), self._decode(data, payload)
+
+        return _Cursor(scan, decode, self._range(first, until), backwards=backwards)
 
     async def count(self, first: K | None = None, until: K | None = None) -> int:
         """The number of entries, or of those from key `first` to before key `until`."""
@@ -172,6 +172,43 @@ class SavedMap(Generic[K, V]):
 
     def __repr__(self) -> str:
         return f"SavedMap({self._name!r})"
+
+
+class _Cursor(AsyncIterator[tuple[K, V]]):
+    """Iterator over entries of a map. No generator: after an error that would say that there are no more."""
+
+    def __init__(
+        self,
+        scan: Callable[[KeyRange], Awaitable[Sequence[tuple[bytes, bytes]]]],
+        decode: Callable[[bytes, bytes], tuple[K, V]],
+        key_range: KeyRange,
+        *,
+        backwards: bool,
+    ) -> None:
+        self._scan = scan
+        self._decode = decode
+        self._backwards = backwards
+        self._unread: KeyRange | None = key_range
+        self._page: deque[tuple[bytes, bytes]] = deque()
+
+    async def __anext__(self) -> tuple[K, V]:
+        while not self._page:
+            if (unread := self._unread) is None:
+                raise StopAsyncIteration
+            page = await self._scan(unread)
+            if self._unread is unread:  # otherwise another task has read this page, or has closed the iterator
+                self._page.extend(page)
+                self._unread = None if is_last_page(page, _PAGE) else self._beyond(unread, page[-1][0])
+        entry = self._decode(*self._page[0])
+        self._page.popleft()
+        return entry
+
+    def _beyond(self, key_range: KeyRange, last: bytes) -> KeyRange:
+        return KeyRange(key_range.first, last) if self._backwards else KeyRange(last + b"\x00", key_range.until)
+
+    async def aclose(self) -> None:
+        self._unread = None
+        self._page.clear()
 
 
 class StateMap(Declaration[SavedMap[K, V]], Generic[K, V]):

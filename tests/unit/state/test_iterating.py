@@ -1,0 +1,69 @@
+"""Loops over saved lists and maps get each item once, whatever happens while they wait."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import aclosing, suppress
+
+import pytest
+
+from dbgrains import Cluster, Grain, StateList, StateMap, StorageUnavailableError
+from dbgrains.grains.memory_states import MemoryStateStore
+
+COUNT = 500
+"""Entries of a map that is read in three pages."""
+
+
+class Room(Grain):
+    lines = StateList(int, maxlen=5)
+    seats = StateMap(int, int)
+
+    async def read_while_appending(self, backwards: bool) -> list[int]:
+        await self.lines.extend(range(5))
+        read = []
+        for line in reversed(self.lines) if backwards else self.lines:
+            read.append(line)
+            await self.lines.append(99)
+        return read
+
+    async def read_seats(self, readers: int, backwards: bool) -> list[int]:
+        await self.seats.put_many(dict.fromkeys(range(COUNT), 0))
+        keys = []
+
+        async def read(items) -> None:
+            while True:
+                with suppress(TimeoutError, StorageUnavailableError):
+                    async with asyncio.timeout(0.05):
+                        if (entry := await anext(items, None)) is None:
+                            return
+                        keys.append(entry[0])
+
+        async with aclosing(self.seats.items(backwards=backwards)) as items:
+            await asyncio.gather(*(read(items) for _ in range(readers)))
+        return keys
+
+
+@pytest.mark.parametrize(("backwards", "expected"), [(False, [0, 1, 2, 3, 4]), (True, [4, 3, 2, 1, 0])])
+async def test_a_loop_over_a_full_list_is_not_moved_by_appends(backwards, expected):
+    async with Cluster("chat", kinds=[Room]) as cluster:
+        assert await cluster.grain(Room, "a").read_while_appending(backwards) == expected
+
+
+@pytest.mark.parametrize("backwards", [False, True])
+@pytest.mark.parametrize("readers", [1, 2])
+@pytest.mark.parametrize("hangs", [False, True])
+async def test_the_items_of_a_map_go_on_after_an_error_or_a_timeout(monkeypatch, hangs, readers, backwards):
+    scan, scans = MemoryStateStore.scan, []
+
+    async def scan_or_fail(self, activation, name, *arguments, **options):
+        if name == "seats":
+            scans.append(name)
+            if len(scans) == 2:
+                await (asyncio.Event().wait() if hangs else asyncio.sleep(0))
+                raise StorageUnavailableError("no connection")
+            await asyncio.sleep(0)
+        return await scan(self, activation, name, *arguments, **options)
+
+    monkeypatch.setattr(MemoryStateStore, "scan", scan_or_fail)
+    async with Cluster("chat", kinds=[Room]) as cluster:
+        assert await cluster.grain(Room, "a").read_seats(readers, backwards) == sorted(range(COUNT), reverse=backwards)
