@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import concurrent.futures.thread  # noqa: F401  event loops need it, and an atexit handler can't import it
 import os
+import sys
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Iterator
 from concurrent.futures import CancelledError, Future
@@ -41,6 +42,26 @@ T = TypeVar("T")
 log = get_logger(__name__)
 
 
+class _AtExit:
+    """Calls a function at the end of this process, also in workers that run no `atexit` handlers."""
+
+    def __init__(self, function: Callable[[], None]) -> None:
+        self._function = function
+        self._finalize = Finalize(None, function, exitpriority=10)  # for the main process, and those of multiprocessing
+        # The processes of Celery's pool end by `os._exit`, and only send this signal before.
+        self._celery_signal = getattr(sys.modules.get("celery.signals"), "worker_process_shutdown", None)
+        if self._celery_signal is not None:
+            self._celery_signal.connect(self, weak=False)
+
+    def __call__(self, **_: object) -> None:
+        self._function()
+
+    def cancel(self) -> None:
+        self._finalize.cancel()
+        if self._celery_signal is not None:
+            self._celery_signal.disconnect(self)
+
+
 class ClusterThread:
     """One `Cluster` on an event loop in a thread of its own, from its start to its end."""
 
@@ -60,7 +81,7 @@ class ClusterThread:
         """True if it was started while the process ends, so that `close` is perhaps never called."""
         self._lock = threading.RLock()
         """Held to start the thread. A signal handler may need it meanwhile."""
-        self._at_exit: Finalize[None] | None = None
+        self._at_exit: _AtExit | None = None
         self._loop: asyncio.AbstractEventLoop
         self._thread: threading.Thread
 
@@ -70,8 +91,7 @@ class ClusterThread:
         self._thread = threading.Thread(
             target=self._context.run, args=(self._serve,), name=f"cluster {self.cluster.name}", daemon=True
         )
-        # Also called at the end of processes that multiprocessing has forked; `atexit` is not.
-        self._at_exit = Finalize(None, self.close, exitpriority=10)
+        self._at_exit = _AtExit(self.close)
         with self._lock:
             self.process = os.getpid()  # before the thread begins: Ctrl-C may come at any time
             try:
