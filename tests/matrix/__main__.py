@@ -31,21 +31,8 @@ SUITES = [
     "examples/booking",
     "examples/chat",
 ]
-TEST_PACKAGES = [
-    "pytest-asyncio>=1.4",
-    "pytest-timeout>=2.3",
-    "pytest-xdist>=3.6",
-    "trustme>=1.1",
-    "pydantic>=2.5",
-    "sqlalchemy>=2.0.14",
-    "sqlmodel>=0.0.22",
-    "pendulum>=3.0",
-    "psutil>=5.9",
-    "httpx>=0.27",
-]
-EXTRAS = ".[hiredis,cli,embedded,codegen,grpc,web,test]"
-FLOOR_EXTRAS = ".[hiredis,cli,embedded,grpc,web,test]"
-"""Without the code generator: it runs where code is written, and brings a newer protobuf than members need."""
+NOT_NEEDED = ("mypy", "pyright", "ruff", "import-linter", "grpc-stubs", "types-", "mkdocs", "opentelemetry-exporter")
+"""Packages of the group `dev` that these suites don't use. Some of them would rule out the lowest protobuf."""
 FLOOR = "floor"
 WHAT_IS_INSTALLED = """
 import importlib.metadata, sys
@@ -61,7 +48,6 @@ class Row:
 
     name: str
     python: str
-    extras: str = EXTRAS
     pins: tuple[str, ...] = ()
 
 
@@ -71,7 +57,7 @@ def main(wanted: list[str]) -> int:
     rows = [Row(version, python) for version, python in found.items()]
     if found:
         oldest = min(found, key=VERSIONS.index)
-        rows.append(Row(FLOOR, found[oldest], FLOOR_EXTRAS, floors()))
+        rows.append(Row(FLOOR, found[oldest], floors()))
     if unknown := set(wanted) - {row.name for row in rows}:
         print(f"no such row: {', '.join(sorted(unknown))}; there are: {', '.join(row.name for row in rows)}")
         return 2
@@ -88,6 +74,17 @@ def floors() -> tuple[str, ...]:
     return tuple(f"{match[1]}=={match[2]}" for match in found if match)
 
 
+def requirements_of(row: Row) -> list[str]:
+    """This project with its extras, and the other packages of the group `dev`.
+
+    The floor has no code generator: that runs where code is written, and brings a newer protobuf than members need.
+    """
+    own, *others = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["dependency-groups"]["dev"]
+    extras = own.removeprefix("dbgrains")
+    extras = extras.replace("codegen,", "") if row.name == FLOOR else extras
+    return [f".{extras}", *(one for one in others if not one.startswith(NOT_NEEDED))]
+
+
 def passes(row: Row) -> bool:
     """Install the row and run its tests."""
     started = time.monotonic()
@@ -95,7 +92,7 @@ def passes(row: Row) -> bool:
     if not python.exists():
         _run([row.python, "-m", "venv", str(HOME / row.name)])
     pip = [str(python), "-m", "pip", "--disable-pip-version-check", "install", "--quiet", "--upgrade"]
-    _run([*pip, "--editable", row.extras, *TEST_PACKAGES, *row.pins])
+    _run([*pip, "--editable", *requirements_of(row), *row.pins])
     print(f"== {row.name}: {answer(str(python), WHAT_IS_INSTALLED)}", flush=True)
     done = subprocess.run(
         [str(python), "-m", "pytest", "-q", "-n", "2", "--dist", "worksteal", *SUITES], cwd=ROOT, check=False
