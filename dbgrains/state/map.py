@@ -14,12 +14,13 @@ the order of their keys. `StateMap` is the declaration, `SavedMap` what the attr
 
 from __future__ import annotations
 
+import asyncio
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from itertools import islice
 from typing import Any, Final, Generic, TypeVar, Unpack, overload
 
-from dbgrains.errors import ConfigError
+from dbgrains.errors import ConfigError, StorageUnavailableError
 from dbgrains.grains.context import StateSeen
 from dbgrains.grains.effects import Operation
 from dbgrains.grains.state_store import KeyRange, MapWrite, StoredValues, is_last_page
@@ -199,9 +200,13 @@ class _Cursor(AsyncIterator[tuple[K, V]]):
             if self._unread is unread:  # otherwise another task has read this page, or has closed the iterator
                 self._page.extend(page)
                 self._unread = None if is_last_page(page, _PAGE) else self._beyond(unread, page[-1][0])
-        entry = self._decode(*self._page[0])
-        self._page.popleft()
-        return entry
+        stored = self._page.popleft()
+        try:
+            return self._decode(*stored)
+        except StorageUnavailableError:  # a newer version has written it. A reader that tries again must not skip it
+            self._page.appendleft(stored)
+            await asyncio.sleep(0)
+            raise
 
     def _beyond(self, key_range: KeyRange, last: bytes) -> KeyRange:
         return KeyRange(key_range.first, last) if self._backwards else KeyRange(last + b"\x00", key_range.until)

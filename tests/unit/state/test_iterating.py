@@ -8,7 +8,9 @@ from contextlib import aclosing, suppress
 import pytest
 
 from dbgrains import Cluster, Grain, StateList, StateMap, StorageUnavailableError
+from dbgrains.errors import StorageCorruptError
 from dbgrains.grains.memory_states import MemoryStateStore
+from dbgrains.state.codec import VersionedCodec
 
 COUNT = 500
 """Entries of a map that is read in three pages."""
@@ -67,3 +69,32 @@ async def test_the_items_of_a_map_go_on_after_an_error_or_a_timeout(monkeypatch,
     monkeypatch.setattr(MemoryStateStore, "scan", scan_or_fail)
     async with Cluster("chat", kinds=[Room]) as cluster:
         assert await cluster.grain(Room, "a").read_seats(readers, backwards) == sorted(range(COUNT), reverse=backwards)
+
+
+@pytest.mark.parametrize(
+    ("error", "expected"), [(StorageCorruptError, [0, "error", 2]), (StorageUnavailableError, [0, "error", 1, 2])]
+)
+async def test_an_entry_that_cannot_be_read_comes_again_only_if_that_may_help(monkeypatch, error, expected):
+    decode, errors = VersionedCodec.decode, [error("it can't be read")]
+
+    def decode_or_fail(self, payload):
+        if (value := decode(self, payload)) == 1 and errors:
+            raise errors.pop()
+        return value
+
+    class Shelf(Grain):
+        books = StateMap(int, int)
+
+        async def read(self) -> list[int | str]:
+            await self.books.put_many({0: 0, 1: 1, 2: 2})
+            monkeypatch.setattr(VersionedCodec, "decode", decode_or_fail)
+            items, read = self.books.items(), []
+            try:
+                read.append((await anext(items))[0])
+                await anext(items)
+            except error:
+                read.append("error")
+            return read + [key async for key, _ in items]
+
+    async with Cluster("library", kinds=[Shelf]) as cluster:
+        assert await cluster.grain(Shelf, "a").read() == expected
