@@ -21,6 +21,7 @@ from contextvars import Context
 from functools import partial
 from inspect import isawaitable
 from multiprocessing.util import Finalize, is_exiting
+from traceback import walk_stack
 from types import TracebackType
 from typing import Any, Concatenate, Final, Generic, ParamSpec, Self, TypeVar, cast
 
@@ -60,6 +61,13 @@ class _AtExit:
         self._finalize.cancel()
         if self._celery_signal is not None:
             self._celery_signal.disconnect(self)
+
+
+def _is_exiting() -> bool:
+    """True if it is too late for an `_AtExit`. Celery's signal doesn't call a receiver that one of its others adds."""
+    destructor = getattr(sys.modules.get("celery.concurrency.prefork"), "process_destructor", None)
+    sends_signal = destructor is not None and any(frame.f_code is destructor.__code__ for frame, _ in walk_stack(None))
+    return sends_signal or is_exiting()
 
 
 class ClusterThread:
@@ -349,12 +357,12 @@ class SyncCluster:
             if is_inherited or thread.is_over:
                 thread = self._thread = ClusterThread(self._make_another(is_inherited), self._start_context.new())
             if starts and thread.process is None:
-                if is_exiting() and not (self._is_client or will_be_closed):
+                if _is_exiting() and not (self._is_client or will_be_closed):
                     raise ClusterNotRunningError(
                         f"cluster {thread.cluster.name!r} can't start while the process ends: nothing would wait for "
                         "its grains. Make these calls within `with cluster:`"
                     )
-                thread.started_at_exit = is_exiting() and not will_be_closed
+                thread.started_at_exit = _is_exiting() and not will_be_closed
                 thread.start()
             return thread
 

@@ -15,8 +15,8 @@ pytestmark = pytest.mark.multiprocess
 
 TASKS = """
 import asyncio, os
-from celery import Celery
-from dbgrains import Grain, SyncCluster, oneway
+from celery import Celery, signals
+from dbgrains import ClusterNotRunningError, Grain, SyncCluster, oneway
 
 def note(text):
     with open("notes", "a") as file:
@@ -42,20 +42,49 @@ def send():
     note("accepted")
 """
 
+LATE_HANDLER = """
+@app.task
+def start():
+    note("started")
 
-@pytest.mark.parametrize("options", [[], ["--max-tasks-per-child=1"]], ids=["warm shutdown", "new process"])
-def test_a_process_of_the_pool_runs_its_accepted_calls_before_it_ends(tmp_path, options):
-    (tmp_path / "tasks.py").write_text(TASKS)
-    notes = tmp_path / "notes"
+@signals.worker_process_shutdown.connect
+def flush(**_):
+    try:
+        send()
+    except ClusterNotRunningError:
+        note("refused")
+    with shop:
+        send()
+"""
+
+
+def notes_of_worker(folder, program, *, task, options=(), until_noted):
+    """Run a worker until it has noted a word, and shut it down. Returns all that it has noted."""
+    (folder / "tasks.py").write_text(program)
+    notes = folder / "notes"
     notes.touch()
     command = [sys.executable, "-m", "celery", "-A", "tasks", "worker", "--concurrency=1", "--without-mingle", *options]
 
     with RedisServer() as redis, Celery(broker=redis.url) as sender:
-        sender.send_task("tasks.send")
-        with subprocess.Popen(command, cwd=tmp_path, env=os.environ | {"BROKER": redis.url}) as worker:
+        sender.send_task(task)
+        with subprocess.Popen(command, cwd=folder, env=os.environ | {"BROKER": redis.url}) as worker:
             try:
-                asyncio.run(until(lambda: ("saved" if options else "accepted") in notes.read_text(), timeout=40))
+                asyncio.run(until(lambda: until_noted in notes.read_text(), timeout=40))
             finally:
                 worker.terminate()
+    return notes.read_text().split()
 
-    assert notes.read_text().split() == ["accepted", "0", "1", "2", "saved"]
+
+@pytest.mark.parametrize("options", [[], ["--max-tasks-per-child=1"]], ids=["warm shutdown", "new process"])
+def test_a_process_of_the_pool_runs_its_accepted_calls_before_it_ends(tmp_path, options):
+    last = "saved" if options else "accepted"
+
+    notes = notes_of_worker(tmp_path, TASKS, task="tasks.send", options=options, until_noted=last)
+
+    assert notes == ["accepted", "0", "1", "2", "saved"]
+
+
+def test_a_shutdown_handler_that_makes_the_first_call_is_refused_unless_it_closes_the_cluster(tmp_path):
+    notes = notes_of_worker(tmp_path, TASKS + LATE_HANDLER, task="tasks.start", until_noted="started")
+
+    assert notes == ["started", "refused", "accepted", "0", "1", "2", "saved"]
