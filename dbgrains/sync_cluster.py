@@ -95,6 +95,12 @@ class ClusterThread:
 
     def start(self) -> None:
         """Begin to join. `wait_until_joined` tells what came of it."""
+        monkey = sys.modules.get("gevent.monkey")
+        if monkey is not None and monkey.is_module_patched("threading"):  # the event loop would block all greenlets
+            raise ConfigError(
+                f"SyncCluster {self.cluster.name!r} needs a real thread, and gevent has replaced threads; use workers "
+                "with processes or threads: gunicorn --threads, celery --pool prefork"
+            )
         self._loop = loop_factory()()
         self._thread = threading.Thread(
             target=self._context.run, args=(self._serve,), name=f"cluster {self.cluster.name}", daemon=True

@@ -151,3 +151,18 @@ def test_a_client_that_joins_while_its_process_ends_publishes_what_its_producer_
         shop.run(shop.cluster.publisher().publish("numbers", -1, wait_for="delivered"))
 
     assert got == [*range(3000), -1] or "at interpreter shutdown" in ended.stderr  # 3.12 has no threads
+
+
+def test_a_call_is_refused_where_gevent_has_replaced_threads():
+    ended = run(
+        """
+        from dbgrains import ConfigError
+        try:
+            notes.add([1])
+        except ConfigError as error:
+            print(error)
+        """,
+        before="from gevent import monkey; monkey.patch_all()\n",
+    )
+
+    assert "needs a real thread" in ended.stdout
