@@ -36,6 +36,7 @@ from dbgrains.grains.method import GrainMethod
 from dbgrains.grains.mistakes import place_of, refuse, warn
 from dbgrains.grains.stand_ins import with_self
 from dbgrains.grains.streams import STREAM_MESSAGES
+from dbgrains.logger import get_logger
 from dbgrains.sansio.grain_contract import ContractShape, MethodShape, ParameterShape, differences
 from dbgrains.sansio.identity import check_name
 
@@ -48,6 +49,8 @@ _MAY_BE_REPLACED: Final = ("forget", "outbox", "reminders")
 """Names of every grain that a class may use for something else, because classes did so before the name was taken."""
 
 _WORD: Final = re.compile(r"(?<=[a-z0-9])(?=[A-Z])|(?<=[A-Z])(?=[A-Z][a-z])")
+
+log = get_logger(__name__)
 
 
 class GrainContract:
@@ -79,6 +82,15 @@ class GrainContract:
                 "kind; after a change of the class make a new Cluster"
             )
         return known
+
+    def warn_if_changed(self, first: GrainContract) -> None:
+        """Warn if the class of `first`, which the cluster keeps, was defined again with other types."""
+        if first is not self and first.owner == self.owner and first.fingerprint != self.fingerprint:
+            log.warning(
+                "grain class has changed, and the cluster keeps the earlier one",
+                kind=self.kind,
+                help="fields that the earlier one doesn't know are left out; make a new cluster",
+            )
 
     def register(self, serializers: Serializers, besides: Container[GrainMethod] = ()) -> None:
         """Register the messages of all methods for other processes, without those in `besides`.

@@ -1,0 +1,26 @@
+"""A grain class that is defined again while its cluster runs, as in a notebook."""
+
+import msgspec
+import pytest
+
+from dbgrains import Cluster, Grain
+
+
+def run_cell(*fields):
+    order = msgspec.defstruct("Order", [("item", str), *fields])
+
+    class Book(Grain):
+        async def place(self, wanted: order) -> str:
+            return wanted.item
+
+    return Book, order
+
+
+@pytest.mark.parametrize("new_fields", [[], [("count", int, 1)]])
+async def test_the_log_warns_once_if_the_class_has_other_types_now(new_fields, caplog):
+    async with Cluster("notebook", kinds=[run_cell()[0]]) as cluster:
+        book, order = run_cell(*new_fields)
+
+        assert [await cluster.grain(book, name).place(order("tea")) for name in "ab"] == ["tea", "tea"]
+
+    assert caplog.text.count("grain class has changed") == len(new_fields)
