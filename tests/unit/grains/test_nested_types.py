@@ -5,7 +5,7 @@ from typing import Annotated, Literal
 
 import msgspec
 import pytest
-from pydantic import AfterValidator, BaseModel, PlainSerializer
+from pydantic import AfterValidator, AwareDatetime, BaseModel, PlainSerializer
 from structlog.testing import capture_logs
 
 from dbgrains import DbgrainsError
@@ -116,7 +116,7 @@ def test_no_value_or_class_is_changed_to_keep_fields_unset(way, extra):
 
     class Batch(BaseModel):
         command: Alias("Command", Cancel | Ship)
-        paid: Alias("Payments", list[Paid]) = []
+        paid: Alias("Payments", list[Paid | AwareDatetime]) = []  # pydantic writes it, on each version of Python
         patches: Alias("Patches", list[Ship]) = []
 
     sent = Batch(command=Ship(order=1), paid=[Paid(order=1, cents=3)], patches=[Ship(order=2)])
