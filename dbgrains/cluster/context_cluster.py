@@ -24,7 +24,7 @@ from dbgrains.grains.idempotency_key import IDEMPOTENCY_HEADER
 from dbgrains.grains.method import CallMessage
 from dbgrains.grains.one_way import TOLD_BY_HEADER
 from dbgrains.grains.streams import StreamOpened
-from dbgrains.grains.turns import begin_call, running_turn
+from dbgrains.grains.turns import begin_call, responsible_turns
 from dbgrains.sansio.identity import ClusterIdentity
 
 if TYPE_CHECKING:
@@ -209,7 +209,7 @@ class GrainRequests(Requests, TopicRequests, GrainCalls):
         turn = cell.current_turn()
         is_repeatable = isinstance(message, CallMessage) and message.method.repeatable
         if turn is None:
-            with Operation(running_turn(cell), is_repeatable=is_repeatable):
+            with Operation(responsible_turns(cell), is_repeatable=is_repeatable):
                 return await self._cluster.send_request(
                     identity, kind, message, timeout, GatedHeaders.of(cell, headers)
                 )
@@ -232,7 +232,7 @@ class GrainRequests(Requests, TopicRequests, GrainCalls):
         None: the receiver is away or full, and the request goes on by itself (see `store_and_forward`).
         """
         own = self._headers_apart(headers)
-        with Operation(running_turn(self._cell)):
+        with Operation(responsible_turns(self._cell)):
             here = self._activator.find(kind, identity)
             if here is not None and _accepts_at_once(here, message, own):
                 return await self._cluster.send_request(identity, kind, message, timeout, own)

@@ -11,6 +11,7 @@ after an error, and may have effects when the caller has been answered.
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Collection
 from typing import Protocol
 
 from dbgrains.actor.process import has_changed_nothing
@@ -27,14 +28,14 @@ def has_effects(turn: CountsEffects | None) -> bool:
     return turn is not None and (turn.effects > 0 or _has_failed_elsewhere(turn))
 
 
-def note_effect(turn: CountsEffects | None) -> None:
-    if turn is not None:
+def note_effect(turns: Collection[CountsEffects]) -> None:
+    for turn in turns:
         turn.effects += 1
 
 
-def note_failure(turn: CountsEffects | None, error: BaseException, *, was_counted: bool) -> None:
+def note_failure(turn: CountsEffects, error: BaseException, *, was_counted: bool) -> None:
     """Note that an operation of the turn has failed. `was_counted`: it began as an effect, and was no read."""
-    if turn is None or isinstance(error, asyncio.CancelledError):
+    if isinstance(error, asyncio.CancelledError):
         return
     if was_counted and has_changed_nothing(error):
         turn.effects -= 1
@@ -48,18 +49,19 @@ def _has_failed_elsewhere(turn: CountsEffects) -> bool:
 
 
 class Operation:
-    """Counts the body of a `with` as an effect of `turn`, unless it `is_repeatable`, and notes its failure."""
+    """Counts the body of a `with` as an effect of `turns`, unless it `is_repeatable`, and notes its failure."""
 
-    __slots__ = ("_is_repeatable", "_turn")
+    __slots__ = ("_is_repeatable", "_turns")
 
-    def __init__(self, turn: CountsEffects | None, *, is_repeatable: bool = False) -> None:
-        self._turn = turn
+    def __init__(self, turns: Collection[CountsEffects], *, is_repeatable: bool = False) -> None:
+        self._turns = turns
         self._is_repeatable = is_repeatable
 
     def __enter__(self) -> None:
         if not self._is_repeatable:
-            note_effect(self._turn)
+            note_effect(self._turns)
 
     def __exit__(self, _: object, error: BaseException | None, __: object) -> None:
         if error is not None:
-            note_failure(self._turn, error, was_counted=not self._is_repeatable)
+            for turn in self._turns:
+                note_failure(turn, error, was_counted=not self._is_repeatable)

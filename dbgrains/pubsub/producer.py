@@ -43,7 +43,7 @@ from dbgrains.errors import (
 )
 from dbgrains.grains.atomic_step import ATOMIC_STEP
 from dbgrains.grains.effects import Operation, note_effect
-from dbgrains.grains.turns import running_turn
+from dbgrains.grains.turns import responsible_turns
 from dbgrains.logger import get_logger
 from dbgrains.pubsub.messages import size_of_headers
 from dbgrains.pubsub.publisher import MESSAGE_OVERHEAD_BYTES, object_of
@@ -369,7 +369,7 @@ class BatchingProducer:
         """Queue a message, and start a sender unless one runs."""
         self._queue.put(produced)
         if (context := self._publisher.grain_context) is not None:
-            note_effect(running_turn(context))
+            note_effect(responsible_turns(context))
         if self._sender is None or self._sender.done():
             name, context = f"dbgrains producer {self.topic}", self._context.copy()
             self._sender = new_task(self._send(), name=name, context=context, loop=self._loop)
@@ -401,7 +401,7 @@ class BatchingProducer:
         if produced.done():
             return produced
         if is_full:
-            with Operation(running_turn(self._publisher.grain_context)):
+            with Operation(responsible_turns(self._publisher.grain_context)):
                 await self._queue.put_in_line(produced)
         else:
             self._put(produced)

@@ -27,7 +27,7 @@ from dbgrains.grains.client import attribute_of
 from dbgrains.grains.context import GrainBase
 from dbgrains.grains.effects import Operation
 from dbgrains.grains.state_store import ReminderWrite
-from dbgrains.grains.turns import running_turn
+from dbgrains.grains.turns import responsible_turns
 from dbgrains.reminders.calls import FORGET, CallId, calling_outbox, calling_reminder, check_method
 from dbgrains.reminders.rules import ATTEMPTS, Missed, Next, Plan, Progress, after_success, goes_on
 from dbgrains.reminders.schedule import LATEST, Cron, from_us, name_of_zone
@@ -275,7 +275,7 @@ class GrainReminders:
     @contextmanager
     def _as_effect(self) -> Iterator[None]:
         """Count a write outside of a step as an effect of the turn, also if it gets no answer."""
-        with Operation(running_turn(self._context)):
+        with Operation(responsible_turns(self._context)):
             try:
                 yield
             except StorageUnavailableError as error:

@@ -24,7 +24,7 @@ from dbgrains.grains.context import GrainBase
 from dbgrains.grains.effects import Operation
 from dbgrains.grains.method import CallMessage
 from dbgrains.grains.state_store import ReminderWrite
-from dbgrains.grains.turns import running_turn
+from dbgrains.grains.turns import responsible_turns
 from dbgrains.reminders.calls import CallId, calling_outbox, names_of_parameters
 from dbgrains.reminders.rules import Plan, Progress, StoredCall
 from dbgrains.reminders.times import checked_delay, checked_moment
@@ -145,7 +145,7 @@ class GrainOutbox(Outbox):
         grain = key_form(context.kind, context.identity)
         step = step_of(context)
         if step is None:
-            with Operation(running_turn(context)):
+            with Operation(responsible_turns(context)):
                 await reminders.store_call(call, due_us, delay_us, holder=grain)
             return
         if not step.keeps(reminders.store):

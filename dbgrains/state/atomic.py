@@ -27,7 +27,7 @@ from dbgrains.grains.context import GrainBase
 from dbgrains.grains.effects import Operation
 from dbgrains.grains.interleaving import TurnMode
 from dbgrains.grains.state_store import ReminderWrite, StateTransaction
-from dbgrains.grains.turns import CURRENT_TURN, MessageTurn, Turn, mailbox_turn, running_turn
+from dbgrains.grains.turns import CURRENT_TURN, MessageTurn, Turn, mailbox_turn, responsible_turns
 from dbgrains.pubsub.messages import TopicMessage
 from dbgrains.reminders.calls import is_method, is_of_later_call, was_called_later
 from dbgrains.state.changes import Changes
@@ -228,7 +228,7 @@ class AtomicBlock:
             if self._outer is not None:
                 await self._end_part(commits=error is None)
             elif self._transaction is not None:
-                with Operation(running_turn(self._session.context), is_repeatable=error is not None):
+                with Operation(responsible_turns(self._session.context), is_repeatable=error is not None):
                     await self._session.finish(self._transaction, None if error is not None else self._changes)
             elif error is None and self._changes.size:
                 await self._session.write(self._changes, self._corrections)

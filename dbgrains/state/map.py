@@ -24,7 +24,7 @@ from dbgrains.errors import ConfigError, StorageUnavailableError
 from dbgrains.grains.context import StateSeen
 from dbgrains.grains.effects import Operation
 from dbgrains.grains.state_store import KeyRange, MapWrite, StoredValues, is_last_page
-from dbgrains.grains.turns import running_turn
+from dbgrains.grains.turns import responsible_turns
 from dbgrains.state.changes import Changes
 from dbgrains.state.codec import StateOptions, TypeHistory, Upgrade, VersionedCodec
 from dbgrains.state.declaration import Declaration
@@ -148,7 +148,7 @@ class SavedMap(Generic[K, V]):
             return await self._session.store.count(self._session.context, self._name, self._range(first, until))
 
     def _reading(self) -> Operation:
-        return Operation(running_turn(self._session.context), is_repeatable=True)
+        return Operation(responsible_turns(self._session.context), is_repeatable=True)
 
     def _decode(self, key: bytes, payload: bytes) -> V:
         value: V = self._values.decode(payload)

@@ -52,7 +52,7 @@ from dbgrains.grains.state_store import (
     TransactionalStore,
     Write,
 )
-from dbgrains.grains.turns import MessageTurn, Turn, mailbox_turn, method_turn, running_turn
+from dbgrains.grains.turns import MessageTurn, Turn, mailbox_turn, method_turn, responsible_turns, running_turn
 from dbgrains.logger import get_logger
 from dbgrains.sansio.identity import encoded
 from dbgrains.state.call_notes import CallNotes
@@ -241,7 +241,7 @@ class StateSession:
     async def write(self, changes: Changes, corrections: int | None = None) -> None:
         """`corrections`: their number when `changes` were worked out, if that was earlier."""
         corrections = self.corrections if corrections is None else corrections
-        with Operation(running_turn(self.context)), self._keeping_doubt():
+        with Operation(responsible_turns(self.context)), self._keeping_doubt():
             async with self._lock:
                 if corrections != self.corrections and not self._is_safe_while_stopping(changes):
                     raise self._refuse_outdated()
@@ -333,13 +333,13 @@ class StateSession:
         method = method_turn(self.context)
         if method is None and not comes_again and isinstance(error, StorageUnavailableError | asyncio.CancelledError):
             if any(save.is_in_place for save in saves):  # the next save stores the change
-                note_effect(running_turn(self.context))
+                note_effect(responsible_turns(self.context))
             return
         others_run = method is not None and (method.mode is TurnMode.FREE or bool(method.owner.interleaved))
         for save in saves:
             save.failed()
             if others_run and save.is_in_place:  # the others may save this change with theirs
-                note_effect(method)
+                note_effect(responsible_turns(self.context))
                 if isinstance(error, StorageUnavailableError):
                     error.outcome = Outcome.MAY_HAVE_RUN
         with suppress(StoppedError):
@@ -390,7 +390,7 @@ class StateSession:
             error.mark_as_write()
             if not error.was_sent:
                 return
-        note_effect(running_turn(self.context))  # it may have been written
+        note_effect(responsible_turns(self.context))  # it may have been written
         if isinstance(turn, Turn):
             self._end_doubt()
             self._doubts += (turn,)
