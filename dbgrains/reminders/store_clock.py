@@ -12,6 +12,9 @@ from dbgrains.reminders.schedule import SECOND_US
 SET_BACK_US: Final = 2 * SECOND_US
 """Difference from which the server's clock counts as set back."""
 
+TICK_US: Final = 1_000
+"""The clock of uvloop has whole milliseconds. So it may run ahead by this much between two readings."""
+
 
 class StoreClock:
     """Between two answers of the server it runs with the clock of the event loop. It is never ahead of the server,
@@ -19,9 +22,9 @@ class StoreClock:
 
     def __init__(self) -> None:
         self._ahead_us = 0
-        """Time on the server's clock less that of the event loop, as of the latest answer."""
+        """Time on the server's clock less that of the event loop and one tick, as of the latest answer."""
         self._least_us = 0
-        """A time that this clock has shown already; 0 after the server's clock was set back."""
+        """The latest time that this clock or the server has shown, since the server's clock was last set back."""
 
     @property
     def now_us(self) -> int:
@@ -32,8 +35,8 @@ class StoreClock:
         return partial(self._note_answer, self.now_us)
 
     def _note_answer(self, asked_us: int, server_us: int) -> None:
-        self._least_us = self.now_us if asked_us - server_us < SET_BACK_US else 0
-        self._ahead_us = server_us - loop_us()
+        self._least_us = max(self.now_us, server_us) if asked_us - server_us < SET_BACK_US else server_us
+        self._ahead_us = server_us - loop_us() - TICK_US
 
 
 def loop_us() -> int:

@@ -1,5 +1,6 @@
 """The time of the reminders' server between its answers."""
 
+from dbgrains.reminders import store_clock
 from dbgrains.reminders.schedule import SECOND_US
 from dbgrains.reminders.store_clock import StoreClock
 
@@ -16,6 +17,16 @@ async def test_an_answer_that_was_read_late_does_not_set_the_clock_back():
     note_late_answer(NOON_US)
 
     assert clock.now_us >= before_us >= NOON_US + 10 * SECOND_US
+
+
+def test_it_stays_between_the_last_answer_and_the_server_with_a_loop_that_has_whole_milliseconds(monkeypatch):
+    passed_us = 990
+    monkeypatch.setattr(store_clock, "loop_us", lambda: passed_us // 1000 * 1000)
+    clock = StoreClock()
+    clock.begin_request()(NOON_US + 990)
+
+    for passed_us in range(990, 4000, 10):
+        assert NOON_US + 990 <= clock.now_us <= NOON_US + passed_us
 
 
 async def test_it_follows_a_server_whose_clock_was_set_back():
