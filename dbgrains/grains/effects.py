@@ -22,20 +22,35 @@ class CountsEffects(Protocol):
     failed_in: object
     """The task in which the last operation of the turn has failed; None before."""
 
+    @property
+    def shares_effects(self) -> bool:
+        """True if the `SharedEffects` of its activation have grown since the turn began."""
+        ...
+
+
+class SharedEffects:
+    """Counts the effects and failures of an activation's tasks that belong to no turn. Each turn that runs beside the
+    mailbox may wait for such a task. The count only grows, so such a turn just notes it at its beginning."""
+
+    effects = 0
+
 
 def has_effects(turn: CountsEffects | None) -> bool:
     """True if a second run may do something twice. Call it in the task of the turn, not in one that it has started."""
-    return turn is not None and (turn.effects > 0 or _has_failed_elsewhere(turn))
+    return turn is not None and (turn.effects > 0 or turn.shares_effects or _has_failed_elsewhere(turn))
 
 
-def note_effect(turns: Collection[CountsEffects]) -> None:
+def note_effect(turns: Collection[CountsEffects | SharedEffects]) -> None:
     for turn in turns:
         turn.effects += 1
 
 
-def note_failure(turn: CountsEffects, error: BaseException, *, was_counted: bool) -> None:
+def note_failure(turn: CountsEffects | SharedEffects, error: BaseException, *, was_counted: bool) -> None:
     """Note that an operation of the turn has failed. `was_counted`: it began as an effect, and was no read."""
     if isinstance(error, asyncio.CancelledError):
+        return
+    if isinstance(turn, SharedEffects):
+        turn.effects += 1
         return
     if was_counted and has_changed_nothing(error):
         turn.effects -= 1
@@ -53,7 +68,7 @@ class Operation:
 
     __slots__ = ("_is_repeatable", "_turns")
 
-    def __init__(self, turns: Collection[CountsEffects], *, is_repeatable: bool = False) -> None:
+    def __init__(self, turns: Collection[CountsEffects | SharedEffects], *, is_repeatable: bool = False) -> None:
         self._turns = turns
         self._is_repeatable = is_repeatable
 
