@@ -91,7 +91,11 @@ class NameLookups:
             lookup.answer.set_running_or_notify_cancel()  # from here on, a cancelled caller doesn't cancel the lookup
             self._threads += 1
         # A daemon, because a process that ends does not wait for a name server.
-        threading.Thread(target=self._run, args=(lookup, host, port), name=f"name of {host}", daemon=True).start()
+        thread = threading.Thread(target=self._run, args=(lookup, host, port), name=f"name of {host}", daemon=True)
+        try:
+            thread.start()
+        except RuntimeError:  # Python 3.12.0 to 3.12.2 start no threads while the process ends, and its member leaves
+            self._run(lookup, host, port)
         return lookup
 
     def _run(self, lookup: _Lookup, host: str, port: int) -> None:

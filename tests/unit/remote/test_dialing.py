@@ -55,6 +55,17 @@ async def test_a_name_is_connected_to_while_all_worker_threads_are_busy():
             (await open_socket("localhost", port, timeout_s=10)).close()
 
 
+async def test_a_name_is_looked_up_when_the_process_may_start_no_thread(server: NameServer, monkeypatch):
+    def refuse(_):
+        raise RuntimeError("can't create new thread at interpreter shutdown")
+
+    server.may_answer.set()
+    with monkeypatch.context() as patch:
+        patch.setattr(threading.Thread, "start", refuse)
+
+        assert await server.names.addresses_of("redis", 7000, timeout_s=20) == LOOPBACK
+
+
 async def test_many_who_ask_for_one_name_get_one_answer(server: NameServer):
     waiting = [asyncio.create_task(server.names.addresses_of("redis", 7000, timeout_s=20)) for _ in range(10)]
     await asyncio.sleep(0)
