@@ -66,8 +66,10 @@ class _AtExit:
 def _is_exiting() -> bool:
     """True if it is too late for an `_AtExit`. Celery's signal doesn't call a receiver that one of its others adds."""
     destructor = getattr(sys.modules.get("celery.concurrency.prefork"), "process_destructor", None)
-    sends_signal = destructor is not None and any(frame.f_code is destructor.__code__ for frame, _ in walk_stack(None))
-    return sends_signal or is_exiting()
+    if destructor is None:
+        return is_exiting()
+    main = sys._current_frames().get(threading.main_thread().ident or 0)  # a receiver may call in another thread
+    return is_exiting() or any(frame.f_code is destructor.__code__ for frame, _ in walk_stack(main))
 
 
 class ClusterThread:

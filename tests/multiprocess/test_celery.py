@@ -15,6 +15,7 @@ pytestmark = pytest.mark.multiprocess
 
 TASKS = """
 import asyncio, os
+from concurrent.futures import ThreadPoolExecutor
 from celery import Celery, signals
 from dbgrains import ClusterNotRunningError, Grain, SyncCluster, oneway
 
@@ -50,7 +51,7 @@ def start():
 @signals.worker_process_shutdown.connect
 def flush(**_):
     try:
-        send()
+        ThreadPoolExecutor().submit(send).result()
     except ClusterNotRunningError:
         note("refused")
     with shop:
