@@ -64,7 +64,10 @@ class _AtExit:
 
 
 def _is_exiting() -> bool:
-    """True if it is too late for an `_AtExit`. Celery's signal doesn't call a receiver that one of its others adds."""
+    """True if the process has begun to end, so that a new `_AtExit` would not be called.
+
+    Celery has no flag for that. Its `process_destructor` is on the stack while it sends its last signal.
+    """
     destructor = getattr(sys.modules.get("celery.concurrency.prefork"), "process_destructor", None)
     if destructor is None:
         return is_exiting()
@@ -365,12 +368,13 @@ class SyncCluster:
             if is_inherited or thread.is_over:
                 thread = self._thread = ClusterThread(self._make_another(is_inherited), self._start_context.new())
             if starts and thread.process is None:
-                if _is_exiting() and not (self._is_client or will_be_closed):
+                is_late = _is_exiting()
+                if is_late and not (self._is_client or will_be_closed):
                     raise ClusterNotRunningError(
                         f"cluster {thread.cluster.name!r} can't start while the process ends: nothing would wait for "
                         "its grains. Make these calls within `with cluster:`"
                     )
-                thread.started_at_exit = _is_exiting() and not will_be_closed
+                thread.started_at_exit = is_late and not will_be_closed
                 thread.start()
             return thread
 

@@ -1,4 +1,4 @@
-"""Failures: tells the errors of users' code, which are for its caller only, from those that end the program."""
+"""Failures: decides whether an exception of users' code goes only to its caller, or ends the program."""
 
 from __future__ import annotations
 

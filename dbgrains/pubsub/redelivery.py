@@ -429,7 +429,7 @@ class Redelivery:
         if searches is None:
             await self._search(subscriber, identity)
         else:
-            self._searching -= 1  # those that were found must not wait for this one, which waits for them
+            self._searching -= 1  # it waits for a slot, so `send_found` must not wait for it
             searches.add(functools.partial(self._search_in_full_kind, searches, subscriber, identity))
 
     async def _search_in_full_kind(self, searches: Searches, subscriber: Subscriber, identity: ClusterIdentity) -> None:

@@ -30,6 +30,7 @@ LONG_S: Final = 0.25
 """Longest time for which a search counts, or a subscriber that gets old messages."""
 
 LONG_MIN_S: Final = 0.01
+"""Lower limit of that time for a line with few slots."""
 
 
 class Slot:
@@ -50,7 +51,7 @@ class Slot:
         self._timer = None if self._on_free is None else self._loop.call_later(time_s, self.free)
 
     def free_soon(self) -> None:
-        """Leave the time after which slow work makes room for the next."""
+        """Free the slot after `long_s`, so that slow work does not hold up the line."""
         self.free_after(self._long_s)
 
     def free(self) -> None:

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from itertools import islice
 from typing import Any, Final, Generic, TypeVar, Unpack, overload
 
@@ -129,18 +129,14 @@ class SavedMap(Generic[K, V]):
         """The entries from key `first` to before key `until`, in the order of the keys, or the last one first.
 
         They are read in pages while the loop goes on, so it may also see changes that are made meanwhile. After an
-        error or a timeout the iterator goes on where it was.
+        error or a timeout the iterator goes on where it was, or behind an entry that is corrupt.
         """
+        return _Cursor(self, self._range(first, until), backwards=backwards)
 
-        async def scan(key_range: KeyRange) -> Sequence[tuple[bytes, bytes]]:
-            with self._reading():
-                session = self._session
-                return await session.store.scan(session.context, self._name, key_range, _PAGE, backwards=backwards)
-
-        def decode(data: bytes, payload: bytes) -> tuple[K, V]:
-            return self._keys.decode(data), self._decode(data, payload)
-
-        return _Cursor(scan, decode, self._range(first, until), backwards=backwards)
+    async def _scan(self, key_range: KeyRange, *, backwards: bool) -> Sequence[tuple[bytes, bytes]]:
+        session = self._session
+        with self._reading():
+            return await session.store.scan(session.context, self._name, key_range, _PAGE, backwards=backwards)
 
     async def count(self, first: K | None = None, until: K | None = None) -> int:
         """The number of entries, or of those from key `first` to before key `until`."""
@@ -176,18 +172,10 @@ class SavedMap(Generic[K, V]):
 
 
 class _Cursor(AsyncIterator[tuple[K, V]]):
-    """Iterator over entries of a map. No generator: after an error that would say that there are no more."""
+    """Iterator over entries of a map. It is not a generator, because a generator ends after an error."""
 
-    def __init__(
-        self,
-        scan: Callable[[KeyRange], Awaitable[Sequence[tuple[bytes, bytes]]]],
-        decode: Callable[[bytes, bytes], tuple[K, V]],
-        key_range: KeyRange,
-        *,
-        backwards: bool,
-    ) -> None:
-        self._scan = scan
-        self._decode = decode
+    def __init__(self, entries: SavedMap[K, V], key_range: KeyRange, *, backwards: bool) -> None:
+        self._map = entries
         self._backwards = backwards
         self._unread: KeyRange | None = key_range
         self._page: deque[tuple[bytes, bytes]] = deque()
@@ -196,15 +184,15 @@ class _Cursor(AsyncIterator[tuple[K, V]]):
         while not self._page:
             if (unread := self._unread) is None:
                 raise StopAsyncIteration
-            page = await self._scan(unread)
+            page = await self._map._scan(unread, backwards=self._backwards)
             if self._unread is unread:  # otherwise another task has read this page, or has closed the iterator
                 self._page.extend(page)
                 self._unread = None if is_last_page(page, _PAGE) else self._beyond(unread, page[-1][0])
-        stored = self._page.popleft()
+        key, payload = self._page.popleft()
         try:
-            return self._decode(*stored)
+            return self._map._keys.decode(key), self._map._decode(key, payload)
         except StorageUnavailableError:  # a newer version has written it. A reader that tries again must not skip it
-            self._page.appendleft(stored)
+            self._page.appendleft((key, payload))
             await asyncio.sleep(0)
             raise
 
