@@ -49,10 +49,11 @@ def new_task(
     """Return a task that begins in a later step, as `asyncio.create_task` does by default.
 
     The task factory of the event loop does not get it. An eager one would run it before its owner has stored it. Those
-    of tracing tools await the coroutine, which Python refuses if that has started.
+    of tracing tools await the coroutine, which Python refuses if that has started. Datadog's tracer does so in
+    `create_task` of the standard loop, so only a loop with a method of its own is asked.
     """
     loop = loop or asyncio.get_running_loop()
-    if loop.get_task_factory() is None:
+    if loop.get_task_factory() is None and type(loop).create_task is not asyncio.BaseEventLoop.create_task:
         return loop.create_task(work, name=name, context=context)
     return asyncio.Task(work, loop=loop, name=name, context=context)
 

@@ -132,3 +132,19 @@ def test_a_task_begins_after_its_owner_has_stored_it_also_in_a_loop_with_eager_t
     asyncio.run(main())
 
     assert steps == ["stored", "begun"]
+
+
+def test_work_that_has_begun_goes_on_when_a_tracer_wraps_create_task(monkeypatch):
+    create_task = asyncio.BaseEventLoop.create_task
+
+    async def traced(work):
+        return await work
+
+    async def main() -> str:
+        return await TaskSet(log).begin(asyncio.sleep(0, "done"), "work")
+
+    monkeypatch.setattr(
+        asyncio.BaseEventLoop, "create_task", lambda loop, work, **options: create_task(loop, traced(work), **options)
+    )
+    with asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner:
+        assert runner.run(main()) == "done"
