@@ -120,8 +120,6 @@ async def _parts(place: GrainPlace, name: str, program: Any) -> AsyncIterator[Ex
     stored = await place.states.look(reader)  # before all else: the check at the end sees only steps after this one
     # An import gives overdue calls the moment at which it writes them, so the file has them in their order.
     reminders = sorted(await place.reminders.of_grain(name), key=lambda one: (one.due_us, one.name))
-    if not stored.version and not reminders:
-        return
     check_whole(str(identity), stored)
     found = [ExportedReminder(one.name, one.due_us, one.plan, one.progress) for one in reminders]
     values = {key: value for key, value in stored.values.items() if key != IMPORTED}
@@ -150,7 +148,8 @@ async def _parts(place: GrainPlace, name: str, program: Any) -> AsyncIterator[Ex
                 first = page[-1][0] + b"\x00"
     if await place.states.look(reader) != stored:  # a reminder may have come or gone in one step with the states
         raise _ChangedError
-    yield part
+    if stored.version or reminders:
+        yield part
 
 
 async def _readable(identity: ClusterIdentity, program: Any) -> dict[str, Any]:

@@ -129,7 +129,7 @@ class RedisPlace:
             for key in keys:
                 name, _, grain = key.partition(":")
                 self._maps[grain.partition("/")[0]].add(name)
-        async for grains in _all_grains(self._storage.keys("S", kinds), self.reminders, kind):
+        async for grains in _all_grains(partial(self._storage.keys, "S", kinds), self.reminders, kind):
             yield grains
 
     async def maps_of(self, grain: str) -> Sequence[str]:
@@ -228,7 +228,7 @@ class PostgresPlace:
         await self.states.detach()
 
     def grains(self, kind: str) -> AsyncIterator[Sequence[str]]:
-        return _all_grains(self.states.names("dbgrains_grains", kind), self.reminders, kind)
+        return _all_grains(partial(self.states.names, "dbgrains_grains", kind), self.reminders, kind)
 
     async def maps_of(self, grain: str) -> Sequence[str]:
         return await self.states.maps_of(grain)
@@ -256,12 +256,12 @@ class PostgresPlace:
 
 
 async def _all_grains(
-    with_states: AsyncIterator[Sequence[str]], reminders: ListedReminders, kind: str
+    with_states: Callable[[], AsyncIterator[Sequence[str]]], reminders: ListedReminders, kind: str
 ) -> AsyncIterator[Sequence[str]]:
     """The grains with states or reminders. A grain may exchange one for the other meanwhile: it saves when its only
-    reminder ends, or forgets and stores a call. So those with reminders are listed before and after the others."""
-    for listing in (reminders.grains(kind), with_states, reminders.grains(kind)):
-        async for grains in listing:
+    reminder ends, or forgets and stores a call. Listing both sorts twice finds a grain after two exchanges."""
+    for listing in (partial(reminders.grains, kind), with_states) * 2:
+        async for grains in listing():
             yield grains
 
 

@@ -85,6 +85,9 @@ class Cart(Grain):
         await self.total.save(1)
         await self.reminders.cancel("remind")
 
+    async def clear(self) -> None:
+        await self.forget()
+
     async def start_over(self) -> None:
         async with atomic(self):
             await self.outbox.call_later(timedelta(days=2), self.remind)
@@ -250,6 +253,30 @@ async def test_an_export_has_a_grain_that_exchanges_its_reminder_and_its_state_m
 
     (grain,) = read_export(path)
     assert (bool(grain.values), bool(grain.reminders)) == (not has_saved_first, has_saved_first)
+
+
+async def test_an_export_has_a_grain_that_forgets_itself_and_saves_again_meanwhile(tmp_path: Path, valkey: RedisServer):
+    name, path = f"again-{uuid.uuid4().hex[:8]}", tmp_path / "carts.jsonl"
+    async with in_redis(name, valkey.url) as cluster:
+        ada = cluster.grain(Cart, "ada")
+        await ada.buy()
+        place = redis_place(name, valkey.url)
+        listed, is_first = place.reminders.grains, [True]
+
+        async def change_between(kind: str) -> AsyncIterator[Sequence[str]]:
+            if not is_first:
+                await ada.buy()
+            async for some in listed(kind):
+                yield some
+            if is_first and is_first.pop():
+                await ada.clear()
+                await ada.expect()
+
+        place.reminders.grains = change_between
+        await exported(place, path, name)
+
+    (grain,) = read_export(path)
+    assert (bool(grain.values), grain.reminders) == (True, [])
 
 
 async def test_an_export_has_maps_that_were_begun_after_it(tmp_path: Path, valkey: RedisServer):
