@@ -251,19 +251,12 @@ class AnnotationCodec:
         except msgspec.ValidationError as error:
             if not has_extensions(payload):
                 text, place = text_and_place(error)
-                raise _InvalidError(f"{text} - at `${place}`" if place else text) from error.__cause__
+                raise msgspec.ValidationError(f"{text} - at `${place}`" if place else text) from error.__cause__
         except msgspec.DecodeError as error:
             raise ValueError(str(error)) from None
         plain = msgspec.msgpack.decode(payload, ext_hook=read_extension)
-        try:
-            value = msgspec.convert(plain, self._annotation, dec_hook=load)
-        except msgspec.ValidationError as error:
-            raise _InvalidError(str(error)) from error.__cause__
+        value = msgspec.convert(plain, self._annotation, dec_hook=load)
         return value if self._check is None else self._check(value)
-
-
-class _InvalidError(msgspec.ValidationError, ValueError):
-    """In older versions of msgspec its own error is no ValueError."""
 
 
 def text_and_place(error: msgspec.ValidationError) -> tuple[str, str]:

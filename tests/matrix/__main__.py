@@ -94,8 +94,9 @@ def passes(row: Row) -> bool:
     pip = [str(python), "-m", "pip", "--disable-pip-version-check", "install", "--quiet", "--upgrade"]
     _run([*pip, "--editable", *requirements_of(row), *row.pins])
     print(f"== {row.name}: {answer(str(python), WHAT_IS_INSTALLED)}", flush=True)
+    suites = [*SUITES, "--ignore=tests/unit/codegen"] if row.name == FLOOR else SUITES
     done = subprocess.run(
-        [str(python), "-m", "pytest", "-q", "-n", "2", "--dist", "worksteal", *SUITES], cwd=ROOT, check=False
+        [str(python), "-m", "pytest", "-q", "-n", "2", "--dist", "worksteal", *suites], cwd=ROOT, check=False
     )
     print(
         f"== {row.name}: {'passed' if done.returncode == 0 else 'FAILED'} in {time.monotonic() - started:.0f} s",

@@ -3,7 +3,6 @@
 import random
 from typing import Annotated, Literal
 
-import msgspec
 import pytest
 from pydantic import AfterValidator, AwareDatetime, BaseModel, PlainSerializer
 from structlog.testing import capture_logs
@@ -13,8 +12,6 @@ from dbgrains.grains.annotation_codec import AnnotationCodec
 from dbgrains.remote import read_back
 from dbgrains.remote.serializer import Serializers
 from tests.unit.grains.nested_types import LAYERS, LEAVES, Alias, built, seen
-
-pytestmark = pytest.mark.skipif(msgspec.__version__.startswith("0.18."), reason="it takes fewer enums and keys")
 
 
 def as_result(annotation, value):

@@ -10,6 +10,7 @@ from contextlib import asynccontextmanager
 from typing import Any
 
 import pytest
+from redis import VERSION
 from redis.asyncio.connection import Connection
 from redis.exceptions import DataError, TimeoutError
 
@@ -30,7 +31,7 @@ def connection() -> Connection:
         ("EVALSHA", "0123", 1, "a key", "", "caf\u00e9", b"\x00\xff\r\n", -(2**62), 1.5),
         ("CONFIG GET", "maxmemory"),
         (b"PING",),
-        ("SET", "key", bytearray(b"value")),
+        pytest.param(("SET", "key", bytearray(b"value")), marks=pytest.mark.skipif(VERSION < (6,), reason="refused")),
         ("SET", "key", memoryview(b"value")),
         ("SET", "key", "x" * 100_000),
         ("SET", "key", b"x" * 200_000, "EX", 5),

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+from unittest.mock import AsyncMock
+
 import pytest
+import redis
 
 from dbgrains.errors import ConfigError
 from dbgrains.redisio.connection import connection_to
@@ -82,10 +85,13 @@ def test_a_factory_makes_connections_to_one_server_only(url: str):
         client_for(deployment, timeout_s=1, needed="", connections=1, factory=factory)  # type: ignore[arg-type]
 
 
-def test_a_connection_tries_nothing_twice():
+async def test_a_connection_tries_nothing_twice():
     found = parse_deployment("redis://h")
     assert isinstance(found, SingleServer)
+    retry = connection_to(found.target, 1.0).connection_pool.connection_kwargs["retry"]
+    command = AsyncMock(side_effect=redis.ConnectionError)
 
-    client = connection_to(found.target, 1.0)
+    with pytest.raises(redis.ConnectionError):
+        await retry.call_with_retry(command, AsyncMock())
 
-    assert client.connection_pool.connection_kwargs["retry"].get_retries() == 0
+    assert command.await_count == 1
