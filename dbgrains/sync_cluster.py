@@ -63,6 +63,19 @@ class _AtExit:
             self._celery_signal.disconnect(self)
 
 
+def _why_no_threads() -> str:
+    """The reason why a new thread would not run here, and what helps. Empty if it would."""
+    monkey = sys.modules.get("gevent.monkey")
+    if monkey is not None and monkey.is_module_patched("threading"):  # the event loop would block all greenlets
+        return (
+            "gevent has replaced threads; use workers with processes or threads: gunicorn --threads, "
+            "celery --pool prefork"
+        )
+    if not getattr(sys.modules.get("uwsgi"), "has_threads", True):
+        return "this uWSGI stops all threads between requests; start it with --enable-threads"
+    return ""
+
+
 def _is_exiting() -> bool:
     """True if the process has begun to end, so that a new `_AtExit` would not be called.
 
@@ -100,12 +113,8 @@ class ClusterThread:
 
     def start(self) -> None:
         """Begin to join. `wait_until_joined` tells what came of it."""
-        monkey = sys.modules.get("gevent.monkey")
-        if monkey is not None and monkey.is_module_patched("threading"):  # the event loop would block all greenlets
-            raise ConfigError(
-                f"SyncCluster {self.cluster.name!r} needs a real thread, and gevent has replaced threads; use workers "
-                "with processes or threads: gunicorn --threads, celery --pool prefork"
-            )
+        if reason := _why_no_threads():
+            raise ConfigError(f"SyncCluster {self.cluster.name!r} needs a real thread, and {reason}")
         self._loop = loop_factory()()
         self._thread = threading.Thread(
             target=self._context.run, args=(self._serve,), name=f"cluster {self.cluster.name}", daemon=True

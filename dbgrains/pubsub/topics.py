@@ -667,7 +667,7 @@ class Topics:
     def _end_repetition(self, name: tuple[str, object]) -> None:
         """Repeat an earlier `unsubscribe` no more: it could undo the change that begins now."""
         earlier = self._unsubscribing.pop(name, None)
-        if isinstance(earlier, asyncio.Task):
+        if asyncio.isfuture(earlier):
             earlier.cancel()
 
     def _name_of(self, topic: str, subscriber: Any) -> tuple[str, object]:

@@ -166,3 +166,23 @@ def test_a_call_is_refused_where_gevent_has_replaced_threads():
     )
 
     assert "needs a real thread" in ended.stdout
+
+
+def test_a_call_is_refused_where_uwsgi_says_that_it_has_no_threads():
+    ended = run("""
+        from types import SimpleNamespace
+        from dbgrains import ConfigError
+        sys.modules["uwsgi"] = uwsgi = SimpleNamespace(has_threads=0)
+        try:
+            notes.add([1])
+        except ConfigError as error:
+            print(error)
+        uwsgi.has_threads = 1
+        notes.add([2])
+    """)
+
+    assert ended.stdout.splitlines() == [
+        "SyncCluster 'shop' needs a real thread, and this uWSGI stops all threads between requests; "
+        "start it with --enable-threads",
+        "[2]",
+    ]
