@@ -180,7 +180,7 @@ def test_a_grain_that_is_asked_during_a_long_call_to_itself_is_not_idle():
     assert play(Job.kind(idle_timeout_s=30), work) == "done"
 
 
-@pytest.mark.parametrize("way", ["batches", "middleware", "callbacks", "reentrant calls"])
+@pytest.mark.parametrize("way", ["batches", "middleware", "new headers", "callbacks", "reentrant calls"])
 def test_a_grain_that_only_keeps_itself_busy_ends(way):
     ended = []
 
@@ -220,6 +220,8 @@ def test_a_grain_that_only_keeps_itself_busy_ends(way):
         props = props.with_mailbox(batching(5))
     elif way == "middleware":
         props = props.with_sender_middleware(lambda context, to, sent, go: go(context, to, sent.with_header("a", "b")))
+    elif way == "new headers":
+        props = props.with_sender_middleware(lambda context, to, sent, go: go(context, to, sent._replace(headers={})))
     is_typed = way == "reentrant calls"
 
     async def work(cluster):
