@@ -118,8 +118,15 @@ async def _parts(place: GrainPlace, name: str, program: Any) -> AsyncIterator[Ex
     identity = from_key_form(name)
     reader = StateReader(identity, None, place.states)
     stored = await place.states.look(reader)  # before all else: the check at the end sees only steps after this one
-    # An import gives overdue calls the moment at which it writes them, so the file has them in their order.
-    reminders = sorted(await place.reminders.of_grain(name), key=lambda one: (one.due_us, one.name))
+    reminders = await _reminders_of(place, name)
+    for _ in range(ATTEMPTS if reminders and not stored.version else 0):
+        # The grain may have saved a state with them, and forgotten both again, which no version shows. So they must be
+        # the same before and after a look. Those of a grain that only stores calls may never rest: take the last ones.
+        if await place.states.look(reader) != stored:
+            raise _ChangedError
+        earlier, reminders = reminders, await _reminders_of(place, name)
+        if earlier == reminders:
+            break
     check_whole(str(identity), stored)
     found = [ExportedReminder(one.name, one.due_us, one.plan, one.progress) for one in reminders]
     values = {key: value for key, value in stored.values.items() if key != IMPORTED}
@@ -150,6 +157,11 @@ async def _parts(place: GrainPlace, name: str, program: Any) -> AsyncIterator[Ex
         raise _ChangedError
     if stored.version or reminders:
         yield part
+
+
+async def _reminders_of(place: GrainPlace, name: str) -> list[StoredReminder]:
+    """The reminders of a grain in their order: an import gives overdue calls the moment at which it writes them."""
+    return sorted(await place.reminders.of_grain(name), key=lambda one: (one.due_us, one.name))
 
 
 async def _readable(identity: ClusterIdentity, program: Any) -> dict[str, Any]:

@@ -382,9 +382,10 @@ class PostgresStateStore(PostgresIndexes):
                     prefix,
                     last,
                 )
-            if not rows:
+            if rows:
+                yield [row["grain"] for row in rows]
+            if len(rows) < SCAN_MAX:  # an empty page may never come, if names of new grains ascend
                 return
-            yield [row["grain"] for row in rows]
             last = rows[-1]["grain"]
 
     async def maps_of(self, grain: str) -> Sequence[str]:

@@ -7,6 +7,7 @@ import time
 import uuid
 from collections.abc import AsyncIterator, Sequence
 from datetime import timedelta
+from itertools import islice
 from pathlib import Path
 
 import pytest
@@ -277,6 +278,67 @@ async def test_an_export_has_a_grain_that_forgets_itself_and_saves_again_meanwhi
 
     (grain,) = read_export(path)
     assert (bool(grain.values), grain.reminders) == (True, [])
+
+
+async def test_an_export_has_no_reminder_of_a_state_that_came_and_went_while_it_was_read(
+    tmp_path: Path, valkey: RedisServer
+):
+    name, path = f"brief-{uuid.uuid4().hex[:8]}", tmp_path / "carts.jsonl"
+    async with in_redis(name, valkey.url) as cluster:
+        ada = cluster.grain(Cart, "ada")
+        await ada.expect()
+        place = redis_place(name, valkey.url)
+        of_grain = place.reminders.of_grain
+
+        async def sell_and_forget_around(grain: str) -> Sequence[StoredReminder]:
+            place.reminders.of_grain = of_grain
+            await ada.sell()
+            reminders = await of_grain(grain)
+            await ada.clear()
+            return reminders
+
+        place.reminders.of_grain = sell_and_forget_around
+        await exported(place, path, name)
+
+    assert list(read_export(path)) == []
+
+
+async def test_an_export_has_a_grain_without_states_whose_reminders_never_rest(tmp_path: Path, valkey: RedisServer):
+    name, path = f"busy-{uuid.uuid4().hex[:8]}", tmp_path / "carts.jsonl"
+    async with in_redis(name, valkey.url) as cluster:
+        ada = cluster.grain(Cart, "ada")
+        await ada.expect()
+        place = redis_place(name, valkey.url)
+        of_grain = place.reminders.of_grain
+
+        async def set_anew_before(grain: str) -> Sequence[StoredReminder]:
+            await ada.expect()
+            return await of_grain(grain)
+
+        place.reminders.of_grain = set_anew_before
+        assert await exported(place, path, name) == Exported(grains=1)
+
+
+async def test_an_export_from_postgres_ends_although_ever_later_names_are_added(
+    tmp_path: Path,
+    postgres: PostgresServer,  # noqa: F811
+):
+    name, path = f"growing-{uuid.uuid4().hex[:8]}", tmp_path / "carts.jsonl"
+    async with in_postgres(name, postgres.dsn) as cluster:
+        await cluster.grain(Cart, "000").buy()
+        place = postgres_place(name, postgres.dsn)
+        grains, numbers = place.grains, iter(range(1, 20))
+
+        async def add_after_each_page(kind: str) -> AsyncIterator[Sequence[str]]:
+            async for some in grains(kind):
+                for number in islice(numbers, 1):
+                    await cluster.grain(Cart, f"{number:03}").buy()
+                yield some
+
+        place.grains = add_after_each_page
+        found = await exported(place, path, name)
+
+    assert 1 <= found.grains < 5
 
 
 async def test_an_export_has_maps_that_were_begun_after_it(tmp_path: Path, valkey: RedisServer):
