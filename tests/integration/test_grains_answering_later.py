@@ -199,3 +199,28 @@ async def test_the_log_warns_of_a_one_way_method_that_has_not_ended_when_its_gra
         await desks.get_desk(cluster, "one").file()
 
         await until(lambda: "one-way call cancelled while it ran" in caplog.text)
+
+
+async def test_a_grain_whose_timer_calls_its_own_method_that_answers_later_ends_as_idle(desks, desk_type):
+    steps = []
+
+    class Desk(desk_type):
+        async def on_started(self):
+            self.context.timers.send_repeatedly(0.02, self.context.self, "tick")
+
+        async def on_receive(self, message):
+            await desks.get_desk(self.context, "one").file()
+
+        def file_reenter(self, respond, on_error):
+            self.context.reenter_after(asyncio.sleep(0), lambda _: respond(steps.append("filed")))
+
+        async def on_stopped(self):
+            steps.append("stopped")
+
+    kind = desks.DeskActor.kind(lambda context, _: Desk(context), idle_timeout_s=0.5)
+    async with Cluster("test", kinds=[kind]) as cluster:
+        await desks.get_desk(cluster, "one").file()
+
+        await until(lambda: "stopped" in steps)
+
+    assert steps.count("filed") > 1
