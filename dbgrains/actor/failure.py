@@ -17,13 +17,15 @@ def is_failure(error: BaseException) -> bool:
 
     That includes SystemExit, which parsers of command lines raise, and the CancelledError of a task that was cancelled
     elsewhere. The KeyboardInterrupt or SystemExit of a signal that ends the program is none, nor is the GeneratorExit
-    with which Python closes a coroutine: no `raise` in the code of a turn has raised these.
+    with which Python closes the coroutine that has caught it.
     """
     if isinstance(error, KeyboardInterrupt):
         return _comes_from_a_raise(error) and not _comes_from_a_signal_handler(error)
     if isinstance(error, SystemExit):
         return not _comes_from_a_signal_handler(error)
-    return not isinstance(error, GeneratorExit) or _comes_from_a_raise(error)
+    if isinstance(error, GeneratorExit):  # Python closes each coroutine with a new one, which has seen no other frame
+        return len({frame for frame, _ in walk_tb(error.__traceback__)}) > 1 or _comes_from_a_raise(error)
+    return True
 
 
 def is_exit_by_signal(error: BaseException) -> bool:

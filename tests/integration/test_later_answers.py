@@ -91,7 +91,7 @@ class Shelf(Grain):
         await asyncio.sleep(0)
         ended = (_ for _ in ())
         ended.close()
-        ended.throw(GeneratorExit)  # no `raise`, so it is no error of the method, as with Ctrl-C
+        ended.throw(KeyboardInterrupt)  # no `raise`, so it is no error of the method: that is how Ctrl-C comes
 
     async def on_receive(self, message: Any) -> None:
         sender: Any
@@ -257,7 +257,8 @@ async def test_an_answer_that_was_sent_to_the_pid_of_the_sender_is_repeated_for_
         assert (answers, Clerk.seen["by pid"]) == (["answer", "answer"], 1)
 
 
-async def test_a_method_that_was_interrupted_beside_the_mailbox_is_not_run_again():
+async def test_a_method_that_was_interrupted_beside_the_mailbox_is_not_run_again(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr("dbgrains.actor.lifecycle._raise", lambda _: None)  # or the interrupt would end the tests
     async with cluster_of(1, kinds=[Shelf], config=CONFIG) as cluster:
         with pytest.raises(RequestError) as raised:
             await cluster.members[0].grain(Shelf, "1", timeout=1.0).interrupted()
