@@ -27,6 +27,7 @@ from typing import Any, Concatenate, Final, Generic, ParamSpec, Self, TypeVar, c
 
 from dbgrains.actor.isolation import StartContext
 from dbgrains.actor.task_set import new_task
+from dbgrains.actor.thread_call import ThreadCall
 from dbgrains.cluster.cluster import Cluster
 from dbgrains.errors import ClusterNotRunningError, ConfigError, DbgrainsError, Outcome, StreamLostError, WrongLoopError
 from dbgrains.grains.client import GrainReference, attribute_of, contract_of
@@ -100,6 +101,8 @@ class ClusterThread:
         self.is_over = False
         """True if no more calls should begin: the cluster leaves, has left or could not join."""
         self._joined: Future[None] = Future()
+        self._has_joined = False
+        """Spares calls the lock of `_joined`, which Ctrl-C may leave held: see `ThreadCall`."""
         self._closing = asyncio.Event()
         self._ended = threading.Event()
         self.has_left = False
@@ -133,7 +136,7 @@ class ClusterThread:
     def wait_until_joined(self) -> None:
         """Wait for the attempt to join. All threads that wait for one that fails get its error."""
         self._check_thread()
-        error = self._joined.exception()
+        error = None if self._has_joined else self._joined.exception()
         if error is not None:
             raise error.again() if isinstance(error, DbgrainsError) else error
 
@@ -159,32 +162,34 @@ class ClusterThread:
         except BaseException:
             work.close()
             raise
-        running = self.run_later(work)
-        if running is None:
-            raise self._closed(Outcome.MAY_HAVE_RUN if has_begun else Outcome.NOT_STARTED)
+        call = ThreadCall(work, self._loop)
         try:
-            if (error := running.exception()) is not None:  # `result` takes an error whose length is 0 for none
-                raise error
-            return running.result()
+            if not self._start(call):
+                work.close()
+                raise self._closed(Outcome.MAY_HAVE_RUN if has_begun else Outcome.NOT_STARTED)
+            if self.has_left:  # since then: the event loop may never see the work
+                raise CancelledError
+            return call.result()
         except CancelledError:
             if self.is_over:
                 raise self._closed() from None
             raise
         finally:
-            running.cancel()  # after Ctrl-C; does nothing to one that is done
+            call.cancel()  # after Ctrl-C
 
-    def run_later(self, work: Coroutine[Any, Any, T]) -> Future[T] | None:
-        """Run a coroutine without waiting for it. None if it is too late for that. May be called anywhere."""
+    def run_later(self, work: Coroutine[Any, Any, Any]) -> None:
+        """Run a coroutine without waiting for it, unless it is too late for that. May be called anywhere."""
+        if self.process != os.getpid() or not self._start(ThreadCall(work, self._loop)):
+            work.close()
+
+    def _start(self, call: ThreadCall[Any]) -> bool:
+        """Hand a call to the event loop. False if that ends or has ended."""
         # No lock: a signal handler may call `close` at any place in here, and then waits for the event loop.
-        had_left = self.has_left
-        if self.process == os.getpid() and not had_left:
+        if not self.has_left:
             with suppress(RuntimeError):  # the event loop has ended
-                running = asyncio.run_coroutine_threadsafe(work, self._loop)
-                if self.has_left:  # since then: the event loop may never see the work
-                    running.cancel()
-                return running
-        work.close()
-        return None
+                call.start()
+                return True
+        return False
 
     def check_open(self) -> None:
         """Raise ClusterNotRunningError if the event loop ends or has ended: it closes streams that are being read."""
@@ -238,6 +243,7 @@ class ClusterThread:
 
         async def serve() -> None:
             async with self.cluster:
+                self._has_joined = True
                 self._joined.set_result(None)
                 closing = new_task(self._closing.wait())
                 stopped = new_task(_reached(self.cluster.stopped))  # it was lost too often, or sent away

@@ -59,27 +59,58 @@ def test_the_process_waits_for_a_cluster_whose_close_was_interrupted():
 
 def test_a_call_that_was_interrupted_before_it_began_does_not_run_with_changed_arguments():
     ended = run("""
+        from dbgrains.actor.thread_call import ThreadCall
         shop.start()
-        thread, numbers = shop._thread, [1, 2]
-        thread._loop.call_soon_threadsafe(may_go_on.wait)
-        run_later = thread.run_later
-
-        def interrupted(work):
-            running = run_later(work)
-            running.exception = interrupt
-            return running
-
-        thread.run_later = interrupted
+        numbers = [1, 2]
+        shop._thread._loop.call_soon_threadsafe(may_go_on.wait)
+        result, ThreadCall.result = ThreadCall.result, lambda _: interrupt()
         try:
             notes.add(numbers)
         except KeyboardInterrupt:
             numbers.clear()
-        del thread.run_later
+        ThreadCall.result = result
         may_go_on.set()
         notes.add([3])
     """)
 
     assert ended.stdout.split() == ["[3]"]
+
+
+def test_calls_go_on_in_all_threads_wherever_an_interrupt_has_met_one():
+    ended = run("""
+        import itertools
+
+        def interrupt_at(step):
+            steps = itertools.count()
+
+            def trace(frame, event, argument):
+                # Python looks for signals when a function begins, and when a function of C has returned.
+                if event in ("call", "c_return") and next(steps) == step:
+                    raise KeyboardInterrupt
+
+            sys.setprofile(trace)
+            try:
+                notes.add([])
+            except KeyboardInterrupt:
+                return True
+            finally:
+                sys.setprofile(None)
+
+        notes.add([])
+        for step in itertools.takewhile(interrupt_at, itertools.count()):
+            other = threading.Thread(target=notes.add, args=([],), daemon=True)
+            other.start()
+            other.join(20)
+            if other.is_alive():
+                print("hangs", flush=True)
+                import os; os._exit(0)
+        print("steps", step)
+    """)
+
+    *_, word, steps = ended.stdout.split()
+    assert word == "steps"
+    assert int(steps) > 20
+    assert "Exception ignored" not in ended.stderr
 
 
 def test_sys_exit_in_a_coroutine_is_raised_in_its_thread_and_the_cluster_goes_on():
