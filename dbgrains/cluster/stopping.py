@@ -447,7 +447,8 @@ async def sweep_idle(activator: Activator, hosted: HostedKind, idle_timeout_s: f
     pause_s = min(SWEEP_MAX_S, max(SWEEP_MIN_S, idle_timeout_s / SWEEPS_PER_TIMEOUT))
     coarse.refresh()
     while True:
-        await asyncio.sleep(pause_s)
+        # With even pauses, each sweep could meet a grain in the turn of its own timer.
+        await asyncio.sleep(pause_s * activator.system.random.uniform(0.5, 1.0))
         used_before = coarse.refresh() - idle_timeout_s - pause_s
         for number, (identity, cell) in enumerate(list(hosted.active.items()), start=1):
             # `may_act`: the grain may want to save something when it ends.

@@ -233,6 +233,29 @@ def test_a_grain_that_only_keeps_itself_busy_ends(way):
     assert play(kind, work) == [way]
 
 
+def test_grains_end_whose_timers_are_in_step_with_the_look_for_idle_ones():
+    ended = []
+
+    class Poller(Grain):
+        async def on_started(self) -> None:
+            self.context.timers.send_repeatedly(1, self.context.self, "tick")
+
+        async def on_receive(self, message) -> None:
+            await asyncio.sleep(0.2)
+
+        async def on_stopped(self) -> None:
+            ended.append(self.context.identity)
+
+    async def work(cluster):
+        for number in range(20):
+            await cluster.get(str(number), "poller")
+            await asyncio.sleep(0.05)
+        await asyncio.sleep(40)
+        return len(ended)
+
+    assert play(Poller.kind(idle_timeout_s=8), work) == 20
+
+
 def test_a_quiet_stream_outlasts_the_deadline_of_the_call_that_began_to_read_it():
     class Relay(Grain):
         async def items(self) -> AsyncIterator[int]:
