@@ -442,7 +442,7 @@ class BatchingProducer:
         """
         self._lingers = False
         until = self._loop.time() + timeout
-        while (self._queue.messages or self._publishing) and not self._stops.is_set() and self._loop.time() < until:
+        while self._running_tasks() and not self._stops.is_set() and self._loop.time() < until:
             await asyncio.sleep(POLL_S)
         return self.unpublished_count
 

@@ -1030,3 +1030,15 @@ async def test_each_message_that_fails_is_counted_in_the_log():
         ("ProducerStoppedError", 1), ("ProducerStoppedError", 4),
         ("UnknownMessageTypeError", 1), ("UnknownMessageTypeError", 9),
     ]  # fmt: skip
+
+
+@pytest.mark.parametrize("steps", range(5))
+async def test_a_wait_for_a_producer_covers_batches_that_have_only_just_left_its_queue(steps: int):
+    async with Cluster("shop", extensions=[Topics()]) as cluster:
+        producer = cluster.batching_producer("orders", BatchingProducerConfig(max_in_flight=4, batch_size=100))
+        produced = [producer.produce(number) for number in range(200)]
+        for _ in range(steps):
+            await asyncio.sleep(0)
+
+        assert await producer.publish_waiting(5) == 0
+        assert all(one.done() for one in produced)
