@@ -91,6 +91,8 @@ class TopicRuntime:
         self.left_behind: dict[tuple[str, str], tuple[Reader, int]] = {}
         """Subscribers of kept topics that were behind while this process left, by topic and key, each with the number
         of its last message. They may have caught up since."""
+        self.opened_late: set[str] = set()
+        """Kept topics that were noted as active while this process left. The others may have looked before that."""
         self.dead_letters: DeadLetterPublisher | None = None
         self._bytes_on_the_way: dict[tuple[str, str], int] = {}
         """Size of the deliveries to each process that it has not answered."""
@@ -113,6 +115,10 @@ class TopicRuntime:
             for key, reader in fan_out.by_key.items():
                 if reader.position < fan_out.sequence or (fan_out.topic, key) in self.left_behind:
                     self.left_behind[fan_out.topic, key] = reader, fan_out.sequence
+
+    def topics_left_behind(self) -> set[str]:
+        """The kept topics with a subscriber that is still behind, after they have ended in this process's leave."""
+        return {topic for (topic, _), (reader, last) in self.left_behind.items() if reader.position < last}
 
     def _subscription_ended(self, topic: str, local_id: str) -> None:
         """Forget how far a subscriber has come, and end the actor of a handler that is subscribed to nothing more."""

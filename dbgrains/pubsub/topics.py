@@ -433,13 +433,15 @@ class Topics:
             queue.give_up()
 
     async def drained(self) -> None:
-        """Close the producers, which the last turns of grains may have used, and publish the last dead letters."""
+        """Close the producers, which the last turns of grains may have used, and leave the rest to other members."""
         runtime = self._attached()
         for topic in list(runtime.topics.values()):
             topic.give_up_now()
         await asyncio.gather(*(producer.aclose(LAST_BATCHES_S) for producer in list(self._producers)))
-        if runtime.dead_letters is not None and runtime.member_ids() - {self._member_id}:
-            await runtime.dead_letters.emptied(LEAVING_SHARE * runtime.cluster.config.shutdown_timeout_s)
+        if runtime.member_ids() - {self._member_id}:
+            timeout_s = LEAVING_SHARE * runtime.cluster.config.shutdown_timeout_s
+            emptied = () if runtime.dead_letters is None else (runtime.dead_letters.emptied(timeout_s),)
+            await asyncio.gather(self._begin_late(timeout_s), *emptied)
 
     async def publish_waiting(self, timeout_s: float) -> int:
         """Let all producers publish what they have. Returns the number of messages that are left after that time."""
@@ -450,8 +452,7 @@ class Topics:
         runtime = self._attached()
         await asyncio.gather(*(producer.aclose(0) for producer in list(self._producers)))  # if it never joined
         if self._keeps_only_in_memory:
-            behind = {topic for (topic, _), (reader, last) in runtime.left_behind.items() if reader.position < last}
-            for topic in sorted(behind):
+            for topic in sorted(runtime.topics_left_behind()):
                 runtime.summary.warning(
                     "cluster stops before subscribers have handled messages that are kept only in memory",
                     {"topic": topic},
@@ -893,19 +894,30 @@ class Topics:
 
     def _begin_again(self, topic: str) -> None:
         """Activate a topic that has ended with messages for its subscribers. If this member leaves, another one does
-        that in `_begin_lost`."""
+        that in `_begin_lost`, or this one in `_begin_late`."""
         is_running = self._ticker is not None and not self._ticker.done()
         if is_running:
-            self._attached().run(self._begin_topics(topic), "begin")
+            self._attached().run(self._begin_topics([topic]), "begin")
 
-    async def _begin_topics(self, only: str | None = None) -> None:
-        """Activate a topic, or all that were active, however long their store is away: nothing else may do it."""
+    async def _begin_late(self, timeout_s: float) -> None:
+        """Activate those topics on other members that have started here too late for their `_begin_lost`."""
+        runtime = self._attached()
+        if late := sorted(runtime.opened_late & runtime.topics_left_behind()):
+            try:
+                async with asyncio.timeout(timeout_s):
+                    await self._begin_topics(late)
+            except TimeoutError:
+                about = {"topics": late[:10], "help": "they go on when they are used, or a member joins or leaves"}
+                runtime.summary.warning("topics not begun again", about, member=self._member_id)
+
+    async def _begin_topics(self, only: Sequence[str] | None = None) -> None:
+        """Activate some topics, or all that were active, however long their store is away: nothing else may do it."""
         runtime = self._attached()
         left: dict[str, None] | None = None
         for attempt in count():
             try:
                 if left is None:
-                    active = await log_of(self._store).active() if only is None else [only]
+                    active = await log_of(self._store).active() if only is None else only
                     left = {one: None for one in active if one not in runtime.fan_outs and self._keep_s(one)}
                 waiting = iter(list(left))
                 await asyncio.gather(*(self._begin_some(waiting, left) for _ in range(min(len(left), BEGUN_AT_ONCE))))

@@ -8,6 +8,7 @@ import pytest
 
 from dbgrains import Cluster, ClusterConfig, ClusterIdentity, Grain, NoMemberForKindError, Reminders, Topics, oneway
 from dbgrains.cluster.stopping import STOPPING_MAX
+from dbgrains.pubsub.message_log import MemoryMessageLog
 from dbgrains.testing.cluster_fixture import cluster_of
 from dbgrains.testing.redis_server import RedisServer
 from dbgrains.testing.waiting import until
@@ -39,6 +40,47 @@ async def test_a_kept_topic_that_is_behind_goes_on_although_its_member_takes_lon
         has_left.set()
 
         await until(lambda: len(got) == 200)
+
+
+async def test_a_kept_topic_that_starts_on_a_leaving_member_goes_on_at_another_one(monkeypatch: pytest.MonkeyPatch):
+    got, is_starting, has_looked, has_left = [], asyncio.Event(), asyncio.Event(), asyncio.Event()
+
+    class Billing(Grain):
+        async def on_receive(self, number: int) -> None:
+            await has_left.wait()
+            got.append(number)
+
+    note_active, active = MemoryMessageLog.note_active, MemoryMessageLog.active
+
+    async def note_after_the_look(log: MemoryMessageLog, topic: str, is_active: bool) -> None:
+        is_starting.set()
+        await has_looked.wait()
+        await note_active(log, topic, is_active)
+
+    async def look(log: MemoryMessageLog) -> list[str]:
+        found = await active(log)
+        has_looked.set()
+        return found
+
+    keep = {"orders": timedelta(days=1)}
+    async with cluster_of(1, kinds=[Billing], client=True, extensions=lambda: [Topics(keep=keep)]) as cluster:
+        first = cluster.members[0]
+        await first.subscribe("orders", ClusterIdentity("billing", "one"), guarantee="at_least_once")
+        await cluster.leave(first)  # so the topic is not active
+        old = await cluster.add_member()
+        await cluster.agreed()
+        monkeypatch.setattr(MemoryMessageLog, "note_active", note_after_the_look)
+        publishing = asyncio.create_task(cluster.client.publisher().publish_batch("orders", range(200)))
+        await is_starting.wait()
+        await cluster.add_member()
+        await cluster.agreed()
+        monkeypatch.setattr(MemoryMessageLog, "active", look)
+
+        await cluster.leave(old)
+        has_left.set()
+
+        assert (await publishing).accepted == 200
+        await until(lambda: len(set(got)) == 200)
 
 
 async def test_a_last_member_that_leaves_hears_of_one_that_joins_meanwhile():
