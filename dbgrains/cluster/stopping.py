@@ -441,7 +441,7 @@ async def sweep_idle(activator: Activator, hosted: HostedKind, idle_timeout_s: f
     There is one such task per kind, and no timer per grain. An activation notes the time of the system's coarse clock
     when a turn begins, and again after a turn that had to wait. That time is at most one sweep old, so an activation
     ends between one and about one and a quarter timeouts after its last turn. Messages count through the turns they
-    cause, unless the grain has sent them to itself. An activation with something to do is not idle.
+    cause, unless the grain has sent them to itself. One with something to do is left to a later sweep.
     """
     coarse = activator.system.coarse
     pause_s = min(SWEEP_MAX_S, max(SWEEP_MIN_S, idle_timeout_s / SWEEPS_PER_TIMEOUT))

@@ -576,6 +576,7 @@ def test_a_grain_that_reads_only_its_own_stream_is_idle(has_lease):
             read.extend([item async for item in self.context.grain(Clock, "one").items()])
 
         async def on_stopped(self) -> None:
+            self.reading.cancel()  # or its call would start the grain again
             ended.append(True)
 
     async def work(cluster):

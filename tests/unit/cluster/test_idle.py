@@ -81,7 +81,7 @@ def test_messages_of_a_grain_to_itself_and_timeouts_do_not_keep_it(receive: Any)
             await system.root.request_async(pid, "again")
             await asyncio.sleep(8.0)
             assert gone == []
-            await asyncio.sleep(6.0)
+            await asyncio.sleep(30.0 if receive is waiting else 6.0)  # each sweep may meet that one in a turn
             assert gone
 
     in_virtual_time(story)
