@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable, Coroutine, Generator
+from collections.abc import Awaitable, Callable, Coroutine, Generator
 from contextvars import Context, copy_context
 from functools import partial
 from types import coroutine
@@ -56,6 +56,26 @@ def new_task(
     if loop.get_task_factory() is None and type(loop).create_task is not asyncio.BaseEventLoop.create_task:
         return loop.create_task(work, name=name, context=context)
     return asyncio.Task(work, loop=loop, name=name, context=context)
+
+
+def task_that_cannot_exit(work: Awaitable[T]) -> asyncio.Future[T]:
+    """Do what `asyncio.ensure_future` does, for code of the user. If a coroutine fails with SystemExit or
+    KeyboardInterrupt, its task gets a RuntimeError: asyncio would end the event loop for those two."""
+    if not asyncio.iscoroutine(work):
+        return asyncio.ensure_future(work)
+
+    async def run(work: Awaitable[T]) -> T:
+        try:
+            return await work
+        except (SystemExit, KeyboardInterrupt) as error:
+            if not is_failure(error):
+                raise
+            raise RuntimeError(f"{name} raised {type(error).__name__}") from error
+
+    name, close = getattr(work, "__qualname__", "a coroutine"), work.close
+    task = asyncio.ensure_future(run(work))
+    task.add_done_callback(lambda _: close())  # it may be cancelled before its first step
+    return task
 
 
 class TaskSet:

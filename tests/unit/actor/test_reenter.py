@@ -302,3 +302,17 @@ async def test_requests_that_an_actor_has_sent_run_although_it_stops_before_thei
     may_go_on.set()
 
     await until(lambda: got == [0, 1, 2])
+
+
+@pytest.mark.parametrize("error", [SystemExit, KeyboardInterrupt])
+async def test_an_exit_in_the_awaited_coroutine_is_an_error_for_the_callback(system: ActorSystem, error) -> None:
+    async def parse() -> None:
+        raise error
+
+    def receive(context: Context) -> None:
+        if context.message == "parse":
+            context.reenter_after(parse(), lambda done: type(done.exception().__cause__).__name__)
+
+    pid = system.root.spawn(Props.from_function(receive))
+
+    assert await system.root.request_async(pid, "parse", 5) == error.__name__
