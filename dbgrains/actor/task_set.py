@@ -16,7 +16,7 @@ from typing import Any, TypeVar
 
 from dbgrains.actor.failure import is_failure
 from dbgrains.actor.failure_text import failure_fields
-from dbgrains.actor.turn import as_coroutine
+from dbgrains.actor.turn import as_coroutine, is_awaitable
 from dbgrains.logger import Logger
 
 T = TypeVar("T")
@@ -59,22 +59,22 @@ def new_task(
 
 
 def task_that_cannot_exit(work: Awaitable[T]) -> asyncio.Future[T]:
-    """Do what `asyncio.ensure_future` does, for code of the user. If a coroutine fails with SystemExit or
-    KeyboardInterrupt, its task gets a RuntimeError: asyncio would end the event loop for those two."""
-    if not asyncio.iscoroutine(work):
-        return asyncio.ensure_future(work)
+    """Return a future as it is, and a `new_task` for other work of the user. If that fails with SystemExit or
+    KeyboardInterrupt, the task gets a RuntimeError: asyncio would end the event loop for those two."""
+    if asyncio.isfuture(work) or not is_awaitable(work):
+        return asyncio.ensure_future(work)  # refuses what can't be awaited
+    steps: Coroutine[Any, Any, T] = work if isinstance(work, Coroutine) else as_coroutine(work)
 
-    async def run(work: Awaitable[T]) -> T:
+    async def run() -> T:
         try:
-            return await work
+            return await steps
         except (SystemExit, KeyboardInterrupt) as error:
             if not is_failure(error):
                 raise
-            raise RuntimeError(f"{name} raised {type(error).__name__}") from error
+            raise RuntimeError(f"the awaited work raised {type(error).__name__}") from error
 
-    name, close = getattr(work, "__qualname__", "a coroutine"), work.close
-    task = asyncio.ensure_future(run(work))
-    task.add_done_callback(lambda _: close())  # it may be cancelled before its first step
+    task = new_task(run())
+    task.add_done_callback(lambda _: steps.close())  # it may be cancelled before its first step
     return task
 
 

@@ -316,3 +316,25 @@ async def test_an_exit_in_the_awaited_coroutine_is_an_error_for_the_callback(sys
     pid = system.root.spawn(Props.from_function(receive))
 
     assert await system.root.request_async(pid, "parse", 5) == error.__name__
+
+
+async def test_a_task_factory_does_not_get_the_awaited_coroutine(system: ActorSystem) -> None:
+    """An eager one would begin it within the turn, and its calls would join the turn's chain."""
+    made = []
+
+    def factory(loop, work, **options):
+        made.append(work)
+        return asyncio.Task(work, loop=loop, **options)
+
+    def receive(context: Context) -> None:
+        if context.message == "wait":
+            context.reenter_after(asyncio.sleep(0, "slept"), lambda done: done.result())
+
+    pid = system.root.spawn(Props.from_function(receive))
+    asyncio.get_running_loop().set_task_factory(factory)
+    try:
+        assert await system.root.request_async(pid, "wait", 5) == "slept"
+    finally:
+        asyncio.get_running_loop().set_task_factory(None)
+
+    assert made == []
