@@ -74,7 +74,7 @@ def task_that_cannot_exit(work: Awaitable[T]) -> asyncio.Future[T]:
             raise RuntimeError(f"the awaited work raised {type(error).__name__}") from error
 
     task = new_task(run())
-    task.add_done_callback(lambda _: steps.close())  # it may be cancelled before its first step
+    task.add_done_callback(lambda _: task.cancelled() and steps.close())  # perhaps before its first step
     return task
 
 

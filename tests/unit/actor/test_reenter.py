@@ -338,3 +338,17 @@ async def test_a_task_factory_does_not_get_the_awaited_coroutine(system: ActorSy
         asyncio.get_running_loop().set_task_factory(None)
 
     assert made == []
+
+
+async def test_a_coroutine_that_is_given_twice_by_mistake_serves_its_first_callback(system: ActorSystem) -> None:
+    refused = asyncio.Event()
+
+    def receive(context: Context) -> None:
+        if context.message == "wait":
+            work = refused.wait()
+            context.reenter_after(work, lambda done: done.result())
+            context.reenter_after(work, lambda _: refused.set())
+
+    pid = system.root.spawn(Props.from_function(receive))
+
+    assert await system.root.request_async(pid, "wait", 5) is True
