@@ -23,7 +23,8 @@ def is_failure(error: BaseException) -> bool:
         return _comes_from_a_raise(error) and not _comes_from_a_signal_handler(error)
     if isinstance(error, SystemExit):
         return not _comes_from_a_signal_handler(error)
-    if isinstance(error, GeneratorExit):  # Python closes each coroutine with a new one, which has seen no other frame
+    if isinstance(error, GeneratorExit):
+        # To close a coroutine, Python raises a new GeneratorExit in it. The traceback of that has only one frame.
         return len({frame for frame, _ in walk_tb(error.__traceback__)}) > 1 or _comes_from_a_raise(error)
     return True
 

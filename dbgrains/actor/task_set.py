@@ -74,7 +74,8 @@ def task_that_cannot_exit(work: Awaitable[T]) -> asyncio.Future[T]:
             raise RuntimeError(f"the awaited work raised {type(error).__name__}") from error
 
     task = new_task(run())
-    task.add_done_callback(lambda _: task.cancelled() and steps.close())  # perhaps before its first step
+    # A task that is cancelled before its first step never awaits the work, and Python would warn of that.
+    task.add_done_callback(lambda _: task.cancelled() and steps.close())
     return task
 
 

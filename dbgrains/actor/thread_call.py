@@ -1,8 +1,10 @@
 """ThreadCall: a coroutine that runs on the event loop of another thread.
 
-`asyncio.run_coroutine_threadsafe` does the same, but not for a thread that gets Ctrl-C, or the exception of a signal
-handler. Its future takes a lock in Python code, where that exception leaves the lock held, and blocks the event loop.
-And it lets the waiting thread free the task, in a callback whose exceptions Python ignores.
+`asyncio.run_coroutine_threadsafe` does the same, but is not safe if Ctrl-C or a signal handler raises an exception in
+the waiting thread:
+
+* Its future takes a lock in Python code. The exception can leave that lock held, which blocks the event loop.
+* The waiting thread frees the task. That runs a callback in which Python ignores exceptions, so the signal is lost.
 """
 
 from __future__ import annotations

@@ -447,7 +447,7 @@ async def sweep_idle(activator: Activator, hosted: HostedKind, idle_timeout_s: f
     pause_s = min(SWEEP_MAX_S, max(SWEEP_MIN_S, idle_timeout_s / SWEEPS_PER_TIMEOUT))
     coarse.refresh()
     while True:
-        # With even pauses, each sweep could meet a grain in the turn of its own timer.
+        # The pause is random. With a fixed one, a grain with a timer could be at work in every sweep.
         await asyncio.sleep(pause_s * activator.system.random.uniform(0.5, 1.0))
         used_before = coarse.refresh() - idle_timeout_s - pause_s
         for number, (identity, cell) in enumerate(list(hosted.active.items()), start=1):

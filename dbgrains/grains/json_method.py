@@ -142,7 +142,8 @@ class ProtoJson:
             return self.method.call(())
         try:
             request = json_format.Parse(arguments.strip() or b"{}", self._request())
-        except (json_format.ParseError, ValueError, TypeError, RecursionError) as error:  # older protobuf has all four
+        except (json_format.ParseError, ValueError, TypeError, RecursionError) as error:
+            # Older versions of protobuf don't turn each of these into a ParseError.
             raise ArgumentsError(name, str(error), is_json=_is_json(arguments)) from None
         return self.method.call((request,))
 

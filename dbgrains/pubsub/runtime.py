@@ -92,7 +92,7 @@ class TopicRuntime:
         """Subscribers of kept topics that were behind while this process left, by topic and key, each with the number
         of its last message. They may have caught up since."""
         self.opened_late: set[str] = set()
-        """Kept topics that were noted as active while this process left. The others may have looked before that."""
+        """Kept topics that have started here while this process was leaving."""
         self.dead_letters: DeadLetterPublisher | None = None
         self._bytes_on_the_way: dict[tuple[str, str], int] = {}
         """Size of the deliveries to each process that it has not answered."""

@@ -433,7 +433,8 @@ class Topics:
             queue.give_up()
 
     async def drained(self) -> None:
-        """Close the producers, which the last turns of grains may have used, and leave the rest to other members."""
+        """Close the producers, which the last turns of grains may have used. If other members stay, publish the last
+        dead letters, and activate there the topics that have started here during the leave."""
         runtime = self._attached()
         for topic in list(runtime.topics.values()):
             topic.give_up_now()
@@ -900,7 +901,10 @@ class Topics:
             self._attached().run(self._begin_topics([topic]), "begin")
 
     async def _begin_late(self, timeout_s: float) -> None:
-        """Activate those topics on other members that have started here too late for their `_begin_lost`."""
+        """Activate topics elsewhere that have started here during the leave, and still have messages to deliver.
+
+        The other members may have listed the active topics before these started: see `_begin_lost`.
+        """
         runtime = self._attached()
         if late := sorted(runtime.opened_late & runtime.topics_left_behind()):
             try:

@@ -120,8 +120,8 @@ async def _parts(place: GrainPlace, name: str, program: Any) -> AsyncIterator[Ex
     stored = await place.states.look(reader)  # before all else: the check at the end sees only steps after this one
     reminders = await _reminders_of(place, name)
     for _ in range(ATTEMPTS if reminders and not stored.version else 0):
-        # The grain may have saved a state with them, and forgotten both again, which no version shows. So they must be
-        # the same before and after a look. Those of a grain that only stores calls may never rest: take the last ones.
+        # The grain may have saved a state together with these reminders, and forgotten both since. Its version is
+        # then 0 again. So read until the reminders are the same twice. If they always change, take the last ones.
         if await place.states.look(reader) != stored:
             raise _ChangedError
         earlier, reminders = reminders, await _reminders_of(place, name)

@@ -31,7 +31,10 @@ def connection() -> Connection:
         ("EVALSHA", "0123", 1, "a key", "", "caf\u00e9", b"\x00\xff\r\n", -(2**62), 1.5),
         ("CONFIG GET", "maxmemory"),
         (b"PING",),
-        pytest.param(("SET", "key", bytearray(b"value")), marks=pytest.mark.skipif(VERSION < (6,), reason="refused")),
+        pytest.param(
+            ("SET", "key", bytearray(b"value")),
+            marks=pytest.mark.skipif(VERSION < (6,), reason="redis-py 5.1 takes no bytearray"),
+        ),
         ("SET", "key", memoryview(b"value")),
         ("SET", "key", "x" * 100_000),
         ("SET", "key", b"x" * 200_000, "EX", 5),
