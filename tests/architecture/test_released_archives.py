@@ -1,0 +1,20 @@
+"""The archives of released versions are frozen."""
+
+from hashlib import sha256
+
+import pytest
+
+from tests.released.packages import ROOT, VERSIONS
+
+CHECKSUMS = {
+    "0.1.0": "40012b612c1619422c4adad29e4e3784e722e026c7304972897878292aba6641",
+    "e41f445": "390e7be437c363884ff0243749c8a0fb9c431d79952bf6862287d89f56cd1765",
+    "0.2.0": "99246ecf2069368fb59aad65edd9adb12dab6cee4ac4fe0ece7f651e9afcc139",
+}
+
+
+@pytest.mark.parametrize("version", VERSIONS)
+def test_the_archive_of_a_release_never_changes(version):
+    archive = ROOT / "tests" / "released" / f"dbgrains-{version}.tar.gz"
+
+    assert sha256(archive.read_bytes()).hexdigest() == CHECKSUMS[version]
