@@ -24,12 +24,13 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from dbgrains.actor.batching_mailbox import MessageBatch
 from dbgrains.actor.future import Future
 from dbgrains.actor.mailbox import Overflow, bounded
-from dbgrains.actor.process import CHAIN_HEADER, GIVEN_UP, ReplyTo, has_given_up, turn_not_reached
+from dbgrains.actor.process import CHAIN_HEADER, GIVEN_UP, Headers, ReplyTo, has_given_up, turn_not_reached
 from dbgrains.actor.task_set import TaskSet
 from dbgrains.cluster.call import GONE_ON_HEADER, IN_LINE_HEADER, MAX_ACTIVE_HEADER, Activate
 from dbgrains.cluster.idempotency import DIGEST_HEADER, IdempotencyCache
 from dbgrains.cluster.parked_requests import ParkedRequests
-from dbgrains.errors import DbgrainsError, StorageUnavailableError
+from dbgrains.errors import DbgrainsError, MovedError, StorageUnavailableError
+from dbgrains.grains.context import ForgetGrain
 from dbgrains.grains.idempotency_key import IDEMPOTENCY_HEADER, unsure_since
 from dbgrains.grains.method import CallMessage
 from dbgrains.grains.one_way import OnewaySender
@@ -135,6 +136,12 @@ class HostedKind:
         """Return the error for callers while no activation may start; None when the identity may be tried."""
         failure = self.failures.get(identity)
         return failure.error.again() if failure is not None and now < failure.until else None
+
+    def end_backoff(self, identity: str) -> None:
+        """Allow the next activation immediately after a failed one. A grain that has migrated stays refused."""
+        failure = self.failures.get(identity)
+        if failure is not None and not isinstance(failure.error, MovedError):
+            del self.failures[identity]
 
     def may_start_again(self, identity: str, oldest: Queued, loop: asyncio.AbstractEventLoop) -> bool:
         """True if an activation that has ended may be followed at once by another one, for the calls that wait.
@@ -260,6 +267,7 @@ class PendingActivation:
         "inline",
         "is_late",
         "missed_deadline",
+        "only_forgets",
         "parked",
         "phase",
         "timer",
@@ -291,6 +299,8 @@ class PendingActivation:
         """True if the activation is started while its member leaves, because another one needs it for its own end."""
         self.missed_deadline: float | None = None
         """The callers' deadline, if it made a call of the start time out; otherwise None."""
+        self.only_forgets = False
+        """True if the activation deletes its grain and stops. Other requests then get a new activation."""
         self._room: asyncio.Future[None] | None = None
 
     def park(self, item: Queued) -> None:
@@ -321,6 +331,18 @@ class PendingActivation:
                 self._tell_of_room()
                 return True
         return False
+
+    def take_forget_request(self, now: float) -> tuple[ForgetGrain, ReplyTo, Headers | None] | None:
+        """If the oldest waiting request is a `ForgetGrain`, remove it and dedicate the starting activation to it."""
+        if self.phase is not PendingPhase.STARTING or not self.parked:
+            return None
+        message, sender, headers, deadline = self.parked[0]
+        if type(message) is not ForgetGrain or not isinstance(sender, ReplyTo) or has_given_up(sender, deadline, now):
+            return None
+        self.only_forgets = True
+        self.unpark(sender)
+        sender.begins()
+        return message, sender, headers
 
     def on_room(self) -> asyncio.Future[None]:
         """Return a future that ends when requests leave `parked`. All who wait share it, and so go on in order."""

@@ -36,6 +36,7 @@ from dbgrains.cluster.reports.event_log import EventLog
 from dbgrains.cluster.reports.state import report_state
 from dbgrains.config import Action, Right
 from dbgrains.errors import (
+    ActivationFailedError,
     ActorFailedError,
     ClusterNotRunningError,
     ClusterStateError,
@@ -368,17 +369,22 @@ class OperatorService(Process):
             raise ClusterStateError(f"member {node.member.id} takes no commands: ClusterConfig.operator_drain is off")
 
     async def _forget(self, asked: ForgetGrain, node: Node) -> object:
-        """Let the activation forget its grain, wherever it is. It starts if it isn't active: only then it may write."""
+        """Send the request to the grain, wherever it is: only an activation may delete stored data."""
         self._check_takes_commands(node)
         if self._cluster.kinds[asked.kind].contract is None:
             raise ClusterStateError(
                 f"kind {asked.kind!r:.80} is made from Props: its actors know themselves what they keep"
             )
+        identity = check_name("identity", asked.identity)
+        try:
+            reply = await self._cluster.request(identity, asked.kind, asked)
+        except ActivationFailedError:  # the request waited behind an ordinary call; now it starts its own activation
+            reply = await self._cluster.request(identity, asked.kind, asked)
         log.warning(
             "grain forgotten for an operator", cluster=self._cluster.name, member=node.member.id, kind=asked.kind,
             identity=asked.identity, asked_by=asked.asked_by[:NAME_LENGTH_MAX] or "unnamed",
         )  # fmt: skip
-        return await self._cluster.request(check_name("identity", asked.identity), asked.kind, asked)
+        return reply
 
     async def _find(self, asked: FindIdentity, node: Node) -> IdentityFound:
         identity = ClusterIdentity(check_name("kind", asked.kind), check_name("identity", asked.identity))

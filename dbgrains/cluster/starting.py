@@ -260,7 +260,7 @@ class ActivationStarter:
             and pending.error is None
         ):
             pending.end_timer()
-            if pending.ran_short():
+            if pending.only_forgets or pending.ran_short():
                 return
             if isinstance(reason, ActivationFailedError | StorageUnavailableError):
                 pending.error = reason.again()

@@ -132,7 +132,7 @@ class ForgetGrain(msgspec.Struct, frozen=True):
     identity: str
     asked_by: str = ""
     if_unused: bool = False
-    """True to forget it only if the activation was started for this."""
+    """True if the retention reminder sends it. An active grain then ignores it."""
 
 
 class GrainForgotten(msgspec.Struct, frozen=True):
@@ -150,9 +150,6 @@ class GrainBase:
 
     __dbgrains_listed__: ClassVar[bool] = False
     """True if `cluster.find(cls)` finds all grains of the class that have saved something."""
-
-    __dbgrains_is_unused__: bool = False
-    """True if the activation was started because the grain was not used for `forget_after`."""
 
     context: GrainContext
     """This activation: `cluster_identity`, `cluster`, `grain(...)`, `token`, `timers`, `deactivate()`. There from
@@ -182,8 +179,8 @@ class GrainBase:
 
         Its states, reminders and the calls in its outbox go in one step, and before that the subscriptions that it has
         made itself. The next call finds a new grain. Within `atomic` it is the last change of the step; calls that the
-        step has put into the outbox before are still made, and so are those that are due and have run no
-        `outbox.step`. `on_stopping` is left out.
+        step has put into the outbox before are still made, and so are due calls that have not started.
+        `on_stopping` is skipped.
         """
         # It stands above this module, which finds it by name.
         await import_module("dbgrains.state.forgetting").forget(self)

@@ -44,6 +44,10 @@ NEXT_PAGE_S: Final = 0.01
 FORGOTTEN_MAX: Final = 256
 """Calls that are looked for together."""
 
+BACKLOG_MAX: Final = 16
+BACKLOG_BYTES_MAX: Final = 64_000
+"""A grain that loads more records or bytes than this prunes them before it starts."""
+
 _RESULT: Final = b"="
 _NO_RESULT: Final = b"!"
 
@@ -166,30 +170,42 @@ class CallNotes:
         """The calls that have a running step, or the result of one. Some may have ended."""
         return {_call_of(name) for name in (*self._notes, *self._running) if _is_of_step(name)}
 
+    async def prune_backlog(self) -> None:
+        """Prune now if many records were loaded: the timer never fires in activations shorter than `FORGET_S`."""
+        while len(self._notes) > BACKLOG_MAX or sum(map(len, self._notes.values())) > BACKLOG_BYTES_MAX:
+            if await self._prune() < FORGOTTEN_MAX // 2:
+                return
+
     def _look_later(self, seconds: float) -> None:
-        self._session.context.run_later(seconds, self._forget)
+        self._session.context.run_later(seconds, self._prune_periodically)
         self._looks_in_s = seconds
 
-    async def _forget(self) -> None:
-        """Remove the notes of calls that are not stored any more."""
-        store = self._session.context.system.cluster.reminders.store
-        calls = list(dict.fromkeys(map(_call_of, self._notes)))[:FORGOTTEN_MAX]
+    async def _prune_periodically(self) -> None:
         next_s = min(max(2 * self._looks_in_s, FORGET_S), FORGET_MAX_S)
+        has_more = len(self._notes) >= FORGOTTEN_MAX
         try:
-            found = await asyncio.gather(*(store.get(*call) for call in calls))
-            gone = {call for call, stored in zip(calls, found, strict=True) if stored is None}
-            if gone:
-                await self._save({name: None for name in self._notes if _call_of(name) in gone})
-                next_s = NEXT_PAGE_S if len(calls) == FORGOTTEN_MAX else FORGET_S
-            looked_for = set(calls)
-            for name in [name for name in self._notes if _call_of(name) in looked_for]:
-                self._notes[name] = self._notes.pop(name)  # the others come first the next time
-        except DbgrainsError:
-            pass  # the next look will do
+            if await self._prune():
+                next_s = NEXT_PAGE_S if has_more else FORGET_S
         finally:
             self._looks_in_s = 0.0
         if self._notes:
             self._look_later(next_s)
+
+    async def _prune(self) -> int:
+        """Check one page of calls, and delete the records of those that have left their outbox. Returns their count."""
+        calls = list(dict.fromkeys(map(_call_of, self._notes)))[:FORGOTTEN_MAX]
+        try:
+            store = self._session.context.system.cluster.reminders.store
+            found = await asyncio.gather(*(store.get(*call) for call in calls))
+            gone = {call for call, stored in zip(calls, found, strict=True) if stored is None}
+            if gone:
+                await self._save({name: None for name in self._notes if _call_of(name) in gone})
+        except DbgrainsError:
+            return 0  # the timer retries
+        checked = set(calls)
+        for name in [name for name in self._notes if _call_of(name) in checked]:
+            self._notes[name] = self._notes.pop(name)  # the next page starts with the unchecked calls
+        return len(gone)
 
     def __repr__(self) -> str:
         return f"CallNotes({len(self._notes)})"

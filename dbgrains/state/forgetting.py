@@ -1,30 +1,33 @@
-"""forget: removes all that is stored for a grain, and ends its activation. `Grain.forget` calls it.
+"""Deletes everything that is stored for a grain, and deactivates it.
 
-Values, maps, lists, reminders and calls of the outbox go in one write, which the token of the activation fences as any
-other. After it the activation can't write any more: a save that comes late would bring a part of the grain back. The
-next call starts a new grain. Stored calls that are due stay: like calls in a mailbox, they are on their way.
-But a call to this grain that has run an `outbox.step` is removed, because the result of that step is removed.
+Values, maps, lists, reminders and outbox calls are deleted in one fenced write. The activation cannot write afterwards,
+because a late save would bring part of the grain back. The next call activates a new grain.
 
-Other databases can't be a part of that write. What is kept there goes first: a repeated `forget` then finds the rest.
+Outbox calls that are due stay, like calls in a mailbox. Calls that this grain has partly executed are the exception: a
+retry on the new grain would repeat their steps, or save the deleted data again.
+
+Data in other databases cannot be part of that write. It is deleted first, so a retried `forget` still finds the rest.
 """
 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from dbgrains.actor.process import OUTBOX_HEADER
 from dbgrains.errors import ConfigError, StateFencedError
 from dbgrains.grains.state_store import ForgetsGrains, MapWrite, ReminderWrite
-from dbgrains.reminders.calls import calling_outbox
+from dbgrains.reminders.calls import CallId, calling_outbox
 from dbgrains.reminders.store import Place
 from dbgrains.sansio.identity import key_form, shard_of
 from dbgrains.state.call_notes import FORGOTTEN_MAX
 from dbgrains.state.changes import Changes, is_call
-from dbgrains.state.declaration import declarations_of
+from dbgrains.state.declaration import declarations_of, new_session
 from dbgrains.state.session import StateSession, session_of
-from dbgrains.storage.state_stores import declared_state_store
+from dbgrains.state.unused import confirm_expiry
 
 if TYPE_CHECKING:
     from dbgrains.state.atomic import AtomicBlock
@@ -32,13 +35,28 @@ if TYPE_CHECKING:
 
 async def forget(grain: Any) -> None:
     """See `GrainBase.forget`."""
-    context: Any = grain.context
+
+    def mark_forgotten() -> None:
+        grain.__dbgrains_is_forgotten__ = True
+
+    await _delete(grain.context, type(grain), session_of(grain), mark_forgotten)
+
+
+async def forget_inactive(context: Any, cls: type | None, headers: Any, *, if_unused: bool) -> None:
+    """Delete a grain without decoding its state or running its code. `cls` is its class, if that declares states.
+
+    With `if_unused` the request comes from the retention reminder, which `headers` identify.
+    """
+    if not if_unused or await confirm_expiry(context, headers):
+        await _delete(context, cls, None, lambda: None)
+
+
+async def _delete(context: Any, cls: Any, session: StateSession | None, on_deleted: Callable[[], None]) -> None:
     context.check_gate()
     cluster = context.system.cluster
-    session = session_of(grain)
     if session is None:
-        with suppress(ConfigError):  # a cluster without a place for states
-            session = StateSession(context, declared_state_store(cluster))
+        with suppress(ConfigError):  # the cluster has no state store
+            session = new_session(context, cls)
             await session.open()
     if session is not None and not (isinstance(session.store, ForgetsGrains) and session.store.forgets_grains):
         raise ConfigError(
@@ -46,14 +64,15 @@ async def forget(grain: Any) -> None:
             "`write` that knows `Write.forgets`"
         )
 
-    async def forget_elsewhere(with_steps: set[str]) -> None:
+    async def forget_elsewhere(own_calls: set[str], other_calls: list[CallId]) -> None:
         context.check_gate()
         for topic in () if session is None else session.topics | session.topics_of_steps:
             await cluster.pubsub.unsubscribe(context.cluster, topic, context.cluster_identity)
-        await _cancel_reminders(context, session, with_steps)
+        await _cancel_calls(context, other_calls)
+        await _cancel_reminders(context, session, own_calls)
 
     def forgotten() -> None:
-        grain.__dbgrains_is_forgotten__ = True
+        on_deleted()
         if session is not None:
             session.end(
                 StateFencedError(f"states of {session.what}: this activation has forgotten the grain; nothing written")
@@ -61,50 +80,62 @@ async def forget(grain: Any) -> None:
         context.deactivate()
 
     if session is None:
-        await forget_elsewhere(set())
+        await forget_elsewhere(set(), [])
         forgotten()
         return
-    cls: Any = type(grain)
-    maps = {one.name: MapWrite(clears=True) for one in declarations_of(cls) if not one.is_value}
+    declarations = () if cls is None else declarations_of(cls)
+    maps = {one.name: MapWrite(clears=True) for one in declarations if not one.is_value}
     changes = Changes(maps=maps, forgets=True, saved=forgotten)
-    await _remove_done_calls(session, changes)
-    with_steps = await _own_calls_with_steps(session)
-    if with_steps and session.keeps(cluster.reminders.store):
-        changes.reminders |= dict.fromkeys(with_steps, ReminderWrite())
+    # Completed calls must leave their outboxes, or they would run again once their deduplication records are gone.
+    done_calls = await session.calls.done_calls()
+    own_calls, other_calls = await _unfinished_calls(session)
+    keeps_calls = bool(done_calls or own_calls or other_calls) and session.keeps(cluster.reminders.store)
+    if keeps_calls:
+        changes.reminders |= dict.fromkeys(own_calls, ReminderWrite())
+    if keeps_calls and session.step is not None and session.step.transaction is not None:
+        # Transactions that each wait for a second connection would exhaust the pool.
+        changes.done_calls, other_calls = [*done_calls, *other_calls], []
+    else:
+        await _cancel_calls(context, done_calls)
     if session.step is None:
-        await forget_elsewhere(with_steps)
+        await forget_elsewhere(own_calls, other_calls)
     else:
         _warn_if_it_may_count_twice(context, session.step)
-        changes.elsewhere.append(partial(forget_elsewhere, with_steps))  # not now: the block may still raise
+        changes.elsewhere.append(partial(forget_elsewhere, own_calls, other_calls))  # the block may still raise
     await session.save(changes)
 
 
-async def _remove_done_calls(session: StateSession, changes: Changes) -> None:
-    """Take the calls that are done out of their outboxes, so that they don't run again when their notes are gone."""
-    calls = await session.calls.done_calls()
-    if not calls:
-        return
-    store = session.context.system.cluster.reminders.store
-    if session.step is not None and session.step.transaction is not None and session.keeps(store):
-        changes.done_calls = calls  # steps that each wait for a second connection would use up the pool
-        return
+async def _cancel_calls(context: Any, calls: list[CallId]) -> None:
     for start in range(0, len(calls), FORGOTTEN_MAX):
+        store = context.system.cluster.reminders.store
         await asyncio.gather(*(store.cancel(*call) for call in calls[start : start + FORGOTTEN_MAX]))
 
 
-async def _own_calls_with_steps(session: StateSession) -> set[str]:
-    """Return the numbers of the grain's calls to itself that would repeat their steps, and warn that they go."""
+async def _unfinished_calls(session: StateSession) -> tuple[set[str], list[CallId]]:
+    """Return the outbox calls that must not be retried on the new grain, and warn that they are dropped.
+
+    These are the calls that run concurrently with `forget`, and the grain's own calls that have run a step. The result
+    has the numbers of those in the grain's own outbox, and the ids of those in other outboxes.
+    """
     context = session.context
-    grain = key_form(context.kind, context.identity)
-    numbers = {call.number for call in session.calls.calls_with_steps() if call.grain == grain}
-    if numbers:
-        numbers &= {one.name for one in await context.system.cluster.reminders.store.of_grain(grain)}
-    if count := sum((grain, number) != calling_outbox(context) for number in numbers):
+    grain, caller = key_form(context.kind, context.identity), calling_outbox(context)
+    calls = (_running_calls(context) - {caller}) | {
+        one for one in session.calls.calls_with_steps() if one.grain == grain
+    }
+    own = {call.number for call in calls if call.grain == grain}
+    others = sorted(call for call in calls if call.grain != grain)
+    if own:
+        own &= {one.name for one in await context.system.cluster.reminders.store.of_grain(grain)}
+    if count := len(others) + sum((grain, number) != caller for number in own):
         about = {"identity": context.identity, "calls": count}
-        context.system.summary.warning(
-            "forget removes stored calls that have run steps, and may be unfinished", about, kind=context.kind
-        )
-    return numbers
+        context.system.summary.warning("forget drops unfinished outbox calls", about, kind=context.kind)
+    return own, others
+
+
+def _running_calls(context: Any) -> set[CallId]:
+    turns = context.running_turns
+    headers = [turn.headers or {} for turn in (turns.mailbox_turn, *turns.interleaved) if turn is not None]
+    return {CallId(*one[OUTBOX_HEADER].split(" ", 1)) for one in headers if OUTBOX_HEADER in one}
 
 
 def _warn_if_it_may_count_twice(context: Any, step: AtomicBlock) -> None:
@@ -122,8 +153,8 @@ def _warn_if_it_may_count_twice(context: Any, step: AtomicBlock) -> None:
         )
 
 
-async def _cancel_reminders(context: Any, session: StateSession | None, with_steps: set[str]) -> None:
-    """Cancel the reminders that are kept in another place than the states. Due calls stay, except `with_steps`."""
+async def _cancel_reminders(context: Any, session: StateSession | None, unfinished: set[str]) -> None:
+    """Cancel reminders that are not in the state store's database. Due calls stay, except the `unfinished` ones."""
     try:
         store = context.system.cluster.reminders.store
     except ConfigError:
@@ -134,5 +165,5 @@ async def _cancel_reminders(context: Any, session: StateSession | None, with_ste
         # `due` is asked only for its time: by `store.now_us`, which may be behind, a new call would not seem due.
         now_us = (await store.due(shard_of(grain, store.queues), Place(), 1)).now_us if reminders else 0
         for reminder in reminders:
-            if reminder.name in with_steps or not reminder.is_due_call(now_us):
+            if reminder.name in unfinished or not reminder.is_due_call(now_us):
                 await store.cancel(grain, reminder.name)

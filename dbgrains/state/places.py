@@ -238,10 +238,14 @@ class PostgresPlace:
         return dict.fromkeys(grains, 0)
 
     async def write(self, grain: str, token: int, version: int, write: Write) -> SaveReply:
-        """Write a part of a grain. A start between two parts is refused, but leaves its token: go on with that one."""
+        """Write part of a grain, with the stored token if it has one.
+
+        A recent `forget` leaves a token, and so does a failed activation between two parts. The version still protects
+        whatever an activation has saved.
+        """
         writer = partial(StateReader, from_key_form(grain), None, self.states)
         reply = await self.states.write(writer(token=token), version, write)
-        for _ in range(STARTS_MAX if version else 0):
+        for _ in range(STARTS_MAX):
             if reply.code is not SaveCode.FENCED:
                 break
             reply = await self.states.write(writer(token=await self.states.stored_token(grain)), version, write)

@@ -1,9 +1,8 @@
-"""expect_use: has a grain forgotten that was not used for `forget_after`.
+"""Retention: deletes a grain that has had no activation for `forget_after`.
 
-A reminder does it, so the grain need not be in memory. Each activation sets it anew when it starts, and now and then as
-long as it lives. So it only comes when there was no activation for that long, and then the activation that it starts
-forgets the grain, unless that has something planned. A grain that has saved nothing has no such reminder: names that
-strangers try leave none.
+A reminder triggers the deletion, so the grain need not be in memory. Each activation resets the reminder when it
+starts, and periodically while it lives. A grain that has saved nothing has no such reminder, so requests for random
+identities leave nothing behind.
 """
 
 from __future__ import annotations
@@ -20,47 +19,67 @@ from dbgrains.reminders.schedule import SECOND_US
 from dbgrains.sansio.identity import encoded, key_form
 
 INTERVAL_SHARE: Final = 1 / 8
-"""Part of `forget_after` after which a grain that lives is noted as used again."""
+"""Fraction of `forget_after` after which an active grain resets its reminder."""
 
 INTERVAL_MAX_S: Final = 86_400.0
 
 RETRY_S: Final = 60.0
-"""Longest pause before the next attempt, after the reminder could not be set."""
+"""Longest delay before a retry when the reminder could not be set."""
 
 log = get_logger(__name__)
 
 
-async def is_unused(context: Any) -> bool:
-    """True if the activation that is starting was started to forget the grain, and may do so.
+async def confirm_expiry(context: Any, headers: Any) -> bool:
+    """Return whether the retention reminder that sent `headers` may delete its grain. If not, reschedule it as needed.
 
-    Not if the grain was used after the call was made, or has other reminders, or calls in its outbox.
+    The reminder was set under the configuration of the grain's last activation. The current `forget_after` takes
+    precedence if it is longer.
     """
-    headers = context.start_headers or {}
-    version, _, name = str(headers.get(REMINDER_HEADER, "")).partition(" ")
-    if name != encoded(FORGET):
+    forget_after = getattr(context.hosted.kind, "forget_after", None)
+    reminders = await context.system.cluster.reminders.store.of_grain(key_form(context.kind, context.identity))
+    expiry = next((one for one in reminders if one.name == FORGET), None)
+    if forget_after is None or expiry is None:
         return False
-    grain = key_form(context.kind, context.identity)
-    reminders = await context.system.cluster.reminders.store.of_grain(grain)
-    return all(one.version == int(version) if one.name == FORGET else one.read()[1].over for one in reminders)
+    if (headers or {}).get(REMINDER_HEADER) != f"{expiry.version} {encoded(FORGET)}":
+        return False  # an activation has reset the reminder since this call was sent
+    if not all(one.read()[1].over for one in reminders if one is not expiry):
+        await _set_expiry(context, forget_after)
+        return False
+    extension_us = _delay_us(forget_after) - expiry.read()[0].every_us
+    if extension_us > 0:
+        await _set_expiry(context, forget_after, due_us=expiry.due_us + extension_us)
+    return extension_us <= 0
 
 
 async def expect_use(context: Any, forget_after: timedelta, *, is_starting: bool = False) -> None:
-    """Note that the grain is used, and have it forgotten if that was the last time.
+    """Restart the grain's retention period, now and periodically until it is deactivated.
 
-    A start fails if that can't be noted: the reminder of an earlier activation could forget what this one saves.
+    An activation fails to start if the reminder cannot be reset: the old reminder could delete what it saves.
     """
-    after_s = forget_after.total_seconds()
-    interval_s = min(after_s * INTERVAL_SHARE, INTERVAL_MAX_S)
-    extension, grain = context.system.cluster.reminders, key_form(context.kind, context.identity)
-    delay_us = round((after_s + interval_s) * SECOND_US)
+    interval_s = _interval_s(forget_after)
     try:
-        # It comes once. The plan has the time so that it begins anew when the grain is imported from an old file.
-        plan = Plan(FORGET, every_us=delay_us, times=1).as_text()
-        await extension.store.set(grain, FORGET, plan, due_us=None, delay_us=delay_us, keep=False)
-        extension.was_set(grain)
+        await _set_expiry(context, forget_after)
     except DbgrainsError as error:
         if is_starting:
             raise
         interval_s = min(interval_s, RETRY_S)
-        log.debug("use of a grain not noted", kind=context.kind, identity=context.identity, error=str(error))
+        log.debug("retention reminder not reset", kind=context.kind, identity=context.identity, error=str(error))
     context.run_later(interval_s, partial(expect_use, context, forget_after))
+
+
+async def _set_expiry(context: Any, forget_after: timedelta, due_us: int | None = None) -> None:
+    reminders, grain = context.system.cluster.reminders, key_form(context.kind, context.identity)
+    delay_us = _delay_us(forget_after)
+    # The reminder fires once. Its plan records the period, for `confirm_expiry` and for imports.
+    plan = Plan(FORGET, every_us=delay_us, times=1).as_text()
+    await reminders.store.set(grain, FORGET, plan, due_us=due_us, delay_us=delay_us, keep=False)
+    reminders.was_set(grain)
+
+
+def _interval_s(forget_after: timedelta) -> float:
+    return min(forget_after.total_seconds() * INTERVAL_SHARE, INTERVAL_MAX_S)
+
+
+def _delay_us(forget_after: timedelta) -> int:
+    """Time from a reset to the deletion. The grain may be used for one more interval without another reset."""
+    return round((forget_after.total_seconds() + _interval_s(forget_after)) * SECOND_US)

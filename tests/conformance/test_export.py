@@ -507,6 +507,19 @@ async def test_a_grain_that_runs_or_has_saved_something_is_left_alone(tmp_path: 
         assert totals == [0, 1, 7]
 
 
+async def test_a_grain_is_restored_into_postgres_right_after_it_was_deleted(tmp_path, postgres):  # noqa: F811
+    name, path = f"restore-{uuid.uuid4().hex[:8]}", tmp_path / "carts.jsonl"
+    async with in_postgres(name, postgres.dsn) as cluster:
+        await cluster.grain(Cart, "c 3").fill(3)
+        before = await seen_in(cluster, [3])
+        await exported(postgres_place(name, postgres.dsn), path, name)
+        await cluster.grain(Cart, "c 3").clear()
+
+        assert await imported(postgres_place(name, postgres.dsn), path) == Imported(1)
+
+        assert await seen_in(cluster, [3]) == before
+
+
 async def test_a_grain_that_has_saved_no_state_keeps_its_newer_reminders(tmp_path: Path, valkey: RedisServer):
     name, path = f"newer-{uuid.uuid4().hex[:8]}", tmp_path / "carts.jsonl"
 

@@ -23,6 +23,7 @@ from dbgrains import (
     StateMap,
     atomic,
 )
+from dbgrains.grains.context import ForgetGrain
 from dbgrains.testing.postgres_server import PostgresServer
 from dbgrains.testing.redis_deployments import ClusterServers
 from dbgrains.testing.redis_server import RedisServer
@@ -58,6 +59,9 @@ class Customer(Grain):
 
     async def greet(self) -> None:
         """Do nothing."""
+
+    async def sleep(self) -> None:
+        self.context.deactivate()
 
     async def delete_account(self) -> str:
         await self.forget()
@@ -119,6 +123,15 @@ class ForgettingSuite:
         assert await ada.known() == NEW
         assert await ada.register("ada@example.org") == NEW
         assert await ada.known() == await eve.known() == KNOWN
+
+    async def test_an_inactive_grain_is_deleted_without_being_loaded(self, cluster: Cluster) -> None:
+        ada = cluster.grain(Customer, "ada")
+        await ada.register("ada@example.org")
+        await ada.sleep()
+
+        await cluster.request("ada", "customer", ForgetGrain("customer", "ada"))
+
+        assert await ada.known() == NEW
 
     async def test_nothing_is_saved_after_a_grain_was_forgotten(self, cluster: Cluster) -> None:
         ada = cluster.grain(Customer, "ada")

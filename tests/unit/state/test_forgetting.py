@@ -12,8 +12,10 @@ import pytest
 from structlog.testing import capture_logs
 
 from dbgrains import (
+    ActivationFailedError,
     Cluster,
     ConfigError,
+    DbgrainsError,
     Grain,
     GrainError,
     Reminders,
@@ -560,3 +562,143 @@ async def test_a_step_of_a_call_whose_grain_was_forgotten_meanwhile_runs_once():
         await cluster.reminders.pass_time(timedelta(minutes=5))
 
     assert charged_in == [1]
+
+
+async def test_a_raised_retention_applies_to_stored_grains_from_their_last_use():
+    reminders, kind = Reminders(), Session.kind(forget_after=timedelta(days=30))
+    async with Cluster("sessions", kinds=[kind], extensions=[reminders]) as cluster:
+        ada, bob = cluster.grain(Session, "ada"), cluster.grain(Session, "bob")
+        await ada.visit_and_sleep()
+        await bob.visit_and_sleep()
+        kind.forget_after = timedelta(days=365)
+
+        await reminders.pass_time(timedelta(days=364))
+        assert await ada.seen() == 1
+        await reminders.pass_time(timedelta(days=3))
+        assert await bob.seen() == 0
+
+
+class Fragile(Session):
+    """Cannot start once it has saved something."""
+
+    hooks: ClassVar[list[str]] = []
+
+    async def on_started(self) -> None:
+        self.hooks.append("started")
+        if self.pages.value:
+            raise LookupError("unknown customer")
+
+    async def on_stopping(self) -> None:
+        self.hooks.append("stopping")
+
+
+async def test_retention_deletes_a_grain_that_cannot_start():
+    async with Cluster("sessions", kinds=[Fragile.kind(forget_after=timedelta(days=30))]) as cluster:
+        await cluster.grain(Fragile, "ada").visit_and_sleep()
+
+        await cluster.reminders.pass_time(timedelta(days=32))
+
+        assert await cluster.grain(Fragile, "ada").seen() == 0
+
+
+async def test_a_grain_that_cannot_start_is_deleted_during_its_backoff_without_running_its_hooks():
+    async with Cluster("sessions", kinds=[Fragile]) as cluster:
+        ada = cluster.grain(Fragile, "ada")
+        await ada.visit_and_sleep()
+        with pytest.raises(ActivationFailedError):
+            await ada.seen()
+        Fragile.hooks.clear()
+
+        _, pages = await asyncio.gather(cluster.request("ada", "fragile", ForgetGrain("fragile", "ada")), ada.seen())
+
+        assert (pages, Fragile.hooks) == (0, ["started"])
+
+
+async def test_a_failed_deletion_of_an_inactive_grain_reaches_the_operator_and_keeps_the_state():
+    site = MemorySite()
+    async with cluster_of(1, kinds=[Session], site=site) as cluster:
+        member = cluster.members[0]
+        await member.grain(Session, "ada").visit_and_sleep()
+        lose_next_write(site, applied=False)
+
+        with pytest.raises(DbgrainsError, match="lost"):
+            await member.request("ada", "session", ForgetGrain("session", "ada"))
+
+        assert await member.grain(Session, "ada").seen() == 1
+
+
+async def test_deleting_an_inactive_grain_keeps_the_index_of_its_kind_usable():
+    class Ticket(Grain):
+        status = State(str, default="", index=True)
+
+        async def open(self) -> None:
+            await self.status.save("open")
+            self.context.deactivate()
+
+    async with Cluster("desk", kinds=[Ticket]) as cluster:
+        for name in ("a", "b"):
+            await cluster.grain(Ticket, name).open()
+        assert len([one async for one in cluster.find(Ticket, Ticket.status == "open")]) == 2
+
+        await cluster.request("a", "ticket", ForgetGrain("ticket", "a"))
+
+        assert [one async for one in cluster.find(Ticket, Ticket.status == "open")] == [cluster.grain(Ticket, "b")]
+
+
+@pytest.mark.parametrize("outbox_of", ["ada", "another grain"])
+async def test_an_outbox_call_that_forget_interrupts_is_not_retried_on_the_new_grain(outbox_of: str):
+    attempts, is_forgotten = [], asyncio.Event()
+
+    class Chat(Grain):
+        last = State(str, default="")
+
+        async def ask(self, question: str) -> None:
+            await self.outbox.call(self.context.grain(Chat, "ada").answer, question)
+
+        @reentrant
+        async def answer(self, question: str) -> None:
+            attempts.append(question)
+            await is_forgotten.wait()
+            await self.last.save(question)
+
+        async def erase(self) -> None:
+            await self.forget()
+            is_forgotten.set()
+
+        async def read(self) -> str:
+            return self.last.value
+
+    async with Cluster("chats", kinds=[Chat]) as cluster:
+        await cluster.grain(Chat, outbox_of).ask("private")
+        await until(lambda: attempts)
+
+        await cluster.grain(Chat, "ada").erase()
+        await cluster.reminders.pass_time(timedelta(minutes=5))
+
+        assert (await cluster.grain(Chat, "ada").read(), attempts) == ("", ["private"])
+
+
+async def test_deduplication_records_are_pruned_although_every_activation_is_short():
+    class Wallet(Grain):
+        balance = State(int, default=0)
+
+        async def pay(self) -> None:
+            await self.outbox.call(self.context.grain(Wallet, "ada").credit)
+
+        @atomic
+        async def credit(self) -> None:
+            await self.balance.save(self.balance.value + 1)
+            self.context.deactivate()
+
+        async def stored(self) -> tuple[int, int]:
+            return self.balance.value, len((await self.context.system.cluster.own_states.look(self.context)).values)
+
+    async with Cluster("bank", kinds=[Wallet]) as cluster:
+        for _ in range(60):
+            await cluster.grain(Wallet, "payroll").pay()
+            await cluster.reminders.pass_time(timedelta(milliseconds=1))
+
+        balance, fields = await cluster.grain(Wallet, "ada").stored()
+
+    assert balance == 60
+    assert fields < 20
