@@ -13,6 +13,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from dbgrains.cluster.interfaces import ClusterProvider, Extension, IdentityLookup
+from dbgrains.config.durability import Durability, check_durability, is_replicated
 from dbgrains.errors import ConfigError
 from dbgrains.pubsub.topics import Topics
 from dbgrains.reminders.extension import Reminders
@@ -32,8 +33,13 @@ def complete(
     lookup: IdentityLookup | None,
     provider: ClusterProvider | None,
     extensions: Sequence[Extension],
+    durability: Durability = "primary",
 ) -> ClusterParts:
     """Return the parts of a cluster, with those that are missing."""
+    if check_durability(durability) == "replicated":
+        _check_replicated(name, redis, lookup, extensions)
+    elif is_replicated(getattr(lookup, "storage", None)):
+        durability = "replicated"
     added: list[Extension] = []
     has_topics = any(isinstance(extension, Topics) for extension in extensions)
     has_reminders = any(isinstance(extension, Reminders) for extension in extensions)
@@ -45,14 +51,14 @@ def complete(
         from dbgrains.storage.subscribers import RedisSubscriberStore
 
         if not has_topics:
-            added.append(Topics(RedisSubscriberStore(redis)))
+            added.append(Topics(RedisSubscriberStore(redis, durability=durability)))
         for extension in extensions:
             if isinstance(extension, Topics) and extension.lacks_store:
-                extension.use(RedisSubscriberStore(redis))
+                extension.use(RedisSubscriberStore(redis, durability=durability))
         if not has_reminders:
-            added.append(Reminders(RedisReminderStore(redis)))
+            added.append(Reminders(RedisReminderStore(redis, durability=durability)))
         return ClusterParts(
-            DbIdentityLookup(RedisIdentityStorage(redis)) if lookup is None else lookup,
+            DbIdentityLookup(RedisIdentityStorage(redis, durability=durability)) if lookup is None else lookup,
             RedisProvider(redis) if provider is None else provider,
             [*extensions, *added],
         )
@@ -72,3 +78,22 @@ def complete(
     if not has_reminders:
         added.append(Reminders())
     return ClusterParts(SingleNodeIdentityLookup(), None, [*extensions, *added])
+
+
+def _check_replicated(
+    name: str, redis: str | None, lookup: IdentityLookup | None, extensions: Sequence[Extension]
+) -> None:
+    """Reject a cluster in which some Redis writes would be acknowledged without a replica."""
+    if redis is None:
+        raise ConfigError(
+            f"cluster {name!r}: durability='replicated' applies to the stores that redis= creates, and there is no "
+            "redis=. Add it, or pass durability='replicated' to RedisIdentityStorage"
+        )
+    stores = [getattr(lookup, "storage", None)]
+    stores += [extension._store for extension in extensions if isinstance(extension, Topics | Reminders)]
+    for store in stores:
+        if getattr(store, "durability", None) == "primary":
+            raise ConfigError(
+                f"cluster {name!r}: got durability='replicated' and a {type(store).__name__} that waits for no "
+                "replica; pass durability='replicated' to that store too"
+            )

@@ -25,7 +25,7 @@ from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
 from types import MappingProxyType
-from typing import Any, Final, Protocol, TypeAlias
+from typing import Any, Final, NamedTuple, Protocol, TypeAlias
 
 from redis import exceptions as redis_errors
 from redis.asyncio import Redis
@@ -101,9 +101,12 @@ class ScriptClient(Protocol):
         """The script's reply. `weight` is how many records it handles; with `lease` it uses the queue of renewals."""
 
     async def run_confirmed(
-        self, script: Script, keys: Sequence[str | bytes], arguments: Sequence[str | bytes | int] = ()
-    ) -> tuple[Any, int]:
-        """The script's reply, and how many replicas have confirmed what it wrote."""
+        self, script: Script, keys: Sequence[str | bytes], arguments: Sequence[str | bytes | int] = (), weight: int = 1
+    ) -> Any:
+        """The script's reply, once a replica has everything that the script wrote or read.
+
+        StorageUnavailableError if no replica confirms in time. The script has run on the primary in that case.
+        """
 
     async def command(self, *words: str | bytes | int, lease: bool = False) -> Any:
         """The reply to a plain command whose second word is its key."""
@@ -196,11 +199,10 @@ class RedisClient:
         return await self._send(self.script_command(script, keys, arguments, weight=weight), lease=lease)
 
     async def run_confirmed(
-        self, script: Script, keys: Sequence[str | bytes], arguments: Sequence[str | bytes | int] = ()
-    ) -> tuple[Any, int]:
-        """The script's reply, and how many replicas have confirmed what it wrote."""
-        reply = await self.exchange(self.script_command(script, keys, arguments), confirmed=True)
-        return self.confirmation(reply)
+        self, script: Script, keys: Sequence[str | bytes], arguments: Sequence[str | bytes | int] = (), weight: int = 1
+    ) -> Any:
+        command = self.script_command(*with_marker(script, keys), arguments, weight=weight)
+        return self.confirmation(await self.exchange(command, confirmed=True))
 
     async def command(self, *words: str | bytes | int, lease: bool = False) -> Any:
         return await self._send(Command(words), lease=lease)
@@ -241,13 +243,18 @@ class RedisClient:
         except FAILURES as error:
             raise self.translated(error) from error
 
-    def confirmation(self, answer: tuple[Any, Any]) -> tuple[Any, int]:
-        """The reply and the number of replicas that have the write; raises the error in either part of the answer."""
+    def confirmation(self, answer: FollowedReply) -> Any:
+        """The reply to a command of the confirmed queue. Raises its error, or that no replica has confirmed it."""
         reply, replicas = answer
-        for part in answer:
-            if isinstance(part, Exception):
-                raise self.translated(part) from part
-        return reply, int(replicas)
+        if isinstance(reply, Exception):
+            raise self.translated(reply) from reply
+        if isinstance(replicas, Exception) or replicas < 1:
+            # Even if WAIT itself failed, the command has run: only this error reports an unknown outcome.
+            reason = f" ({self.translated(replicas)})" if isinstance(replicas, Exception) else ""
+            raise StorageUnavailableError(
+                f"redis: no replica has confirmed a write at {self.target}{reason}; a failover may lose it"
+            )
+        return reply
 
     async def _send(self, command: Command, *, lease: bool) -> Any:
         reply = await self.exchange(command, lease=lease)
@@ -292,8 +299,7 @@ class CommandQueue:
     answers, if slowly.
 
     `connect` makes a connection. `on_outcome` is called after each exchange, with None or with the reason why there was
-    no reply. With a `follow_up`, that command is sent after each exchange on the same connection, and each answer is a
-    pair: the reply to the command, and the reply to the follow-up.
+    no reply. With a `follow_up`, that command ends each pipeline, and each answer is a `FollowedReply`.
     """
 
     def __init__(
@@ -482,20 +488,37 @@ class CommandQueue:
             return heard_at + self._timeout_s
 
         async with ReadingTimeout(max(command.deadline for command in commands), extended):
-            replies = await _ask_each(client, commands)
+            replies = await self._send_batch(client, commands)
             try:
-                await _ask_unknown_scripts(client, commands, replies)
-                is_primary = not any(map(_may_be_replaced, replies))
-                if self._follow_up is not None:
-                    [after] = await _ask(client, [self._follow_up])
-                    replies = [(reply, after) for reply in replies]
+                await self._resend_unknown_scripts(client, commands, replies)
             except NO_CONNECTION as error:  # a failure to connect again would be taken for "nothing was sent"
                 raise redis_errors.ConnectionError("connection lost after the commands had been sent") from error
         self._moves_until = asyncio.get_running_loop().time()
         self._on_outcome(None)
         for command, reply in zip(commands, replies, strict=True):
             command.finish(reply)
-        return is_primary
+        return not any(_may_be_replaced(own_reply(reply)) for reply in replies)
+
+    async def _send_batch(self, client: Redis, commands: list[Command]) -> list[Any]:
+        """Send the commands in one pipeline with the follow-up.
+
+        Between two pipelines redis-py may reconnect, and `WAIT` on a new connection would confirm nothing.
+        """
+        if self._follow_up is None:
+            return await _ask_each(client, commands)
+        *replies, after = await _ask_each(client, [*commands, Command(self._follow_up)])
+        return [FollowedReply(reply, after) for reply in replies]
+
+    async def _resend_unknown_scripts(self, client: Redis, commands: list[Command], replies: list[Any]) -> None:
+        """Send scripts in full that the server doesn't know by their hash, for example because it restarted."""
+        unknown = {
+            n: Command(command.unknown_script)
+            for n, (command, reply) in enumerate(zip(commands, replies, strict=True))
+            if command.unknown_script is not None and is_missing_script(own_reply(reply))
+        }
+        if unknown:
+            for n, reply in zip(unknown, await self._send_batch(client, list(unknown.values())), strict=True):
+                replies[n] = reply
 
     def _failed(self, commands: list[Command], error: Exception) -> None:
         failure = self._late() if isinstance(error, TimeoutError) else error
@@ -557,6 +580,18 @@ class Command:
             self.answer.set_exception(error.again() if isinstance(error, DbgrainsError) else error)  # callers change it
 
 
+class FollowedReply(NamedTuple):
+    """The reply to a command, and the reply to the follow-up of its pipeline."""
+
+    reply: Any
+    follow_up: Any
+
+
+def own_reply(answer: Any) -> Any:
+    """The reply to the command itself, from a queue with or without a follow-up."""
+    return answer.reply if type(answer) is FollowedReply else answer
+
+
 async def _ask_each(client: Redis, commands: list[Command]) -> list[Any]:
     if not any(command.asking for command in commands):
         return await _ask(client, [command.words for command in commands])
@@ -579,19 +614,6 @@ async def _ask(client: Any, words: list[tuple[Any, ...]]) -> list[Any]:
         pipeline.execute_command(*one)
     replies = await pipeline.execute(raise_on_error=False)
     return [as_outside_of_scripts(one) if isinstance(one, redis_errors.ResponseError) else one for one in replies]
-
-
-async def _ask_unknown_scripts(client: Redis, commands: list[Command], replies: list[Any]) -> None:
-    """Send scripts in full that the server doesn't know by their hash, for example because it restarted."""
-    unknown = [
-        (n, command.unknown_script)
-        for n, (command, reply) in enumerate(zip(commands, replies, strict=True))
-        if command.unknown_script is not None and is_missing_script(reply)
-    ]
-    if unknown:
-        answers = await _ask(client, [words for _, words in unknown])
-        for (n, _), answer in zip(unknown, answers, strict=True):
-            replies[n] = answer
 
 
 def _may_be_replaced(reply: object) -> bool:
@@ -646,6 +668,29 @@ def ignoring_last_key(script: Script) -> Script:
     """Return the same script for a call with one more key."""
     text = f"table.remove(KEYS) {script.text}"
     return Script(script.name, text, _sha(text), script.reads_only)
+
+
+def with_marker(script: Script, keys: Sequence[str | bytes]) -> tuple[Script, Sequence[str | bytes]]:
+    """Make a script end by creating and deleting a marker key in its slot, so that it always replicates something.
+
+    `WAIT` covers the replication stream only up to the last write of its own connection. A retry often writes nothing,
+    because it finds that the unconfirmed first attempt was applied. On a new connection, `WAIT` would then succeed
+    although no replica has that attempt. The marker follows it in the stream.
+    """
+    return _marking(script), [*keys, as_text(keys[0]).partition("}")[0] + "}:W"]
+
+
+@cache
+def _marking(script: Script) -> Script:
+    text = (
+        f"local marker = table.remove(KEYS) local function run() {script.text}\nend\n"
+        "local reply = run()\n"
+        "redis.call('HDEL', marker, '') -- a first write that needs no memory lets a full server accept the next\n"
+        "redis.call('HSET', marker, '', '')\n"
+        "redis.call('DEL', marker)\n"
+        "return reply"
+    )
+    return Script(script.name, text, _sha(text), reads_only=False)
 
 
 def _sha(text: str) -> str:

@@ -23,7 +23,17 @@ from redis.crc import key_slot
 
 from dbgrains.errors import StorageConfigError, StorageError, StorageUnavailableError
 from dbgrains.logger import get_logger
-from dbgrains.redisio.client import START_ATTEMPTS, Check, Command, RedisClient, Script, as_text, ignoring_last_key
+from dbgrains.redisio.client import (
+    START_ATTEMPTS,
+    Check,
+    Command,
+    RedisClient,
+    Script,
+    as_text,
+    ignoring_last_key,
+    own_reply,
+    with_marker,
+)
 from dbgrains.redisio.refresher import AGREED_FOR_S, Refresher
 from dbgrains.redisio.url import ClusterNodes
 
@@ -114,13 +124,13 @@ class ClusterClient:
         return reply
 
     async def run_confirmed(
-        self, script: Script, keys: Sequence[str | bytes], arguments: Sequence[str | bytes | int] = ()
-    ) -> tuple[Any, int]:
-        """The script's reply, and how many replicas of that node have confirmed what it wrote."""
-        script, keys = _whole_or_refused(script, keys)
+        self, script: Script, keys: Sequence[str | bytes], arguments: Sequence[str | bytes | int] = (), weight: int = 1
+    ) -> Any:
+        """The script's reply, once a replica of its node has confirmed it."""
+        script, keys = with_marker(script, keys)  # the marker never exists, so it also acts as in `_whole_or_refused`
 
         def command(client: RedisClient, asking: bool) -> Command:
-            return client.script_command(script, keys, arguments, asking=asking)
+            return client.script_command(script, keys, arguments, weight=weight, asking=asking)
 
         client, reply = await self._ask(_slot(keys[0]), command, confirmed=True)
         return client.confirmation(reply)
@@ -162,7 +172,7 @@ class ClusterClient:
             except StorageUnavailableError:
                 self._refresher.refresh_soon()
                 raise
-            verdict = reply[0] if confirmed else reply
+            verdict = own_reply(reply)
             if not isinstance(verdict, Exception):
                 return client, reply
             if not isinstance(verdict, redis_errors.AskError):

@@ -7,14 +7,14 @@ server that hides its INFO, as some proxies do, is accepted with a warning, unle
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
-from functools import partial
+from collections.abc import Mapping, Sequence
 from typing import Any, Final, Literal
 
+from dbgrains.config.durability import Durability, check_durability
 from dbgrains.errors import ConfigError, StorageConfigError, StorageError, StorageUnavailableError
 from dbgrains.logger import get_logger
 from dbgrains.redisio.acl import OLDEST, Version, grant_hint
-from dbgrains.redisio.client import ClientFactory, RedisClient, Script, ScriptClient
+from dbgrains.redisio.client import ClientFactory, Command, RedisClient, Script, ScriptClient
 from dbgrains.redisio.cluster import ClusterClient
 from dbgrains.redisio.errors import NOTHING_ANSWERS
 from dbgrains.redisio.sentinel import SentinelClient
@@ -43,9 +43,16 @@ class RedisAccess:
     """The connection of one storage or provider to the keys of its cluster."""
 
     def __init__(
-        self, deployment: Deployment, *, connections: int, allow_eviction: bool, factory: ClientFactory | None
+        self,
+        deployment: Deployment,
+        *,
+        connections: int,
+        allow_eviction: bool,
+        factory: ClientFactory | None,
+        durability: Durability = "primary",
     ) -> None:
         self.deployment = deployment
+        self.durability: Durability = check_durability(durability)
         self.client: ScriptClient | None = None
         """None while the access is closed."""
         self._connections = connections
@@ -64,9 +71,15 @@ class RedisAccess:
             connections=self._connections,
             factory=self._factory,
         )
+
+        async def check(server: RedisClient) -> None:
+            await check_server(server, allow_eviction=self._allow_eviction, reads_only=reads_only)
+            if self.durability == "replicated" and not reads_only:
+                await _check_replica(server)
+
         client.start()
         try:
-            await client.connect(partial(check_server, allow_eviction=self._allow_eviction, reads_only=reads_only))
+            await client.connect(check)
         except BaseException as error:
             await self.close()
             if isinstance(error, StorageUnavailableError) and NOTHING_ANSWERS in str(error):
@@ -77,6 +90,16 @@ class RedisAccess:
                 raise error from None
             raise
         return client
+
+    async def run(
+        self, script: Script, keys: Sequence[str | bytes], arguments: Sequence[str | bytes | int] = (), weight: int = 1
+    ) -> Any:
+        """Run a script. With `durability="replicated"`, a script that writes also waits for a replica."""
+        if self.client is None:
+            raise StorageUnavailableError("redis: the store is not running")
+        if self.durability == "replicated" and not script.reads_only:
+            return await self.client.run_confirmed(script, keys, arguments, weight)
+        return await self.client.run(script, keys, arguments, weight=weight)
 
     async def close(self) -> None:
         client, self.client = self.client, None
@@ -124,6 +147,25 @@ async def check_server(client: RedisClient, *, allow_eviction: bool, reads_only:
     _check_eviction(info, where, allow_eviction=allow_eviction)
     if not reads_only:
         _check_free_memory(info, where)
+
+
+async def _check_replica(client: RedisClient) -> None:
+    """Check that the server supports `WAIT`, and log an error if it has no replica."""
+    _, replicas = await client.exchange(Command(("PING",)), confirmed=True)
+    if isinstance(replicas, Exception):
+        error = client.translated(replicas)
+        if isinstance(error, StorageUnavailableError):
+            raise error
+        raise StorageConfigError(
+            f"durability='replicated' needs the WAIT command, and {client.target} rejects it. Permit WAIT, connect "
+            f"without a proxy, or use durability='primary'. Cause: {error}"
+        )
+    if replicas < 1:  # as after a failover: the member can still serve reads, so it starts
+        log.error(
+            "redis has no replica, so every write will fail",
+            server=str(client.target),
+            detail="durability='replicated' needs a replica that is online; attach one, or use durability='primary'",
+        )
 
 
 async def check_scripts(client: ScriptClient, probe: Script, key: str, *, where: str, continuity: Continuity) -> None:

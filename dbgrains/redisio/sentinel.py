@@ -17,7 +17,7 @@ from redis.asyncio import Redis
 
 from dbgrains.errors import StorageConfigError, StorageError, StorageUnavailableError
 from dbgrains.logger import get_logger
-from dbgrains.redisio.client import START_ATTEMPTS, Check, Command, CommandQueue, RedisClient, as_text
+from dbgrains.redisio.client import START_ATTEMPTS, Check, Command, CommandQueue, RedisClient, as_text, own_reply
 from dbgrains.redisio.connection import connection_to
 from dbgrains.redisio.errors import FAILURES
 from dbgrains.redisio.refresher import AGREED_FOR_S, Refresher
@@ -72,7 +72,7 @@ class SentinelClient(RedisClient):
         except StorageUnavailableError:
             self._refresher.refresh_soon()
             raise
-        if isinstance(reply, redis_errors.ReadOnlyError):
+        if isinstance(own_reply(reply), redis_errors.ReadOnlyError):
             self._refresher.refresh_soon()
         return reply
 

@@ -18,6 +18,7 @@ from copy import deepcopy
 from typing import Any, Final, TypeVar, overload
 
 from dbgrains.config import described
+from dbgrains.config.durability import check_durability, is_replicated
 from dbgrains.errors import ConfigError, StateError, StorageUnavailableError
 from dbgrains.grains.state_store import UNNAMED, FencedContext, SaveCode, SaveReply, StateStore
 from dbgrains.lookups.db.storage import IdentityStorage
@@ -88,10 +89,10 @@ class RedisGrainState(SavedValue[T]):
                 f"state of {identity}: its class declares a State, which is kept where RedisGrainState keeps its "
                 "value. Declare this one as another State"
             )
-        if session is not None and durability != "primary":
+        if session is not None and check_durability(durability) == "replicated" and not is_replicated(session.store):
             raise ConfigError(
                 f"state of {identity}: got durability={durability!r}, but its class declares states, which are saved "
-                "with it and wait for no replica. Leave out `durability`, or move these states to another grain"
+                "with it and wait for no replica. Pass `durability` to Cluster(...) instead"
             )
         session = session or _LoadingSession(context, store_with_records(context, storage, durability))
         codec = VersionedCodec("RedisGrainState", type, TypeHistory(None, None), context, grain=identity)

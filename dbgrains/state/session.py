@@ -26,6 +26,7 @@ from urllib.parse import unquote
 
 from dbgrains.actor.messages import Stopping
 from dbgrains.actor.propagation import around_step
+from dbgrains.config.durability import is_replicated
 from dbgrains.errors import (
     ConfigError,
     Outcome,
@@ -257,6 +258,9 @@ class StateSession:
         stored = await look(self.context)
         if name not in stored.values:
             raise self._end(SaveReply(SaveCode.CONFLICT, version=stored.version))
+        if is_replicated(self.store):
+            # The caller acknowledges a duplicate without writing. An earlier activation may have left it unconfirmed.
+            await cast("Any", self.store).wait_for_replica(self.context)
 
     async def begin(self, corrections: int | None = None) -> StateTransaction:
         """Begin a transaction for the application's own data and for states. Until `finish` nothing else is saved."""

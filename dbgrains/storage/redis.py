@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from dbgrains.config import check_count
+from dbgrains.config.durability import Durability
 from dbgrains.errors import ConfigError, StorageConfigError, StorageCorruptError, StorageUnavailableError
 from dbgrains.grains.state_index import Index, IndexWrite, split_write_id, versions_in
 from dbgrains.grains.state_store import SCAN_MAX, UNNAMED, KeyRange, StoredValues, Write
@@ -88,6 +89,9 @@ class RedisIdentityStorage:
     Redis Cluster. `password` may be a function that returns the present one: then it can change while members run.
     `allow_eviction` accepts a server that may delete our keys. `continuity="strict"` refuses a server whose restarts
     can't be noticed. `client_factory` makes the connections to a single server, for what the options do not cover.
+
+    With `durability="replicated"`, a write of state, reminders or outbox calls is acknowledged only when a replica has
+    it. Leases and activation records never wait for a replica.
     """
 
     forgets_grains = True
@@ -109,6 +113,7 @@ class RedisIdentityStorage:
         sentinel_username: str | None = None,
         sentinel_password: Password | None = None,
         client_factory: ClientFactory | None = None,
+        durability: Durability = "primary",
     ) -> None:
         self._deployment = parse_deployment(
             url,
@@ -131,6 +136,7 @@ class RedisIdentityStorage:
             connections=check_count("connections", connections),
             allow_eviction=allow_eviction,
             factory=client_factory,
+            durability=durability,
         )
         self.operations = OperationCounts()
         """Counts of what was asked of the server: `renew`, `claim`, `write`, ..."""
@@ -150,6 +156,10 @@ class RedisIdentityStorage:
     def deployment(self) -> Deployment:
         """The servers that its URL names."""
         return self._deployment
+
+    @property
+    def durability(self) -> Durability:
+        return self._redis.durability
 
     @property
     def shards(self) -> int:
@@ -217,7 +227,10 @@ class RedisIdentityStorage:
     def reminder_store(self) -> RedisReminderStore:
         """A store for the reminders of the same cluster, on the same server, with connections of its own."""
         return RedisReminderStore.beside(
-            self._deployment, allow_eviction=self._allow_eviction, client_factory=self._client_factory
+            self._deployment,
+            allow_eviction=self._allow_eviction,
+            client_factory=self._client_factory,
+            durability=self.durability,
         )
 
     async def join(self, shard: int, member: str, nonce: str, address: str, token_seen: int) -> LeaseReply:
@@ -366,35 +379,34 @@ class RedisIdentityStorage:
         return StoredValues(number(cell, version), values, write_id, versions)
 
     async def write(self, shard: int, key: str, member: str, token: int, version: int, write: Write) -> SaveReply:
-        """Run the script. One that is refused because its slot is being moved has not run, and is repeated."""
+        return await self._write(shard, key, member, token, version, write, self.durability)
+
+    async def write_replicated(
+        self, shard: int, key: str, member: str, token: int, version: int, write: Write
+    ) -> SaveReply:
+        """Write, and wait until a replica has it; StorageUnavailableError when none confirms it in time."""
+        return await self._write(shard, key, member, token, version, write, "replicated")
+
+    async def wait_for_replica(self, shard: int) -> None:
+        """Wait until a replica has everything that was written to a shard so far."""
+        await self._run("probe", [self._keys[shard].history], confirmed=True)  # any script would do
+
+    async def _write(
+        self, shard: int, key: str, member: str, token: int, version: int, write: Write, durability: Durability
+    ) -> SaveReply:
+        """Run the script. A script that is rejected because its slot is migrating has not run, and is retried."""
+        confirmed = durability == "replicated"
         script, keys, arguments = await self._writing(shard, key, member, token, version, write)
         weight = 1 + max(0, len(arguments) - _ONE_VALUE) // 4
         loop = asyncio.get_running_loop()
         until = loop.time() + _SAVES_WAIT_S
         while True:
             try:
-                return save_reply(await self._run(script, keys, arguments, weight=weight))
+                return save_reply(await self._run(script, keys, arguments, weight=weight, confirmed=confirmed))
             except StorageUnavailableError as error:
                 if not slot_moves(error) or loop.time() > until:
                     raise
             await asyncio.sleep(_SAVE_AGAIN_S)
-
-    async def write_replicated(
-        self, shard: int, key: str, member: str, token: int, version: int, write: Write
-    ) -> SaveReply:
-        """Write, and wait until a replica has it; StorageUnavailableError when none confirms it in time."""
-        script, keys, arguments = await self._writing(shard, key, member, token, version, write)
-        try:
-            answer = self._running().run_confirmed(_SCRIPTS[script], keys, arguments)
-            reply, replicas = await self.operations.counted(script, answer)
-        except StorageCorruptError as error:
-            raise await self._named(error, keys[:4]) from error
-        saved = save_reply(reply)
-        if saved.code is SaveCode.OK and replicas < 1:
-            raise StorageUnavailableError(
-                f"redis: no replica has confirmed a write at {self._deployment}; a fail-over may lose it"
-            )
-        return saved
 
     async def _writing(
         self, shard: int, key: str, member: str, token: int, version: int, write: Write
@@ -516,10 +528,14 @@ class RedisIdentityStorage:
         *,
         weight: int = 1,
         lease: bool = False,
+        confirmed: bool = False,
     ) -> Any:
         client = self._running()
         try:
-            answer = client.run(_SCRIPTS[script], keys, arguments, weight=weight, lease=lease)
+            if confirmed:
+                answer = client.run_confirmed(_SCRIPTS[script], keys, arguments, weight)
+            else:
+                answer = client.run(_SCRIPTS[script], keys, arguments, weight=weight, lease=lease)
             return await self.operations.counted(script, answer)
         except StorageCorruptError as error:
             raise await self._named(error, keys[:4]) from error

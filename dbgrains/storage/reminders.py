@@ -20,6 +20,7 @@ from typing import Any, Final
 from urllib.parse import unquote
 
 from dbgrains.config import check_count, check_positive
+from dbgrains.config.durability import Durability
 from dbgrains.errors import ConfigError, StorageUnavailableError
 from dbgrains.grains.state_store import ReminderWrite
 from dbgrains.redisio.client import ClientFactory, ScriptClient, as_text, load_scripts
@@ -79,7 +80,8 @@ class RedisReminderStore:
 
     `Reminders()` makes one by itself for a cluster whose grains have their records in Redis. `url` names one server,
     Sentinels or a Redis Cluster, as it does for `RedisIdentityStorage`. `shards` is fixed when a cluster is created.
-    `timeout_s` limits each operation. `allow_eviction` accepts a server that may delete our keys.
+    `timeout_s` limits each operation. `allow_eviction` accepts a server that may delete our keys. With
+    `durability="replicated"`, a write is acknowledged only when a replica has it.
     """
 
     def __init__(
@@ -95,6 +97,7 @@ class RedisReminderStore:
         sentinel_username: str | None = None,
         sentinel_password: Password | None = None,
         client_factory: ClientFactory | None = None,
+        durability: Durability = "primary",
     ) -> None:
         deployment = parse_deployment(
             url,
@@ -105,27 +108,43 @@ class RedisReminderStore:
             sentinel_password=sentinel_password,
         )
         self._wanted_shards = None if shards is None else check_count("shards", shards)
-        self._begin(deployment, timeout_s, allow_eviction, client_factory)
+        self._begin(deployment, timeout_s, allow_eviction, client_factory, durability)
 
     @classmethod
     def beside(
-        cls, deployment: Deployment, *, allow_eviction: bool, client_factory: ClientFactory | None
+        cls,
+        deployment: Deployment,
+        *,
+        allow_eviction: bool,
+        client_factory: ClientFactory | None,
+        durability: Durability = "primary",
     ) -> RedisReminderStore:
         """The store on the server of an identity storage, with connections of its own."""
         store = cls.__new__(cls)
         store._wanted_shards = None
-        store._begin(deployment, 2.0, allow_eviction, client_factory)
+        store._begin(deployment, 2.0, allow_eviction, client_factory, durability)
         return store
 
     def _begin(
-        self, deployment: Deployment, timeout_s: float, allow_eviction: bool, factory: ClientFactory | None
+        self,
+        deployment: Deployment,
+        timeout_s: float,
+        allow_eviction: bool,
+        factory: ClientFactory | None,
+        durability: Durability,
     ) -> None:
-        self._redis = RedisAccess(deployment, connections=2, allow_eviction=allow_eviction, factory=factory)
+        self._redis = RedisAccess(
+            deployment, connections=2, allow_eviction=allow_eviction, factory=factory, durability=durability
+        )
         self._timeout_s = check_positive("timeout_s", timeout_s)
         self._cluster = ""
         self._shards = 0
         self._keys = ReminderKeys("", 1)
         self._clock = StoreClock()
+
+    @property
+    def durability(self) -> Durability:
+        return self._redis.durability
 
     @property
     def queues(self) -> int:
@@ -271,7 +290,7 @@ class RedisReminderStore:
     async def _run(
         self, script: str, keys: Sequence[str], arguments: Sequence[str | int] = (), *, weight: int = 1
     ) -> Any:
-        return await self._client().run(_SCRIPTS[script], keys, arguments, weight=weight)
+        return await self._redis.run(_SCRIPTS[script], keys, arguments, weight)
 
     def _client(self) -> ScriptClient:
         client = self._redis.client

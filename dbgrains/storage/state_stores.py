@@ -14,8 +14,10 @@ import asyncio
 from collections.abc import AsyncIterator, Collection, Mapping, Sequence
 from dataclasses import replace
 from heapq import heapify, heappop, heappush
-from typing import Any, Final, Literal, Protocol, TypeAlias, cast, runtime_checkable
+from typing import Any, Final, Protocol, cast, runtime_checkable
 
+from dbgrains.config.durability import Durability as Durability
+from dbgrains.config.durability import check_durability, is_replicated
 from dbgrains.errors import ConfigError
 from dbgrains.grains.memory_states import MemoryStateStore, SharesStates
 from dbgrains.grains.state_index import Index, IndexWrite
@@ -42,9 +44,6 @@ _WITHOUT_RECORDS: Final = (PartitionIdentityLookup, ConsistentHashIdentityLookup
 SHARD_PAGE: Final = 8
 """Entries that a search reads of each shard at least. With more of them few shards are asked a second time."""
 
-Durability: TypeAlias = Literal["primary", "replicated"]
-"""Servers that have stored a write when `save` returns: on the primary, or on a replica as well."""
-
 
 def declared_state_store(cluster: Any) -> StateStore:
     """The store for the declared states of all grains of `cluster`. ConfigError without any."""
@@ -65,8 +64,7 @@ def declared_state_store(cluster: Any) -> StateStore:
 
 def store_with_records(context: FencedContext, storage: IdentityStorage | None, durability: Durability) -> StateStore:
     """The store for a RedisGrainState of `context`. `storage` replaces the database of the lookup."""
-    if durability not in ("primary", "replicated"):
-        raise ConfigError(f"durability: got {durability!r}; expected 'primary' or 'replicated'")
+    check_durability(durability)
     cluster = context.system.cluster
     lookup = getattr(cluster, "lookup", None)
     storage = storage or _storage_of(cluster)
@@ -128,6 +126,7 @@ class DatabaseStateStore:
     def __init__(self, storage: ValueStorage, durability: Durability = "primary") -> None:
         self._storage = storage
         self._write = storage.write
+        self.durability: Durability = "replicated" if is_replicated(storage) else durability
         if durability == "replicated":
             if not isinstance(storage, _Replicated):
                 raise ConfigError(f"durability='replicated': {storage!r} has no replicas; expected 'primary'")
@@ -139,6 +138,10 @@ class DatabaseStateStore:
 
     async def open(self, activation: FencedContext) -> StoredValues:
         return await self._storage.open(*_place(self._storage, activation))
+
+    async def wait_for_replica(self, activation: FencedContext) -> None:
+        """Wait until a replica has the grain's stored state. Only for a storage with `durability="replicated"`."""
+        await cast("Any", self._storage).wait_for_replica(_place(self._storage, activation)[0])
 
     async def look(self, identity: FencedContext) -> StoredValues:
         # In this store opening writes nothing: tokens are compared with the records of activations.

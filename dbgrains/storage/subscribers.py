@@ -19,6 +19,7 @@ from typing import Any, Final
 from urllib.parse import quote
 
 from dbgrains.config import check_positive
+from dbgrains.config.durability import Durability
 from dbgrains.errors import ConfigError, StorageCorruptError, StorageUnavailableError
 from dbgrains.pubsub.subscriber_store import Changed, OpenedTopic
 from dbgrains.pubsub.subscription import TopicSubscription, subscription_of
@@ -44,6 +45,7 @@ class RedisSubscriberStore:
     The server may be that of the identity storage. `url` names one server, Sentinels or a Redis Cluster, as it does for
     `RedisIdentityStorage`. `timeout_s` limits each operation. `allow_eviction` accepts a server that may delete our
     keys. `client_factory` makes the connections to a single server, for what the options do not cover.
+    With `durability="replicated"`, subscriptions and retained messages are acknowledged only when a replica has them.
     """
 
     can_open_early: Final = True
@@ -61,6 +63,7 @@ class RedisSubscriberStore:
         sentinel_username: str | None = None,
         sentinel_password: Password | None = None,
         client_factory: ClientFactory | None = None,
+        durability: Durability = "primary",
     ) -> None:
         deployment = parse_deployment(
             url,
@@ -70,11 +73,17 @@ class RedisSubscriberStore:
             sentinel_username=sentinel_username,
             sentinel_password=sentinel_password,
         )
-        self._redis = RedisAccess(deployment, connections=1, allow_eviction=allow_eviction, factory=client_factory)
+        self._redis = RedisAccess(
+            deployment, connections=1, allow_eviction=allow_eviction, factory=client_factory, durability=durability
+        )
         self._timeout_s = check_positive("timeout_s", timeout_s)
         self._prefix = ""
         self.log = RedisMessageLog(self._run_on, self._key, lambda: f"{self._prefix[:-1]}}}:A")
         """The messages that topics keep."""
+
+    @property
+    def durability(self) -> Durability:
+        return self._redis.durability
 
     async def start(self, cluster: str) -> None:
         if self._redis.client is not None:
@@ -142,10 +151,9 @@ class RedisSubscriberStore:
         return await self._run_on(_SCRIPTS[script], [key], *arguments)
 
     async def _run_on(self, script: Script, keys: Sequence[str], *arguments: str | bytes | int) -> Any:
-        client = self._redis.client
-        if client is None:
+        if self._redis.client is None:
             raise StorageUnavailableError("redis: the subscriber store is not running")
-        return await client.run(script, keys, arguments)
+        return await self._redis.run(script, keys, arguments)
 
     def __repr__(self) -> str:
         return f"RedisSubscriberStore({self._redis.deployment})"

@@ -27,9 +27,6 @@ local function check_writer()
   end
   if version ~= expected then
     if version == expected + 1 and plain_id(stored[3]) == plain_id(id) then
-      -- Write again, because on newer servers WAIT waits only for the writes of its own connection.
-      redis.call('HDEL', KEYS[2], '') -- so that a server whose memory is full permits that
-      redis.call('HSET', KEYS[2], 'w', stored[3])
       return nil, { 'OK', version } -- the answer to our first attempt was lost
     end
     return nil, { 'CONFLICT', version }

@@ -1,0 +1,21 @@
+"""Durability: which Redis servers must have a write before it is acknowledged."""
+
+from __future__ import annotations
+
+from typing import Literal, TypeAlias
+
+from dbgrains.errors import ConfigError
+
+Durability: TypeAlias = Literal["primary", "replicated"]
+"""A write is acknowledged when the primary has it, or only when a replica has it as well."""
+
+
+def check_durability(durability: Durability) -> Durability:
+    if durability not in ("primary", "replicated"):
+        raise ConfigError(f"durability: got {durability!r:.80}; expected 'primary' or 'replicated'")
+    return durability
+
+
+def is_replicated(store: object) -> bool:
+    """True if a store was created with `durability="replicated"`. Custom stores need not have the attribute."""
+    return getattr(store, "durability", None) == "replicated"
