@@ -7,6 +7,7 @@ from contextlib import AbstractAsyncContextManager, ExitStack, asynccontextmanag
 from typing import Any, Final
 
 from dbgrains.asgi.shutdown import ServerShutdown, sigterm_postponed
+from dbgrains.asgi.workers import warning_of_isolated_workers
 from dbgrains.cluster.cluster import Cluster
 from dbgrains.config import check_positive, described
 from dbgrains.errors import ConfigError
@@ -42,7 +43,7 @@ def cluster_lifespan(cluster: Cluster | Callable[[], Cluster], *, lame_duck_s: f
         made = cluster if isinstance(cluster, Cluster) else cluster()
         if not isinstance(made, Cluster):
             raise ConfigError(f"cluster_lifespan: its function returned {described(made)}; expected a Cluster")
-        with ExitStack() as until_left:
+        with warning_of_isolated_workers(made), ExitStack() as until_left:
             async with made:
                 try:
                     with ServerShutdown(made, lame_duck_s):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import os
 import sys
 import time
 from collections.abc import Callable
@@ -11,13 +12,13 @@ from typing import Annotated, Any, Final
 
 import typer
 
-from dbgrains.cli.observer import DEFAULT_REDIS_URL, Address
+from dbgrains.cli.observer import CLUSTER_VARIABLE, DEFAULT_REDIS_URL, REDIS_VARIABLE, Address
 from dbgrains.cli.options import AsJson, looks_at_cluster
 from dbgrains.cli.output import EXIT_BAD_NEWS, EXIT_GOOD, carry_out, counted, say, show_json
 from dbgrains.errors import ConfigError
 from dbgrains.reminders.memory import MemoryReminderStore
 from dbgrains.state.export import Exported, Imported, export_grains, import_grains
-from dbgrains.state.export_file import FORMAT, ExportWriter, Head, check_export
+from dbgrains.state.export_file import FORMAT, LINE_MB_MAX, ExportWriter, Head, check_export
 from dbgrains.state.places import GrainPlace, ListedReminders, PostgresPlace, RedisPlace
 from dbgrains.storage.postgres import PostgresStateStore
 from dbgrains.storage.redis import RedisIdentityStorage
@@ -35,16 +36,17 @@ Postgres = Annotated[
 @looks_at_cluster()
 def export(
     address: Address,
-    out: Annotated[Path, typer.Option("--out", metavar="FILE", help="The file to write, or to go on with.")],
+    out: Annotated[Path, typer.Option("--out", metavar="FILE", help="The file to write, or to resume.")],
     kind: Annotated[str, typer.Option("--kind", help="Only grains of this kind.")] = "",
     postgres: Postgres = "",
     as_json: AsJson = False,
 ) -> None:
-    """Write what grains have saved to a file, while the service runs: their states, reminders and outbox.
+    """Write the state, reminders and outbox calls of grains to a file.
 
-    An export that was stopped goes on when it is repeated. With --program the file also has the values as JSON.
+    An export from PostgreSQL is one consistent snapshot. For a consistent export from Redis, export from a server that
+    was started on an RDB copy. With --program the file also has the values as JSON.
     """
-    found = carry_out(lambda: _export(address, out, kind, postgres), as_json=as_json)
+    found, is_snapshot = carry_out(lambda: _export(address, out, kind, postgres), as_json=as_json)
     is_kind_missing = bool(kind) and not found.grains and not found.changing
     if is_kind_missing:
         say(f"No grain of kind {kind!r} has saved anything. Check the name of the kind.", stderr=True)
@@ -53,11 +55,12 @@ def export(
     else:
         say(f"{counted(found.grains, 'grain')} of {address.cluster} {'is' if found.grains == 1 else 'are'} in {out}.")
         _name("These change all the time and were left out", found.changing)
-    say(
-        "Grains were read one after the other. If the service has made outbox calls meanwhile, a restore can lose or "
-        "repeat them: stop the service before, or copy its database.",
-        stderr=True,
-    )
+    if not is_snapshot:
+        say(
+            "Grains were read one after the other. If the service has made outbox calls meanwhile, a restore can lose "
+            "or repeat them. For a consistent backup, stop the service first, or export from a snapshot copy.",
+            stderr=True,
+        )
     _name_database("read", address, postgres)
     sys.exit(EXIT_BAD_NEWS if found.changing or is_kind_missing else EXIT_GOOD)
 
@@ -67,6 +70,9 @@ def import_(
     address: Address,
     file: Annotated[Path, typer.Argument(metavar="FILE", help="A file of `dbgrains export`.")],
     postgres: Postgres = "",
+    max_line_mb: Annotated[
+        int, typer.Option("--max-line-mb", min=1, metavar="MB", help="Reject a file that has a longer line.")
+    ] = LINE_MB_MAX,
     as_json: AsJson = False,
 ) -> None:
     """Store the grains of a file. One that runs, or has saved something already, is left alone.
@@ -74,7 +80,7 @@ def import_(
     An import that was stopped goes on when it is repeated. Exits with 1 when grains were left alone, or when the
     export had left some out of the file.
     """
-    found, left_out = carry_out(lambda: _import(address, file, postgres), as_json=as_json)
+    found, left_out = carry_out(lambda: _import(address, file, postgres, max_line_mb), as_json=as_json)
     if as_json:
         show_json({"grains": found.grains, "known": found.known, "left_alone": found.others})
     else:
@@ -87,23 +93,25 @@ def import_(
     sys.exit(EXIT_BAD_NEWS if found.others or left_out else EXIT_GOOD)
 
 
-async def _export(address: Address, path: Path, kind: str, postgres: str) -> Exported:
+async def _export(address: Address, path: Path, kind: str, postgres: str) -> tuple[Exported, bool]:
+    """Export to a file. Also returns whether the file is one snapshot."""
     place = _place(address, postgres)
     await place.open(is_new=False)
     try:
         source = "--postgres" if postgres else "Redis" if address.program is None else "--program"
-        with ExportWriter(path, Head(FORMAT, address.cluster, kind, source)) as writer:
+        head = Head(FORMAT, address.cluster, kind, source)
+        with ExportWriter(path, head, resumes=not place.has_snapshots) as writer:  # resuming would mix two snapshots
             found = await export_grains(place, writer, kind, program=address.program, tell=_progress("exported"))
             writer.finish(found.changing)
-            return found
+            return found, place.has_snapshots
     finally:
         await place.close()
 
 
-async def _import(address: Address, path: Path, postgres: str) -> tuple[Imported, list[str]]:
+async def _import(address: Address, path: Path, postgres: str, line_mb_max: int) -> tuple[Imported, list[str]]:
     """Import a file. Also returns the grains that its export has left out."""
     try:
-        _, end = check_export(path)
+        _, end = check_export(path, line_mb_max)
     except OSError as error:
         raise ConfigError(f"{path} can't be read: {error.strerror}") from error
     place = _place(address, postgres)
@@ -117,6 +125,10 @@ async def _import(address: Address, path: Path, postgres: str) -> tuple[Imported
 def _place(address: Address, postgres: str) -> GrainPlace:
     """The database that the options name, or that the program uses."""
     if postgres:
+        if address.redis_url not in (None, os.environ.get(REDIS_VARIABLE)):
+            raise ConfigError(
+                "--postgres and --redis name two databases. Give one, or --program if the service uses both"
+            )
         states = PostgresStateStore(postgres)
         states.serve(address.cluster)
         return PostgresPlace(states)
@@ -124,6 +136,11 @@ def _place(address: Address, postgres: str) -> GrainPlace:
     if program is None:
         url = address.redis_url or DEFAULT_REDIS_URL
         return RedisPlace(address.cluster, RedisIdentityStorage(url), tell_wait=_waiting())
+    if address.cluster != program.name:
+        raise ConfigError(
+            f"--cluster (or {CLUSTER_VARIABLE}) is {address.cluster!r}, but --program uses the data of cluster "
+            f"{program.name!r}. Give only one of them"
+        )
     reminders = _reminders_of(program)
     if isinstance(program.states, PostgresStateStore):
         return PostgresPlace(program.states, reminders)

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import inspect
 import os
+import re
 import shlex
 import socket
 from collections.abc import Callable, Iterable
@@ -26,6 +27,7 @@ from dbgrains.cli.program import load_cluster
 from dbgrains.cluster.cluster import Cluster
 from dbgrains.config import TlsConfig
 from dbgrains.errors import DbgrainsError
+from dbgrains.redisio.url import parse_deployment
 from dbgrains.sansio.identity import read_grain_name
 
 AsJson = Annotated[bool, typer.Option("--json", help="Print one JSON value and nothing else.")]
@@ -156,7 +158,33 @@ def address_of(
         tls=tls,
         timeout_s=timeout,
     )
-    return address if not program else address.of_program(_cluster_of(program))
+    if consul and kubernetes:
+        raise typer.BadParameter(f"--kubernetes and --consul (or {CONSUL_VARIABLE}) conflict; give only one of them")
+    if not program:
+        return address
+    loaded = _cluster_of(program)
+    if redis:
+        _check_same_redis(redis, loaded)
+    return address.of_program(loaded)
+
+
+def _check_same_redis(url: str, program: Cluster) -> None:
+    """Reject a `--redis` that the program would override: the command would act on the wrong database."""
+    try:
+        given = _without_credentials(parse_deployment(url))
+    except DbgrainsError as error:
+        raise typer.BadParameter(f"--redis: {error}") from error
+    parts = getattr(program.lookup, "storage", None), program.provider
+    used = [_without_credentials(found) for part in parts if (found := getattr(part, "deployment", None)) is not None]
+    if given not in used:
+        raise typer.BadParameter(
+            f"--redis (or {REDIS_VARIABLE}) is {given}, but --program (or {PROGRAM_VARIABLE}) uses "
+            f"{used[0] if used else 'no Redis'}. Give only one of them"
+        )
+
+
+def _without_credentials(deployment: object) -> str:
+    return re.sub(r"//[^/]*@", "//", str(deployment))
 
 
 def _cluster_of(program: str) -> Cluster:

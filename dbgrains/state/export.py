@@ -1,9 +1,9 @@
-"""export_grains and import_grains: take what grains have saved to another database.
+"""Exports grains to a file, and imports them from one.
 
-Each grain is read as it is at one moment, while others change: see docs/your-data.md. Both leave half of the time to
-the members, and go on where they were stopped.
+An export from PostgreSQL reads one snapshot. In Redis each grain is consistent by itself, but grains are read one after
+another. Both commands pause for half of the time, to leave the database to the members.
 
-Start reading with `export_grains`. `places` are the databases, `export_file` is the file.
+Start reading with `export_grains`. `places` has the databases, `export_file` the file format.
 """
 
 from __future__ import annotations
@@ -70,16 +70,17 @@ async def export_grains(
     `program` is the cluster object of a program that knows the types. `tell` gets the number of grains so far.
     """
     exported = Exported()
-    async for names in place.grains(kind):
-        new = [name for name in dict.fromkeys(names) if not writer.has(name)]
-        for some in _batches(new, AT_ONCE):
-            grains = await _half_of_the_time(asyncio.gather(*(_read_small(place, name, program) for name in some)))
-            for name, grain in zip(some, grains, strict=True):
-                if isinstance(grain, ExportedGrain):
-                    writer.write(grain)
-                elif grain is None and not await _write_large(place, name, program, writer):
-                    exported.changing.append(name)
-            tell(writer.count)
+    async with place.snapshot():
+        async for names in place.grains(kind):
+            new = [name for name in dict.fromkeys(names) if not writer.has(name)]
+            for some in _batches(new, AT_ONCE):
+                reads = asyncio.gather(*(_read_small(place, name, program) for name in some))
+                for name, grain in zip(some, await _half_of_the_time(reads), strict=True):
+                    if isinstance(grain, ExportedGrain):
+                        writer.write(grain)
+                    elif grain is None and not await _write_large(place, name, program, writer):
+                        exported.changing.append(name)
+                tell(writer.count)
     exported.changing = [name for name in dict.fromkeys(exported.changing) if not writer.has(name)]  # some come twice
     exported.grains = writer.count
     return exported

@@ -6,16 +6,20 @@
 
 Values, and the keys and values of entries, are the stored bytes in base64. A grain with large maps has several lines,
 each with `more` except for the last. The last line of the file has the digest of all lines before it: a file that was
-cut off has no such line, and one that was edited has another digest.
+cut off has no such line, and one that was edited has another digest. The digest ignores what editors and file transfers
+add: a byte order mark, CRLF line endings and blank lines.
 """
 
 from __future__ import annotations
 
+import codecs
 import hashlib
+import os
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
-from typing import Any, BinaryIO, Final, Self
+from typing import Any, BinaryIO, Final, Self, TypeVar
 
 import msgspec
 
@@ -23,6 +27,15 @@ from dbgrains.errors import ConfigError
 from dbgrains.sansio.identity import key_form
 
 FORMAT: Final = 1
+
+MB: Final = 1_000_000
+
+LINE_MB_MAX: Final = 128
+"""Default limit for a line. A line has all `State` values of a grain in base64, and each may have 32 MB."""
+
+_HEAD_BYTES_MAX: Final = 65_536
+
+T = TypeVar("T")
 
 
 class Head(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -73,9 +86,12 @@ class End(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class ExportWriter:
-    """Writes a file, or goes on with one that was not finished. ConfigError if it can't be written."""
+    """Writes an export file. Raises ConfigError if it cannot be written.
 
-    def __init__(self, path: Path, head: Head) -> None:
+    An unfinished file is resumed, or with `resumes=False` written again from its start.
+    """
+
+    def __init__(self, path: Path, head: Head, *, resumes: bool = True) -> None:
         self._path = path
         self._digest = hashlib.sha256()
         self._names: set[bytes] = set()
@@ -83,7 +99,7 @@ class ExportWriter:
         with self._writing():
             self._file: BinaryIO = path.open("r+b") if path.exists() and path.stat().st_size else path.open("w+b")
         try:
-            self._go_on(head)
+            self._resume(head, keeps_grains=resumes)
         except BaseException:
             self._file.close()
             raise
@@ -136,57 +152,56 @@ class ExportWriter:
             yield
         except OSError as error:
             raise ConfigError(
-                f"{self._path} can't be written: {error.strerror}. Mend that, and repeat the export: it goes on where "
-                "it was stopped"
+                f"{self._path} can't be written: {error.strerror}. Fix that, and repeat the export"
             ) from error
 
-    def _go_on(self, head: Head) -> None:
-        """Read what an export that was stopped has written, and go on behind its last whole grain."""
-        first = self._file.readline()
+    def _resume(self, head: Head, *, keeps_grains: bool) -> None:
+        """Read an interrupted export, and continue after its last complete grain, or else after its first line."""
+        first = self._file.readline(_HEAD_BYTES_MAX)
         if msgspec.json.encode(head).startswith(first):  # nothing, or only a part of the first line
             self.return_to((0, self._digest))
             self._write(head)
             return
         if (found := _head(self._path, first)) != head:
             raise ConfigError(f"{self._path}: this is an export of {_described(found)}; expected another file name")
-        self._digest.update(first)
+        self._digest.update(_normalized(first.removeprefix(codecs.BOM_UTF8)))
         whole = self.place()
         while (line := self._file.readline()).endswith(b"\n"):
-            try:
-                part = msgspec.json.decode(line, type=ExportedGrain)
-            except msgspec.MsgspecError:
-                raise ConfigError(f"{self._path}: this export is complete; expected another file name") from None
-            self._digest.update(line)
-            if not part.more:
+            if (part := _decoded(line, ExportedGrain)) is None:
+                raise ConfigError(f"{self._path}: this export is complete; expected another file name")
+            self._digest.update(_normalized(line))
+            if keeps_grains and not part.more:
                 self._names.add(_short(key_form(part.kind, part.identity)))
                 whole = self.place()
         self.return_to(whole)
 
 
-def check_export(path: Path) -> tuple[Head, End]:
-    """Read a file to its end, and return its first and its last line.
+def check_export(path: Path, line_mb_max: int = LINE_MB_MAX) -> tuple[Head, End]:
+    """Validate a whole file, and return its first and its last line.
 
-    ConfigError if it was cut off or edited, is no export, or was written by a newer version.
+    Raises ConfigError if the file is truncated, was edited, is not an export, or comes from a newer version.
     """
     digest, end = hashlib.sha256(), None
     with path.open("rb") as file:
-        first = file.readline()
+        first = file.readline(_HEAD_BYTES_MAX)
         head = _head(path, first)
-        digest.update(first)
-        for line in file:
+        digest.update(_normalized(first.removeprefix(codecs.BOM_UTF8)))
+        for number, line in _lines(file, path, line_mb_max):
             if end is not None:
-                raise ConfigError(f"{path}: something stands behind its last line. Nothing was imported")
+                raise ConfigError(f"{path}: line {number} follows the end of the export. Nothing was imported")
             if line.startswith(b'{"grains":'):
-                try:
-                    end = msgspec.json.decode(line, type=End)
-                except msgspec.MsgspecError:
+                if (end := _decoded(line, End)) is None:
                     break
-            else:
-                digest.update(line)
+            elif _decoded(line, ExportedGrain) is not None:
+                digest.update(_normalized(line))
+            elif line.endswith(b"\n"):  # otherwise the file is truncated
+                raise ConfigError(
+                    f"{path}: line {number} is not an exported grain, so this file was changed after the export. "
+                    "Nothing was imported"
+                )
     if end is None:
         raise ConfigError(
-            f"{path}: this file was cut off: its last line is missing. Repeat the export, which goes on where it was "
-            "stopped. Nothing was imported"
+            f"{path}: this file was cut off: its last line is missing. Repeat the export. Nothing was imported"
         )
     if end.digest != digest.hexdigest():
         raise ConfigError(f"{path}: this file was changed after the export. Nothing was imported")
@@ -194,19 +209,54 @@ def check_export(path: Path) -> tuple[Head, End]:
 
 
 def read_export(path: Path) -> Iterator[ExportedGrain]:
-    """The lines of a file that was checked, without the first and the last one."""
+    """The grains of a file that `check_export` has accepted."""
     with path.open("rb") as file:
         file.readline()
         for line in file:
-            if not line.startswith(b'{"grains":'):
+            if not line.isspace() and not line.startswith(b'{"grains":'):
                 yield msgspec.json.decode(line, type=ExportedGrain)
 
 
-def _head(path: Path, line: bytes) -> Head:
+def _lines(file: BinaryIO, path: Path, line_mb_max: int) -> Iterator[tuple[int, bytes]]:
+    """The non-blank lines after the first one, with their numbers.
+
+    A long line is measured in chunks before it is read, so rejecting it takes one chunk of memory.
+    """
+    for number, line in enumerate(iter(partial(file.readline, MB), b""), 2):
+        chunk, size = line, len(line)
+        while len(chunk) == MB and not chunk.endswith(b"\n"):
+            chunk = file.readline(MB)
+            size += len(chunk)
+            if size > line_mb_max * MB:
+                raise ConfigError(
+                    f"{path}: line {number} is longer than {line_mb_max} MB. If a grain has that much state, raise "
+                    "--max-line-mb. Nothing was imported"
+                )
+        if size > len(line):
+            file.seek(-size, os.SEEK_CUR)
+        whole = file.read(size) if size > len(line) else line
+        if not whole.isspace():
+            yield number, whole
+
+
+def _normalized(line: bytes) -> bytes:
+    """The line as the export wrote it."""
+    return line.rstrip() + b"\n"
+
+
+def _decoded(line: bytes, cls: type[T]) -> T | None:
     try:
-        head = msgspec.json.decode(line, type=Head)
-    except msgspec.MsgspecError:
-        raise ConfigError(f"{path}: this is no file of `dbgrains export`") from None
+        return msgspec.json.decode(line, type=cls)
+    except (msgspec.MsgspecError, UnicodeError, RecursionError):
+        return None
+
+
+def _head(path: Path, line: bytes) -> Head:
+    if line.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
+        raise ConfigError(f"{path}: this file is in UTF-16; convert it back to UTF-8")
+    head = _decoded(line.removeprefix(codecs.BOM_UTF8), Head)
+    if head is None:
+        raise ConfigError(f"{path}: this is no file of `dbgrains export`")
     if head.dbgrains_export > FORMAT:
         raise ConfigError(
             f"{path}: a newer version of dbgrains has written it (format {head.dbgrains_export}; this one reads up to "

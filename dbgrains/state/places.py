@@ -10,7 +10,7 @@ import asyncio
 import socket
 from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequence
-from contextlib import suppress
+from contextlib import AbstractAsyncContextManager, nullcontext, suppress
 from functools import partial
 from typing import Any, Final, Protocol
 
@@ -48,10 +48,16 @@ class GrainPlace(Protocol):
 
     reminders: ListedReminders
 
+    has_snapshots: bool
+    """True if `snapshot` covers both state and reminders."""
+
     async def open(self, *, is_new: bool) -> None:
         """Connect. ConfigError if nothing is stored for the cluster, unless it may be new."""
 
     async def close(self) -> None: ...
+
+    def snapshot(self) -> AbstractAsyncContextManager[None]:
+        """Make all reads within the block see one moment, as far as the database supports that."""
 
     def grains(self, kind: str) -> AsyncIterator[Sequence[str]]:
         """All grains of a kind, or of all kinds (''), for which something is stored. Some may come twice."""
@@ -78,6 +84,8 @@ class RedisPlace:
     `reminders` are those that are kept there, too, unless others are given. `tell_wait` gets the seconds for which
     claims have to wait because of a quarantine.
     """
+
+    has_snapshots = False
 
     def __init__(
         self,
@@ -120,6 +128,9 @@ class RedisPlace:
             await asyncio.gather(*(self._storage.leave(shard, self._member, "import") for shard in self._leases))
         await self.reminders.stop()
         await self._storage.stop()
+
+    def snapshot(self) -> AbstractAsyncContextManager[None]:
+        return nullcontext()
 
     async def grains(self, kind: str) -> AsyncIterator[Sequence[str]]:
         # Nothing lists the maps of a grain that an earlier version has written. Those of its kind are few.
@@ -213,6 +224,7 @@ class PostgresPlace:
     def __init__(self, states: PostgresStateStore, reminders: ListedReminders | None = None) -> None:
         self.states = states
         self.reminders = states.reminder_store() if reminders is None else reminders
+        self.has_snapshots = states.keeps(self.reminders)
 
     async def open(self, *, is_new: bool) -> None:
         await self.states.pool.open()
@@ -226,6 +238,9 @@ class PostgresPlace:
     async def close(self) -> None:
         await self.reminders.stop()
         await self.states.detach()
+
+    def snapshot(self) -> AbstractAsyncContextManager[None]:
+        return self.states.pool.snapshot()
 
     def grains(self, kind: str) -> AsyncIterator[Sequence[str]]:
         return _all_grains(partial(self.states.names, "dbgrains_grains", kind), self.reminders, kind)

@@ -30,6 +30,9 @@ from dbgrains.errors import (
 IDLE_S: Final = 20
 """Time for which a transaction may wait for its member. The grains that it has locked start nowhere else meanwhile."""
 
+SNAPSHOT_IDLE_S: Final = 600
+"""Idle timeout of a snapshot. It locks no rows, but delays VACUUM."""
+
 QUEUE_S: Final = 30.0
 """Time after which a grain waits for a connection no longer, if none became free. Otherwise it waits on: thousands may
 want one at the same moment."""
@@ -77,6 +80,8 @@ class PostgresPool:
         self._pool: Any = None
         self._loop: asyncio.AbstractEventLoop | None = None
         self._opening = asyncio.Lock()
+        self._snapshot: tuple[Any, asyncio.Lock] | None = None
+        """The connection of `snapshot`, and the lock that serializes its users."""
         self._given_at = 0.0
         """Time at which a connection was last given out."""
         self._is_closed = False
@@ -99,6 +104,12 @@ class PostgresPool:
     @asynccontextmanager
     async def connection(self) -> AsyncIterator[Any]:
         """A connection for the length of a block. Errors of the driver leave the block as ours."""
+        if self._snapshot is not None:
+            shared, lock = self._snapshot
+            async with lock:
+                with self.translated():
+                    yield shared
+            return
         connection = await self.take()
         try:
             with self.translated(connection):
@@ -122,6 +133,20 @@ class PostgresPool:
             if is_committing:
                 error.was_sent = may_be_committed(error)
             raise
+
+    @asynccontextmanager
+    async def snapshot(self) -> AsyncIterator[None]:
+        """Make every `connection` within the block read from one snapshot. For a pool that nothing else writes with."""
+        async with self.connection() as connection, connection.transaction(isolation="repeatable_read", readonly=True):
+            await connection.execute(f"SET LOCAL {_IDLE} = '{SNAPSHOT_IDLE_S}s'")
+            lock = asyncio.Lock()
+            self._snapshot = connection, lock
+            try:
+                yield
+            finally:
+                self._snapshot = None
+                async with lock:  # after a failure, other readers may still be using the connection
+                    pass
 
     async def take(self) -> Any:
         check_own_loop(self._loop, f"postgres: {self._name}")

@@ -7,7 +7,6 @@ import time
 import uuid
 from collections.abc import AsyncIterator, Sequence
 from datetime import timedelta
-from itertools import islice
 from pathlib import Path
 
 import pytest
@@ -48,7 +47,7 @@ from dbgrains.state.places import GrainPlace, PostgresPlace, RedisPlace
 from dbgrains.state.session import IMPORTED, is_partial
 from dbgrains.testing.postgres_server import PostgresServer
 from dbgrains.testing.redis_deployments import ClusterServers
-from dbgrains.testing.redis_server import RedisServer
+from dbgrains.testing.redis_server import EmbeddedRedis, RedisServer
 from tests.conformance.test_outbox import postgres  # noqa: F401  a fixture
 
 MANY = 2_500
@@ -319,26 +318,41 @@ async def test_an_export_has_a_grain_without_states_whose_reminders_never_rest(t
         assert await exported(place, path, name) == Exported(grains=1)
 
 
-async def test_an_export_from_postgres_ends_although_ever_later_names_are_added(
-    tmp_path: Path,
-    postgres: PostgresServer,  # noqa: F811
-):
-    name, path = f"growing-{uuid.uuid4().hex[:8]}", tmp_path / "carts.jsonl"
+async def test_an_export_from_postgres_is_one_snapshot(tmp_path, postgres):  # noqa: F811
+    name = f"snapshot-{uuid.uuid4().hex[:8]}"
     async with in_postgres(name, postgres.dsn) as cluster:
-        await cluster.grain(Cart, "000").buy()
+        ada, bob, eve = (cluster.grain(Cart, identity) for identity in ("ada", "bob", "eve"))
+        await ada.fill(MANY)
+        await bob.fill(2)
+        await exported(postgres_place(name, postgres.dsn), tmp_path / "quiet.jsonl", name)
         place = postgres_place(name, postgres.dsn)
-        grains, numbers = place.grains, iter(range(1, 20))
+        scan = place.states.scan
 
-        async def add_after_each_page(kind: str) -> AsyncIterator[Sequence[str]]:
-            async for some in grains(kind):
-                for number in islice(numbers, 1):
-                    await cluster.grain(Cart, f"{number:03}").buy()
-                yield some
+        async def write_before_each_page(*arguments):
+            await asyncio.gather(ada.sell(), ada.add("tea"), bob.clear(), eve.buy())
+            return await scan(*arguments)
 
-        place.grains = add_after_each_page
-        found = await exported(place, path, name)
+        place.states.scan = write_before_each_page
+        assert await exported(place, tmp_path / "busy.jsonl", name) == Exported(grains=2)
 
-    assert 1 <= found.grains < 5
+    assert list(read_export(tmp_path / "busy.jsonl")) == list(read_export(tmp_path / "quiet.jsonl"))
+
+
+async def test_an_export_from_an_rdb_copy_has_the_moment_of_the_copy(tmp_path):
+    path = tmp_path / "carts.jsonl"
+    async with EmbeddedRedis(options={"dir": str(tmp_path)}) as live, in_redis("shop", live.url) as cluster:
+        await cluster.grain(Cart, "c 3").fill(3)
+        before = await seen_in(cluster, [3, 4])
+        live.reply_to("SAVE")
+        await cluster.grain(Cart, "c 3").clear()
+        await cluster.grain(Cart, "c 4").fill(4)
+
+        async with EmbeddedRedis(options={"dir": str(tmp_path)}) as copy:
+            assert await exported(redis_place("shop", copy.url), path, "shop") == Exported(grains=1)
+
+        assert await imported(redis_place("restored", live.url), path) == Imported(1)
+        async with in_redis("restored", live.url) as restored:
+            assert await seen_in(restored, [3, 4]) == before
 
 
 async def test_an_export_has_maps_that_were_begun_after_it(tmp_path: Path, valkey: RedisServer):

@@ -14,6 +14,7 @@ from typer.testing import CliRunner
 
 from dbgrains import Cluster
 from dbgrains.cli.application import application_for
+from dbgrains.cli.options import address_of
 from dbgrains.cli.output import EXIT_BAD_NEWS, EXIT_COULD_NOT_RUN
 from dbgrains.testing.redis_server import EmbeddedRedis
 from dbgrains.version import __version__
@@ -172,3 +173,37 @@ def test_export_and_import_without_the_program_say_that_they_have_used_redis_alo
     assert "outbox calls meanwhile, a restore can lose" in exported.stderr
     assert "Only Redis was written" in imported.stderr
     assert json.loads(imported.stdout)["grains"] == 0
+
+
+@pytest.mark.parametrize(
+    ("options", "variables", "text"),
+    [
+        (("--program", "PROGRAM", "--redis", f"{NOBODY}/1"), {}, "Give only one of them"),
+        (("--redis", f"{NOBODY}/1"), {"DBGRAINS_PROGRAM": "PROGRAM"}, "Give only one of them"),
+        (("--program", "PROGRAM"), {"DBGRAINS_REDIS": f"{NOBODY}/1"}, "Give only one of them"),
+        (("--program", "PROGRAM", "--cluster", "staging"), {}, "uses the data of cluster 'shop'"),
+        (("--cluster", "c", "--redis", NOBODY, "--postgres", NOBODY), {}, "name two databases"),
+        (("--cluster", "c", "--redis", NOBODY, "--consul", NOBODY, "--kubernetes"), {}, "conflict"),
+    ],
+)
+def test_options_that_name_different_databases_are_rejected(tmp_path, monkeypatch, options, variables, text):
+    program = shop_program(tmp_path, monkeypatch)
+    options = [one.replace("PROGRAM", program) for one in options]
+    variables = {name: value.replace("PROGRAM", program) for name, value in variables.items()}
+
+    result = run("export", "--out", str(tmp_path / "shop.jsonl"), *options, **variables, COLUMNS="400")
+
+    assert result.exit_code == EXIT_COULD_NOT_RUN
+    assert text in " ".join(result.stderr.replace("│", " ").split())
+
+
+def test_a_redis_option_that_agrees_with_the_program_is_accepted(tmp_path, monkeypatch):
+    url = NOBODY.replace("//", "//operator:secret@") + "/0"
+
+    assert address_of(redis=url, program=shop_program(tmp_path, monkeypatch)).cluster == "shop"
+
+
+def shop_program(directory, monkeypatch) -> str:
+    monkeypatch.syspath_prepend(directory)
+    (directory / "options_shop.py").write_text(f"import dbgrains\ncluster = dbgrains.Cluster('shop', redis={NOBODY!r})")
+    return "options_shop:cluster"

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import resource
+import tracemalloc
 from pathlib import Path
 
 import pytest
 
 from dbgrains import ConfigError
-from dbgrains.state.export_file import FORMAT, ExportedGrain, ExportWriter, Head, check_export
+from dbgrains.state.export_file import FORMAT, ExportedGrain, ExportWriter, Head, check_export, read_export
 
 
 @pytest.fixture
@@ -30,7 +31,9 @@ def test_a_whole_file_tells_what_it_has(path: Path):
     ("before", "after", "error"),
     [
         (b'"bob"', b'"eve"', "was changed after the export"),
-        (b"\n", b"\r\n", "was changed after the export"),
+        (b'"bob"', b'"b\xffb"', "line 3 is not an exported grain"),
+        pytest.param(b'"bob"', b'"bob","readable":{"a":' + b"[" * 200_000, "line 3 is not an exported", id="nesting"),
+        pytest.param(b'"shop"', b'"shop","a":' + b"[" * 60_000, "is no file of", id="nesting in the first line"),
         (b'{"grains"', b'{"kind":"cart"}\n{"grains"', "was changed after the export"),
         (b'"dbgrains_export":1', b'"dbgrains_export":2', "a newer version of dbgrains has written it"),
         (b'{"dbgrains_export"', b'{"other"', "is no file of `dbgrains export`"),
@@ -74,7 +77,7 @@ def test_an_export_goes_on_after_there_was_no_more_room(tmp_path: Path):
     resource.setrlimit(resource.RLIMIT_FSIZE, (50_000, limits[1]))
     try:
         with (
-            pytest.raises(ConfigError, match=r"carts.jsonl can't be written: File too large. Mend that, and repeat"),
+            pytest.raises(ConfigError, match=r"carts.jsonl can't be written: File too large. Fix that, and repeat"),
             ExportWriter(path, Head(FORMAT, "shop")) as writer,
         ):
             for cart in carts:
@@ -99,3 +102,63 @@ def test_an_export_that_was_stopped_within_its_first_line_begins_anew(path):
         writer.finish()
 
     assert check_export(path)[1].grains == 1
+
+
+@pytest.mark.parametrize(
+    "resave",
+    [
+        lambda data: data.replace(b"\n", b"\r\n"),
+        lambda data: b"\xef\xbb\xbf" + data,
+        lambda data: data + b"\n \r\n",
+        lambda data: data.rstrip(),
+    ],
+    ids=["CRLF", "BOM", "blank lines", "no final newline"],
+)
+def test_a_file_that_an_editor_has_saved_again_has_the_same_grains(path, resave):
+    grains = list(read_export(path))
+    path.write_bytes(resave(path.read_bytes()))
+
+    assert check_export(path)[1].grains == 2
+    assert list(read_export(path)) == grains
+
+
+@pytest.mark.parametrize(("lines_before", "error"), [(0, "is no file of"), (2, "line 3 is longer than 128 MB")])
+def test_an_oversized_line_is_rejected_without_being_loaded(path, lines_before, error):
+    path.write_bytes(b"".join(path.read_bytes().splitlines(keepends=True)[:lines_before]))
+    with path.open("r+b") as file:
+        file.truncate(4_000_000_000)  # sparse
+
+    tracemalloc.start()
+    try:
+        with pytest.raises(ConfigError, match=error):
+            check_export(path)
+        _, peak = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+
+    assert peak < 10_000_000
+
+
+def test_a_long_line_is_accepted_up_to_the_given_limit(tmp_path):
+    path, grain = tmp_path / "large.jsonl", ExportedGrain("cart", "ada", 1, {"photo": b"x" * 2_000_000})
+    with ExportWriter(path, Head(FORMAT, "shop")) as writer:
+        writer.write(grain)
+        writer.finish()
+
+    with pytest.raises(ConfigError, match="raise --max-line-mb"):
+        check_export(path, line_mb_max=2)
+    assert check_export(path, line_mb_max=3)[1].grains == 1
+    assert list(read_export(path)) == [grain]
+
+
+def test_an_interrupted_snapshot_export_restarts_and_a_complete_one_is_not_overwritten(path):
+    with pytest.raises(ConfigError, match="this export is complete"):
+        ExportWriter(path, Head(FORMAT, "shop"), resumes=False)
+    path.write_bytes(path.read_bytes()[:-20])
+
+    with ExportWriter(path, Head(FORMAT, "shop"), resumes=False) as writer:
+        writer.write(ExportedGrain("cart", "eve", 1, {}))
+        writer.finish()
+
+    assert check_export(path)[1].grains == 1
+    assert [grain.identity for grain in read_export(path)] == ["eve"]
