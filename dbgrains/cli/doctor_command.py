@@ -39,7 +39,7 @@ CLOCK_OFF_S: Final = 5.0
 STATUS_STYLES: Final = {"ok": "green", "warning": "yellow", "problem": "red"}
 
 
-@looks_at_cluster(needs_name=False)
+@looks_at_cluster(needs_name=False, uses_every_redis=True)
 def doctor(address: Address, as_json: AsJson = False) -> None:
     """Examine Redis (version, role, latency, persistence, eviction), the clocks, and with --cluster the members' ports.
 

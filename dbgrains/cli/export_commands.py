@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import os
 import sys
 import time
 from collections.abc import Callable
@@ -13,7 +12,7 @@ from typing import Annotated, Any, Final
 import typer
 
 from dbgrains.cli.observer import CLUSTER_VARIABLE, DEFAULT_REDIS_URL, REDIS_VARIABLE, Address
-from dbgrains.cli.options import AsJson, looks_at_cluster
+from dbgrains.cli.options import AsJson, is_typed, looks_at_cluster
 from dbgrains.cli.output import EXIT_BAD_NEWS, EXIT_GOOD, carry_out, counted, say, show_json
 from dbgrains.errors import ConfigError
 from dbgrains.reminders.memory import MemoryReminderStore
@@ -125,7 +124,7 @@ async def _import(address: Address, path: Path, postgres: str, line_mb_max: int)
 def _place(address: Address, postgres: str) -> GrainPlace:
     """The database that the options name, or that the program uses."""
     if postgres:
-        if address.redis_url not in (None, os.environ.get(REDIS_VARIABLE)):
+        if is_typed(address.redis_url, REDIS_VARIABLE):
             raise ConfigError(
                 "--postgres and --redis name two databases. Give one, or --program if the service uses both"
             )
@@ -136,6 +135,7 @@ def _place(address: Address, postgres: str) -> GrainPlace:
     if program is None:
         url = address.redis_url or DEFAULT_REDIS_URL
         return RedisPlace(address.cluster, RedisIdentityStorage(url), tell_wait=_waiting())
+    address.check_same_redis()
     if address.cluster != program.name:
         raise ConfigError(
             f"--cluster (or {CLUSTER_VARIABLE}) is {address.cluster!r}, but --program uses the data of cluster "

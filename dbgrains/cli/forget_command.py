@@ -22,7 +22,7 @@ def forget(
 ) -> None:
     """Remove all that is stored for a grain: its states, reminders and outbox. It can't be undone.
 
-    Stored calls that are due, and have run no steps, are still made. The next call finds a new grain.
+    Outbox calls that are due and have not started are still made. This also works for a grain that cannot start.
     """
     kind, name = grain_named(identity)
     if not yes and not as_json and sys.stdin.isatty() and not typer.confirm(f"Remove all data of {kind}/{name}?"):
@@ -36,6 +36,7 @@ def forget(
 
 
 async def _forget(address: Address, kind: str, identity: str) -> dict[str, Any]:
+    address.check_same_redis()
     async with observing(address) as observer:
         observer.check_hosted(kind)
         member = next(member for member in observer.members if kind in member.kinds)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import re
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field, replace
@@ -72,6 +73,19 @@ class Address:
         tls = self.tls or (cluster.remote.config.tls if cluster.remote is not None else None)
         return replace(self, cluster=self.cluster or cluster.name, program=cluster, tls=tls)
 
+    def check_same_redis(self) -> None:
+        """Raise ConfigError if the program would override `redis_url`: a command would use the wrong database."""
+        if self.program is None or not self.redis_url:
+            return
+        given = _without_credentials(parse_deployment(self.redis_url))
+        parts = getattr(self.program.lookup, "storage", None), self.program.provider
+        used = [_without_credentials(found) for part in parts if (found := getattr(part, "deployment", None))]
+        if given not in used:
+            raise ConfigError(
+                f"--redis (or {REDIS_VARIABLE}) is {given}, but --program (or {PROGRAM_VARIABLE}) uses "
+                f"{used[0] if used else 'no Redis'}. Give only one of them"
+            )
+
     @property
     def is_in_redis(self) -> bool:
         """True if Redis has the list of members."""
@@ -85,6 +99,10 @@ class Address:
         if self.consul_url is not None:
             return ConsulProvider(self.consul_url)
         return RedisProvider(self.redis_url or DEFAULT_REDIS_URL)
+
+
+def _without_credentials(deployment: object) -> str:
+    return re.sub(r"//[^/]*@", "//", str(deployment))
 
 
 class Observer(Inspector):

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import inspect
 import os
-import re
 import shlex
 import socket
 from collections.abc import Callable, Iterable
@@ -27,7 +26,6 @@ from dbgrains.cli.program import load_cluster
 from dbgrains.cluster.cluster import Cluster
 from dbgrains.config import TlsConfig
 from dbgrains.errors import DbgrainsError
-from dbgrains.redisio.url import parse_deployment
 from dbgrains.sansio.identity import read_grain_name
 
 AsJson = Annotated[bool, typer.Option("--json", help="Print one JSON value and nothing else.")]
@@ -56,8 +54,13 @@ def typed_name(kind: str, identity: str) -> str:
     return shlex.quote(f"{kind.replace('%', '%25').replace('/', '%2F')}/{identity}")
 
 
-def looks_at_cluster(*, needs_name: bool = True) -> Callable[[Callable[..., None]], Callable[..., None]]:
-    """Decorator for commands: replaces the parameter `address` by the options of `address_of`."""
+def looks_at_cluster(
+    *, needs_name: bool = True, uses_every_redis: bool = False
+) -> Callable[[Callable[..., None]], Callable[..., None]]:
+    """Decorator for commands: replaces the parameter `address` by the options of `address_of`.
+
+    A `--redis` that differs from that of `--program` is rejected, unless the command `uses_every_redis`.
+    """
 
     def decorate(command: Callable[..., None]) -> Callable[..., None]:
         options = inspect.signature(address_of, eval_str=True).parameters
@@ -66,6 +69,11 @@ def looks_at_cluster(*, needs_name: bool = True) -> Callable[[Callable[..., None
             address = address_of(**{name: given.pop(name) for name in options})
             if needs_name and not address.cluster:
                 raise typer.BadParameter(f"which cluster? Give --cluster NAME, or set {CLUSTER_VARIABLE}")
+            if not uses_every_redis and is_typed(address.redis_url, REDIS_VARIABLE):
+                try:
+                    address.check_same_redis()
+                except DbgrainsError as error:
+                    raise typer.BadParameter(str(error)) from error
             command(address=address, **given)
 
         own = inspect.signature(command, eval_str=True).parameters
@@ -158,33 +166,14 @@ def address_of(
         tls=tls,
         timeout_s=timeout,
     )
-    if consul and kubernetes:
-        raise typer.BadParameter(f"--kubernetes and --consul (or {CONSUL_VARIABLE}) conflict; give only one of them")
-    if not program:
-        return address
-    loaded = _cluster_of(program)
-    if redis:
-        _check_same_redis(redis, loaded)
-    return address.of_program(loaded)
+    if kubernetes and is_typed(consul, CONSUL_VARIABLE):
+        raise typer.BadParameter("--kubernetes and --consul conflict; give only one of them")
+    return address if not program else address.of_program(_cluster_of(program))
 
 
-def _check_same_redis(url: str, program: Cluster) -> None:
-    """Reject a `--redis` that the program would override: the command would act on the wrong database."""
-    try:
-        given = _without_credentials(parse_deployment(url))
-    except DbgrainsError as error:
-        raise typer.BadParameter(f"--redis: {error}") from error
-    parts = getattr(program.lookup, "storage", None), program.provider
-    used = [_without_credentials(found) for part in parts if (found := getattr(part, "deployment", None)) is not None]
-    if given not in used:
-        raise typer.BadParameter(
-            f"--redis (or {REDIS_VARIABLE}) is {given}, but --program (or {PROGRAM_VARIABLE}) uses "
-            f"{used[0] if used else 'no Redis'}. Give only one of them"
-        )
-
-
-def _without_credentials(deployment: object) -> str:
-    return re.sub(r"//[^/]*@", "//", str(deployment))
+def is_typed(value: str | None, variable: str) -> bool:
+    """True if an option has a value that does not come from its environment variable."""
+    return bool(value) and value != os.environ.get(variable)
 
 
 def _cluster_of(program: str) -> Cluster:

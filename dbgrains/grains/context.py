@@ -118,6 +118,9 @@ class StateLoader(Protocol):
     async def settle_reminder(self, grain: Any, name: str) -> None:
         """Find out what became of a step that may have changed a reminder, before it is changed outside of steps."""
 
+    def keeps_reminders(self, cluster: Any, reminders: Any) -> bool:
+        """True if one write can change both the state of a grain and its reminders in this ReminderStore."""
+
     def calls_of(self, grain: Any) -> Any:
         """The `CallNotes` of a grain whose states are loaded."""
 

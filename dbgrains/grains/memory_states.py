@@ -102,7 +102,7 @@ class StateRecord:
     """The indexes that the last writer has kept."""
 
     def opened(self) -> StoredValues:
-        return StoredValues(self.version, dict(self.values), self.write_id, self.index_versions)
+        return StoredValues(self.version, dict(self.values), self.write_id, self.index_versions, tuple(self.maps))
 
     def write(self, token: int, version: int, write: Write, remind: Callable[[], bool]) -> SaveReply:
         """Write values and maps in one step. The caller changes the indexes, if the version is another one then.

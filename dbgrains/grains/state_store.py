@@ -30,6 +30,9 @@ if TYPE_CHECKING:
 UNNAMED: Final = ""
 """The name of the value that `RedisGrainState` reads and writes."""
 
+OWNER: Final = "@"
+"""Name of the value that records which `State` owns the unnamed value."""
+
 SCAN_MAX: Final = 1000
 
 
@@ -83,6 +86,8 @@ class StoredValues:
     write_id: str = field(default="", repr=False)
     index_versions: str = ""
     """The indexes that the last writer has kept: see `IndexWrite`."""
+    maps: Sequence[str] = field(default=(), compare=False)
+    """Names of the record's maps, for detecting renames. A store may omit them, or include maps that are empty now."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -24,6 +24,7 @@ from dbgrains.config import check_count, described
 from dbgrains.errors import ConfigError, ReminderOutdatedError, StorageUnavailableError
 from dbgrains.grains.atomic_step import AtomicStep, step_of
 from dbgrains.grains.client import attribute_of
+from dbgrains.grains.codec import PASSES_ARGUMENTS_ON
 from dbgrains.grains.context import GrainBase
 from dbgrains.grains.effects import Operation
 from dbgrains.grains.state_store import ReminderWrite
@@ -332,7 +333,19 @@ class GrainReminders:
                 f"{text}: got {described(method)}; expected a method of this grain, without parentheses: self.renew"
             )
         check_method(contract, name, f"{text}: {name!r} can't be called")
+        if hasattr(method, PASSES_ARGUMENTS_ON):  # only the decorators that acknowledge the call set this
+            self._check_same_database(grain, f"{text}: {name!r}")
         return str(name)
+
+    def _check_same_database(self, grain: Any, text: str) -> None:
+        """Reject a method that acknowledges its reminder together with the state, if no write can change both."""
+        loader = grain.__dbgrains_states__
+        if loader is not None and not loader.keeps_reminders(self._context.system.cluster, self._store):
+            raise ConfigError(
+                f"{text} acknowledges its reminder in the same write as the state, but the state is not stored in the "
+                f"database of {self._store!r}. With PostgreSQL, store both there: `states = PostgresStateStore(url)`, "
+                "`extensions=[states, Reminders(states.reminder_store())]`"
+            )
 
     def __repr__(self) -> str:
         return f"GrainReminders({self._context.cluster_identity})"

@@ -18,6 +18,8 @@ from dbgrains.actor.failure_text import summary_of
 from dbgrains.config import check_count, described
 from dbgrains.errors import ConfigError, StorageCorruptError, StorageUnavailableError
 from dbgrains.logger import get_logger
+from dbgrains.state.renamed_fields import renamed_fields
+from dbgrains.state.renames import report_fields
 from dbgrains.storage.state_codec import StateCodec
 
 BYTES_WARNED: Final = 1_000_000
@@ -26,6 +28,9 @@ the grain's own event loop for longer."""
 
 BYTES_MAX: Final = 32_000_000
 """Largest value that is saved. One that was stored with more, by `RedisGrainState`, may keep its size."""
+
+CHECKED_MAX: Final = 20
+"""Values per state and activation that are checked for renamed fields. A check decodes the bytes a second time."""
 
 _MARK: Final = b"\xc1dbgrains"
 """0xc1 begins no msgpack."""
@@ -107,7 +112,7 @@ class VersionedCodec:
     References to grains in the values call in the name of `caller`, the activation.
     """
 
-    __slots__ = ("_annotation", "_codec", "_history", "_state", "_what")
+    __slots__ = ("_annotation", "_caller", "_checks_left", "_codec", "_history", "_state", "_what")
 
     _warned: Final[set[str]] = set()
     """States whose size was warned of."""
@@ -120,6 +125,8 @@ class VersionedCodec:
         self._annotation = annotation
         self._codec = StateCodec(self._what, annotation, caller)
         self._history = history
+        self._caller = caller
+        self._checks_left = CHECKED_MAX if grain and caller is not None else 0
 
     def encode(self, value: Any, *, bytes_max: int = BYTES_MAX) -> bytes:
         """The bytes of `value`. TypeError when it would come back changed, ValueError when it is too large."""
@@ -166,7 +173,7 @@ class VersionedCodec:
         self.check_known(version)
         steps = [self._history.steps[number] for number in range(version, known) if number in self._history.steps]
         if not steps:
-            return self._codec.decode(payload)
+            return self._decode_current(payload)
         try:
             value = steps[0](StateCodec(self._what, self._taken_by(steps[0])).decode(payload))
             for step in steps[1:]:
@@ -179,6 +186,21 @@ class VersionedCodec:
                 f"{self._what}: its value of version {version} could not be upgraded to version {known}: "
                 f"{summary_of(error)}"
             ) from error
+
+    def _decode_current(self, payload: bytes) -> Any:
+        """Decode a value that no upgrade function applies to, and report signs that it needs one."""
+        try:
+            value = self._codec.decode(payload)
+        except StorageCorruptError as error:
+            raise StorageCorruptError(
+                f"{error}. If a field or class was renamed, or the type has changed, declare the state with upgrade=, "
+                "a function that converts the old value"
+            ) from error
+        if self._checks_left:
+            self._checks_left -= 1
+            if renamed := renamed_fields(payload, value):
+                report_fields(self._caller.system, self._state, *renamed)
+        return value
 
     def check_known(self, version: int) -> None:
         known = self._history.version

@@ -45,7 +45,7 @@ async def confirm_expiry(context: Any, headers: Any) -> bool:
     if not all(one.read()[1].over for one in reminders if one is not expiry):
         await _set_expiry(context, forget_after)
         return False
-    extension_us = _delay_us(forget_after) - expiry.read()[0].every_us
+    extension_us: int = _delay_us(forget_after) - expiry.read()[0].every_us
     if extension_us > 0:
         await _set_expiry(context, forget_after, due_us=expiry.due_us + extension_us)
     return extension_us <= 0

@@ -106,7 +106,22 @@ _GET_VERSION: Final = "SELECT version, write_id FROM dbgrains_grains WHERE clust
 
 _GET_TOKEN: Final = "SELECT token FROM dbgrains_grains WHERE cluster = $1 AND grain = $2"
 
-_GET_VALUES: Final = "SELECT name, value FROM dbgrains_values WHERE cluster = $1 AND grain = $2"
+_GET_VALUES: Final = """
+WITH RECURSIVE maps (name) AS (
+    SELECT min(name) FROM dbgrains_entries WHERE cluster = $1 AND grain = $2
+    UNION ALL
+    SELECT (SELECT min(name) FROM dbgrains_entries WHERE cluster = $1 AND grain = $2 AND name > maps.name)
+    FROM maps WHERE maps.name IS NOT NULL
+)
+SELECT name, value FROM dbgrains_values WHERE cluster = $1 AND grain = $2
+UNION ALL SELECT name, NULL FROM maps WHERE name IS NOT NULL
+"""
+"""The values of a grain, and a row without a value for each of its maps. Each map costs one index probe."""
+
+_SAMPLE_GRAINS: Final = """
+SELECT DISTINCT ON (split_part(grain, '/', 1)) grain
+FROM (SELECT grain, version FROM dbgrains_grains WHERE cluster = $1 LIMIT 10000) AS sample WHERE version > 0
+"""
 
 _SET_VERSION: Final = "UPDATE dbgrains_grains SET version = $3, write_id = $4 WHERE cluster = $1 AND grain = $2"
 
@@ -246,7 +261,7 @@ class PostgresStateStore(PostgresIndexes):
                 self._added[place[1]] = token + 1 - activation.token
                 await connection.fetchrow(_OPEN_STORED, *place, self.token_of(activation))
             rows = await connection.fetch(_GET_VALUES, *place) if version else ()
-        return StoredValues(version, dict(rows), *split_write_id(write_id))
+        return _stored_values(version, rows, write_id)
 
     async def look(self, identity: FencedContext) -> StoredValues:
         place = self._place(identity)
@@ -254,7 +269,12 @@ class PostgresStateStore(PostgresIndexes):
             known = await connection.fetchrow(_GET_VERSION, *place)
             rows = await connection.fetch(_GET_VALUES, *place)
         version, write_id = known or (0, "")
-        return StoredValues(version, dict(rows), *split_write_id(write_id))
+        return _stored_values(version, rows, write_id)
+
+    async def sample_grains(self) -> Sequence[str]:
+        """One stored grain of each kind that occurs in a sample of the table."""
+        async with self.pool.connection() as connection:
+            return [grain for (grain,) in await connection.fetch(_SAMPLE_GRAINS, self._cluster)]
 
     async def stored_token(self, grain: str) -> int:
         """The largest token with which the grain was opened or written; 0 if nothing is stored."""
@@ -603,6 +623,11 @@ class PostgresTransaction:
             await self.connection.execute(puts, *self.place, *name, list(kept), list(kept.values()))
         if removed := [key for key, value in changes.items() if value is None]:
             await self.connection.execute(removes, *self.place, *name, removed)
+
+
+def _stored_values(version: int, rows: Sequence[Any], write_id: str) -> StoredValues:
+    values = {name: value for name, value in rows if value is not None}
+    return StoredValues(version, values, *split_write_id(write_id), [name for name, value in rows if value is None])
 
 
 def _stored_id(write: Write) -> str:

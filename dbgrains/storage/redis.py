@@ -220,6 +220,12 @@ class RedisIdentityStorage:
         async for keys in scan_keys(self._running(), self._cluster, part, pattern):
             yield keys
 
+    async def sample_grains(self) -> Sequence[str]:
+        """Some grains that have stored state: those that one SCAN command finds."""
+        pattern = f"{{dg:{self._cluster}:*}}:S:*"
+        _, keys = await self._running().primaries()[0].command("SCAN", 0, "MATCH", pattern, "COUNT", SCAN_MAX)
+        return [as_text(key).partition("}:S:")[2] for key in keys]
+
     async def maps_of(self, shard: int, key: str) -> Sequence[str]:
         """Maps and lists in which a grain has had entries, as far as its members have noted that."""
         return as_text(await self._command("HGET", self._keys[shard].cell(key), "m") or b"").split()
@@ -376,7 +382,7 @@ class RedisIdentityStorage:
         if fields.get(b"v") != fields.get(b"x"):
             versions = ""  # a member of 0.1.0 has written since
         version = fields.get(b"V", fields.get(b"v"))  # 0.1.0 writes `v` alone
-        return StoredValues(number(cell, version), values, write_id, versions)
+        return StoredValues(number(cell, version), values, write_id, versions, as_text(fields.get(b"m", b"")).split())
 
     async def write(self, shard: int, key: str, member: str, token: int, version: int, write: Write) -> SaveReply:
         return await self._write(shard, key, member, token, version, write, self.durability)

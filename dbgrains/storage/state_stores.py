@@ -155,6 +155,10 @@ class DatabaseStateStore:
             reply = await self._write(*place, member, token, version, write)
         return reply
 
+    async def sample_grains(self) -> Sequence[str]:
+        sample = getattr(self._storage, "sample_grains", None)
+        return () if sample is None else await sample()
+
     def keeps(self, reminders: Any) -> bool:
         return isinstance(self._storage, KeepsReminders) and self._storage.keeps(reminders)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import socket
+import sys
 from collections.abc import Iterator
 
 import pytest
@@ -14,7 +15,6 @@ from typer.testing import CliRunner
 
 from dbgrains import Cluster
 from dbgrains.cli.application import application_for
-from dbgrains.cli.options import address_of
 from dbgrains.cli.output import EXIT_BAD_NEWS, EXIT_COULD_NOT_RUN
 from dbgrains.testing.redis_server import EmbeddedRedis
 from dbgrains.version import __version__
@@ -200,10 +200,21 @@ def test_options_that_name_different_databases_are_rejected(tmp_path, monkeypatc
 def test_a_redis_option_that_agrees_with_the_program_is_accepted(tmp_path, monkeypatch):
     url = NOBODY.replace("//", "//operator:secret@") + "/0"
 
-    assert address_of(redis=url, program=shop_program(tmp_path, monkeypatch)).cluster == "shop"
+    result = run("members", "--redis", url, "--program", shop_program(tmp_path, monkeypatch))
+
+    assert "Give only one" not in result.stderr
+    assert NOBODY.removeprefix("redis://") in result.stderr, "it tries to connect"
 
 
 def shop_program(directory, monkeypatch) -> str:
     monkeypatch.syspath_prepend(directory)
+    monkeypatch.delitem(sys.modules, "options_shop", raising=False)
     (directory / "options_shop.py").write_text(f"import dbgrains\ncluster = dbgrains.Cluster('shop', redis={NOBODY!r})")
     return "options_shop:cluster"
+
+
+def test_the_program_takes_precedence_over_the_redis_variable_unless_the_command_touches_data(tmp_path, monkeypatch):
+    program, other = shop_program(tmp_path, monkeypatch), f"{NOBODY}/1"
+
+    assert "Give only one" not in run("members", "--program", program, DBGRAINS_REDIS=other).stderr
+    assert "Give only one" in run("forget", "cart/ada", "--yes", "--program", program, DBGRAINS_REDIS=other).stderr

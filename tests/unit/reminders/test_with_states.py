@@ -213,6 +213,31 @@ async def test_reminders_that_are_kept_elsewhere_are_refused_in_a_step():
         assert error.value.type_name == "ConfigError"
 
 
+async def test_an_atomic_reminder_is_rejected_when_it_is_set_if_state_is_in_another_database():
+    class Elsewhere(MemoryReminderStore):
+        is_in_this_process = False
+
+    class Plan(Grain):
+        paid = State(int, default=0)
+
+        async def begin(self, method: str) -> None:
+            await self.reminders.set(method, getattr(self, method), after=timedelta(days=1))
+
+        @atomic
+        async def charge(self) -> None:
+            await self.paid.save(1)
+
+        async def greet(self) -> None:
+            await self.paid.save(0)
+
+    async with Cluster("test", kinds=[Plan], extensions=[Reminders(Elsewhere())]) as cluster:
+        await cluster.grain(Plan, "ada").begin("greet")
+        with pytest.raises(GrainError, match=r"Reminders\(states.reminder_store\(\)\)"):
+            await cluster.grain(Plan, "ada").begin("charge")
+
+        assert [one.name for one in await cluster.reminders.store.of_grain("plan/ada")] == ["greet"]
+
+
 def test_a_redis_store_knows_its_server_without_secrets():
     one: Any = RedisReminderStore("redis://:secret@localhost/1")
 

@@ -145,3 +145,28 @@ def test_entries_that_were_removed_do_not_come_back():
     assert after_a_visit(dict[str, int], dict[str, int], {"a": 1, "b": 2}, lambda _: {"b": 3}) == {"b": 3}
     assert after_a_visit(list[int], list[int], [1, 2], lambda _: [2]) == [2]
     assert after_a_visit(dict[str, OldLine], dict[str, Line], {"a": Line("tea", 1, True)}, lambda _: {}) == {}
+
+
+def test_a_list_that_became_a_set_does_not_get_its_duplicates_back():
+    assert after_a_visit(set[str], list[str], ["admin", "admin"], lambda _: {"viewer"}) == ["viewer"]
+
+
+def test_a_set_next_to_an_array_struct_does_not_get_its_duplicates_back():
+    old, new = (msgspec.defstruct("User", [("roles", roles), ("at", Point)]) for roles in (list[str], set[str]))
+
+    seen = after_a_visit(new, old, old(["admin", "admin"], Point(1)), lambda user: new({"viewer"}, user.at))
+
+    assert seen.roles == ["viewer"]
+
+
+def test_what_a_validator_dropped_or_changed_at_load_does_not_come_back():
+    class Loose(pydantic.BaseModel):
+        tags: list[str] = []
+        roles: dict[str, int] = {}
+
+    class Strict(pydantic.BaseModel):
+        tags: Annotated[list[str], pydantic.AfterValidator(lambda tags: [tag for tag in tags if tag != "bad"])] = []
+        roles: Annotated[dict[str, int], pydantic.AfterValidator(lambda d: {k.lower(): d[k] for k in d})] = {}
+
+    assert after_a_visit(Strict, Loose, Loose(tags=["bad", "a"]), lambda _: Strict(tags=["b"])).tags == ["b"]
+    assert after_a_visit(Strict, Loose, Loose(roles={"Admin": 1}), lambda _: Strict(roles={})).roles == {}
