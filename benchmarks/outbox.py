@@ -20,7 +20,7 @@ from benchmarks.questions import Effort
 from benchmarks.redis_floor import BareReminders
 from benchmarks.report import Row, Target
 from benchmarks.runner import callers
-from dbgrains import Cluster, ClusterConfig, Grain, State, atomic
+from dbgrains import Cluster, ClusterConfig, Grain, State, transaction
 from dbgrains.reminders.rules import Plan
 from dbgrains.testing.redis_server import EmbeddedRedis
 
@@ -43,14 +43,14 @@ class Worker(Grain):
 
     async def pay(self, other: Worker, cents: int) -> None:
         """Send money."""
-        async with atomic(self):
-            await self.balance.save(self.balance.value - cents)
+        async with transaction(self):
+            self.balance.value -= cents
             await self.outbox.call(other.take, cents)
 
-    @atomic
+    @transaction
     async def take(self, cents: int) -> None:
         """Get money."""
-        await self.balance.save(self.balance.value + cents)
+        self.balance.value += cents
         Worker.done += 1
 
 

@@ -45,11 +45,12 @@ class _Others:
 class LogSummary:
     """The summaries of one component, which closes them in its end."""
 
-    __slots__ = ("_log", "_others")
+    __slots__ = ("_log", "_logged", "_others")
 
     def __init__(self, log: Logger) -> None:
         self._log = log
         self._others: dict[_Key, _Others] = {}
+        self._logged: set[_Key] = set()
 
     def info(
         self, event: str, about: Mapping[str, object], failure: BaseException | None = None, /, **same: object
@@ -64,6 +65,13 @@ class LogSummary:
         `failure` is described with it. Its traceback takes longer than most turns, so only the first one is written.
         """
         self._add("warning", event, about, failure, same)
+
+    def warning_once(self, event: str, about: Mapping[str, object], /, **same: object) -> None:
+        """Log a mistake in the application's code once. `same` must name code, not data: each value is remembered."""
+        key = (event, *same.values())
+        if key not in self._logged:
+            self._logged.add(key)
+            self._log.warning(event, **same, **about)
 
     def error(
         self, event: str, about: Mapping[str, object], failure: BaseException | None = None, /, **same: object

@@ -1,19 +1,22 @@
-"""AtomicStep: the `async with atomic(self):` block that the running code is in. Reminders are written with it, too.
+"""AtomicStep: the `transaction` or `atomic` block that the running code is in. Reminders are written with it, too.
 
-`dbgrains/state/atomic` has the block itself. Reminders, which know nothing of declared states, find it here.
+`dbgrains/state/block` has the block itself. Reminders, which know nothing of declared states, find it here.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping
 from contextvars import ContextVar
-from typing import Any, Final, Protocol
+from typing import Any, ClassVar, Final, Protocol
 
 from dbgrains.grains.state_store import ReminderWrite, StateTransaction
 
 
 class AtomicStep(Protocol):
     """A block whose writes take effect together when it ends."""
+
+    is_isolated: ClassVar[bool]
+    """True for a transaction."""
 
     acknowledges: bool
     """True if the block notes that the call of a reminder or an outbox is done."""

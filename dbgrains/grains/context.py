@@ -121,6 +121,9 @@ class StateLoader(Protocol):
     def keeps_reminders(self, cluster: Any, reminders: Any) -> bool:
         """True if one write can change both the state of a grain and its reminders in this ReminderStore."""
 
+    def deactivated(self, grain: Any) -> None:
+        """Warn of state that the grain changed and never saved."""
+
     def calls_of(self, grain: Any) -> Any:
         """The `CallNotes` of a grain whose states are loaded."""
 
@@ -181,8 +184,8 @@ class GrainBase:
         """Remove all that is stored for this grain, and end its activation after the current method.
 
         Its states, reminders and the calls in its outbox go in one step, and before that the subscriptions that it has
-        made itself. The next call finds a new grain. Within `atomic` it is the last change of the step; calls that the
-        step has put into the outbox before are still made, and so are due calls that have not started.
+        made itself. The next call finds a new grain. In a transaction it must be the last change. Calls that the
+        transaction has put into the outbox before are still made, and so are due calls that have not started.
         `on_stopping` is skipped.
         """
         # It stands above this module, which finds it by name.

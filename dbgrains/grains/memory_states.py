@@ -7,6 +7,7 @@ same operations.
 
 from __future__ import annotations
 
+import asyncio
 from bisect import bisect_left, insort
 from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -198,6 +199,8 @@ class MemoryStateStore:
     """Keeps states in the memory of this process, for as long as the object lives.
 
     There are no records of activations here: an activation may write until one with a larger token has read the state.
+
+    Each read and write yields to the event loop, as a database round trip does. So a test sees the same races.
     """
 
     forgets_grains = True
@@ -209,12 +212,14 @@ class MemoryStateStore:
         self._indexes = MemoryIndexes()
 
     async def open(self, activation: FencedContext) -> StoredValues:
+        await asyncio.sleep(0)
         return self._opened(activation).opened()
 
     async def look(self, identity: FencedContext) -> StoredValues:
         return (self._records.get(identity.cluster_identity) or StateRecord()).opened()
 
     async def write(self, activation: FencedContext, version: int, write: Write) -> SaveReply:
+        await asyncio.sleep(0)
         if self._is_late(activation):
             return SaveReply(SaveCode.FENCED)
         record = self._record(activation)
@@ -232,14 +237,17 @@ class MemoryStateStore:
         return bool(getattr(reminders, "is_in_this_process", False))
 
     async def read(self, activation: FencedContext, name: str, keys: Sequence[bytes]) -> Sequence[bytes | None]:
+        await asyncio.sleep(0)
         return self._map(activation, name).read(keys)
 
     async def scan(
         self, activation: FencedContext, name: str, key_range: KeyRange, count: int, *, backwards: bool = False
     ) -> Sequence[tuple[bytes, bytes]]:
+        await asyncio.sleep(0)
         return self._map(activation, name).scan(key_range, min(count, SCAN_MAX), backwards=backwards)
 
     async def count(self, activation: FencedContext, name: str, key_range: KeyRange) -> int:
+        await asyncio.sleep(0)
         return self._map(activation, name).count(key_range)
 
     # --- indexes ------------------------------------------------------------------------------------------

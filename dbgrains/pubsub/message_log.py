@@ -13,6 +13,7 @@ The log also has the positions of the subscribers, so that the next activation o
 
 from __future__ import annotations
 
+import asyncio
 import sys
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
@@ -138,6 +139,7 @@ class MemoryMessageLog:
         self._active: dict[str, None] = {}
 
     async def append(self, topic: str, epoch: int, batch: StoredBatch, keep_s: float) -> Changed:
+        await asyncio.sleep(0)  # as a database round trip does, so that a test sees the same races
         changed = self._check(topic, epoch)
         if changed is Changed.DONE:
             log = self._logs.setdefault(topic, _Log())
@@ -187,6 +189,7 @@ class MemoryMessageLog:
         return dict(self._logs.get(topic, _Log()).positions)
 
     async def move(self, topic: str, epoch: int, positions: Mapping[str, Position | None], keep_s: float) -> Changed:
+        await asyncio.sleep(0)  # as a database round trip does, so that a test sees the same races
         changed = self._check(topic, epoch)
         if changed is Changed.DONE:
             known = self._logs.setdefault(topic, _Log()).positions

@@ -15,6 +15,7 @@ When a store has lost a list (`Changed.LOST`), the topic writes it again by `res
 
 from __future__ import annotations
 
+import asyncio
 import time
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
@@ -132,6 +133,7 @@ class MemorySubscriberStore:
     async def change(
         self, topic: str, epoch: int, added: Sequence[TopicSubscription], removed: Sequence[TopicSubscription]
     ) -> Changed:
+        await asyncio.sleep(0)  # as a database round trip does, so that a test sees the same races
         changed = self._check(topic, epoch)
         if changed is Changed.DONE:
             found = self._lists[topic]

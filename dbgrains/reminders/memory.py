@@ -298,6 +298,7 @@ class MemoryReminderStore:
     async def _perform(self, verb: str, step: Callable[[ReminderTable, int], T]) -> T:
         database = self._database
         if database is None:
+            await asyncio.sleep(0)  # as a database round trip does, so that a test sees the same races
             return step(self.table, self.now_us)
         cluster = self._cluster
         if not cluster:

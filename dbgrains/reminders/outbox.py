@@ -94,7 +94,7 @@ class Outbox:
 
 
 class GrainOutbox(Outbox):
-    """Stores the calls of one grain: `self.outbox`. Within `atomic` they are part of the step.
+    """Stores the calls of one grain: `self.outbox`. In a transaction they commit with it.
 
     Raises FencedError while the activation may not act.
     """
@@ -124,7 +124,10 @@ class GrainOutbox(Outbox):
         grain = self._context.actor.grain
         text = f"outbox of {self._context.cluster_identity}: no result of step {name!r:.80} could be kept"
         if step_of(self._context) is not None:
-            raise ConfigError(f"{text} within an atomic step, which ends later. Leave @atomic out, and save afterwards")
+            raise ConfigError(
+                f"{text} inside a transaction or an atomic step, which commits later. Remove the decorator, and put "
+                "`async with transaction(self):` after the step"
+            )
         if grain.__dbgrains_states__ is None:
             raise ConfigError(f"{text}: {type(grain).__qualname__} declares no state, beside which results are kept")
         result: R = await grain.__dbgrains_states__.calls_of(grain).run_step(call, name, function, args, kwargs)

@@ -7,7 +7,8 @@
 
 Start reading with `value`. `map` and `list` are the other two kinds of state, and `declaration` is what the three have
 in common: it loads them before `on_started`. `session` saves the states of one activation, and decides what happens
-after a failure; `changes` are what it writes, and `atomic` collects them for one step. `codec` makes bytes of a value,
+after a failure. `changes` are what it writes. `block` collects them for one commit, for `transaction` and the older
+`atomic`; `draft` and `write_lock` isolate a transaction. `codec` makes bytes of a value,
 and knows the older forms of it. `reader` shows the states to operators. `forgetting` removes all that is stored for a
 grain, `unused` does so after a time, and `export` takes it to another database. `redis_grain_state` is the older form
 of a value, which a grain loads itself.

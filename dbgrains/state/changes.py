@@ -1,4 +1,4 @@
-"""Changes: what one write changes of a grain's states, collected from one save or from all of an atomic step.
+"""Changes: what one write changes of a grain's states, collected from one save or from a whole block.
 
 `write` makes bytes of them. `saved` lets the states show them, as soon as it is known that the write has taken effect.
 """
@@ -70,7 +70,7 @@ class Changes:
         """`saved` is called when the changes have taken effect. `forgets`: all that is stored for the grain goes."""
         self.forgets = forgets
         self.values = dict(values or {})
-        self.maps = {name: _MapChange(write) for name, write in (maps or {}).items()}
+        self.maps = {name: MapChange(write) for name, write in (maps or {}).items()}
         self.lists = dict(lists or {})
         self.reminders = dict(reminders or {})
         self.index = dict(index or {})
@@ -186,7 +186,7 @@ def is_call(plan: str) -> bool:
     return msgspec.json.decode(plan, type=Plan).call is not None
 
 
-class _MapChange:
+class MapChange:
     """The changes of one map."""
 
     __slots__ = ("clears", "entries")
@@ -195,7 +195,7 @@ class _MapChange:
         self.entries = dict(write.entries)
         self.clears = write.clears
 
-    def add(self, later: _MapChange) -> None:
+    def add(self, later: MapChange) -> None:
         if later.clears:
             self.entries, self.clears = later.entries, True
         else:

@@ -128,6 +128,11 @@ class VersionedCodec:
         self._caller = caller
         self._checks_left = CHECKED_MAX if grain and caller is not None else 0
 
+    @property
+    def state(self) -> str:
+        """Class and attribute of the state."""
+        return self._state
+
     def encode(self, value: Any, *, bytes_max: int = BYTES_MAX) -> bytes:
         """The bytes of `value`. TypeError when it would come back changed, ValueError when it is too large."""
         return self.encode_and_copy(value, bytes_max=bytes_max)[0]
@@ -137,9 +142,16 @@ class VersionedCodec:
         payload, copy = self._codec.encode_and_copy(value)
         if len(payload) > BYTES_WARNED:
             self._check_size(len(payload), max(bytes_max, BYTES_MAX))
+        return self._with_version(payload), copy
+
+    def encode_unchecked(self, value: Any) -> bytes:
+        """The bytes of `value`, without the checks of `encode`. ValueError if it is not serializable."""
+        return self._with_version(self._codec.encode_unchecked(value))
+
+    def _with_version(self, payload: bytes) -> bytes:
         version = self._history.version
         is_plain = version == 1 and not payload.startswith(_MARK)  # bytes of the grain may begin with anything
-        return payload if is_plain else _MARK + version.to_bytes(2, "big") + payload, copy
+        return payload if is_plain else _MARK + version.to_bytes(2, "big") + payload
 
     def with_unknown_fields(self, payload: bytes, stored: bytes) -> bytes | None:
         """`payload`, a new value, with the fields of the `stored` one that only newer versions of its class have.

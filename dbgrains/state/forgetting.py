@@ -30,7 +30,7 @@ from dbgrains.state.session import StateSession, session_of
 from dbgrains.state.unused import confirm_expiry
 
 if TYPE_CHECKING:
-    from dbgrains.state.atomic import AtomicBlock
+    from dbgrains.state.block import Block
 
 
 async def forget(grain: Any) -> None:
@@ -138,7 +138,7 @@ def _running_calls(context: Any) -> set[CallId]:
     return {CallId(*one[OUTBOX_HEADER].split(" ", 1)) for one in headers if OUTBOX_HEADER in one}
 
 
-def _warn_if_it_may_count_twice(context: Any, step: AtomicBlock) -> None:
+def _warn_if_it_may_count_twice(context: Any, step: Block) -> None:
     """Warn if the step stores calls and may run again: `forget` removes the note that its call or message is done."""
     call = calling_outbox(context)
     is_of_other_outbox = call is not None and call.grain != key_form(context.kind, context.identity)

@@ -100,15 +100,28 @@ class SavedList(Sequence[T], Generic[T]):
 
     # --- reading ------------------------------------------------------------------------------------------
 
+    @property
+    def _visible(self) -> list[T]:
+        """The items as the running code sees them: a transaction also sees its own appends."""
+        transaction = self._session.transaction
+        if transaction is None:
+            return self._items
+        if transaction.forgets:
+            return []
+        change = transaction.changes.lists.get(self._name)
+        if change is None:
+            return self._items
+        return (change.items if change.clears else self._items + change.items)[-self._maxlen :]
+
     def __len__(self) -> int:
-        return len(self._items)
+        return len(self._visible)
 
     def __iter__(self) -> Iterator[T]:
         """The items as they are now. An append to a full list moves the others, also while a loop waits."""
-        return iter(self._items.copy())
+        return iter(self._visible.copy())
 
     def __reversed__(self) -> Iterator[T]:
-        return iter(self._items[::-1])
+        return iter(self._visible[::-1])
 
     @overload
     def __getitem__(self, index: int) -> T: ...
@@ -117,7 +130,7 @@ class SavedList(Sequence[T], Generic[T]):
     def __getitem__(self, index: slice) -> list[T]: ...
 
     def __getitem__(self, index: int | slice) -> T | list[T]:
-        return self._items[index]
+        return self._visible[index]
 
     def __repr__(self) -> str:
         return f"SavedList({self._items!r:.80})"

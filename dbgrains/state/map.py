@@ -25,7 +25,7 @@ from dbgrains.grains.context import StateSeen
 from dbgrains.grains.effects import Operation
 from dbgrains.grains.state_store import KeyRange, MapWrite, StoredValues, is_last_page
 from dbgrains.grains.turns import responsible_turns
-from dbgrains.state.changes import Changes
+from dbgrains.state.changes import Changes, MapChange
 from dbgrains.state.codec import StateOptions, TypeHistory, Upgrade, VersionedCodec
 from dbgrains.state.declaration import Declaration
 from dbgrains.state.keys import KeyCodec
@@ -35,6 +35,8 @@ from dbgrains.state.session import StateSession
 K = TypeVar("K")
 V = TypeVar("V")
 D = TypeVar("D")
+
+_Page = Sequence[tuple[bytes, bytes]]
 
 _PAGE: Final = 200
 """Number of entries that are read or written at once: a few milliseconds for the event loop, and one for Redis."""
@@ -80,15 +82,11 @@ class SavedMap(Generic[K, V]):
         wanted = {self._keys.encode(key): key for key in keys}
         found: dict[K, V] = {}
         step = self._session.step
-        rest = list(wanted)
-        while rest:
-            with self._reading():
-                payloads = await self._session.store.read(self._session.context, self._name, rest[:_PAGE])
-            for data, stored in zip(rest, payloads, strict=False):
+        for batch in _batches(wanted, _PAGE):
+            for data, stored in (await self._read(batch)).items():
                 payload = stored if step is None else step.pending(self._name, data, stored)
                 if payload is not None:
                     found[wanted[data]] = self._decode(data, payload)
-            del rest[: len(payloads)]
         return found
 
     async def put(self, key: K, value: V) -> None:
@@ -133,15 +131,52 @@ class SavedMap(Generic[K, V]):
         """
         return _Cursor(self, self._range(first, until), backwards=backwards)
 
-    async def _scan(self, key_range: KeyRange, *, backwards: bool) -> Sequence[tuple[bytes, bytes]]:
-        session = self._session
-        with self._reading():
-            return await session.store.scan(session.context, self._name, key_range, _PAGE, backwards=backwards)
+    async def _scan(self, key_range: KeyRange, *, backwards: bool) -> tuple[_Page, KeyRange | None]:
+        """Read the next page of `key_range`. Returns its entries, and the range that remains, if any."""
+        session, pending = self._session, self._pending
+        page: _Page = []
+        if pending is None or not pending.clears:
+            with self._reading():
+                page = await session.store.scan(session.context, self._name, key_range, _PAGE, backwards=backwards)
+        covered, rest = key_range, None
+        if not is_last_page(page, _PAGE):
+            split = page[-1][0] if backwards else page[-1][0] + b"\x00"
+            low, high = KeyRange(key_range.first, split), KeyRange(split, key_range.until)
+            covered, rest = (high, low) if backwards else (low, high)
+        if pending is not None:
+            merged = dict[bytes, bytes | None](page) | _within(covered, pending.entries)
+            page = sorted(((key, value) for key, value in merged.items() if value is not None), reverse=backwards)
+        return page, rest
 
     async def count(self, first: K | None = None, until: K | None = None) -> int:
         """The number of entries, or of those from key `first` to before key `until`."""
+        session, key_range, pending = self._session, self._range(first, until), self._pending
+        changed = {} if pending is None else _within(key_range, pending.entries)
+        count = sum(value is not None for value in changed.values())
+        if pending is not None and pending.clears:
+            return count
+        if changed and (transaction := session.transaction) is not None:
+            is_stored = transaction.stored_keys(self._name)
+            found = await self._read([key for key in changed if key not in is_stored])
+            is_stored |= {key: payload is not None for key, payload in found.items()}
+            count -= sum(is_stored[key] for key in changed)
         with self._reading():
-            return await self._session.store.count(self._session.context, self._name, self._range(first, until))
+            return count + await session.store.count(session.context, self._name, key_range)
+
+    @property
+    def _pending(self) -> MapChange | None:
+        """The uncommitted changes of the running code's transaction."""
+        transaction = self._session.transaction
+        return None if transaction is None else transaction.changes.maps.get(self._name)
+
+    async def _read(self, keys: list[bytes]) -> dict[bytes, bytes | None]:
+        """Read stored entries, page by page."""
+        found: dict[bytes, bytes | None] = {}
+        while page := keys[len(found) : len(found) + _PAGE]:
+            with self._reading():
+                payloads = await self._session.store.read(self._session.context, self._name, page)
+            found.update(zip(page, payloads, strict=False))
+        return found
 
     def _reading(self) -> Operation:
         return Operation(responsible_turns(self._session.context), is_repeatable=True)
@@ -184,10 +219,10 @@ class _Cursor(AsyncIterator[tuple[K, V]]):
         while not self._page:
             if (unread := self._unread) is None:
                 raise StopAsyncIteration
-            page = await self._map._scan(unread, backwards=self._backwards)
+            page, rest = await self._map._scan(unread, backwards=self._backwards)
             if self._unread is unread:  # otherwise another task has read this page, or has closed the iterator
                 self._page.extend(page)
-                self._unread = None if is_last_page(page, _PAGE) else self._beyond(unread, page[-1][0])
+                self._unread = rest
         key, payload = self._page.popleft()
         try:
             return self._map._keys.decode(key), self._map._decode(key, payload)
@@ -195,9 +230,6 @@ class _Cursor(AsyncIterator[tuple[K, V]]):
             self._page.appendleft((key, payload))
             await asyncio.sleep(0)
             raise
-
-    def _beyond(self, key_range: KeyRange, last: bytes) -> KeyRange:
-        return KeyRange(key_range.first, last) if self._backwards else KeyRange(last + b"\x00", key_range.until)
 
     async def aclose(self) -> None:
         self._unread = None
@@ -253,6 +285,11 @@ class StateMap(Declaration[SavedMap[K, V]], Generic[K, V]):
         entries, has_more = await reader.entries(self.name, ENTRIES_MAX)
         found = {keys.decode(data): reader.decode(values, payload) for data, payload in entries}
         return StateSeen(self._attribute, found, f"The first {len(found)} entries of more." if has_more else "")
+
+
+def _within(key_range: KeyRange, entries: Mapping[bytes, bytes | None]) -> dict[bytes, bytes | None]:
+    first, until = key_range.first, key_range.until
+    return {key: value for key, value in entries.items() if first <= key and (until is None or key < until)}
 
 
 def _batches(keys: Iterable[bytes], count: int) -> Iterable[list[bytes]]:

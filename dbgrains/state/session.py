@@ -13,18 +13,27 @@
 
 `dbgrains/storage/value_in_memory` says what a value shows after each of them. Before the next turn after a failure the
 session finds out what is stored.
+
+Limits of plain saves after a write with an unknown outcome (a transaction settles that write before it starts):
+
+* Until the write is settled, values and lists show the state before it, while a map may already show it.
+* A later turn that read the old state gets StorageUnavailableError, then StateConflictError. `on_stopping` may still
+  save other values. An interleaved method is not rejected if the write is settled while it awaits something else.
+* Equal appends of concurrent calls look like a retry of one write. Items with an id avoid that.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
+from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Final, cast
 from urllib.parse import unquote
 
 from dbgrains.actor.messages import Stopping
+from dbgrains.actor.process import CHAIN_HEADER, OUTBOX_HEADER, Headers
 from dbgrains.actor.propagation import around_step
 from dbgrains.config.durability import is_replicated
 from dbgrains.errors import (
@@ -55,14 +64,18 @@ from dbgrains.grains.state_store import (
 )
 from dbgrains.grains.turns import MessageTurn, Turn, mailbox_turn, method_turn, responsible_turns, running_turn
 from dbgrains.logger import get_logger
+from dbgrains.reminders.calls import REMINDER_HEADER
 from dbgrains.sansio.identity import encoded
 from dbgrains.state.call_notes import CallNotes
 from dbgrains.state.changes import Changes, is_repeated, leaves_a_half
 from dbgrains.state.message_notes import MessageNotes
-from dbgrains.storage.value_in_memory import ValueInMemory, ValueSave
+from dbgrains.state.write_lock import WriteLock
+from dbgrains.storage.value_in_memory import ValueSave
 
 if TYPE_CHECKING:
-    from dbgrains.state.atomic import AtomicBlock
+    from dbgrains.state.block import Block
+    from dbgrains.state.transaction import Transaction
+    from dbgrains.state.value import SavedValue
 
 WAIT_S: Final = 2.0
 """Time for which the next turn waits after a failed write, until the store says what it has."""
@@ -106,13 +119,19 @@ class StateSession:
     after_conflict = "the grain starts again with what is stored"
     """Advice at the end of an error."""
 
+    defaults: Mapping[str, bytes] = MappingProxyType({})
+    """Values from a `default_factory` that are not stored yet. They go with the next write."""
+
+    _in_flight: asyncio.Event | None = None
+    """Set when the last write that stores calls or reminders has returned."""
+
     def __init__(self, context: Any, store: StateStore) -> None:
         self.context = context
         self.store = store
-        self.values: list[ValueInMemory[Any]] = []
+        self.values: list[SavedValue[Any]] = []
         self.open_changes: dict[Changes, None] = {}
-        """The changes of the atomic blocks that have not ended."""
-        self._lock = asyncio.Lock()
+        """The changes of open blocks, and of plain saves that wait behind a transaction."""
+        self.lock = WriteLock(context)
         self.version = 0
         self._unanswered: UnansweredWrite | None = None
         """The last write, if its outcome is unknown."""
@@ -187,7 +206,7 @@ class StateSession:
 
     async def load(self) -> StoredValues:
         """Read the stored values again. Before that, settle a write without an answer, which might follow later."""
-        async with self._lock:
+        async with self.lock:
             with suppress(StateError):
                 await self._settle()
             stored = await self.open()
@@ -197,20 +216,75 @@ class StateSession:
             return stored
 
     async def save(self, changes: Changes) -> None:
-        """Save changes: at once, or with the atomic step that the running code is in."""
+        """Write changes now, or add them to the block that the running code is in."""
+        saves = changes.saves  # the write replaces this list, and omits those that another write has stored
         try:
             if (step := self.step) is not None:
                 step.add(changes)
-            else:
+            elif not self.lock.transactions:
                 await self.write(changes)
+            else:
+                self.open_changes[changes] = None
+                try:
+                    await self.write(changes)
+                finally:
+                    del self.open_changes[changes]
         except BaseException as error:
-            self.restore_after(error, changes.saves)
+            self.restore_after(error, saves)
             raise
 
     @property
-    def step(self) -> AtomicBlock | None:
-        """The atomic step of this activation that the running code is in."""
-        return cast("AtomicBlock | None", step_of(self.context))
+    def step(self) -> Block | None:
+        """The block of this activation that the running code is in."""
+        return cast("Block | None", step_of(self.context))
+
+    @property
+    def transaction(self) -> Transaction | None:
+        """The transaction of this activation that the running code is in."""
+        step = step_of(self.context)
+        return cast("Transaction", step) if step is not None and step.is_isolated else None
+
+    @property
+    def is_unsettled(self) -> bool:
+        """True if the outcome of the last write is unknown."""
+        return self._unanswered is not None
+
+    @property
+    def has_no_record(self) -> bool:
+        """True if nothing is stored for the grain, and no write can still arrive."""
+        return not self.version and not self.is_unsettled
+
+    async def begin_transaction(self) -> None:
+        """Take the write lock, and let all values show what is stored. `lock.release_transaction` ends it."""
+        await self.lock.acquire_for_transaction()
+        try:
+            self._check_may_write()
+            if (lost := self._unanswered) is not None:
+                corrections, turn = self.corrections, method_turn(self.context)
+                with self._keeping_doubt():
+                    await self._settle()
+                # The turn whose commit failed knows that the outcome is open. A later turn trusts what it has read.
+                if corrections != self.corrections and turn is not None and turn is not lost.turn and turn.used_values:
+                    raise self._refuse_outdated()
+            self.restore_values()
+        except BaseException:
+            self.lock.release_transaction()
+            raise
+
+    def warn_of_unsaved_changes(self) -> None:
+        """Log the values that differ from what is stored, unless a failed write explains it."""
+        if self._ended is not None or self.is_unsettled or self.lock.locked():
+            return
+        context = self.context
+        for value in self.values:
+            if not value.goes_back and value.has_unsaved_changes:
+                context.system.summary.warning_once(
+                    "grain deactivated with unsaved state, which is lost",
+                    {"identity": context.identity},
+                    kind=context.kind,
+                    state=value.name,
+                    advice="change it in a `@transaction` method, or await its `save()`",
+                )
 
     @property
     def unanswered_reminders(self) -> Collection[str]:
@@ -220,7 +294,7 @@ class StateSession:
         """Settle a write that may change this reminder, so that it undoes nothing that follows by another way."""
         if name in self.unanswered_reminders:
             corrections = self.corrections
-            async with self._lock:
+            async with self.lock:
                 await self._settle()
             if corrections != self.corrections:
                 self._note_outdated_turns()
@@ -231,7 +305,7 @@ class StateSession:
         `has_begun`: the running step may have read states already. It is refused if they change now.
         """
         if self._unanswered is not None and name in self._unanswered.write.values:
-            async with self._lock:
+            async with self.lock:
                 self._check_may_write()
                 await (self._settle_before(None) if has_begun else self._settle())
 
@@ -239,11 +313,13 @@ class StateSession:
     def unanswered_values(self) -> Collection[str]:
         return () if self._unanswered is None else self._unanswered.write.values.keys()
 
-    async def write(self, changes: Changes, corrections: int | None = None) -> None:
-        """`corrections`: their number when `changes` were worked out, if that was earlier."""
+    async def write(self, changes: Changes, corrections: int | None = None, *, is_locked: bool = False) -> None:
+        """`corrections`: their number when `changes` were computed. `is_locked`: the caller holds the write lock."""
         corrections = self.corrections if corrections is None else corrections
         with Operation(responsible_turns(self.context)), self._keeping_doubt():
-            async with self._lock:
+            if not is_locked:
+                await self.lock.acquire()
+            try:
                 if corrections != self.corrections and not self._is_safe_while_stopping(changes):
                     raise self._refuse_outdated()
                 with around_step(self.context, "save state"):
@@ -251,6 +327,9 @@ class StateSession:
                 self._end_doubt()
                 changes.saved()
                 await self._note_first_save()
+            finally:
+                if not is_locked:
+                    self.lock.release()
 
     async def check_stored(self, name: str) -> None:
         """Raise StateConflictError, and begin again with what is stored, when that has no value of this name."""
@@ -262,14 +341,15 @@ class StateSession:
             # The caller acknowledges a duplicate without writing. An earlier activation may have left it unconfirmed.
             await cast("Any", self.store).wait_for_replica(self.context)
 
-    async def begin(self, corrections: int | None = None) -> StateTransaction:
+    async def begin(self, corrections: int | None, *, is_locked: bool) -> StateTransaction:
         """Begin a transaction for the application's own data and for states. Until `finish` nothing else is saved."""
         if not isinstance(self.store, TransactionalStore):
             raise ConfigError(
                 f"states of {self.what}: {self.store!r} has no connection for other data; expected PostgresStateStore"
             )
         corrections = self.corrections if corrections is None else corrections
-        await self._lock.acquire()
+        if not is_locked:
+            await self.lock.acquire()
         try:
             if corrections != self.corrections:
                 raise self._refuse_outdated()
@@ -285,39 +365,44 @@ class StateSession:
                 await transaction.end(commits=False)
                 raise
         except BaseException:
-            self._lock.release()
+            if not is_locked:
+                self.lock.release()
             raise
         return transaction
 
-    async def finish(self, transaction: StateTransaction, changes: Changes | None) -> None:
+    async def finish(self, transaction: StateTransaction, changes: Changes | None, *, is_locked: bool) -> None:
         """Save `changes` in the transaction and commit it, or undo it when they are None."""
         try:
             if changes is None:
                 await transaction.end(commits=False)
                 return
-            write = changes.write(self.index)
-            is_committing = False
             try:
+                write = self._write_of(changes)
                 self._check_may_write()
                 self._refuse_second_time(changes)
                 reply = await transaction.write(self.version, write)
                 if reply.code is not SaveCode.OK:
                     raise self._refused(reply)
-                is_committing = True
+            except BaseException:
+                await transaction.end(commits=False)
+                raise
+            in_flight = self._hold_calls() if write.reminders else None
+            try:
                 with around_step(self.context, "save state"):
                     await transaction.end(commits=True)
             except BaseException as error:
-                if is_committing:
-                    self._note_unanswered(write, changes, error, has_own_data=True)
-                else:
-                    await transaction.end(commits=False)
+                self._note_unanswered(write, changes, error, has_own_data=True)
                 raise
+            finally:
+                if in_flight is not None:
+                    in_flight.set()
             self._written(reply)
             self._end_doubt()
             changes.saved()
             await self._note_first_save()
         finally:
-            self._lock.release()
+            if not is_locked:
+                self.lock.release()
 
     async def _note_first_save(self) -> None:
         """Not in a later turn: the grain may be ending, and this may be its last save."""
@@ -325,24 +410,22 @@ class StateSession:
             on_first_save, self.on_first_save = self.on_first_save, None
             await on_first_save()
 
-    def restore_after(
-        self, error: BaseException, saves: Iterable[ValueSave[Any]], *, comes_again: bool = False
-    ) -> None:
+    def restore_after(self, error: BaseException, saves: Iterable[ValueSave[Any]], *, always: bool = False) -> None:
         """Before the next turn, show what is stored: `saves` have failed with `error`.
 
         Outside of methods they keep their changes if the write had no answer. A timer may save what several calls have
-        changed. It must find all of that again when it tries the next time. Not so with `comes_again`: the changes are
-        those of a message, which makes them again when it is redelivered.
+        changed. It must find all of that again when it tries the next time. `always` overrides that, for a transaction
+        and for a topic message, which makes its changes again when it is redelivered.
         """
         method = method_turn(self.context)
-        if method is None and not comes_again and isinstance(error, StorageUnavailableError | asyncio.CancelledError):
+        if method is None and not always and isinstance(error, StorageUnavailableError | asyncio.CancelledError):
             if any(save.is_in_place for save in saves):  # the next save stores the change
                 note_effect(responsible_turns(self.context))
             return
         others_run = method is not None and (method.mode is TurnMode.FREE or bool(method.owner.interleaved))
         for save in saves:
             save.failed()
-            if others_run and save.is_in_place:  # the others may save this change with theirs
+            if (others_run and save.is_in_place) or save.is_overtaken:  # others may save this change with theirs
                 note_effect(responsible_turns(self.context))
                 if isinstance(error, StorageUnavailableError):
                     error.outcome = Outcome.MAY_HAVE_RUN
@@ -358,7 +441,7 @@ class StateSession:
     async def _write(self, changes: Changes) -> None:
         self._check_may_write(changes)
         self._refuse_second_time(changes)
-        write = changes.write(self.index)
+        write = self._write_of(changes)
         lost = self._unanswered
         repeated = lost if lost is not None and not lost.has_own_data and is_repeated(lost.write, write) else None
         if repeated is not None and self._barrier is None:
@@ -368,19 +451,53 @@ class StateSession:
                 changes.lists.clear()  # they show it already
                 return
             self._refuse_second_time(changes)
-            write = changes.write(self.index)
+            write = self._write_of(changes)
+        in_flight = self._hold_calls() if write.reminders else None
         try:
             reply = await self.store.write(self.context, self.version, write)
         except BaseException as error:  # also when we are cancelled
             self._note_unanswered(write, changes, error)
             raise
+        finally:
+            if in_flight is not None:
+                in_flight.set()
         self._unanswered = None
         if reply.code is not SaveCode.OK:
             raise self._refused(reply)
         self._written(reply)
 
+    def _write_of(self, changes: Changes) -> Write:
+        for save in changes.saves:
+            if save.is_conflicting:
+                raise StateError(
+                    f"Cannot save {save.of.name} of {self.what}: a concurrent transaction changed it. Nothing was "
+                    "written. Make this change in a `transaction` too"
+                )
+        write = changes.write(self.index)
+        return replace(write, values={**self.defaults, **write.values}) if self.defaults else write
+
+    # Once the database has applied a write, any member may start the calls and reminders in it, even before this
+    # activation has the reply. Such a call, or a grain that it calls, could then read the state from before the write.
+    # The mailbox prevents that only between exclusive methods, so these calls wait for the reply.
+    def _hold_calls(self) -> asyncio.Event:
+        self._in_flight = asyncio.Event()
+        self.context.running_turns.pending_commit = self._wait_for_commit
+        return self._in_flight
+
+    async def _wait_for_commit(self, headers: Headers | None) -> None:
+        is_stored = headers is not None and (OUTBOX_HEADER in headers or REMINDER_HEADER in headers)
+        if self._in_flight is not None and (is_stored or (headers is not None and CHAIN_HEADER in headers)):
+            await self._in_flight.wait()
+        if is_stored and self.unanswered_reminders and self._ended is None:
+            async with self.lock:
+                await self._settle()
+
     def _written(self, reply: SaveReply) -> None:
         self.version = reply.version
+        if self._in_flight is not None:
+            self._in_flight = self.context.running_turns.pending_commit = None
+        if self.defaults:
+            del self.defaults
         if self.index is not None and self.index.values:
             self.index = IndexWrite(self.index.versions)
 
@@ -462,7 +579,7 @@ class StateSession:
             if not self._is_safe_while_stopping(changes):
                 raise self._refuse_outdated()
             self._note_outdated_turns()
-        if changes is None or leaves_a_half(lost.write, changes.write(self.index)):
+        if changes is None or leaves_a_half(lost.write, self._write_of(changes)):
             raise self._would_undo("look whether this step is done already, and else begin it again")
         return True
 
@@ -500,7 +617,7 @@ class StateSession:
         if lost is None:
             return False
         if self._barrier is None:
-            self._barrier = Write(index=self.index)  # a record that isn't in the indexes would stop all searches
+            self._barrier = Write(self.defaults, index=self.index)  # it may create the record, which needs both
         barrier = self._barrier
         reply = await self.store.write(self.context, self.version, barrier)
         has_arrived = False
@@ -590,10 +707,14 @@ class StateSession:
 
     async def _show_stored(self, wait_s: float) -> bool:
         """Let the states show what is stored, as far as that is known. False if the last write is not settled."""
-        async with self._lock:
-            is_known = await self._find_out(wait_s)
-            self.restore_values()
-        return is_known
+        if self.lock.is_in_transaction:  # this runs in a mailbox turn, and the transaction may be waiting for one
+            return False
+        with suppress(StateError):  # timed out behind a transaction
+            async with self.lock:
+                is_known = await self._find_out(wait_s)
+                self.restore_values()
+            return is_known
+        return False
 
     async def _find_out(self, wait_s: float) -> bool:
         """Settle the last write. False if the store does not answer in time."""

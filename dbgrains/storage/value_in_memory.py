@@ -32,6 +32,8 @@ class ValueInMemory(Generic[T]):
     """A value and the bytes that are stored of it. Subclasses say what the bytes mean."""
 
     _value: T
+    name: str
+    """Class and attribute of the state, for messages."""
 
     def __init__(self) -> None:
         self._stored: bytes | None = None
@@ -57,15 +59,9 @@ class ValueInMemory(Generic[T]):
     def _decoded(self, payload: bytes | None) -> T:
         raise NotImplementedError
 
-    def keeps_unsaved_changes(self, *, goes_back_late: bool) -> bool:
-        """True if the value differs from the stored one, and is not about to go back. Decodes the stored one."""
-        try:
-            return (goes_back_late or not self._goes_back) and bool(self._value != self._decoded(self._stored))
-        except Exception:  # noqa: BLE001 - the grain may have put in anything, with any `!=`
-            return True
-
     @property
-    def _goes_back(self) -> bool:
+    def goes_back(self) -> bool:
+        """True if the last save has failed, so that `restore` will roll the value back."""
         return self._failed > 0 and self._failed >= self._last
 
     def show(self, payload: bytes | None) -> None:
@@ -81,9 +77,9 @@ class ValueInMemory(Generic[T]):
         After an earlier one a call beside it may be writing the value with all changes. The next calls must go on from
         that one, or they would undo it. So the changes of `waiting`, the saves of open steps, stay too.
         """
-        if not self._goes_back:
+        if not self.goes_back:
             return
-        own = [save for save in waiting if save._of is self and save.is_in_place]
+        own = [save for save in waiting if save.of is self and save.is_in_place]
         kept = [save for save in own if not save.is_replaced and save.number > self._saved]
         self.show(self._stored)
         self._rollbacks += 1
@@ -111,13 +107,23 @@ class ValueInMemory(Generic[T]):
 class ValueSave(Generic[T]):
     """One save of a value, from the moment at which it is asked for."""
 
-    __slots__ = ("_given", "_of", "_replacements_before", "index", "is_assignment", "number", "payload", "place")
+    __slots__ = (
+        "_given",
+        "_replacements_before",
+        "index",
+        "is_assignment",
+        "is_conflicting",
+        "number",
+        "of",
+        "payload",
+        "place",
+    )
 
     def __init__(self, of: ValueInMemory[T], given: T = UNCHANGED) -> None:
         """`given` is the value to show afterwards, unless it is the present one that is saved."""
         of._begun += 1
         of._last, of._known_object = of._begun, of._value
-        self._of = of
+        self.of = of
         self._given = given
         self.number = of._begun
         self._replacements_before = of.replacements
@@ -125,6 +131,8 @@ class ValueSave(Generic[T]):
         """The bytes that are written; None removes what is stored."""
         self.is_assignment = False
         """True for `save(0)` of a value that is 0 already: the same object, but not a change in place."""
+        self.is_conflicting = False
+        """True if a transaction changed the value while this save waited. Writing it would undo that change."""
         self.place = ""
         """Name under which they are stored."""
         self.index: dict[str, bytes | None] = {}
@@ -137,7 +145,7 @@ class ValueSave(Generic[T]):
     @property
     def is_overtaken(self) -> bool:
         """True if a later save, which has seen this change, was written while this one waited for its step."""
-        return self.is_part_of(self._of._saved)
+        return self.is_part_of(self.of._saved)
 
     @property
     def is_in_place(self) -> bool:
@@ -147,19 +155,23 @@ class ValueSave(Generic[T]):
     @property
     def is_replaced(self) -> bool:
         """True if the value in memory was replaced since: by another save, or by what was stored before."""
-        return self._of.replacements != self._replacements_before
+        return self.of.replacements != self._replacements_before
 
     @property
     def replacements(self) -> int:
         """Number of times so far that the value in memory was replaced."""
-        return self._of.replacements
+        return self.of.replacements
 
     def show_instead(self, value: T) -> None:
         self._given = value
 
+    def show_stored(self) -> None:
+        """Decode the payload when the write takes effect, instead of showing the given object."""
+        self._given = UNCHANGED
+
     def saved(self) -> None:
         """Called when the write has taken effect."""
-        of = self._of
+        of = self.of
         of._stored, of._saved = self.payload, self.number
         if self._given is not UNCHANGED:
             of._replace(self._given)
@@ -170,4 +182,4 @@ class ValueSave(Generic[T]):
 
     def failed(self) -> None:
         """Called when the write was refused, or has no answer."""
-        self._of._failed = max(self._of._failed, self.number)
+        self.of._failed = max(self.of._failed, self.number)

@@ -40,10 +40,10 @@ from dbgrains import (
     StateMap,
     TlsConfig,
     TopicGap,
-    atomic,
     idempotent,
     internal,
     readonly,
+    transaction,
 )
 from dbgrains.asgi import cluster_lifespan, grain, health_app, http_body, http_headers, http_status
 
@@ -100,7 +100,7 @@ class Concert(Grain):
             if len(held) >= most:
                 raise GrainError(f"{len(held)} seats are held for you, and not paid yet", code="too_many")
         until = datetime.now(UTC) + HELD_FOR
-        async with atomic(self):  # both or none: no seat is held for ever
+        async with transaction(self):  # both or none: no seat is held for ever
             await self.sales.put(seat, Sale(buyer, until, visitor=visitor))
             await self.reminders.set(f"free {seat}", self.free_unpaid, at=until)
         await self._publish(seat, "held")
@@ -113,7 +113,7 @@ class Concert(Grain):
         if sale is None or sale.buyer != buyer:
             raise GrainError(f"{seat} is not held for {buyer!r:.40}", code="not_held")
         sale.paid, sale.visitor = True, ""
-        async with atomic(self):
+        async with transaction(self):
             await self.sales.put(seat, sale)
             await self.reminders.cancel(f"free {seat}")
         await self._publish(seat, "sold")

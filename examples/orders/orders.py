@@ -16,7 +16,7 @@ from typing import Any
 from orders_grain import OrderBase
 from orders_pb2 import Details, Item
 
-from dbgrains import Cluster, Grain, GrainError, State, atomic
+from dbgrains import Cluster, Grain, GrainError, State, transaction
 from dbgrains.grpc_server import GrpcServer, GrpcServerConfig
 
 
@@ -25,9 +25,9 @@ class Stock(Grain):
 
     taken = State(int, default=0)
 
-    @atomic  # counts once, although the call may come twice
+    @transaction  # applied once, even if the call is retried
     async def take(self, count: int) -> None:
-        await self.taken.save(self.taken.value + count)
+        self.taken.value += count
 
     async def has_taken(self) -> int:
         return self.taken.value
@@ -130,10 +130,10 @@ class Order(OrderBase):
 
     async def _save(self, changed: Details, *calls: list[Any]) -> Details:
         """Save the order and have calls made that follow from it: both, or neither."""
-        async with atomic(self):
+        async with transaction(self):
             for call in calls:
                 await self.outbox.call(*call)
-            await self.stored.save(changed.SerializeToString())
+            self.stored.value = changed.SerializeToString()
         self.changed.set()
         self.changed = asyncio.Event()
         return changed

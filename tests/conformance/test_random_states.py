@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import random
 import time
@@ -12,11 +13,12 @@ from dataclasses import replace
 
 import pytest
 
-from dbgrains import Cluster, ClusterConfig, LeaseConfig, PostgresStateStore, SingleNodeIdentityLookup
+from dbgrains import Cluster, ClusterConfig, LeaseConfig, PostgresStateStore, Reminders, SingleNodeIdentityLookup
 from dbgrains.state import session
 from dbgrains.testing.postgres_server import PostgresServer, binaries
 from dbgrains.testing.redis_server import RedisServer
 from tests.conformance.random_states import FaultyStates, Notebook, note_together, run_programs
+from tests.conformance.random_transactions import HISTORIES, Ledger, all_calls_delivered, run_rounds
 from tests.progress import say
 
 PROGRAMS = 60
@@ -36,13 +38,16 @@ def _short_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
 @asynccontextmanager
 async def cluster_with(faults: FaultyStates, **parts: object) -> AsyncIterator[Cluster]:
     extensions = [*parts.pop("extensions", ()), faults]  # type: ignore[misc]
-    async with Cluster(f"c{uuid.uuid4().hex[:12]}", kinds=[Notebook], extensions=extensions, **parts) as cluster:  # type: ignore[arg-type]
+    async with Cluster(
+        f"c{uuid.uuid4().hex[:12]}", kinds=[Notebook, Ledger], extensions=extensions, **parts
+    ) as cluster:  # type: ignore[arg-type]
         yield cluster
 
 
 async def compare(seed: int, *, connects: bool = False, **parts: object) -> None:
     """Run programs from `seed` on, on several grains."""
     rng, faults = random.Random(seed), FaultyStates(seed)
+    HISTORIES.clear()
     number, until = 0, time.monotonic() + 60 * MINUTES
     async with cluster_with(faults, **parts) as cluster:
         while number < PROGRAMS or time.monotonic() < until:
@@ -50,8 +55,12 @@ async def compare(seed: int, *, connects: bool = False, **parts: object) -> None
             seeds = [rng.getrandbits(32) for _ in range(PROGRAMS_PER_GRAIN)]
             await run_programs(notebook, faults, seeds, connects=connects)
             await note_together(notebook, faults, [f"{number}-{one}" for one in range(8)])
+            await run_rounds(cluster.grain(Ledger, str(number), timeout=30), faults, seeds, connects=connects)
             number += PROGRAMS_PER_GRAIN
-    say(f"{number:,} programs without a difference")
+        async with asyncio.timeout(120):
+            while not all_calls_delivered():
+                await asyncio.sleep(0.05)
+    say(f"{number:,} programs and as many rounds of transactions without a difference")
 
 
 async def test_in_memory(seed: int):
@@ -63,6 +72,11 @@ async def test_in_redis(seed: int, valkey: RedisServer):
     await compare(seed, redis=valkey.url, config=replace(ClusterConfig.for_tests(), lease=LeaseConfig()))
 
 
+@pytest.mark.thorough
+async def test_in_a_redis_cluster(seed: int, cluster_servers):
+    await compare(seed, redis=cluster_servers.url, config=replace(ClusterConfig.for_tests(), lease=LeaseConfig()))
+
+
 @pytest.fixture(scope="module")
 def postgres() -> Iterator[PostgresServer]:
     with PostgresServer() as server:
@@ -71,5 +85,6 @@ def postgres() -> Iterator[PostgresServer]:
 
 @pytest.mark.skipif(binaries() is None, reason="PostgreSQL is not installed")
 async def test_in_postgresql(seed: int, postgres: PostgresServer):
-    stores = [PostgresStateStore(postgres.dsn)]
-    await compare(seed, connects=True, lookup=SingleNodeIdentityLookup(), extensions=stores)
+    states = PostgresStateStore(postgres.dsn)
+    extensions = [states, Reminders(states.reminder_store())]
+    await compare(seed, connects=True, lookup=SingleNodeIdentityLookup(), extensions=extensions)

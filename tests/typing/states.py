@@ -18,6 +18,7 @@ from dbgrains import (
     StateList,
     StateMap,
     atomic,
+    transaction,
 )
 from dbgrains.state.index import Condition
 
@@ -67,7 +68,15 @@ class Hall(Grain):
             assert_type(await step.connection(), Any)
             await self.first.save(None)
             await self.most.save(5)
+        async with transaction(self) as tx:
+            assert_type(await tx.connection(), Any)
+        assert_type(await self.sell(2), int)
         await self.sold.save("5")  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
+        return self.sold.value
+
+    @transaction
+    async def sell(self, count: int) -> int:
+        self.sold.value += count
         return self.sold.value
 
 

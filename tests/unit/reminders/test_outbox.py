@@ -493,7 +493,7 @@ async def test_results_are_forgotten_although_those_of_older_calls_that_have_fai
         ("large", "2,000,0.. bytes; expected at most 1,000,000. The step has run, and is not repeated", ["large"]),
         ("wrong type", "must be int, got 'text'.* is not repeated", ["wrong type"]),
         ("unreadable", "can't be made twice.* is not repeated", ["receipt"]),
-        ("atomic", "within an atomic step", []),
+        ("atomic", "inside a transaction or an atomic step", []),
     ],
 )
 async def test_a_step_whose_result_can_not_be_kept_fails_its_call_and_is_not_repeated(

@@ -1,0 +1,342 @@
+"""Block: the commit path that `transaction` and `atomic` share.
+
+A block collects the changes of one grain (state, reminders and outbox calls) and commits them in one fenced write. The
+running code finds its block in a context variable, so tasks that the block starts write to it too. Subclasses decide
+what reads see, and what a nested block means.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import ChainMap
+from collections.abc import Callable, Collection, Iterator, Mapping
+from contextvars import Token
+from enum import Enum
+from functools import wraps
+from types import TracebackType
+from typing import TYPE_CHECKING, Any, ClassVar, Final, Self, TypeVar
+
+from dbgrains.config import described
+from dbgrains.errors import ReminderOutdatedError, StateError, StateFencedError
+from dbgrains.grains.atomic_step import ATOMIC_STEP, AtomicStep
+from dbgrains.grains.codec import PASSES_ARGUMENTS_ON
+from dbgrains.grains.context import GrainBase
+from dbgrains.grains.effects import Operation
+from dbgrains.grains.state_store import ReminderWrite, StateTransaction
+from dbgrains.grains.turns import CURRENT_TURN, MessageTurn, Turn, responsible_turns
+from dbgrains.pubsub.messages import TopicMessage
+from dbgrains.reminders.calls import is_method, was_called_later
+from dbgrains.state.changes import Changes
+from dbgrains.state.message_notes import MessageCall
+from dbgrains.state.session import session_of
+from dbgrains.storage.value_in_memory import ValueSave
+
+if TYPE_CHECKING:
+    from dbgrains.state.draft import Draft
+    from dbgrains.state.value import SavedValue
+
+T = TypeVar("T")
+
+CHANGES_MAX: Final = 10_000
+"""Largest number of changes in one block. Redis serves no other command while it applies them."""
+
+
+class BlockState(Enum):
+    """The life cycle of a block."""
+
+    CLOSED = "closed"
+    """Not entered yet, or exited normally. Tasks that outlive the block save by themselves."""
+    OPEN = "open"
+    FAILED = "failed"
+    """Exited with an exception. Tasks that outlive the block cannot save: they would apply half of it."""
+
+
+class Block:
+    """Collects changes, and commits them when the outermost block exits normally."""
+
+    keyword: ClassVar[str]
+    """The public name of this kind of block, for error messages."""
+    noun: ClassVar[str]
+    is_isolated: ClassVar[bool] = False
+    """True if the block holds the grain's write lock from entry to exit, and reads its own writes."""
+
+    def __init__(self, grain: GrainBase) -> None:
+        session = session_of(grain)
+        if session is None:
+            raise TypeError(
+                f"{self.keyword}: got {described(grain)}; expected a grain that declares states, as in "
+                f"{self.keyword}(self)"
+            )
+        self._session = session
+        self._state = BlockState.CLOSED
+        self._changes = Changes()
+        self._corrections: int | None = None
+        """`StateSession.corrections` when the block saved its first value."""
+        self._reset_token: Token[AtomicStep | None] | None = None
+        self._turn: Turn | MessageTurn | None = None
+        self._outer: Self | None = None
+        self._transaction: StateTransaction | None = None
+        """The database transaction, once `connection()` has started it."""
+        self._connecting = asyncio.Lock()
+        """Serializes `connection()` calls and savepoints, which cannot overlap."""
+        self._notes_message = self._has_message_lock = False
+        self._message_calls: list[MessageCall] = []
+        """The calls of `on_receive` that take effect with this block."""
+        self._deduplication_size: int | None = None
+        """The number of changes that only record the delivery which called the method."""
+        self.acknowledges = False
+
+    # --- collecting changes -------------------------------------------------------------------------------
+
+    def add(self, changes: Changes) -> None:
+        self._check_not_failed()
+        blocks = list(self._open_blocks())
+        if self.forgets:
+            raise StateFencedError(
+                f"states of {self._session.what}: this {self.noun} forgets the grain, so nothing can be saved after "
+                "that. Let `await self.forget()` be its last change"
+            )
+        if sum(block._changes.size for block in blocks) + changes.size > CHANGES_MAX:
+            raise ValueError(f"states of {self._session.what}: more than {CHANGES_MAX:,} changes in one {self.noun}")
+        blocks[-1 if self.is_isolated else 0]._changes.add(changes)
+        for block in blocks:
+            if changes.saves and block._corrections is None:
+                block._corrections = self._session.corrections
+
+    @property
+    def forgets(self) -> bool:
+        """True if the commit will delete the grain."""
+        return any(block._changes.forgets for block in self._open_blocks())
+
+    def draft_of(self, value: SavedValue[T]) -> Draft[T] | None:
+        """Note that the block reads or assigns `value`. Returns the block's uncommitted version, if it keeps one."""
+        raise NotImplementedError
+
+    def pending(self, name: str, key: bytes, stored: bytes | None) -> bytes | None:
+        """The value that a map entry will have after the commit. `stored` is its committed value."""
+        for block in self._open_blocks():
+            if (of_map := block._changes.maps.get(name)) is not None:
+                if key in of_map.entries:
+                    return of_map.entries[key]
+                if of_map.clears:
+                    return None
+        return stored
+
+    def _blocks(self) -> Iterator[Self]:
+        """This block and those around it."""
+        block: Self | None = self
+        while block is not None:
+            yield block
+            block = block._outer
+
+    def _open_blocks(self) -> Iterator[Self]:
+        """The `_blocks` that have not exited: a task may outlive its block."""
+        return (block for block in self._blocks() if block._state is BlockState.OPEN)
+
+    def _check_not_failed(self) -> None:
+        if any(block._state is BlockState.FAILED for block in self._blocks()):
+            self._warn(f"save of a failed {self.noun} refused")  # usually no caller awaits the task any more
+            raise StateError(
+                f"states of {self._session.what}: the {self.noun} that started this task has failed; nothing written. "
+                "If the task must outlive the block, start it before or after the block"
+            )
+
+    def _warn(self, event: str, **details: str) -> None:
+        context = self._session.context
+        context.system.summary.warning(event, {"identity": context.identity, **details}, kind=context.kind)
+
+    # --- deduplication ------------------------------------------------------------------------------------
+
+    async def deduplicate(self, grain: Any, method: Callable[..., Any], arguments: object) -> bool:
+        """Record the topic message, reminder or outbox call that `method` handles. False: skip a duplicate message.
+
+        A duplicate reminder or outbox call raises ReminderOutdatedError.
+        """
+        context = self._session.context
+        is_new = True
+        if (message := TopicMessage.of(context)) is not None and is_method(type(grain), "on_receive", method):
+            is_new = await self._note_message(message, arguments)
+        elif was_called_later(grain, method):
+            await context.system.cluster.reminders.of(context).acknowledge()
+        self._deduplication_size = self._changes.size
+        return is_new
+
+    @property
+    def handles_message(self) -> bool:
+        """True if this block, or one around it, records that a topic message is handled."""
+        return any(block._notes_message for block in self._open_blocks())
+
+    async def _note_message(self, message: TopicMessage, arguments: object) -> bool:
+        if self.handles_message:
+            return True
+        self._notes_message = True
+        call = self._session.messages.count_call(arguments)
+        for block in self._open_blocks():
+            block._message_calls.append(call)
+        if self._outer is None:
+            await self._session.messages.one_at_a_time.acquire()
+            self._has_message_lock = True
+        return await self._session.messages.begin(message, call.number, is_inner=self._outer is not None)
+
+    # --- for reminders ------------------------------------------------------------------------------------
+
+    @property
+    def reminders(self) -> Mapping[str, ReminderWrite]:
+        return ChainMap(*(block._changes.reminders for block in self._open_blocks()))
+
+    @property
+    def unanswered_reminders(self) -> Collection[str]:
+        return self._session.unanswered_reminders
+
+    @property
+    def transaction(self) -> StateTransaction | None:
+        """The database transaction of the outermost block, once it has started."""
+        return next((block._transaction for block in self._open_blocks() if block._transaction is not None), None)
+
+    def belongs_to(self, context: Any) -> bool:
+        """True if the block takes the writes of the activation with this context, or rejects them."""
+        return self._session.context is context and any(one._state is not BlockState.CLOSED for one in self._blocks())
+
+    def keeps(self, reminders: Any) -> bool:
+        """True if the reminders in this ReminderStore can be written with the states."""
+        return self._session.keeps(reminders)
+
+    def change_reminder(self, name: str, change: ReminderWrite, saved: Callable[[], None]) -> None:
+        self.add(Changes(reminders={name: change}, saved=saved))
+
+    # --- the application's own tables ---------------------------------------------------------------------
+
+    async def connection(self) -> Any:
+        """Return a database connection whose statements commit or roll back with this block.
+
+        It is an `asyncpg.Connection` with PostgresStateStore; other stores raise ConfigError. The database transaction
+        starts here, and only if this activation may write. Other writes of this grain wait until the block exits.
+        """
+        return (await self._database_transaction()).connection
+
+    async def _database_transaction(self) -> StateTransaction:
+        if self._state is not BlockState.OPEN:
+            raise RuntimeError(f"states of {self._session.what}: the {self.noun} is not open")
+        if self._outer is not None:
+            return await self._outer._database_transaction()
+        async with self._connecting:
+            if self._transaction is None:
+                self._transaction = await self._session.begin(self._corrections, is_locked=self.is_isolated)
+        return self._transaction
+
+    # --- entry and exit -----------------------------------------------------------------------------------
+
+    async def __aenter__(self) -> Self:
+        session = self._session
+        if self._state is BlockState.OPEN:
+            raise RuntimeError(
+                f"states of {session.what}: this {self.noun} is open already; write {self.keyword}(self) for each block"
+            )
+        outer = session.step
+        if outer is not None:
+            outer._check_not_failed()
+            if not isinstance(outer, type(self)):
+                raise StateError(
+                    f"states of {session.what}: `{self.keyword}` cannot be nested in `{outer.keyword}`. Use "
+                    "`transaction` for both"
+                )
+        self._outer = outer
+        await self._begin()
+        self._changes = Changes()
+        session.open_changes[self._changes] = None
+        self._message_calls, self.acknowledges = [], False
+        self._transaction = self._corrections = self._deduplication_size = None
+        self._state = BlockState.OPEN
+        self._reset_token = ATOMIC_STEP.set(self)
+        self._turn = CURRENT_TURN.get()
+        if isinstance(self._turn, Turn):
+            self._turn.open_steps += 1
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        session = self._session
+        self._state = BlockState.CLOSED if error is None else BlockState.FAILED
+        assert self._reset_token is not None
+        ATOMIC_STEP.reset(self._reset_token)
+        saves = list(self._changes.saves)  # the write drops those that another write has stored
+        try:
+            if self._outer is not None:
+                await self._end_nested(error)
+            elif error is None:
+                await self._commit()
+            else:
+                await self._roll_back_database()
+        except BaseException as failed:
+            error = failed
+            raise
+        finally:
+            session.open_changes.pop(self._changes, None)
+            if self._has_message_lock:
+                self._has_message_lock = False
+                session.messages.one_at_a_time.release()
+            if isinstance(self._turn, Turn):
+                self._turn.open_steps -= 1
+            if error is not None:
+                self._failed(error, saves)
+            elif self.acknowledges and self._outer is not None:
+                self._outer.acknowledges = True
+            elif self.acknowledges and isinstance(self._turn, Turn):
+                self._turn.is_acknowledged = True
+
+    async def _begin(self) -> None:
+        """Prepare the block, before it is open. `_outer` is set."""
+        raise NotImplementedError
+
+    async def _end_nested(self, error: BaseException | None) -> None:
+        """Exit a block that is inside another one."""
+        raise NotImplementedError
+
+    async def _commit(self) -> None:
+        session, changes = self._session, self._changes
+        if len(changes.handled) > 1:
+            session.messages.complete(changes)
+        try:
+            await changes.change_elsewhere()
+        except BaseException:
+            self._state = BlockState.FAILED
+            await self._roll_back_database()
+            raise
+        if self._transaction is not None:
+            with Operation(responsible_turns(session.context)):
+                await session.finish(self._transaction, changes, is_locked=self.is_isolated)
+        elif changes.size == self._deduplication_size and session.has_no_record:
+            # A late delivery to a deleted grain must not recreate it. It changed nothing, so a duplicate is harmless.
+            self.acknowledges = False
+        elif changes.size:
+            await session.write(changes, self._corrections, is_locked=self.is_isolated)
+
+    async def _roll_back_database(self) -> None:
+        if self._transaction is not None:
+            with Operation(responsible_turns(self._session.context), is_repeatable=True):
+                await self._session.finish(self._transaction, None, is_locked=self.is_isolated)
+
+    def _failed(self, error: BaseException, saves: list[ValueSave[Any]]) -> None:
+        """Handle a failure of the block's body or of its commit."""
+        self._session.messages.note_failed(self._message_calls)
+        is_acknowledged = isinstance(self._turn, Turn) and self._turn.is_acknowledged
+        if self._outer is None and is_acknowledged and isinstance(error, ReminderOutdatedError):  # so no duplicate
+            self._warn(
+                f"{self.noun} not saved, because another one has acknowledged its call",
+                advice=f"mark the called method @{self.keyword}",
+            )
+
+
+def in_block(function: Callable[..., Any], block_type: type[Block]) -> Any:
+    """Wrap a method in a block that also deduplicates the reminder, outbox call or topic message that calls it."""
+
+    @wraps(function)
+    async def method(self: Any, *args: Any, **kwargs: Any) -> Any:
+        async with block_type(self) as block:
+            if not await block.deduplicate(self, function, (args, kwargs)):
+                return None
+            return await function(self, *args, **kwargs)
+
+    setattr(method, PASSES_ARGUMENTS_ON, method)
+    return method

@@ -1,0 +1,117 @@
+"""Draft: a transaction's uncommitted version of one state value.
+
+The transaction mutates the live object. A private copy would silently drop a change made through a reference that was
+taken before the block. Instead, the draft encodes a snapshot when the transaction first uses the value:
+
+* If other code reads the value during the transaction, it gets a copy decoded from the snapshot (`detach`).
+* A rollback detaches in the same way, and drops the draft.
+* A commit is a `save(draft.value)`, which replaces the value once the write is known to be applied.
+
+So `SavedValue` always holds what the code outside the transaction may see.
+"""
+
+from __future__ import annotations
+
+from datetime import date, time, timedelta
+from decimal import Decimal
+from enum import Enum
+from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
+from uuid import UUID
+
+from dbgrains.state.changes import Changes
+from dbgrains.storage.value_in_memory import ValueSave
+
+if TYPE_CHECKING:
+    from dbgrains.state.value import SavedValue
+
+T = TypeVar("T")
+
+_IMMUTABLE: Final = (int, str, type(None), float, bytes, Enum, date, time, timedelta, Decimal, UUID)
+
+
+def is_mutable(value: object) -> bool:
+    return not isinstance(value, _IMMUTABLE)
+
+
+class Draft(Generic[T]):
+    """The value as one transaction sees it."""
+
+    def __init__(self, of: SavedValue[T]) -> None:
+        self._of = of
+        self.value = self._original = of._value
+        self._snapshot = of.snapshot(self.value)
+        self._is_assigned = False
+        """True after an assignment or a `save()`. The commit then stores the value even if it equals the default."""
+        self._cleared: tuple[T, bytes | None] | None = None
+        """After `clear()`: the default, and its snapshot."""
+        self._included = {save for save in self._waiting_saves() if save.is_in_place and not save.is_assignment}
+        """Plain saves that wait for the write lock, and whose mutations are already part of `value`."""
+        self._save: ValueSave[T] | None = None
+        """The save that commits the draft."""
+        of.draft = self
+
+    def assign(self, value: T) -> None:
+        self.value, self._is_assigned = value, True
+
+    def clear(self, default: T) -> None:
+        self.assign(default)
+        self._cleared = default, self._of.snapshot(default)
+
+    def detach(self) -> None:
+        """Give the code outside the transaction its own object, as the value was before the transaction."""
+        if self._of._value is self._original and is_mutable(self._original):
+            self._of.roll_back_to(self._snapshot)
+
+    def _differs(self, value: T) -> bool:
+        """True if `value` may differ from the value before the transaction."""
+        if value is self._original and not is_mutable(value):
+            return False
+        return self._snapshot is None or self._of.snapshot(value) != self._snapshot
+
+    def changes(self) -> Changes | None:
+        """Return the write that commits this value, or None if it needs none. Raises as `save()` does."""
+        of = self._of
+        is_changed = self._differs(self.value)
+        if not (is_changed or self._is_assigned):
+            return None
+        if self._cleared is not None and self._cleared[0] is self.value and self._cleared[1] == of.snapshot(self.value):
+            encoded = of.encode_default(self.value)
+        else:
+            encoded = of.encode(self.value, keeps_unknown_fields=self._cleared is None)
+        if not is_changed and of.is_stored(encoded.payload):
+            return None
+        if of.is_shown_elsewhere(self.value):
+            self.value = encoded.copy
+        self._save = ValueSave(of, self.value)
+        changes = of.changes(self._save, encoded)
+        changes.add(Changes(saved=self._committed))
+        return changes
+
+    def _committed(self) -> None:
+        """Reject the plain saves that were computed from the old value: they would undo the commit."""
+        self._of.note_replaced()
+        for save in self._waiting_saves():
+            if save not in self._included and save is not self._save:
+                save.is_conflicting = True
+
+    def _waiting_saves(self) -> list[ValueSave[Any]]:
+        of = self._of
+        return [save for changes in of._session.open_changes for save in changes.saves if save.of is of]
+
+    def close(self, *, is_committed: bool) -> None:
+        """End the transaction's use of the value."""
+        of = self._of
+        of.draft = None
+        if is_committed:
+            if self._save is None and of._value is self._original and not of.is_shown_elsewhere(self.value):
+                of._value = self.value  # an equal object may have been assigned
+            if of._value is self.value:
+                of.note_use(self.value)
+            return
+        if self._differs(self._original):
+            self.detach()
+        if self._save is not None:
+            # The write may still turn out to be applied. The session must then know that turns have read the old value,
+            # and must show what was written, not an object that the failed method can still mutate.
+            of.replacements += 1
+            self._save.show_stored()

@@ -1,0 +1,171 @@
+"""transaction: changes a grain's state, reminders and outbox together, or not at all.
+
+    @transaction
+    async def pay(self, to: Account, amount: int) -> None:
+        self.balance.value -= amount
+        await self.outbox.call(to.credit, amount)
+
+The outermost transaction holds the grain's `WriteLock` from entry to exit. So transactions run one at a time, and the
+stored state cannot change under one. It keeps a `Draft` of each value that it uses, and `Block` commits the changed
+ones. A nested transaction writes to the outermost one.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable
+from types import TracebackType
+from typing import Any, TypeVar, overload
+
+from dbgrains.errors import StateError
+from dbgrains.grains.context import GrainBase
+from dbgrains.state.block import Block, in_block
+from dbgrains.state.changes import Changes
+from dbgrains.state.draft import Draft, is_mutable
+from dbgrains.state.value import SavedValue, values_used
+from dbgrains.storage.value_in_memory import ValueSave
+
+F = TypeVar("F", bound=Callable[..., Any])
+T = TypeVar("T")
+
+
+class Transaction(Block):
+    """An open `async with transaction(self)` block. `connection()` adds the application's own SQL statements to it."""
+
+    keyword = noun = "transaction"
+    is_isolated = True
+
+    _outermost: Transaction
+    """Only the outermost transaction has the attributes below."""
+    _drafts: dict[SavedValue[Any], Draft[Any]]
+    _outdated: list[tuple[SavedValue[Any], object, bytes | None]]
+    """Objects that the running code read earlier and that are no longer the value, with their snapshots."""
+    _stored_keys: dict[str, dict[bytes, bool]]
+    _nested: int
+    """Number of nested transactions that are open."""
+    _nested_error: BaseException | None
+
+    async def _begin(self) -> None:
+        if self._outer is not None:
+            self._outermost = self._outer._outermost
+            self._outermost._nested += 1
+            return
+        self._outermost = self
+        self._drafts, self._outdated, self._stored_keys = {}, [], {}
+        self._nested, self._nested_error = 0, None
+        await self._session.begin_transaction()
+        # The body may mutate an object that was read before it, without reading `.value` again.
+        for value, used in values_used(self._session).items():
+            if used is value._value:
+                self._draft(value)
+            elif is_mutable(used):
+                self._outdated.append((value, used, value.snapshot(used)))
+
+    def draft_of(self, value: SavedValue[T]) -> Draft[T]:
+        self._check_not_failed()
+        return self._outermost._draft(value)
+
+    def _draft(self, value: SavedValue[T]) -> Draft[T]:
+        draft = self._drafts.get(value)
+        if draft is None:
+            draft = self._drafts[value] = Draft(value)
+        return draft
+
+    @property
+    def changes(self) -> Changes:
+        """The uncommitted changes of maps and lists."""
+        self._check_not_failed()
+        return self._outermost._changes
+
+    def stored_keys(self, name: str) -> dict[bytes, bool]:
+        """A cache of whether keys of a map are stored. The write lock keeps it valid."""
+        return self._outermost._stored_keys.setdefault(name, {})
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        if self._outer is not None:
+            await super().__aexit__(kind, error, traceback)
+            return
+        is_committed = False
+        try:
+            try:
+                if error is None:
+                    self._add_drafts()
+            except BaseException as rejected:
+                await super().__aexit__(type(rejected), rejected, None)
+                raise
+            await super().__aexit__(kind, error, traceback)
+            is_committed = error is None
+        finally:
+            try:
+                for draft in self._drafts.values():
+                    draft.close(is_committed=is_committed)
+            finally:
+                self._drafts, self._outdated = {}, []  # a task that outlives the block keeps this object alive
+                self._session.lock.release_transaction()
+
+    def _add_drafts(self) -> None:
+        """Add the changed values to the commit. Raises StateError if the commit would be incomplete."""
+        rolled_back = f"Rolled back a transaction of {self._session.what}"
+        if self._nested_error is not None:
+            raise StateError(
+                f"{rolled_back}: a nested transaction failed, and the outer one continued. Let the error propagate, or "
+                "run the two transactions one after the other"
+            ) from self._nested_error
+        if self._nested:
+            raise StateError(
+                f"{rolled_back}: a task that it started is still in a nested transaction. Await the task inside the "
+                "transaction, or start it afterwards"
+            )
+        for value, used, snapshot in self._outdated:
+            is_assigned = value in self._drafts and self._drafts[value].value is used
+            if not is_assigned and value.snapshot(used) != snapshot:
+                raise StateError(
+                    f"{rolled_back}: it mutated an outdated object of {value.name}, which was read before a rollback "
+                    "or a concurrent change. Read `.value` inside the transaction"
+                )
+        if not self.forgets:
+            for draft in self._drafts.values():
+                if (changes := draft.changes()) is not None:
+                    self.add(changes)
+
+    async def _end_nested(self, error: BaseException | None) -> None:
+        self._outermost._nested -= 1
+        if self._outermost._nested_error is None:
+            self._outermost._nested_error = error
+
+    def _failed(self, error: BaseException, saves: list[ValueSave[Any]]) -> None:
+        super()._failed(error, saves)
+        if self._session.is_unsettled:
+            self._session.restore_after(error, (), always=True)
+
+
+@overload
+def transaction(what: GrainBase) -> Transaction: ...
+
+
+@overload
+def transaction(what: F) -> F: ...
+
+
+def transaction(what: Any) -> Any:
+    """Run a `@transaction` method or an `async with transaction(self):` block as a transaction on the grain's state.
+
+    * Reads see the transaction's writes. Other code sees them after the commit.
+    * On exit, the changed state, reminders and outbox calls commit in one fenced write. `save()` is not needed.
+    * An exception or a cancellation rolls everything back, mutations included. Plain attributes are not rolled back.
+    * The transactions of a grain run one at a time. A nested one joins the outer one, and its failure fails both.
+
+    When a reminder, an outbox call or a topic message calls a `@transaction` method, the commit also records the
+    delivery, so a redelivery changes nothing. If a subclass calls a `@transaction` `on_receive` several times for one
+    message, each of these calls is applied once.
+    """
+    if inspect.iscoroutinefunction(what):
+        return in_block(what, Transaction)
+    if inspect.isroutine(what):
+        raise TypeError(
+            f"@transaction: {what.__qualname__} is not an `async def` without `yield`. In a stream, put "
+            "`async with transaction(self):` between the yields"
+        )
+    return Transaction(what)
