@@ -44,7 +44,9 @@ class Draft(Generic[T]):
         """True after an assignment or a `save()`. The commit then stores the value even if it equals the default."""
         self._cleared: tuple[T, bytes | None] | None = None
         """After `clear()`: the default, and its snapshot."""
-        self._included = {save for save in self._waiting_saves() if save.is_in_place and not save.is_assignment}
+        self._included = {
+            save for save in self._waiting_saves() if save.is_in_place and not (save.is_assignment or save.is_replaced)
+        }
         """Plain saves that wait for the write lock, and whose mutations are already part of `value`."""
         self._save: ValueSave[T] | None = None
         """The save that commits the draft."""
@@ -111,7 +113,4 @@ class Draft(Generic[T]):
         if self._differs(self._original):
             self.detach()
         if self._save is not None:
-            # The write may still turn out to be applied. The session must then know that turns have read the old value,
-            # and must show what was written, not an object that the failed method can still mutate.
-            of.replacements += 1
-            self._save.show_stored()
+            self._save.is_rolled_back = True

@@ -110,6 +110,8 @@ class UnansweredWrite:
         """True if later turns may have read what was stored before it."""
         if self.write.maps and self.turn is not None and self.turn.is_over:
             return True
+        if any(save.is_rolled_back for save in self.changes.saves):
+            return True
         return self.replacements != [save.replacements for save in self.changes.saves]
 
 

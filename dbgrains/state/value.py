@@ -242,7 +242,7 @@ class SavedValue(ValueInMemory[T]):
             value = self._decoded(self._stored if snapshot is None else snapshot)
         except StorageCorruptError:
             value = self._decoded(self._stored)
-        self._replace(value)
+        self._value = self._known_object = value  # not `_replace`: the copy has the mutations of waiting saves
         self.note_replaced()
 
     def note_replaced(self) -> None:

@@ -113,6 +113,7 @@ class ValueSave(Generic[T]):
         "index",
         "is_assignment",
         "is_conflicting",
+        "is_rolled_back",
         "number",
         "of",
         "payload",
@@ -133,6 +134,8 @@ class ValueSave(Generic[T]):
         """True for `save(0)` of a value that is 0 already: the same object, but not a change in place."""
         self.is_conflicting = False
         """True if a transaction changed the value while this save waited. Writing it would undo that change."""
+        self.is_rolled_back = False
+        """True if its transaction failed after the write was sent. The grain then sees the value from before it."""
         self.place = ""
         """Name under which they are stored."""
         self.index: dict[str, bytes | None] = {}
@@ -165,17 +168,13 @@ class ValueSave(Generic[T]):
     def show_instead(self, value: T) -> None:
         self._given = value
 
-    def show_stored(self) -> None:
-        """Decode the payload when the write takes effect, instead of showing the given object."""
-        self._given = UNCHANGED
-
     def saved(self) -> None:
         """Called when the write has taken effect."""
         of = self.of
         of._stored, of._saved = self.payload, self.number
-        if self._given is not UNCHANGED:
+        if self._given is not UNCHANGED and not self.is_rolled_back:  # else the method may have mutated it since
             of._replace(self._given)
-        elif self.is_replaced:
+        elif self.is_replaced or self.is_rolled_back:
             of._replace(of._decoded(self.payload))
         if self.number >= of._failed:
             of._failed = 0

@@ -15,6 +15,7 @@ import pytest
 
 from dbgrains import Cluster, ClusterConfig, LeaseConfig, PostgresStateStore, Reminders, SingleNodeIdentityLookup
 from dbgrains.state import session
+from dbgrains.testing import virtual_clock
 from dbgrains.testing.postgres_server import PostgresServer, binaries
 from dbgrains.testing.redis_server import RedisServer
 from tests.conformance.random_states import FaultyStates, Notebook, note_together, run_programs
@@ -88,3 +89,21 @@ async def test_in_postgresql(seed: int, postgres: PostgresServer):
     states = PostgresStateStore(postgres.dsn)
     extensions = [states, Reminders(states.reminder_store())]
     await compare(seed, connects=True, lookup=SingleNodeIdentityLookup(), extensions=extensions)
+
+
+@pytest.mark.parametrize("number", range(4))
+def test_transactions_in_virtual_time(seed: int, number: int):
+    """Virtual time makes a failure reproducible from the seed, and timeouts free."""
+
+    async def scenario() -> None:
+        rng = random.Random(seed + number)
+        faults = FaultyStates(rng.getrandbits(32))
+        HISTORIES.clear()
+        async with cluster_with(faults) as cluster:
+            for name in "abcde":
+                seeds = [rng.getrandbits(32) for _ in range(20)]
+                await run_rounds(cluster.grain(Ledger, name, timeout=30), faults, seeds, connects=False)
+            await asyncio.sleep(120)
+            assert all_calls_delivered()
+
+    virtual_clock.run(scenario())
