@@ -60,6 +60,7 @@ from dbgrains.errors import ConfigError as ConfigError
 from dbgrains.errors import ConnectionLostError as ConnectionLostError
 from dbgrains.errors import DbgrainsError as DbgrainsError
 from dbgrains.errors import DeliveryFailedError as DeliveryFailedError
+from dbgrains.errors import FeatureUnavailableError as FeatureUnavailableError
 from dbgrains.errors import FencedError as FencedError
 from dbgrains.errors import GrainError as GrainError
 from dbgrains.errors import HandshakeError as HandshakeError
@@ -109,6 +110,8 @@ from dbgrains.grains.grain import readonly as readonly
 from dbgrains.grains.grain import reentrant as reentrant
 from dbgrains.grains.kind import ClusterKind as ClusterKind
 from dbgrains.grains.kind import HasClusterKind as HasClusterKind
+from dbgrains.grains.search import Page as Page
+from dbgrains.grains.search import Search as Search
 from dbgrains.lookups.consistent_hash import ConsistentHashIdentityLookup as ConsistentHashIdentityLookup
 from dbgrains.lookups.db.lookup import DbIdentityLookup as DbIdentityLookup
 from dbgrains.lookups.db.storage import IdentityStorage as IdentityStorage

@@ -32,6 +32,7 @@ from dbgrains.cluster.cluster import Cluster
 from dbgrains.errors import ClusterNotRunningError, ConfigError, DbgrainsError, Outcome, StreamLostError, WrongLoopError
 from dbgrains.grains.client import GrainReference, attribute_of, contract_of
 from dbgrains.grains.kind import HasClusterKind
+from dbgrains.grains.search import Page
 from dbgrains.logger import get_logger
 from dbgrains.member_process import loop_factory
 from dbgrains.pubsub.topics import Topics
@@ -320,11 +321,11 @@ class SyncCluster:
         """The grain `identity` of a class, to call its methods. Nothing is sent before that. See `Cluster.grain`."""
         return SyncGrain(self, cls, identity, {"timeout": timeout, "idempotency_key": idempotency_key})
 
-    def find(self, cls: type[G], *conditions: Any, limit: int | None = None) -> Iterator[SyncGrain[G]]:
-        """The grains of a class whose saved states fulfil the conditions. See `Cluster.find`."""
+    def find(self, cls: type[G], *conditions: Any, limit: int | None = None, descending: bool = False) -> SyncSearch[G]:
+        """Find the grains of a class whose saved state matches the conditions. See `Cluster.find`."""
         thread = self._started()
-        found = thread.cluster.find(cast("Any", cls), *conditions, limit=limit)
-        return _Items(thread, found, lambda grain: SyncGrain(self, cls, grain.cluster_identity.identity, {}))
+        search = thread.cluster.find(cast("Any", cls), *conditions, limit=limit, descending=descending)
+        return SyncSearch(thread, search, lambda grain: SyncGrain(self, cls, grain.cluster_identity.identity, {}))
 
     def run(self, work: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine on the cluster's event loop, and return its result.
@@ -542,3 +543,24 @@ class _Items(Iterator[Any]):
             self._thread.run_later(_close(self._stream))
 
     __del__ = close
+
+
+class SyncSearch(_Items, Generic[G]):
+    """The grains that `SyncCluster.find` matches. Iterate with `for`, or call `page` or `count`."""
+
+    def __iter__(self) -> Iterator[SyncGrain[G]]:
+        return self
+
+    def __next__(self) -> SyncGrain[G]:
+        grain: SyncGrain[G] = super().__next__()
+        return grain
+
+    def page(self, size: int, *, after: str | None = None) -> Page[SyncGrain[G]]:
+        """Return up to `size` grains, at most 1,000. `after` is the `next` cursor of the previous page."""
+        page = self._thread.run(self._stream.page(size, after=after))
+        return Page([self._read(grain) for grain in page.items], page.next)
+
+    def count(self) -> int:
+        """Return the number of matching grains, up to the `limit` of the search."""
+        total: int = self._thread.run(self._stream.count())
+        return total

@@ -12,7 +12,7 @@ import typer
 from dbgrains.cli.observer import Address, observing
 from dbgrains.cli.options import AsJson, looks_at_cluster
 from dbgrains.cli.output import EXIT_BAD_NEWS, EXIT_GOOD, carry_out, say, show_json
-from dbgrains.cluster.find import AddToIndexes, FindTyped, find_for_people
+from dbgrains.cluster.find import AddToIndexes, FindTyped, find_entries, find_for_people
 from dbgrains.cluster.host_service import ask_host
 from dbgrains.grains.state_index import IndexProgress
 
@@ -35,6 +35,8 @@ def find(
     ] = None,
     limit: Annotated[int, typer.Option("--limit", min=0, help="Grains to show; 0 for all.")] = SHOWN,
     after: Annotated[str, typer.Option("--after", metavar="PLACE", help="Go on behind an earlier page.")] = "",
+    descending: Annotated[bool, typer.Option("--descending", help="Largest value first.")] = False,
+    count: Annotated[bool, typer.Option("--count", help="Print only the number of matching grains.")] = False,
     as_json: AsJson = False,
 ) -> None:
     """Find grains by their saved states, such as `find order status=open`, or all of a kind. None is activated."""
@@ -42,7 +44,15 @@ def find(
         last = base64.urlsafe_b64decode(after)
     except ValueError:
         raise typer.BadParameter(f"--after: got {after!r:.80}; expected what an earlier page has named") from None
-    grains, more = carry_out(lambda: _find(address, FindTyped(kind, conditions or [], 0, last), limit), as_json=as_json)
+    search = FindTyped(kind, conditions or [], 0, last, descending, count)
+    if count:
+        total = carry_out(lambda: _count(address, search), as_json=as_json)
+        if as_json:
+            show_json({"count": total})
+        else:
+            say(str(total))
+        sys.exit(EXIT_GOOD)
+    grains, more = carry_out(lambda: _find(address, search, limit), as_json=as_json)
     if as_json:
         show_json({"grains": grains, "after": more or None})
     else:
@@ -53,6 +63,11 @@ def find(
     sys.exit(EXIT_GOOD)
 
 
+async def _count(address: Address, search: FindTyped) -> int:
+    async with observing(address) as observer:
+        return (await find_entries(observer.cluster, search, address.timeout_s)).total
+
+
 async def _find(address: Address, asked: FindTyped, limit: int) -> tuple[list[str], str]:
     """The identities, and the place to go on after if there are more."""
     found: list[str] = []
@@ -60,7 +75,7 @@ async def _find(address: Address, asked: FindTyped, limit: int) -> tuple[list[st
     async with observing(address) as observer:
         while not found or (after and (not limit or len(found) < limit)):
             count = min(limit - len(found), PAGE) if limit else PAGE
-            page = FindTyped(asked.kind, asked.conditions, count, after)
+            page = FindTyped(asked.kind, asked.conditions, count, after, asked.descending)
             names, after = await find_for_people(observer.cluster, page, address.timeout_s)
             found += names
             if not names:
@@ -70,10 +85,10 @@ async def _find(address: Address, asked: FindTyped, limit: int) -> tuple[list[st
 
 @looks_at_cluster()
 def index(kind: Kind, address: Address, as_json: AsJson = False) -> None:
-    """Add the stored grains of a kind to its indexes, after its class got `listed=True` or `index=True`.
+    """Build the indexes of a kind now, and wait until they are complete. Otherwise the first search starts the build.
 
-    Grains run on meanwhile. If this command is stopped the work goes on; repeat it to see how far that is. Exits with 1
-    when some could not be added.
+    Grains keep running. The build continues if this command is stopped; run it again to see the progress. Exits with 1
+    if the build fails.
     """
     done = carry_out(lambda: _index(address, kind, shows=not as_json), as_json=as_json)
     if as_json:

@@ -9,7 +9,7 @@ package only knows the protocol `interfaces.PubSub`.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Coroutine, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Coroutine, Mapping
 from typing import TYPE_CHECKING, Any, overload
 
 from dbgrains.actor.gate import GatedHeaders
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from dbgrains.grains.cell import GrainCell
     from dbgrains.grains.contract import GrainContract
     from dbgrains.grains.method import GrainMethod
-    from dbgrains.grains.state_index import FindGrains
+    from dbgrains.grains.state_index import FindGrains, FoundGrains
     from dbgrains.pubsub.producer import BatchingProducer
     from dbgrains.pubsub.publisher import Publisher
     from dbgrains.pubsub.replay import KeptMessage
@@ -173,9 +173,9 @@ class GrainRequests(Requests, TopicRequests, GrainCalls):
         known: Mapping[GrainMethod, GrainMethod] = self._cell.system.cluster.use_contract(contract)
         return known
 
-    async def find_entries(self, search: FindGrains) -> Sequence[bytes]:
+    async def find_entries(self, search: FindGrains) -> FoundGrains:
         self._cell.check_gate()
-        found: Sequence[bytes] = await self._cell.system.cluster.find_entries(search)
+        found: FoundGrains = await self._cell.system.cluster.find_entries(search)
         return found
 
     async def _changed(self, topic: str, subscriber: object, *, is_subscribed: bool) -> None:

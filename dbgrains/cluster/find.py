@@ -6,7 +6,6 @@ processes ask one. `state/finder` does the work.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from typing import TYPE_CHECKING
 from urllib.parse import unquote
 
@@ -14,18 +13,13 @@ import msgspec
 
 from dbgrains.cluster.host_service import ask_host
 from dbgrains.errors import ClusterStateError, NotHereError
-from dbgrains.grains.state_index import FindGrains, IndexProgress, identity_in
+from dbgrains.grains.state_index import FindGrains, FoundGrains, IndexProgress, identity_in
+from dbgrains.membership.features import Feature
 
 if TYPE_CHECKING:
     from dbgrains.cluster.cluster import Cluster
     from dbgrains.grains.context import GrainBase, StateLoader
     from dbgrains.remote.serializer import Serializers
-
-
-class FoundGrains(msgspec.Struct, frozen=True):
-    """The entries of an index that a `FindGrains` asked for."""
-
-    entries: list[bytes]
 
 
 class FindTyped(msgspec.Struct, frozen=True):
@@ -36,6 +30,8 @@ class FindTyped(msgspec.Struct, frozen=True):
     count: int
     after: bytes = b""
     """The last entry that is known already."""
+    descending: bool = False
+    counts: bool = False
 
 
 class AddToIndexes(msgspec.Struct, frozen=True):
@@ -51,21 +47,19 @@ def register_find_messages(serializers: Serializers) -> None:
         serializers.register(cls, f"dbgrains.{cls.__name__}")
 
 
-async def find_entries(cluster: Cluster, search: FindGrains) -> Sequence[bytes]:
-    """The first entries of a search."""
+async def find_entries(cluster: Cluster, search: FindGrains | FindTyped, timeout_s: float | None = None) -> FoundGrains:
+    """Run a search here if this member hosts the kind, or else on a member that does and understands the search."""
     cluster.system.check_loop()
     if not cluster.is_client and search.kind in cluster.kinds:
-        return (await find_here(cluster, search)).entries
-    return (await ask_host(cluster, search, FoundGrains, cluster.config.request_timeout_s)).entries
+        return await (find_typed(cluster, search) if isinstance(search, FindTyped) else find_here(cluster, search))
+    feature = Feature.FIND_PAGES if search.descending or search.counts else None
+    return await ask_host(cluster, search, FoundGrains, timeout_s or cluster.config.request_timeout_s, feature=feature)
 
 
 async def find_for_people(cluster: Cluster, asked: FindTyped, timeout_s: float) -> tuple[list[str], bytes]:
     """The identities that a person looks for, `count` at most, and the entry to go on after if there are more."""
     asked = msgspec.structs.replace(asked, count=asked.count + 1)
-    if not cluster.is_client and asked.kind in cluster.kinds:
-        entries = (await find_typed(cluster, asked)).entries
-    else:
-        entries = (await ask_host(cluster, asked, FoundGrains, timeout_s)).entries
+    entries = (await find_entries(cluster, asked, timeout_s)).entries
     shown = entries[: asked.count - 1]
     return [unquote(identity_in(entry)) for entry in shown], shown[-1] if len(entries) > len(shown) else b""
 
@@ -73,7 +67,7 @@ async def find_for_people(cluster: Cluster, asked: FindTyped, timeout_s: float) 
 async def find_here(cluster: Cluster, search: FindGrains) -> FoundGrains:
     """The answer to a search for grains that this member hosts."""
     cls, states = _class_of(cluster, search.kind)
-    return FoundGrains(list(await states.find(cls, cluster, search)))
+    return await states.find(cls, cluster, search)
 
 
 async def find_typed(cluster: Cluster, asked: FindTyped) -> FoundGrains:
@@ -82,8 +76,8 @@ async def find_typed(cluster: Cluster, asked: FindTyped) -> FoundGrains:
         search = states.typed_search(cls, asked.kind, asked.conditions)
     except (TypeError, ValueError) as error:
         raise ClusterStateError(str(error)) from error
-    first = max(search.first, asked.after + b"\x00") if asked.after else search.first
-    return await find_here(cluster, msgspec.structs.replace(search, first=first, count=asked.count))
+    search = msgspec.structs.replace(search, count=asked.count, descending=asked.descending, counts=asked.counts)
+    return await find_here(cluster, search.after(asked.after) if asked.after else search)
 
 
 async def add_to_indexes(cluster: Cluster, asked: AddToIndexes) -> IndexProgress:

@@ -7,7 +7,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from dbgrains.actor.pid import PID
@@ -23,7 +23,8 @@ from dbgrains.errors import (
     OverloadedError,
 )
 from dbgrains.logger import get_logger
-from dbgrains.sansio.topology import by_age
+from dbgrains.membership.features import Feature, supporting
+from dbgrains.sansio.topology import Member, by_age
 
 if TYPE_CHECKING:
     from dbgrains.cluster.cluster import Cluster
@@ -79,13 +80,23 @@ class HostService(Process):
             sender.fail(error)
 
 
-async def ask_host(cluster: Cluster, asked: Any, reply: type[T], timeout_s: float, *, oldest: bool = False) -> T:
+async def ask_host(
+    cluster: Cluster,
+    asked: Any,
+    reply: type[T],
+    timeout_s: float,
+    *,
+    oldest: bool = False,
+    feature: Feature | None = None,
+) -> T:
     """The answer of a member that hosts the kind: of any one, or always of the `oldest`.
 
-    `cluster` needs none of its classes.
+    `cluster` needs none of its classes. With a `feature`, only members that support it are asked.
     """
     system, members = cluster.system, cluster.member_list
-    hosts = members.select(asked.kind)
+    hosts: Sequence[Member] = members.select(asked.kind)
+    if feature is not None:
+        hosts = supporting(hosts, feature, f"request for kind {asked.kind!r:.80}")
     error: DbgrainsError = NoMemberForKindError(f"no member hosts kind {asked.kind!r:.80}; {members.describe()}")
     chosen = (
         sorted(hosts, key=lambda host: by_age(host.id))[:1]

@@ -51,6 +51,7 @@ from dbgrains.grains.cell import GrainCell
 from dbgrains.logger import get_logger
 from dbgrains.membership.block_list import MemberBlocked, MemberCleared
 from dbgrains.membership.codec import size_of
+from dbgrains.membership.features import feature_labels
 from dbgrains.membership.gossiper import Gossiper
 from dbgrains.membership.heartbeat import GossipKeys, MemberState
 from dbgrains.membership.member_list import MemberList, TopologyChanged
@@ -312,7 +313,7 @@ class Node:
                 await remote.rejoin(hello)
             else:
                 await remote.start(hello)
-        labels = {**kind_labels(self.kinds.values()), **self.config.labels}
+        labels = {**kind_labels(self.kinds.values()), **self.config.labels, **feature_labels()}
         self.member = Member(id=self.member.id, address=system.address, kinds=frozenset(self.kinds), labels=labels)
         self._check_heartbeat()
         self._undo.append(("gossip", self._stop_gossip))

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from dbgrains.actor.system import ActorSystem
     from dbgrains.cluster.context_cluster import GrainRequests
     from dbgrains.grains.grain import Grain
-    from dbgrains.grains.state_index import FindGrains, IndexProgress
+    from dbgrains.grains.state_index import FindGrains, FoundGrains, IndexProgress
     from dbgrains.reminders.grain_reminders import GrainReminders
     from dbgrains.reminders.outbox import GrainOutbox
     from dbgrains.sansio.identity import ClusterIdentity
@@ -100,7 +100,7 @@ class StateLoader(Protocol):
     def search_for(self, cls: type, kind: str, conditions: Sequence[Any]) -> FindGrains:
         """The search for the grains of a class that fulfil all conditions. TypeError when no index can answer it."""
 
-    async def find(self, cls: type, cluster: Any, search: FindGrains) -> Sequence[bytes]:
+    async def find(self, cls: type, cluster: Any, search: FindGrains) -> FoundGrains:
         """The first entries of a search among the grains of a class that this member hosts."""
 
     def typed_search(self, cls: type, kind: str, conditions: Sequence[str]) -> FindGrains:

@@ -167,10 +167,16 @@ class MemoryIndexes:
         """Remove a grain from all indexes."""
         self.change(grain, record, IndexWrite("", dict.fromkeys(record.index)))
 
-    def find(self, index: Index, entries: KeyRange, count: int) -> list[bytes] | None:
-        if self.complete.get((index.kind, index.name)) != index.version:
+    def find(self, index: Index, entries: KeyRange, count: int, *, descending: bool = False) -> list[bytes] | None:
+        if not self._is_complete(index):
             return None
-        return [entry for entry, _ in self.entries.scan(entries, min(count, SCAN_MAX), backwards=False)]
+        return [entry for entry, _ in self.entries.scan(entries, min(count, SCAN_MAX), backwards=descending)]
+
+    def count(self, index: Index, entries: KeyRange) -> int | None:
+        return self.entries.count(entries) if self._is_complete(index) else None
+
+    def _is_complete(self, index: Index) -> bool:
+        return self.complete.get((index.kind, index.name)) == index.version
 
     def keep(self, kind: str, versions: str) -> None:
         """Forget that indexes of a kind are complete if a program comes that doesn't keep them."""
@@ -254,6 +260,12 @@ class MemoryStateStore:
 
     async def find(self, index: Index, entries: KeyRange, count: int) -> Sequence[bytes] | None:
         return self._indexes.find(index, entries, count)
+
+    async def find_descending(self, index: Index, entries: KeyRange, count: int) -> Sequence[bytes] | None:
+        return self._indexes.find(index, entries, count, descending=True)
+
+    async def count_entries(self, index: Index, entries: KeyRange) -> int | None:
+        return self._indexes.count(index, entries)
 
     async def keep_indexes(self, activation: FencedContext, versions: str) -> None:
         self._indexes.keep(encoded(activation.cluster_identity.kind), versions)

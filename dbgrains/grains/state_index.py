@@ -33,6 +33,9 @@ VERSION_MARK: Final = "~"
 INDEX_LABEL: Final = "index:"
 """Begins the label of a member that has the versions of the indexes of a kind."""
 
+LEGACY_MARK: Final = "~+"
+"""In that label, precedes the versions that are listed only for members of 0.2.0, whose versions ignore upgrades."""
+
 END_OF_VALUE: Final = b"\x00"
 
 
@@ -41,7 +44,7 @@ class Index(NamedTuple):
     """Name of the kind, percent-encoded."""
     name: str
     version: str
-    """A few characters that change with the type and the default of the state."""
+    """A few characters that change with the type, the default and the upgrade functions of the state."""
 
     @property
     def beginning(self) -> bytes:
@@ -63,10 +66,26 @@ class FindGrains(msgspec.Struct, frozen=True):
     first: bytes
     until: bytes
     count: int = 0
+    descending: bool = False
+    counts: bool = False
+    """Count the entries instead of reading them. This field and `descending` need `Feature.FIND_PAGES`."""
+
+    def after(self, entry: bytes) -> FindGrains:
+        """The rest of this search after an entry. The range never grows, whatever the entry is."""
+        if self.descending:
+            return msgspec.structs.replace(self, until=min(self.until, entry))
+        return msgspec.structs.replace(self, first=max(self.first, entry + b"\x00"))
 
     @property
     def index(self) -> Index:
         return Index(encoded(self.kind), self.name, self.version)
+
+
+class FoundGrains(msgspec.Struct, frozen=True):
+    """The reply to a `FindGrains`: index entries, or their number."""
+
+    entries: list[bytes]
+    total: int = 0
 
 
 class IndexProgress(msgspec.Struct):
@@ -144,3 +163,14 @@ class IndexedStore(Protocol):
         Returns the id of another member that may still write, and then nothing is noted; '' if there is none. Without
         `versions` it only asks for that.
         """
+
+
+@runtime_checkable
+class PagedIndexStore(Protocol):
+    """Optional methods of an IndexedStore, for `find(..., descending=True)` and `count()`."""
+
+    async def find_descending(self, index: Index, entries: KeyRange, count: int) -> Sequence[bytes] | None:
+        """The last `count` entries in a range, last first, `SCAN_MAX` at most. None while the index is incomplete."""
+
+    async def count_entries(self, index: Index, entries: KeyRange) -> int | None:
+        """The number of entries in a range. None while the index is incomplete."""

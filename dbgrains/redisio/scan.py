@@ -14,8 +14,8 @@ from dbgrains.redisio.client import RedisClient, ScriptClient, as_text
 from dbgrains.redisio.cluster import SLOTS, primaries_of
 from dbgrains.redisio.opening import server_info
 
-KEYS_PER_SCAN: Final = 100
-"""Keys that one SCAN looks at. One script may then read all that were found: a millisecond of the server's time."""
+KEYS_PER_SCAN: Final = 1000
+"""Keys that one SCAN examines, in about a millisecond. On a shared server, most belong to other applications."""
 
 
 async def scan(client: ScriptClient, match: str) -> AsyncIterator[Sequence[str]]:

@@ -167,6 +167,8 @@ class StateSession:
         """True if one of the states is the value that `RedisGrainState` would read."""
         self.index: IndexWrite | None = None
         """Values that the indexes lack of this grain. They go with the next write. None if its class has no index."""
+        self.maintained_indexes = ""
+        """Versions of the indexes that stay complete when this activation writes."""
 
     @property
     def what(self) -> str:
@@ -185,7 +187,7 @@ class StateSession:
         """Read the stored values, and go on from their version."""
         with around_step(self.context, "load state"):
             if (keep_indexes := getattr(self.store, "keep_indexes", None)) is not None:
-                await keep_indexes(self.context, "" if self.index is None else self.index.versions)
+                await keep_indexes(self.context, self.maintained_indexes)
             stored = await self.store.open(self.context)
         check_whole(self.what, stored)
         self.version = stored.version

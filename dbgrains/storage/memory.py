@@ -196,6 +196,14 @@ class MemoryIdentityStorage:
     async def find(self, shard: int, index: Index, entries: KeyRange, count: int) -> Sequence[bytes] | None:
         return await self._on(shard, "find", lambda on, at: on.indexes_of_states.find(index, entries, count))
 
+    async def find_descending(self, shard: int, index: Index, entries: KeyRange, count: int) -> Sequence[bytes] | None:
+        return await self._on(
+            shard, "find", lambda on, at: on.indexes_of_states.find(index, entries, count, descending=True)
+        )
+
+    async def count_entries(self, shard: int, index: Index, entries: KeyRange) -> int | None:
+        return await self._on(shard, "find", lambda on, at: on.indexes_of_states.count(index, entries))
+
     async def keep_indexes(self, shard: int, kind: str, versions: str) -> None:
         await self._on(shard, "keep_indexes", lambda on, at: on.indexes_of_states.keep(kind, versions))
 

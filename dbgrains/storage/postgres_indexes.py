@@ -3,8 +3,7 @@
 A row of `dbgrains_index_entries` is the entry of one grain in one index, and changes in the transaction that saves the
 states. `dbgrains_indexes` has the indexes that are complete. `dbgrains/grains/state_index` explains both.
 
-Members of e41f445 write states and know nothing of this. A member that sees one, or that is the first to start after
-all others have ended, lets the next search look at all grains again.
+Members of e41f445 write state without maintaining indexes. A member that sees one marks the indexes as incomplete.
 """
 
 from __future__ import annotations
@@ -57,17 +56,28 @@ ON CONFLICT (cluster, kind, name) DO UPDATE SET version = excluded.version
 
 _KEEP: Final = "DELETE FROM dbgrains_indexes WHERE cluster = $1 AND kind = $2 AND version <> ALL($3::text[])"
 
-_FORGET_ALL: Final = "DELETE FROM dbgrains_indexes WHERE cluster = $1"
-
 _PART: Final = 10_000
+"""Rows that one statement scans, so that no statement times out on a large table."""
+
+_COUNT_PART: Final = 100_000
+
+_VERSION: Final = "SELECT version FROM dbgrains_indexes WHERE cluster = $1 AND kind = $2 AND name = $3"
+
+_RANGE: Final = "SELECT entry FROM dbgrains_index_entries WHERE cluster = $1 AND entry >= $4 AND entry < $5"
+
+_COUNT: Final = f"""
+SELECT ({_VERSION}),
+    (SELECT count(*) FROM ({_RANGE} ORDER BY entry LIMIT {_COUNT_PART}) AS part),
+    ({_RANGE} ORDER BY entry OFFSET {_COUNT_PART} LIMIT 1)
+"""
 
 _NOT_INDEXED: Final = f"""
-SELECT count(*), max(grain), array_agg(grain) FILTER (
-    WHERE EXISTS (SELECT FROM unnest($4::text[]) AS version WHERE strpos(write_id, '~' || version) = 0)
+SELECT count(*), max(grain), count(*) FILTER (WHERE is_of_kind), array_agg(grain) FILTER (
+    WHERE is_of_kind AND EXISTS (SELECT FROM unnest($4::text[]) AS version WHERE strpos(write_id, '~' || version) = 0)
 )
 FROM (
-    SELECT grain, write_id FROM dbgrains_grains
-    WHERE cluster = $1 AND grain > $2 AND starts_with(grain, $3) AND version > 0 ORDER BY grain LIMIT {_PART}
+    SELECT grain, write_id, starts_with(grain, $3) AND version > 0 AS is_of_kind FROM dbgrains_grains
+    WHERE cluster = $1 AND grain > $2 ORDER BY grain LIMIT {_PART}
 ) AS part
 """
 
@@ -94,20 +104,30 @@ class PostgresIndexes:
         raise NotImplementedError
 
     async def find(self, index: Index, entries: KeyRange, count: int) -> Sequence[bytes] | None:
-        async with self.pool.connection() as connection:
-            version, found = await connection.fetchrow(
-                "SELECT (SELECT version FROM dbgrains_indexes WHERE cluster = $1 AND kind = $2 AND name = $3), ARRAY("
-                "SELECT entry FROM dbgrains_index_entries WHERE cluster = $1 AND entry >= $4 AND entry < $5 "
-                f"ORDER BY entry LIMIT {min(count, SCAN_MAX)})",
-                *(
-                    self._cluster,
-                    index.kind,
-                    index.name,
-                    entries.first,
-                    index.end if entries.until is None else entries.until,
-                ),
-            )
+        return await self._find(index, entries, count, "ASC")
+
+    async def find_descending(self, index: Index, entries: KeyRange, count: int) -> Sequence[bytes] | None:
+        return await self._find(index, entries, count, "DESC")
+
+    async def count_entries(self, index: Index, entries: KeyRange) -> int | None:
+        total, first = 0, entries.first
+        while True:
+            version, count, first = await self._query_range(_COUNT, index, KeyRange(first, entries.until))
+            if version != index.version:
+                return None
+            total += int(count)
+            if first is None:
+                return total
+
+    async def _find(self, index: Index, entries: KeyRange, count: int, order: str) -> Sequence[bytes] | None:
+        query = f"SELECT ({_VERSION}), ARRAY({_RANGE} ORDER BY entry {order} LIMIT {min(count, SCAN_MAX):d})"
+        version, found = await self._query_range(query, index, entries)
         return found if version == index.version else None
+
+    async def _query_range(self, query: str, index: Index, entries: KeyRange) -> Any:
+        until = index.end if entries.until is None else entries.until
+        async with self.pool.connection() as connection:
+            return await connection.fetchrow(query, self._cluster, index.kind, index.name, entries.first, until)
 
     async def keep_indexes(self, activation: FencedContext, versions: str) -> None:
         kind = encoded(activation.cluster_identity.kind)
@@ -116,13 +136,19 @@ class PostgresIndexes:
             self._kept.add((kind, versions))
 
     async def not_indexed(self, kind: str, versions: str) -> AsyncIterator[tuple[int, Sequence[str]]]:
-        last, count = "", _PART
-        while count == _PART:
+        prefix, wanted = f"{kind}/", sorted(versions_in(versions))
+        # Only a bytewise collation keeps the rows of a kind together. With any other, all rows must be scanned.
+        async with self.pool.connection() as connection:
+            is_bytewise = await connection.fetchval("SELECT 'a'::text > 'B'::text")
+        last = prefix if is_bytewise else ""
+        while True:
             async with self.pool.connection() as connection:
-                count, last, lacking = await connection.fetchrow(
-                    _NOT_INDEXED, self._cluster, last, f"{kind}/", sorted(versions_in(versions))
+                scanned, last, count, missing = await connection.fetchrow(
+                    _NOT_INDEXED, self._cluster, last, prefix, wanted
                 )
-            yield count, [grain.partition("/")[2] for grain in lacking or ()]
+            yield count, [grain.partition("/")[2] for grain in missing or ()]
+            if scanned < _PART or (is_bytewise and not last.startswith(prefix)):
+                return
 
     async def add_to_indexes(self, record: FencedContext, version: int, index: IndexWrite) -> bool:
         place = self._place(record)
@@ -147,9 +173,6 @@ class PostgresIndexes:
             return
         if self.pool.lacks:
             raise StorageConfigError(f"{self!r}: {', '.join(kept)}: find needs indexes. {self.pool.lacks}")
-        if len(cluster.members) <= 1:
-            async with self.pool.connection() as connection:
-                await connection.execute(_FORGET_ALL, self._cluster)
 
         def look(members: Sequence[Member]) -> None:
             for member in members:

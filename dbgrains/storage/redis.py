@@ -471,14 +471,22 @@ class RedisIdentityStorage:
     # --- indexes ------------------------------------------------------------------------------------------
 
     async def find(self, shard: int, index: Index, entries: KeyRange, count: int) -> Sequence[bytes] | None:
+        found: Sequence[bytes] | None = await self._find(shard, index, entries, "ascending", count)
+        return found
+
+    async def find_descending(self, shard: int, index: Index, entries: KeyRange, count: int) -> Sequence[bytes] | None:
+        found: Sequence[bytes] | None = await self._find(shard, index, entries, "descending", count)
+        return found
+
+    async def count_entries(self, shard: int, index: Index, entries: KeyRange) -> int | None:
+        total: int | None = await self._find(shard, index, entries, "count", 0)
+        return total
+
+    async def _find(self, shard: int, index: Index, entries: KeyRange, mode: str, count: int) -> Any:
         names = self._keys[shard]
         place, until = f"{index.kind}/{index.name}", index.end if entries.until is None else entries.until
-        found: Sequence[bytes] | None = await self._run(
-            "find",
-            [names.history, names.complete, names.entries],
-            (place, index.version, entries.first, until, min(count, SCAN_MAX)),
-        )
-        return found
+        arguments = (place, index.version, entries.first, until, min(count, SCAN_MAX), mode)
+        return await self._run("find", [names.history, names.complete, names.entries], arguments)
 
     async def keep_indexes(self, shard: int, kind: str, versions: str) -> None:
         if (shard, kind, versions) not in self._kept:
@@ -491,7 +499,10 @@ class RedisIdentityStorage:
             for key in keys:
                 shards[shard_of(key, self._shards)].append(key)
             lacking: list[str] = []
-            for shard, some in shards.items():
+            batches = [
+                (shard, own[at : at + _PAGE]) for shard, own in shards.items() for at in range(0, len(own), _PAGE)
+            ]
+            for shard, some in batches:
                 states = [self._keys[shard].cell(key) for key in some]
                 places = await self._run("not_indexed", states, sorted(versions_in(versions)), weight=len(states))
                 lacking += (some[place - 1].partition("/")[2] for place in places)

@@ -11,10 +11,10 @@ Start reading with `declared_state_store`; `store_with_records` is for `RedisGra
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Collection, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping, Sequence
 from dataclasses import replace
-from heapq import heapify, heappop, heappush
-from typing import Any, Final, Protocol, cast, runtime_checkable
+from itertools import chain
+from typing import Any, Final, Protocol, TypeAlias, cast, runtime_checkable
 
 from dbgrains.config.durability import Durability as Durability
 from dbgrains.config.durability import check_durability, is_replicated
@@ -22,6 +22,7 @@ from dbgrains.errors import ConfigError
 from dbgrains.grains.memory_states import MemoryStateStore, SharesStates
 from dbgrains.grains.state_index import Index, IndexWrite
 from dbgrains.grains.state_store import (
+    SCAN_MAX,
     FencedContext,
     ForgetsGrains,
     KeepsReminders,
@@ -34,7 +35,7 @@ from dbgrains.grains.state_store import (
 )
 from dbgrains.lookups.consistent_hash import ConsistentHashIdentityLookup
 from dbgrains.lookups.db.lookup import DbIdentityLookup
-from dbgrains.lookups.db.storage import IdentityStorage, IndexedStorage, ValueStorage
+from dbgrains.lookups.db.storage import IdentityStorage, IndexedStorage, PagedIndexStorage, ValueStorage
 from dbgrains.lookups.partition.lookup import PartitionIdentityLookup
 from dbgrains.lookups.single_node import SingleNodeIdentityLookup
 from dbgrains.sansio.identity import key_form, shard_of
@@ -43,6 +44,8 @@ _WITHOUT_RECORDS: Final = (PartitionIdentityLookup, ConsistentHashIdentityLookup
 
 SHARD_PAGE: Final = 8
 """Entries that a search reads of each shard at least. With more of them few shards are asked a second time."""
+
+_ReadShard: TypeAlias = Callable[[int, Index, KeyRange, int], Awaitable[Sequence[bytes] | None]]
 
 
 def declared_state_store(cluster: Any) -> StateStore:
@@ -91,6 +94,8 @@ def _beside_records(storage: IdentityStorage, durability: Durability = "primary"
             f"{storage!r} keeps no states of grains; expected the methods of ValueStorage, as RedisIdentityStorage has "
             "them"
         )
+    if hasattr(storage, "find_descending"):  # this runs for each activation, and isinstance of a Protocol is slow
+        return PagedDatabaseStore(storage, durability)
     store = IndexedDatabaseStore if hasattr(storage, "keep_indexes") else DatabaseStateStore
     return store(storage, durability)
 
@@ -183,30 +188,32 @@ class IndexedDatabaseStore(DatabaseStateStore):
     _storage: IndexedStorage
 
     async def find(self, index: Index, entries: KeyRange, count: int) -> Sequence[bytes] | None:
-        shards = self._storage.shards
-        size = count if shards == 1 else min(count, 2 * count // shards + SHARD_PAGE)
-        pages = await asyncio.gather(*(self._storage.find(shard, index, entries, size) for shard in range(shards)))
-        if shards == 1 or None in pages:
-            return None if None in pages else pages[0]
-        rest = [iter(page or ()) for page in pages]
-        first = [(entry, shard) for shard, page in enumerate(rest) if (entry := next(page, None)) is not None]
-        heapify(first)
+        return await self._merged(self._storage.find, index, entries, count, descending=False)
+
+    async def _merged(
+        self, read: _ReadShard, index: Index, entries: KeyRange, count: int, *, descending: bool
+    ) -> Sequence[bytes] | None:
+        """Merge the entries of all shards, reading only a little more than its share from each.
+
+        A shard that returns a full batch may have more entries after it. So the result of a round is certain only up to
+        the earliest end of a full batch, and the next round continues there.
+        """
+        shards, count = range(self._storage.shards), min(count, SCAN_MAX)
+        size = min(count, 2 * count // len(shards) + SHARD_PAGE)
         found: list[bytes] = []
-        while first and len(found) < count:
-            entry, shard = heappop(first)
-            found.append(entry)
-            following = next(rest[shard], None)
-            if following is None and len(pages[shard] or ()) == size:
-                page = pages[shard] = await self._storage.find(
-                    shard, index, replace(entries, first=entry + b"\0"), size
-                )
-                if page is None:
-                    return None
-                rest[shard] = iter(page)
-                following = next(rest[shard], None)
-            if following is not None:
-                heappush(first, (following, shard))
-        return found
+        while len(found) < count:
+            replies = await asyncio.gather(*(read(shard, index, entries, size) for shard in shards))
+            batches = [batch for batch in replies if batch is not None]
+            if len(batches) < len(replies):
+                return None
+            merged = sorted(chain.from_iterable(batches), reverse=descending)
+            ends = [batch[-1] for batch in batches if len(batch) == size]
+            if not ends:
+                return [*found, *merged][:count]
+            end = max(ends) if descending else min(ends)
+            found += merged[: merged.index(end) + 1]
+            entries = replace(entries, until=end) if descending else replace(entries, first=end + b"\0")
+        return found[:count]
 
     async def keep_indexes(self, activation: FencedContext, versions: str) -> None:
         shard, key = _place(self._storage, activation)
@@ -223,6 +230,22 @@ class IndexedDatabaseStore(DatabaseStateStore):
             if member := await self._storage.complete(shard, kind, versions, members):
                 return member
         return ""
+
+
+class PagedDatabaseStore(IndexedDatabaseStore):
+    """Also reads indexes in descending order, and counts their entries."""
+
+    @property
+    def _paged(self) -> PagedIndexStorage:
+        return cast("PagedIndexStorage", self._storage)
+
+    async def find_descending(self, index: Index, entries: KeyRange, count: int) -> Sequence[bytes] | None:
+        return await self._merged(self._paged.find_descending, index, entries, count, descending=True)
+
+    async def count_entries(self, index: Index, entries: KeyRange) -> int | None:
+        shards = range(self._storage.shards)
+        counts = await asyncio.gather(*(self._paged.count_entries(shard, index, entries) for shard in shards))
+        return None if None in counts else sum(count or 0 for count in counts)
 
 
 def _place(storage: Any, activation: FencedContext) -> tuple[int, str]:

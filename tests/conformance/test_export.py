@@ -14,7 +14,6 @@ import pytest
 from dbgrains import (
     Cluster,
     ClusterConfig,
-    ClusterStateError,
     DbgrainsError,
     DbIdentityLookup,
     Grain,
@@ -574,8 +573,7 @@ async def test_no_search_misses_imported_grains(
 
         await imported(place, path)
 
-        with pytest.raises(ClusterStateError, match="dbgrains index shelf"):
-            [shelf async for shelf in cluster.find(Shelf)]
+        assert await cluster.find(Shelf).count() == 2
 
 
 async def test_an_export_and_an_import_that_were_stopped_go_on(tmp_path: Path, valkey: RedisServer):

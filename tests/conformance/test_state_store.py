@@ -18,7 +18,7 @@ from dbgrains.grains.state_store import UNNAMED, FencedContext, KeyRange, Write
 from dbgrains.lookups.db.storage import Claimed, LeaseTerms
 from dbgrains.sansio.identity import ClusterIdentity, key_form, shard_of
 from dbgrains.storage.redis import RedisIdentityStorage
-from dbgrains.storage.state_stores import IndexedDatabaseStore
+from dbgrains.storage.state_stores import PagedDatabaseStore
 from dbgrains.testing.conformance.state_index import IndexedStoreSuite
 from dbgrains.testing.conformance.state_store import StateStoreSuite
 from dbgrains.testing.redis_deployments import ClusterServers
@@ -133,23 +133,23 @@ class InRedisCluster(OnAnIdentityStorage):
 
 
 class TestStatesInMemoryDatabase(InMemoryDatabase, StateStoreSuite, IndexedStoreSuite):
-    store = IndexedDatabaseStore
+    store = PagedDatabaseStore
     ends_pages_by_bytes = True
 
 
 class TestStatesInValkey(InValkey, StateStoreSuite, IndexedStoreSuite):
-    store = IndexedDatabaseStore
+    store = PagedDatabaseStore
     ends_pages_by_bytes = True
 
 
 class TestStatesInRedis(InRedis, StateStoreSuite, IndexedStoreSuite):
-    store = IndexedDatabaseStore
+    store = PagedDatabaseStore
     ends_pages_by_bytes = True
 
 
 @pytest.mark.thorough
 class TestStatesInRedisCluster(InRedisCluster, StateStoreSuite, IndexedStoreSuite):
-    store = IndexedDatabaseStore
+    store = PagedDatabaseStore
     ends_pages_by_bytes = True
 
 

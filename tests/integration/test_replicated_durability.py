@@ -172,6 +172,7 @@ async def test_a_retry_that_writes_nothing_is_unconfirmed_on_a_new_connection_to
                     await storage.wait_for_replica(0)
 
         assert (await storage.write(0, "k/a", "a", granted.token, 1, forget)).code is SaveCode.OK
+        await storage.wait_for_replica(0)
         assert replica.reply_to("EXISTS", "{dg:shop:0}:S:k/a", "{dg:shop:0}:W") == 0
 
 

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from dbgrains import Cluster, ClusterStateError, Grain, State
+from dbgrains import Cluster, Grain, State
 from dbgrains.state.export_file import FORMAT, ExportWriter, Head
 from dbgrains.testing.postgres_server import PostgresServer, binaries
 from dbgrains.testing.redis_server import EmbeddedRedis
@@ -50,20 +50,18 @@ async def test_a_class_gets_indexes_after_its_grains_were_stored():
 
         async with Cluster("shop", kinds=[Order], redis=redis.url) as cluster:
             await cluster.grain(Order, "new one", timeout=30).be("open", 100)
-            with pytest.raises(ClusterStateError, match="dbgrains index order"):
-                [order async for order in cluster.find(Order, Order.status == "open")]
-            refused = await run("find", "order", "status=open", *where)
             done = await run("index", "order", *where)
             first = await run("find", "order", "status=open", "--limit", "20", "--json", *where)
             page = json.loads(first[1])
             second = await run("find", "order", "status=open", "--after", page["after"], "--json", *where)
             below = await run("find", "order", "number>=-3", "number<0", *where)
+            total = await run("find", "order", "status=open", "--count", *where)
+            newest = await run("find", "order", "number>0", "--descending", "--limit", "2", *where)
             wrong = await run("find", "order", "color=red", *where)
             found = [order.cluster_identity.identity async for order in cluster.find(Order)]
             active = len(cluster.activations())
 
-    assert refused[0] == 2
-    assert "add them with `dbgrains index order`" in refused[2]
+    assert (total[1], newest[1]) == ("31\n", "order/new one\norder/o 59\n")
     assert (done[0], done[1]) == (0, "The indexes of order are complete: 60 of 61 grains were added now.\n"), done
     assert [len(page["grains"]), len(json.loads(second[1])["grains"])] == [20, 11]
     assert below[1].split("\n") == ["order/o 2", "order/o 3", "order/o 4", ""]
@@ -96,8 +94,6 @@ async def test_grains_that_a_released_version_has_stored_are_found_after_dbgrain
     old = unpack(released, tmp_path)
 
     async def add_to_index(cluster: Cluster) -> int:
-        with pytest.raises(ClusterStateError, match="dbgrains index order"):
-            await find(cluster)
         done = await run("index", "order", "--redis", urls[0], "--cluster", cluster.name, "--timeout", "30", "--json")
         assert done[0] == 0, done
         return json.loads(done[1])["added"]

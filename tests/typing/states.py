@@ -9,10 +9,12 @@ from typing import Any, assert_type
 from dbgrains import (
     Cluster,
     Grain,
+    Page,
     PostgresStateStore,
     SavedList,
     SavedMap,
     SavedValue,
+    Search,
     SingleNodeIdentityLookup,
     State,
     StateList,
@@ -101,4 +103,7 @@ async def find(cluster: Cluster) -> None:
     assert_type(Order.due < datetime.date(2026, 1, 1), Condition)
     async for order in cluster.find(Order, Order.status.startswith("o"), limit=5):
         assert_type(order, Order)
+    assert_type(cluster.find(Order, descending=True), Search[Order])
+    assert_type(await cluster.find(Order).page(20), Page[Order])
+    assert_type(await cluster.find(Order).count(), int)
     _ = Order.status < 5  # type: ignore[operator]  # pyright: ignore[reportOperatorIssue]

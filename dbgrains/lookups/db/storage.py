@@ -233,6 +233,17 @@ class IndexedStorage(ValueStorage, Protocol):
     async def complete(self, shard: int, kind: str, versions: Mapping[str, str], members: Collection[str]) -> str: ...
 
 
+@runtime_checkable
+class PagedIndexStorage(IndexedStorage, Protocol):
+    """An IndexedStorage with the optional methods of `PagedIndexStore`, for one shard."""
+
+    async def find_descending(
+        self, shard: int, index: Index, entries: KeyRange, count: int
+    ) -> Sequence[bytes] | None: ...
+
+    async def count_entries(self, shard: int, index: Index, entries: KeyRange) -> int | None: ...
+
+
 def check_batch(keys: Sequence[str], batch_max: int) -> None:
     if len(keys) > batch_max:
         raise ValueError(f"{len(keys)} records in one batch; expected at most {batch_max}")

@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable
 
 import pytest
 
-from dbgrains.grains.state_index import Index, IndexedStore, IndexWrite, entry_of, identity_in
+from dbgrains.grains.state_index import Index, IndexedStore, IndexWrite, PagedIndexStore, entry_of, identity_in
 from dbgrains.grains.state_store import FencedContext, ForgetsGrains, KeyRange, SaveCode, StateStore, Write
 from dbgrains.sansio.identity import ClusterIdentity, key_form
 
@@ -138,6 +138,27 @@ class IndexedStoreSuite:
 
         assert await store.find(BY_A, all_of(BY_A), 10) == [entry_of("order/y", "a", b"1")]
         assert await store.find(BY_B, all_of(BY_B), 10) == []
+
+    async def test_a_range_is_read_in_descending_order_and_counted(self, activate: Activate) -> None:
+        store = await self.open_store(activate)
+        if not isinstance(store, PagedIndexStore):
+            pytest.skip("it lacks the optional methods of PagedIndexStore")
+        entries = []
+        for number in range(30):
+            activation, its_store = await activate(grain(str(number)))
+            value = VALUES[number % len(VALUES)]
+            await its_store.write(activation, 0, indexed(a=value, b=value))
+            entries.append(entry_of(f"{KIND}/{number}", "a", value))
+        entries.sort()
+
+        for first, until in [(0, 29), (3, 20), (7, 7), (20, 3)]:
+            some, expected = KeyRange(entries[first], entries[until]), entries[first:until][::-1]
+            assert await store.count_entries(BY_A, some) == len(expected)
+            assert list(await store.find_descending(BY_A, some, 10) or ()) == expected[:10]
+        assert await store.count_entries(BY_A, all_of(BY_A)) == len(entries)
+        incomplete = Index(KIND, "a", "v2_a")
+        assert await store.count_entries(incomplete, all_of(BY_A)) is None
+        assert await store.find_descending(incomplete, all_of(BY_A), 10) is None
 
     @pytest.mark.parametrize("seed", range(3))
     async def test_any_writes_leave_the_entries_that_a_sorted_list_has(self, activate: Activate, seed: int) -> None:

@@ -1,0 +1,63 @@
+"""`find` in a PostgreSQL database that is large, or that other kinds share."""
+
+from __future__ import annotations
+
+import asyncpg
+import pytest
+
+from dbgrains import Cluster, Grain, PostgresStateStore, State
+from dbgrains.storage.postgres_indexes import PostgresIndexes
+from dbgrains.testing.postgres_server import PostgresServer, binaries
+
+pytestmark = [pytest.mark.thorough, pytest.mark.skipif(binaries() is None, reason="PostgreSQL is not installed")]
+
+COLLATIONS = {"bytewise": "LOCALE 'C'", "linguistic": "LOCALE 'C' LOCALE_PROVIDER icu ICU_LOCALE 'en-US'"}
+
+
+class UnindexedOrder(Grain, kind="order"):
+    number = State(int, default=0)
+
+    async def be(self, number: int) -> None:
+        await self.number.save(number)
+
+
+class Order(Grain):
+    number = State(int, default=0, index=True)
+
+
+@pytest.mark.parametrize("collation", COLLATIONS)
+async def test_an_index_is_built_among_other_kinds_and_survives_a_restart(collation, monkeypatch):
+    with PostgresServer() as server:
+        admin = await asyncpg.connect(server.dsn)
+        if collation == "linguistic" and admin.get_server_version().major < 15:
+            await admin.close()
+            pytest.skip("ICU databases need PostgreSQL 15")
+        await admin.execute(f"CREATE DATABASE shop TEMPLATE template0 ENCODING 'UTF8' {COLLATIONS[collation]}")
+        await admin.close()
+        dsn = server.dsn.replace("/postgres?", "/shop?")
+
+        def member(cls: type[Grain]) -> Cluster:
+            return Cluster("shop", kinds=[cls], extensions=[PostgresStateStore(dsn, timeout_s=30)])
+
+        async with member(UnindexedOrder) as cluster:
+            for number, name in enumerate(["-", "0", "a", "Z", "~"]):
+                await cluster.grain(UnindexedOrder, name).be(number)
+        database = await asyncpg.connect(dsn)
+        try:
+            await database.execute(
+                "INSERT INTO dbgrains_grains SELECT 'shop', kind || '/' || n, 1, 1, '' "
+                "FROM unnest(ARRAY['cart', 'Order', 'order-line', 'orders']) AS kind, generate_series(1, 6000) AS n"
+            )
+            async with member(Order) as cluster:
+                page = await cluster.find(Order, Order.number >= 0, descending=True).page(10)
+                assert [order.cluster_identity.identity for order in page.items] == ["~", "Z", "a", "0", "-"]
+            await database.execute(
+                "INSERT INTO dbgrains_index_entries SELECT cluster, grain || n, name, entry || n::text::bytea "
+                "FROM dbgrains_index_entries, generate_series(1, 21000) AS n"
+            )
+        finally:
+            await database.close()
+
+        monkeypatch.setattr(PostgresIndexes, "not_indexed", None)  # a second scan would fail
+        async with member(Order) as cluster:
+            assert await cluster.find(Order, Order.number >= 0).count() == 105_005

@@ -1,0 +1,196 @@
+"""`find` as a list page, and the background builds of its indexes."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import re
+from base64 import urlsafe_b64encode
+from typing import Any
+
+import pytest
+
+from dbgrains import Cluster, ClusterStateError, ConfigError, DbIdentityLookup, Grain, State, SyncCluster
+from dbgrains.grains.memory_states import MemoryStateStore
+from dbgrains.grains.state_index import IndexedStore, PagedIndexStore
+from dbgrains.state import finder
+from dbgrains.storage.memory import MemoryIdentityStorage
+from dbgrains.testing.cluster_fixture import MemorySite, cluster_of, open_storage
+
+
+class Chat(Grain, listed=True):
+    active = State(int, default=0, index=True)
+
+    async def touch(self, at: int) -> None:
+        await self.active.save(at)
+
+
+def names(grains: Any) -> list[str]:
+    return [grain.cluster_identity.identity for grain in grains]
+
+
+async def touch_all(cluster: Cluster, values: dict[str, int]) -> None:
+    await asyncio.gather(*(cluster.grain(Chat, name).touch(at) for name, at in values.items()))
+
+
+async def all_pages(search: Any, size: int) -> list[list[str]]:
+    pages, cursor = [], None
+    while True:
+        page = await search.page(size, after=cursor)
+        pages.append(names(page.items))
+        if (cursor := page.next) is None:
+            return pages
+        assert re.fullmatch(r"[\w-]+", cursor, re.ASCII)
+
+
+@pytest.mark.parametrize("shards", [1, 16])
+async def test_pages_and_counts_agree_with_a_sorted_list(shards, seed):
+    chance, database = random.Random(seed), MemorySite().database
+    values = {f"{number:03}": chance.randint(-20, 20) for number in range(450)}
+    await open_storage(MemoryIdentityStorage(database, shards=shards), "chats")
+    async with Cluster("chats", kinds=[Chat], lookup=DbIdentityLookup(MemoryIdentityStorage(database))) as cluster:
+        await touch_all(cluster, values)
+
+        for descending in (False, True):
+            for low, high, size in [(-20, 21, 225), (-20, 21, 1000), (-5, 5, 7), (3, 4, 1), (5, -5, 10)]:
+                matching = [name for name, at in values.items() if low <= at < high]
+                expected = sorted(matching, key=lambda name: (values[name], name), reverse=descending)
+                search = cluster.find(Chat, Chat.active >= low, Chat.active < high, descending=descending)
+
+                pages = [expected[first : first + size] for first in range(0, len(expected), size)]
+                assert await all_pages(search, size) == (pages or [[]])
+                assert await search.count() == len(expected)
+                assert names([chat async for chat in search]) == expected
+
+
+async def test_a_cursor_works_in_another_process_and_inserts_do_not_shift_it():
+    async with cluster_of(kinds=[Chat], client=True) as site:
+        await touch_all(site.client, {"a": 1, "b": 2, "c": 3, "d": 4})
+        first = await site.members[0].find(Chat, Chat.active > 0, descending=True).page(2)
+        await touch_all(site.client, {"e": 5})
+
+        search = site.client.find(Chat, Chat.active > 0, descending=True)
+        second = await search.page(2, after=first.next)
+
+        assert (names(first.items), names(second.items), second.next) == (["d", "c"], ["b", "a"], None)
+        assert (await search.count(), await site.client.find(Chat, limit=3).count()) == (5, 3)
+
+
+async def test_bad_arguments_are_rejected_and_a_forged_cursor_stays_within_the_conditions():
+    async with Cluster("chats", kinds=[Chat]) as cluster:
+        await touch_all(cluster, {"a": 1, "b": 2, "c": 3})
+        search = cluster.find(Chat, Chat.active == 2)
+
+        for cursor in ["?", "ä", "abcd", "a" * 1_000_000, 7, (await cluster.find(Chat).page(1)).next]:
+            with pytest.raises(ValueError, match="expected the `next` cursor"):
+                await search.page(5, after=cursor)
+        for size in (0, 1001, "20"):
+            with pytest.raises(ValueError, match="page: size"):
+                await search.page(size)
+        with pytest.raises(ValueError, match="remove limit="):
+            await cluster.find(Chat, limit=2).page(1)
+        for descending, entry in [(False, b"chat/active/\x00"), (True, b"chat/active/\xff\x00")]:
+            search = cluster.find(Chat, Chat.active == 2, descending=descending)
+            assert names((await search.page(5, after=urlsafe_b64encode(entry).decode())).items) == ["b"]
+
+
+def test_a_sync_cluster_pages_and_counts():
+    with SyncCluster("chats", kinds=[Chat]) as cluster:
+        for at, name in enumerate("abc"):
+            cluster.grain(Chat, name).touch(at)
+        search = cluster.find(Chat, Chat.active >= 0, descending=True)
+
+        first = search.page(2)
+
+        assert first.items == [cluster.grain(Chat, "c"), cluster.grain(Chat, "b")]
+        assert (names(search.page(2, after=first.next).items), search.count()) == (["a"], 3)
+        assert names(search) == ["c", "b", "a"]
+
+
+class EarlierStore:
+    """A custom store with only the methods that 0.2.0 specified."""
+
+    def __init__(self) -> None:
+        store = MemoryStateStore()
+        for name in dir(store):
+            if not name.startswith("_") and not hasattr(PagedIndexStore, name):
+                setattr(self, name, getattr(store, name))
+
+
+async def test_a_custom_store_without_the_new_methods_pages_and_rejects_the_rest():
+    cluster = Cluster("chats", kinds=[Chat])
+    cluster.states = EarlierStore()
+    assert isinstance(cluster.states, IndexedStore)
+    async with cluster:
+        await touch_all(cluster, {"a": 1, "b": 2, "c": 3})
+
+        assert await all_pages(cluster.find(Chat), 2) == [["a", "b"], ["c"]]
+        with pytest.raises(ConfigError, match="find_descending and count_entries"):
+            await cluster.find(Chat, descending=True).page(2)
+        with pytest.raises(ConfigError, match="find_descending and count_entries"):
+            await cluster.find(Chat).count()
+
+
+class ChatInMillis(Grain, kind="chat", listed=True):
+    active = State(int, default=0, index=True, upgrade=lambda seconds: seconds * 1000)
+
+    async def touch(self, at: int) -> None:
+        await self.active.save(at)
+
+
+def member_on(store: MemoryStateStore, cls: type[Grain]) -> Cluster:
+    cluster = Cluster("chats", kinds=[cls])
+    cluster.own_states = store
+    return cluster
+
+
+async def test_an_upgrade_function_rebuilds_the_index_and_so_does_removing_it():
+    store = MemoryStateStore()
+    for cls, value in [(Chat, 2), (ChatInMillis, 2000), (Chat, 2)]:
+        async with member_on(store, cls) as cluster:
+            if not await cluster.find(cls).count():
+                await touch_all(cluster, {"a": 1, "b": 2})
+
+            assert names((await cluster.find(cls, cls.active == value).page(5)).items) == ["b"]
+
+
+async def test_a_slow_rebuild_rejects_searches_instead_of_returning_stale_results(monkeypatch):
+    site, proceed = MemorySite(), asyncio.Event()
+
+    async def stall(verb: str) -> None:
+        if verb == "add_to_indexes":
+            await proceed.wait()
+
+    async with cluster_of(1, kinds=[Chat], site=site) as members:
+        old = members.members[0]
+        await touch_all(old, {"a": 1, "b": 2})
+        assert await old.find(Chat, Chat.active > 0).count() == 2
+        new = await members.add_member([ChatInMillis])
+        await members.agreed()
+        search = new.find(ChatInMillis, ChatInMillis.active >= 1000)
+        for mixed in (search, old.find(Chat, Chat.active > 0)):
+            with pytest.raises(ClusterStateError, match="doesn't maintain this index"):
+                await mixed.count()
+        await members.leave(old)
+        await members.agreed()
+        site.database.on_request = stall
+
+        with monkeypatch.context() as patch:
+            patch.setattr(finder, "BUILD_WAIT_S", 0.01)
+            with pytest.raises(ClusterStateError, match="the index is being built"):
+                await search.count()
+        proceed.set()
+
+        assert await search.count() == 2
+
+
+async def test_a_grain_that_cannot_be_upgraded_is_named_by_the_search():
+    class Broken(Grain, kind="chat"):
+        active = State(int, default=0, index=True, upgrade=lambda seconds: 1 // seconds)
+
+    store = MemoryStateStore()
+    async with member_on(store, Chat) as cluster:
+        await touch_all(cluster, {"zero": 0})
+    async with member_on(store, Broken) as cluster:
+        with pytest.raises(ClusterStateError, match="chat/zero cannot be indexed"):
+            await cluster.find(Broken, Broken.active > 0).count()
