@@ -181,8 +181,8 @@ from dbgrains.state.list import StateList as StateList
 from dbgrains.state.map import SavedMap as SavedMap
 from dbgrains.state.map import StateMap as StateMap
 from dbgrains.state.redis_grain_state import RedisGrainState as RedisGrainState
+from dbgrains.state.saved_value import SavedValue as SavedValue
 from dbgrains.state.transaction import transaction as transaction
-from dbgrains.state.value import SavedValue as SavedValue
 from dbgrains.state.value import State as State
 from dbgrains.storage.postgres import PostgresStateStore as PostgresStateStore
 from dbgrains.storage.postgres_topics import PostgresSubscriberStore as PostgresSubscriberStore

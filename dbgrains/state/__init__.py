@@ -5,13 +5,14 @@
         seats = StateMap(str, Seat)
         lines = StateList(str, maxlen=200)
 
-Start reading with `value`. `map` and `list` are the other two kinds of state, and `declaration` is what the three have
-in common: it loads them before `on_started`. `session` saves the states of one activation, and decides what happens
-after a failure. `changes` are what it writes. `block` collects them for one commit, for `transaction` and the older
-`atomic`; `draft` and `write_lock` isolate a transaction. `codec` makes bytes of a value,
-and knows the older forms of it. `reader` shows the states to operators. `forgetting` removes all that is stored for a
-grain, `unused` does so after a time, and `export` takes it to another database. `redis_grain_state` is the older form
-of a value, which a grain loads itself.
+* Declarations: `value` (start here, then `saved_value`), `map` and `list`. `declaration` loads all three before
+  `on_started`, and `renames` checks them against the stored data. `codec` encodes a value, and upgrades old ones.
+* Writes: `session` writes the `changes` of one activation, and handles failures. `pending_commit` delays stored calls.
+* Transactions: `block` is the commit path of `transaction` and of the older `atomic`. `draft` and `write_lock` isolate
+  a transaction.
+* Operations: `reader` shows state to operators, `forgetting` deletes a grain, `unused` expires inactive grains, and
+  `export` copies grains to another database.
+* `redis_grain_state` is the older form of a value, which a grain loads itself.
 
 How is a state saved and fenced? `session` gives each write the fencing token of the activation, and the version that
 the write replaces, to a `StateStore` (`dbgrains/grains/state_store`). The store writes only if no newer activation has

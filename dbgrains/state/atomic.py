@@ -18,7 +18,7 @@ from dbgrains.grains.turns import Turn, mailbox_turn
 from dbgrains.reminders.calls import is_of_later_call
 from dbgrains.state.block import Block, BlockState, in_block
 from dbgrains.state.changes import Changes
-from dbgrains.state.value import SavedValue, values_used
+from dbgrains.state.saved_value import SavedValue, values_used
 from dbgrains.storage.value_in_memory import ValueInMemory, ValueSave
 
 F = TypeVar("F", bound=Callable[..., Any])

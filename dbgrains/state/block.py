@@ -33,7 +33,7 @@ from dbgrains.storage.value_in_memory import ValueSave
 
 if TYPE_CHECKING:
     from dbgrains.state.draft import Draft
-    from dbgrains.state.value import SavedValue
+    from dbgrains.state.saved_value import SavedValue
 
 T = TypeVar("T")
 

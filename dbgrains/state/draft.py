@@ -22,7 +22,7 @@ from dbgrains.state.changes import Changes
 from dbgrains.storage.value_in_memory import ValueSave
 
 if TYPE_CHECKING:
-    from dbgrains.state.value import SavedValue
+    from dbgrains.state.saved_value import SavedValue
 
 T = TypeVar("T")
 

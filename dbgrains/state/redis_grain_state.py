@@ -23,8 +23,8 @@ from dbgrains.errors import ConfigError, StateError, StorageUnavailableError
 from dbgrains.grains.state_store import UNNAMED, FencedContext, SaveCode, SaveReply, StateStore
 from dbgrains.lookups.db.storage import IdentityStorage
 from dbgrains.state.codec import TypeHistory, VersionedCodec
+from dbgrains.state.saved_value import SavedValue
 from dbgrains.state.session import StateSession, session_of
-from dbgrains.state.value import SavedValue
 from dbgrains.storage.state_stores import Durability, store_with_records
 
 T = TypeVar("T")

@@ -26,14 +26,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from dataclasses import dataclass, replace
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Final, cast
 from urllib.parse import unquote
 
 from dbgrains.actor.messages import Stopping
-from dbgrains.actor.process import CHAIN_HEADER, OUTBOX_HEADER, Headers
 from dbgrains.actor.propagation import around_step
 from dbgrains.config.durability import is_replicated
 from dbgrains.errors import (
@@ -64,18 +63,18 @@ from dbgrains.grains.state_store import (
 )
 from dbgrains.grains.turns import MessageTurn, Turn, mailbox_turn, method_turn, responsible_turns, running_turn
 from dbgrains.logger import get_logger
-from dbgrains.reminders.calls import REMINDER_HEADER
 from dbgrains.sansio.identity import encoded
 from dbgrains.state.call_notes import CallNotes
 from dbgrains.state.changes import Changes, is_repeated, leaves_a_half
 from dbgrains.state.message_notes import MessageNotes
+from dbgrains.state.pending_commit import PendingCommit
 from dbgrains.state.write_lock import WriteLock
 from dbgrains.storage.value_in_memory import ValueSave
 
 if TYPE_CHECKING:
     from dbgrains.state.block import Block
+    from dbgrains.state.saved_value import SavedValue
     from dbgrains.state.transaction import Transaction
-    from dbgrains.state.value import SavedValue
 
 WAIT_S: Final = 2.0
 """Time for which the next turn waits after a failed write, until the store says what it has."""
@@ -90,6 +89,8 @@ IMPORTED: Final = "@import"
 
 SUBSCRIBED: Final = "@subscribed "
 """Begins the names of notes about subscriptions. No state has a name with a space."""
+
+_NO_CALLS: Final = nullcontext()
 
 log = get_logger(__name__)
 
@@ -124,8 +125,7 @@ class StateSession:
     defaults: Mapping[str, bytes] = MappingProxyType({})
     """Values from a `default_factory` that are not stored yet. They go with the next write."""
 
-    _in_flight: asyncio.Event | None = None
-    """Set when the last write that stores calls or reminders has returned."""
+    _pending_commit: PendingCommit | None = None
 
     def __init__(self, context: Any, store: StateStore) -> None:
         self.context = context
@@ -390,16 +390,12 @@ class StateSession:
             except BaseException:
                 await transaction.end(commits=False)
                 raise
-            in_flight = self._hold_calls() if write.reminders else None
             try:
-                with around_step(self.context, "save state"):
+                with self._sending(write), around_step(self.context, "save state"):
                     await transaction.end(commits=True)
             except BaseException as error:
                 self._note_unanswered(write, changes, error, has_own_data=True)
                 raise
-            finally:
-                if in_flight is not None:
-                    in_flight.set()
             self._written(reply)
             self._end_doubt()
             changes.saved()
@@ -456,15 +452,12 @@ class StateSession:
                 return
             self._refuse_second_time(changes)
             write = self._write_of(changes)
-        in_flight = self._hold_calls() if write.reminders else None
         try:
-            reply = await self.store.write(self.context, self.version, write)
+            with self._sending(write):
+                reply = await self.store.write(self.context, self.version, write)
         except BaseException as error:  # also when we are cancelled
             self._note_unanswered(write, changes, error)
             raise
-        finally:
-            if in_flight is not None:
-                in_flight.set()
         self._unanswered = None
         if reply.code is not SaveCode.OK:
             raise self._refused(reply)
@@ -480,26 +473,23 @@ class StateSession:
         write = changes.write(self.index)
         return replace(write, values={**self.defaults, **write.values}) if self.defaults else write
 
-    # Once the database has applied a write, any member may start the calls and reminders in it, even before this
-    # activation has the reply. Such a call, or a grain that it calls, could then read the state from before the write.
-    # The mailbox prevents that only between exclusive methods, so these calls wait for the reply.
-    def _hold_calls(self) -> asyncio.Event:
-        self._in_flight = asyncio.Event()
-        self.context.running_turns.pending_commit = self._wait_for_commit
-        return self._in_flight
+    def _sending(self, write: Write) -> AbstractContextManager[None]:
+        """The context in which `write` is in flight."""
+        if not write.reminders:
+            return _NO_CALLS
+        self._pending_commit = PendingCommit(self.context.running_turns, self._settle_calls)
+        return self._pending_commit
 
-    async def _wait_for_commit(self, headers: Headers | None) -> None:
-        is_stored = headers is not None and (OUTBOX_HEADER in headers or REMINDER_HEADER in headers)
-        if self._in_flight is not None and (is_stored or (headers is not None and CHAIN_HEADER in headers)):
-            await self._in_flight.wait()
-        if is_stored and self.unanswered_reminders and self._ended is None:
+    async def _settle_calls(self) -> None:
+        if self.unanswered_reminders and self._ended is None:
             async with self.lock:
                 await self._settle()
 
     def _written(self, reply: SaveReply) -> None:
         self.version = reply.version
-        if self._in_flight is not None:
-            self._in_flight = self.context.running_turns.pending_commit = None
+        if self._pending_commit is not None:
+            self._pending_commit.end()
+            self._pending_commit = None
         if self.defaults:
             del self.defaults
         if self.index is not None and self.index.values:

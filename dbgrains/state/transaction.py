@@ -22,7 +22,7 @@ from dbgrains.grains.context import GrainBase
 from dbgrains.state.block import Block, in_block
 from dbgrains.state.changes import Changes
 from dbgrains.state.draft import Draft, is_mutable
-from dbgrains.state.value import SavedValue, values_used
+from dbgrains.state.saved_value import SavedValue, values_used
 from dbgrains.storage.value_in_memory import ValueSave
 
 F = TypeVar("F", bound=Callable[..., Any])

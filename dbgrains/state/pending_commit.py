@@ -1,0 +1,45 @@
+"""PendingCommit: keeps the calls that a write stores from overtaking that write.
+
+Once the database has applied a write, any member may start the outbox calls and reminders in it, even before the
+writer has its reply. Such a call, or a grain that it calls, could then read the writer's state from before the write.
+The mailbox prevents that only between exclusive methods. So while such a write is in flight, the activation's methods
+wait for the reply if a grain, an outbox or a reminder has called them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+
+from dbgrains.actor.process import CHAIN_HEADER, OUTBOX_HEADER, Headers
+from dbgrains.grains.turns import RunningTurns
+from dbgrains.reminders.calls import REMINDER_HEADER
+
+
+class PendingCommit:
+    """A write that stores calls or reminders. Enter it while the write is in flight."""
+
+    def __init__(self, turns: RunningTurns, settle: Callable[[], Awaitable[None]]) -> None:
+        """`settle` finds out whether the write was applied, if it got no reply."""
+        self._turns = turns
+        self._settle = settle
+        self._returned = asyncio.Event()
+
+    def __enter__(self) -> None:
+        self._turns.pending_commit = self._wait
+
+    def __exit__(self, *_: object) -> None:
+        self._returned.set()
+
+    def end(self) -> None:
+        """Stop delaying calls: the outcome of the write is known."""
+        self._turns.pending_commit = None
+
+    async def _wait(self, headers: Headers | None) -> None:
+        if headers is None:
+            return
+        is_stored = OUTBOX_HEADER in headers or REMINDER_HEADER in headers
+        if is_stored or CHAIN_HEADER in headers:
+            await self._returned.wait()
+        if is_stored:  # it fails during an outage, and is retried; other calls may read the old state then
+            await self._settle()

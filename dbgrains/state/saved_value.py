@@ -1,0 +1,278 @@
+"""SavedValue: what a `State` attribute is on an active grain.
+
+`ValueInMemory` has the rules of plain saves. Inside a transaction, reads and writes go to a `Draft` instead.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from typing import Any, NamedTuple, TypeVar
+
+from dbgrains.errors import StateError, StorageCorruptError
+from dbgrains.grains.atomic_step import ATOMIC_STEP
+from dbgrains.grains.turns import CURRENT_TURN, Turn, method_turn
+from dbgrains.state.changes import Changes
+from dbgrains.state.codec import VersionedCodec
+from dbgrains.state.draft import Draft, is_mutable
+from dbgrains.state.index import IndexCodec
+from dbgrains.state.session import StateSession
+from dbgrains.storage.value_in_memory import UNCHANGED, ValueInMemory, ValueSave
+
+T = TypeVar("T")
+
+
+class Encoded(NamedTuple):
+    """A value that was checked and encoded for a write."""
+
+    payload: bytes | None
+    """None removes the stored value."""
+    index_key: bytes | None
+    copy: Any
+    """The value as it would be loaded."""
+
+
+class SavedValue(ValueInMemory[T]):
+    """The value of a declared state. Change `value` in a transaction, or change it and then `save` it."""
+
+    _bytes_max = 0
+    """Size that is accepted although it is above the limit of the codec."""
+
+    has_factory = False
+    """True if a `default_factory` makes the default."""
+
+    draft: Draft[T] | None = None
+    """The version of the open transaction, if that uses this value."""
+
+    _used_outside_methods: object = UNCHANGED
+    """The object that a hook, timer or background task used last. A method keeps its own record, in its turn."""
+
+    def __init__(
+        self,
+        session: StateSession,
+        place: str,
+        codec: VersionedCodec,
+        default: Callable[[], T],
+        notes: Mapping[str, bytes],
+        index: SavedIndex | None = None,
+    ) -> None:
+        """`place` is the name under which the value is stored. `notes` are stored with it, and its place in `index`."""
+        super().__init__()
+        self.name = codec.state
+        self._session = session
+        self._place = place
+        self._codec = codec
+        self._default = default
+        self._notes = notes
+        self._index = index
+
+    @property
+    def value(self) -> T:
+        """The current value. A transaction commits assignments and mutations; elsewhere they need a `save`."""
+        draft = None if self.draft is None and ATOMIC_STEP.get() is None else self._own_draft()
+        value = self._value if draft is None else draft.value
+        self.note_use(value)
+        return value
+
+    @value.setter
+    def value(self, value: T) -> None:
+        if (draft := self._own_draft()) is None:
+            self._value = value
+        else:
+            draft.assign(value)
+        self.note_use(value)
+
+    @value.deleter
+    def value(self) -> None:
+        """Needed by `unittest.mock.patch.object`."""
+        del self._value
+
+    def _own_draft(self) -> Draft[T] | None:
+        """The draft of the running code's transaction. Other code gets None, and a `_value` without its changes."""
+        block = self._session.step
+        draft = None if block is None else block.draft_of(self)
+        if draft is None and self.draft is not None:
+            self.draft.detach()
+        return draft
+
+    def note_use(self, value: object) -> None:
+        turn = CURRENT_TURN.get()
+        if type(turn) is not Turn or turn.is_over or turn.cell is not self._session.context:
+            self._used_outside_methods = value
+        elif turn.used_values is None:
+            turn.used_values = {self: (value, self._rollbacks, self._begun)}
+        else:
+            turn.used_values[self] = value, self._rollbacks, self._begun
+
+    def _check_not_gone_back(self) -> None:
+        """Reject a method's `save()` if the object that it has mutated is not the value any more."""
+        turn = method_turn(self._session.context)
+        if turn is None or turn.used_values is None or self not in turn.used_values:
+            return
+        _, rollbacks, saves = turn.used_values.pop(self)  # only the first save is refused: a loop may save again
+        if rollbacks != self._rollbacks and saves >= self._gone_back_to:  # a later save would have kept the change
+            raise StateError(
+                f"Cannot save {self.name} of {self._session.what}: it was rolled back or replaced by a transaction "
+                f"since {turn.method} read it. Earlier mutations may be lost, or stored by a write with an unknown "
+                "outcome. This save wrote nothing. Read `value` again, or make the change in a `transaction`"
+            )
+
+    async def save(self, value: T = UNCHANGED) -> None:
+        """Persist `value`, or `self.value` with its mutations. In a transaction, the commit does that.
+
+        Raises TypeError for a value that would not load as the same type, and ValueError for one that is too large.
+        StateError means that nothing was written. After StorageUnavailableError the outcome is unknown, and an
+        immediate retry is safe.
+
+        After an error, `self.value` is unchanged until the method returns. The next call sees the stored value.
+        """
+        if (transaction := self._session.transaction) is not None:
+            draft = transaction.draft_of(self)
+            written = draft.value if value is UNCHANGED else value
+            self.value = self.encode(written).copy if self.is_shown_elsewhere(written) else written
+            return
+        if self.draft is not None:
+            self.draft.detach()
+        if value is UNCHANGED:
+            self._check_not_gone_back()
+        written = self.value if value is UNCHANGED else value
+        is_assignment = value is self._value is self._known_object and not _may_change(value)
+        save = ValueSave(self, UNCHANGED if written is self._value else written)
+        save.is_assignment = is_assignment
+        try:
+            encoded = self.encode(written)  # now: the value may change while earlier writes are in flight
+        except BaseException as error:
+            self._session.restore_after(error, [save])
+            raise
+        if self.is_shown_elsewhere(written):
+            if written is self._value:
+                self._value = encoded.copy
+            else:
+                save.show_instead(encoded.copy)
+            written = encoded.copy
+        self.note_use(written)
+        await self._session.save(self.changes(save, encoded))
+
+    async def clear(self) -> None:
+        """Delete the stored value. `value` is the default again."""
+        default = self._default()
+        if (transaction := self._session.transaction) is not None:
+            transaction.draft_of(self).clear(default)
+        else:
+            await self._session.save(self.changes(ValueSave(self, default), self.encode_default(default)))
+
+    # --- for the session, blocks and drafts ---------------------------------------------------------------
+
+    def encode(self, value: T, *, keeps_unknown_fields: bool = True) -> Encoded:
+        """Check and encode `value`. Raises as `save` does."""
+        if value is None and self._default() is None:
+            return Encoded(None, None, None)
+        index_key = None if self._index is None else self._index.codec.encode(value)
+        payload, copy = self._codec.encode_and_copy(value, bytes_max=max(self._bytes_max, len(self._stored or b"")))
+        return Encoded(self._complete(payload, self._codec) if keeps_unknown_fields else payload, index_key, copy)
+
+    def encode_default(self, default: T) -> Encoded:
+        """Encode a default. It has a payload only if a factory made it, which may return something else next time."""
+        payload = None
+        if self.has_factory and not (default is None or (isinstance(default, list | dict | set) and not default)):
+            with suppress(TypeError, ValueError):  # a placeholder, which the grain replaces before it saves
+                payload = self._codec.encode(default)
+        return Encoded(payload, None if self._index is None else self._index.default, default)
+
+    def changes(self, save: ValueSave[T], encoded: Encoded) -> Changes:
+        """The changes that write `save`."""
+
+        def saved() -> None:
+            self._notes = {}
+
+        index = {} if self._index is None else {self._index.name: encoded.index_key}
+        save.payload, save.place, save.index = encoded.payload, self._place, index
+        return Changes(values={self._place: save.payload, **self._notes}, index=index, saves=[save], saved=saved)
+
+    def keep_default(self) -> None:
+        """Persist a default that a factory made, such as an id, with the grain's next write."""
+        if self._stored is None and (payload := self.encode_default(self._value).payload) is not None:
+            self._stored = payload
+            self._session.defaults = {**self._session.defaults, self._place: payload, **self._notes}
+
+    def snapshot(self, value: object) -> bytes | None:
+        """Bytes that change when `value` is mutated. None if it is not serializable."""
+        try:
+            return self._codec.encode_unchecked(value)
+        except Exception:  # noqa: BLE001 - the application's serializers may raise anything
+            return None
+
+    def is_stored(self, payload: bytes | None) -> bool:
+        return payload == self._stored and self._place not in self._session.defaults
+
+    @property
+    def has_unsaved_changes(self) -> bool:
+        """True if the value differs from the stored one."""
+        if self._value is self._known_object and not self._failed and not is_mutable(self._value):
+            return False
+        snapshot = self.snapshot(self._value)
+        if snapshot is not None and snapshot == self._stored:
+            return False
+        try:  # equal values may have other bytes: after an upgrade, or in a set
+            stored = self._decoded(self._stored)
+            return bool(self._value != stored) and (snapshot is None or snapshot != self.snapshot(stored))
+        except Exception:  # noqa: BLE001 - the grain may have put in anything, with any `!=`
+            return True
+
+    def roll_back_to(self, snapshot: bytes | None) -> None:
+        """Replace the value with a copy from `snapshot`. An unsaved invalid value has none: use the stored one then."""
+        try:
+            value = self._decoded(self._stored if snapshot is None else snapshot)
+        except StorageCorruptError:
+            value = self._decoded(self._stored)
+        self._value = self._known_object = value  # not `_replace`: the copy has the mutations of waiting saves
+        self.note_replaced()
+
+    def note_replaced(self) -> None:
+        """Reject the `save()` of methods that hold the previous object: it would silently omit their mutations."""
+        self._rollbacks += 1
+        self._gone_back_to = 0
+
+    def is_shown_elsewhere(self, value: object) -> bool:
+        """True if another state of the grain has this object, or an item of it: a change there must not show here."""
+        others = {
+            id(shown)
+            for other in self._session.values
+            if other is not self and _may_change(shown := other._value if other.draft is None else other.draft.value)
+        }
+        if not others:
+            return False
+        items = value.values() if isinstance(value, dict) else value if isinstance(value, list | tuple) else ()
+        return id(value) in others or not others.isdisjoint(map(id, items))
+
+    def _decoded(self, payload: bytes | None) -> T:
+        return self._default() if payload is None else self._codec.decode(payload)
+
+    def __repr__(self) -> str:
+        return f"SavedValue({self._value!r:.80})"
+
+
+def values_used(session: StateSession) -> dict[SavedValue[Any], object]:
+    """The values that the running code may have read or assigned, each with the object that it got last."""
+    turn = CURRENT_TURN.get()
+    used: dict[SavedValue[Any], object] = {}
+    if type(turn) is Turn and turn.cell is session.context:
+        used = {value: use[0] for value, use in (turn.used_values or {}).items() if value._session is session}
+        if not turn.is_over:
+            return used
+    return used | {
+        value: value._used_outside_methods for value in session.values if value._used_outside_methods is not UNCHANGED
+    }
+
+
+class SavedIndex(NamedTuple):
+    """The index of a state."""
+
+    name: str
+    codec: IndexCodec
+    default: bytes | None
+
+
+def _may_change(value: object) -> bool:
+    """False for numbers, texts and other values that have a hash, because they stay what they are."""
+    return type(value).__hash__ is None
