@@ -8,8 +8,8 @@
 * Declarations: `value` (start here, then `saved_value`), `map` and `list`. `declaration` loads all three before
   `on_started`, and `renames` checks them against the stored data. `codec` encodes a value, and upgrades old ones.
 * Writes: `session` writes the `changes` of one activation, and handles failures. `pending_commit` delays stored calls.
-* Transactions: `block` is the commit path of `transaction` and of the older `atomic`. `draft` and `write_lock` isolate
-  a transaction.
+* Transactions: `block` is the commit path of `transaction` and of the older `atomic`. `draft`, `sharing` and
+  `write_lock` isolate a transaction.
 * Operations: `reader` shows state to operators, `forgetting` deletes a grain, `unused` expires inactive grains, and
   `export` copies grains to another database.
 * `redis_grain_state` is the older form of a value, which a grain loads itself.

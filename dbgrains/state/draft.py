@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 from uuid import UUID
 
 from dbgrains.state.changes import Changes
+from dbgrains.state.sharing import shares_objects
 from dbgrains.storage.value_in_memory import ValueSave
 
 if TYPE_CHECKING:
@@ -82,7 +83,8 @@ class Draft(Generic[T]):
             encoded = of.encode(self.value, keeps_unknown_fields=self._cleared is None)
         if not is_changed and of.is_stored(encoded.payload):
             return None
-        if of.is_shown_elsewhere(self.value):
+        drafts = [other.draft.value for other in of._session.values if other is not of and other.draft is not None]
+        if is_mutable(self.value) and shares_objects(self.value, drafts):
             self.value = encoded.copy
         self._save = ValueSave(of, self.value)
         changes = of.changes(self._save, encoded)

@@ -45,7 +45,8 @@ class SavedValue(ValueInMemory[T]):
     """The version of the open transaction, if that uses this value."""
 
     _used_outside_methods: object = UNCHANGED
-    """The object that a hook, timer or background task used last. A method keeps its own record, in its turn."""
+    """The object that a hook, timer or background task used last, until the application replaces the value. A method
+    keeps its own record, in its turn."""
 
     def __init__(
         self,
@@ -80,6 +81,7 @@ class SavedValue(ValueInMemory[T]):
             self._value = value
         else:
             draft.assign(value)
+        self._used_outside_methods = UNCHANGED
         self.note_use(value)
 
     @value.deleter
@@ -150,12 +152,14 @@ class SavedValue(ValueInMemory[T]):
             else:
                 save.show_instead(encoded.copy)
             written = encoded.copy
+        if not save.is_in_place:
+            self._used_outside_methods = UNCHANGED
         self.note_use(written)
         await self._session.save(self.changes(save, encoded))
 
     async def clear(self) -> None:
         """Delete the stored value. `value` is the default again."""
-        default = self._default()
+        default, self._used_outside_methods = self._default(), UNCHANGED
         if (transaction := self._session.transaction) is not None:
             transaction.draft_of(self).clear(default)
         else:

@@ -23,6 +23,7 @@ from dbgrains.state.block import Block, in_block
 from dbgrains.state.changes import Changes
 from dbgrains.state.draft import Draft, is_mutable
 from dbgrains.state.saved_value import SavedValue, values_used
+from dbgrains.state.sharing import shares_objects
 from dbgrains.storage.value_in_memory import ValueSave
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -58,7 +59,8 @@ class Transaction(Block):
         for value, used in values_used(self._session).items():
             if used is value._value:
                 self._draft(value)
-            elif is_mutable(used):
+            # An old object that shares parts with the state changes with it, so a change of it proves nothing.
+            elif is_mutable(used) and not shares_objects(used, (other._value for other in self._session.values)):
                 self._outdated.append((value, used, value.snapshot(used)))
 
     def draft_of(self, value: SavedValue[T]) -> Draft[T]:

@@ -47,6 +47,7 @@ class Wallet(Grain, listed=True):
     count = State(int, default=0)
     book = State(Book, default=Book())
     previous = State(Book, default=Book())
+    shelf = State(list[Book], default=[Book(1), Book(2)])
     api_key = State(int, default_factory=lambda: next(KEYS))
     holds = StateMap(str, int)
     journal = StateList(str, maxlen=5)
@@ -276,6 +277,63 @@ async def test_two_states_never_share_an_object(bank, saves):
     await bank.wallet.decorated(body(debit))
 
     assert (await bank.wallet.details())[:2] == (Book(1), Book(100))
+
+
+@pytest.mark.parametrize("share", ["item", "field of an item", "inserted item"])
+@in_virtual_time
+async def test_a_rollback_does_not_leak_through_an_object_taken_from_another_state(bank, share):
+    async def take(self):
+        if share == "item":
+            self.book.value = self.shelf.value[0]
+        elif share == "field of an item":
+            self.book.value = Book(5, self.shelf.value[0].lines)
+        else:
+            self.shelf.value.insert(0, self.book.value)
+
+    async def fail(self):
+        self.book.value.lines.append("refused")
+        raise ValueError("no")
+
+    async def check(self):
+        assert self.book.value.lines == self.shelf.value[0].lines == []
+
+    await bank.wallet.decorated(body(take))
+    with pytest.raises(GrainError, match="no"):
+        await bank.wallet.decorated(body(fail))
+
+    await bank.run(check)
+
+
+@pytest.mark.parametrize("reader", ["topic handler", "concurrent method"])
+@in_virtual_time
+async def test_an_old_list_that_shares_items_with_the_value_is_no_conflict(bank, reader):
+    async def add_one(self):
+        for book in self.shelf.value:
+            book.balance += 1
+
+    async def read_then_add_one(self):
+        await self.holds.put("length", len(self.shelf.value))
+        await asyncio.sleep(2)
+        async with transaction(self):
+            await add_one(self)
+
+    async def filter_shelf(self):
+        self.shelf.value = self.shelf.value[1:]
+
+    async def check(self):
+        assert self.shelf.value == [Book(4 if reader == "topic handler" else 3)]
+
+    await bank.cluster.subscribe("books", bank.wallet)
+    publish = functools.partial(bank.cluster.publisher().publish, "books", body(add_one), wait_for="delivered")
+    first = asyncio.ensure_future(publish()) if reader == "topic handler" else bank.start(read_then_add_one)
+    await asyncio.sleep(1)
+
+    await bank.wallet.decorated(body(filter_shelf))
+    await first
+    if reader == "topic handler":
+        await publish()
+
+    await bank.run(check)
 
 
 @in_virtual_time
