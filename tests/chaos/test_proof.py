@@ -106,8 +106,8 @@ def test_an_increment_is_lost_when_a_long_call_counts_less_than_was_acknowledged
 async def test_both_checkers_find_a_member_that_acts_without_a_lease(lookup: str, tmp_path: Path):
     """
     Method: a member can't renew its lease and goes on all the same. Clients that know its grains call them there; one
-    that forgets where grains are finds new activations on the other members. Both call ten grains that save
-    nothing, of which one must be on that member.
+    that forgets where grains are finds new activations on the other members. It calls 20 grains that save
+    nothing, so the chance that none of them is on that member is one in a million.
     """
     porcupine = build_porcupine()
 
@@ -121,9 +121,10 @@ async def test_both_checkers_find_a_member_that_acts_without_a_lease(lookup: str
 
     async with EmbeddedRedis() as server:
         world = World(
-            server.url, redis_ports=[server.port], lookup=lookup, identities=30, nodes=("a", "b"), anywhere=True,
+            server.url, redis_ports=[server.port], lookup=lookup, identities=60, nodes=("a", "b"), anywhere=True,
             unfenced="a",
         )  # fmt: skip
+        world.pause_s *= 2
         async with world:
             done = Run(SETTINGS[0], now())
             before = await judged()

@@ -12,12 +12,10 @@ from pathlib import Path
 import pytest
 
 from dbgrains.lookups.db.storage import Claimed, LeaseReply
-from dbgrains.redisio.client import load_scripts
-from dbgrains.storage.redis import RedisIdentityStorage, lease_reply
+from dbgrains.storage.redis import RedisIdentityStorage
 from dbgrains.testing.redis_server import RedisServer
 from tests.integration.redis_world import once_available, storage_on
 from tests.redis_servers import ALL_SERVERS, promote
-from tests.released.packages import unpack
 from tests.waiting import until
 
 HISTORY, LEASES = "{dg:shop:0}:M", "{dg:shop:0}:L"
@@ -105,43 +103,6 @@ async def test_a_history_that_older_members_wrote_goes_on_too(scene: Scene):
         await until(lambda: scene.replication_id != alone)
 
         assert await scene.goes_on(generation)
-
-
-class Released:
-    """A member of 0.1.0 beside ours: it runs that release's scripts on the same keys."""
-
-    def __init__(self, scene: Scene, folder: Path) -> None:
-        self._scripts = load_scripts(unpack("0.1.0", folder) / "dbgrains/storage/redis_scripts")
-        self._storage = scene.storage
-
-    async def join(self) -> LeaseReply:
-        return await self._run("join", ("old", "n", HOUR_US, 0, HOUR_US, "old:1", 0))
-
-    async def renew(self) -> LeaseReply:
-        return await self._run("renew", ("old", "n", HOUR_US, 0, HOUR_US, 0, 0, 0))
-
-    async def _run(self, script: str, arguments: tuple[str | int, ...]) -> LeaseReply:
-        client = self._storage._running()
-        reply = await client.run(self._scripts[script], [HISTORY, LEASES], arguments, lease=True)
-        return lease_reply([*reply, b""])  # it names no member that it waits for
-
-
-async def test_a_member_of_0_1_0_and_ours_agree_on_a_history(scene: Scene, tmp_path: Path):
-    old = Released(scene, tmp_path)
-    generation, alone = (await old.join()).generation, scene.replication_id
-    assert await scene.goes_on(generation)
-
-    async with type(scene.server)(options={"replicaof": f"127.0.0.1 {scene.server.port}"}):  # type: ignore[call-arg]
-        await until(lambda: scene.replication_id != alone)
-        assert await scene.goes_on(generation)
-        assert (await old.renew()).generation == generation
-    promote(scene.server)
-    seen_by_old = await once_available(old.renew)
-    seen_by_us = await once_available(scene.renew)
-
-    assert seen_by_old.generation > generation
-    assert seen_by_us.generation == seen_by_old.generation
-    assert seen_by_us.token_floor == seen_by_old.token_floor
 
 
 async def test_an_id_that_older_members_saw_elsewhere_is_a_break(scene: Scene):

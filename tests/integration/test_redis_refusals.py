@@ -122,8 +122,8 @@ async def a_member(server: RedisServer) -> AsyncIterator[Cluster]:
 
 async def test_a_grain_outlives_its_lease_by_renewals_while_the_memory_is_full(server: RedisServer):
     async with a_member(server) as cluster:
+        token = await cluster.grain(Basket, "ada", timeout=LEASE.quarantine_s + 30).token()  # the server is new
         basket = cluster.grain(Basket, "ada", timeout=5)
-        token = await basket.token()
         await fill_the_memory(server)
         end = asyncio.get_running_loop().time() + 2 * LEASE.ttl_s
 

@@ -9,12 +9,13 @@ from __future__ import annotations
 import datetime
 import sys
 import zoneinfo
-from collections.abc import Callable
 from dataclasses import dataclass
 from decimal import Decimal
 from typing import Any
 
 import pydantic
+
+from dbgrains.grains.annotation_codec import AnnotationCodec
 
 MORNING = datetime.datetime(2026, 7, 2, 8, tzinfo=zoneinfo.ZoneInfo("Asia/Tokyo"))
 
@@ -45,35 +46,23 @@ class Entry(pydantic.BaseModel):
     updates: dict[str, list[Update]] = {}
 
 
-VALUES: list[tuple[Any, Any, list[str]]] = [
-    (datetime.datetime, MORNING, []),
-    (list[Visit], [Visit(MORNING, 5)], []),
-    (Update, Update(), []),
-    (Update, Update(title=None, cost=5, address=Address(zipCode="1010")), ["address", "cost", "title"]),
-    (Entry | None, Entry(updates={"a": [Update(tags=["b"])]}), ["made_at", "updates"]),
+VALUES: list[tuple[Any, Any]] = [
+    (datetime.datetime, MORNING),
+    (list[Visit], [Visit(MORNING, 5)]),
+    (Update, Update()),
+    (Update, Update(title=None, cost=5, address=Address(zipCode="1010"))),
+    (Entry | None, Entry(updates={"a": [Update(tags=["b"])]})),
 ]
-"""Annotation, value, and the fields that 0.1.0 takes for set."""
+"""Pairs of an annotation and a value."""
 
 
 def main() -> int:
-    for (annotation, expected, _), line in zip(VALUES, sys.stdin, strict=True):
-        encode, decode = codec_of(annotation)
-        value = decode(bytes.fromhex(line))
+    for (annotation, expected), line in zip(VALUES, sys.stdin, strict=True):
+        codec = AnnotationCodec(annotation)
+        value = codec.decode(bytes.fromhex(line))
         fields_set = sorted(getattr(value, "model_fields_set", ()))
-        sys.stdout.write(f"{value == expected} {fields_set} {encode(value).hex()}\n")
+        sys.stdout.write(f"{value == expected} {fields_set} {codec.encode(value).hex()}\n")
     return 0
-
-
-def codec_of(annotation: Any) -> tuple[Callable[[Any], bytes], Callable[[bytes], Any]]:
-    """What encodes and decodes arguments in the release that runs this."""
-    try:
-        from dbgrains.grains.annotation_codec import AnnotationCodec
-    except ModuleNotFoundError:  # 0.1.0
-        from dbgrains.cluster import grain_types  # type: ignore[attr-defined]
-
-        return grain_types.encoder().encode, grain_types.decoder(annotation).decode
-    codec = AnnotationCodec(annotation)
-    return codec.encode, codec.decode
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""A member of e41f445 or later that hosts one kind: python -m tests.multiprocess.post_member REDIS_URL KIND"""
+"""A member that hosts one kind: python -m tests.multiprocess.post_member REDIS_URL KIND"""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import asyncio
 import sys
 
 from dbgrains import Cluster, ClusterConfig, Grain, LeaseConfig, oneway, run
-from tests.multiprocess.mail_member import announce_and_stay
+from dbgrains.testing.member_process import announce, parent_gone
 
 
 class Sorter(Grain):
@@ -34,6 +34,11 @@ class Carrier(Grain):
 def post(redis: str, kind: str) -> Cluster:
     config = ClusterConfig(lease=LeaseConfig.fast(), mailbox_count_max=5)
     return Cluster("post", kinds=[{"sorter": Sorter, "carrier": Carrier}[kind]], redis=redis, config=config)
+
+
+async def announce_and_stay(cluster: Cluster) -> None:
+    announce(member_id=cluster.system.id)
+    await parent_gone()
 
 
 if __name__ == "__main__":

@@ -1,5 +1,5 @@
 """Replaces three members under load, again and again: python -m tests.multiprocess.rolling_restart [--runs 20]
-    [--lookup db|partition|consistent-hash] [--released 0.1.0|e41f445|0.2.0] [--contracts]
+    [--lookup db|partition|consistent-hash] [--released 0.2.0] [--contracts]
 
 With the default timings; `make rolling`. With `--released` the first members are of that version. With `--contracts`
 each new member has a class with one method, one argument and one field of its state more, and clients of all versions
@@ -28,7 +28,7 @@ from dbgrains import DbgrainsError
 from tests.multiprocess.member import LOOKUPS, PROBE, Here, WhereAreYou
 from tests.multiprocess.processes import REQUEST_TIMEOUT_S, Site, a_site, member_id, port_of
 from tests.progress import say
-from tests.released.packages import VERSIONS, environment_of, unpack
+from tests.released.packages import PREVIOUS, environment_of, unpack
 from tests.waiting import until
 
 CALLERS = 8
@@ -149,7 +149,7 @@ def main() -> int:
     made.add_argument("--runs", type=int, default=20)
     made.add_argument("--lease", default="default", choices=["default", "patient"])
     made.add_argument("--lookup", default="db", choices=LOOKUPS)
-    made.add_argument("--released", choices=VERSIONS)
+    made.add_argument("--released", choices=[PREVIOUS])
     made.add_argument("--contracts", action="store_true")
     options = made.parse_args()
     structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.CRITICAL))

@@ -117,12 +117,11 @@ def main() -> int:
     parser.add_argument("--redis", required=True)
     parser.add_argument("--node", required=True)
     parser.add_argument("--port", type=int, required=True)
-    parser.add_argument("--transport")
     parser.add_argument("--keeps", action="store_true", help="keep the messages of the topic")
     parser.add_argument("--certificate", help="files of a certificate, without .cert.pem")
     parser.add_argument("--subscriber-timeout", type=float)
     options = parser.parse_args()
-    remote: dict[str, Any] = {"transport": options.transport} if options.transport else {}
+    remote: dict[str, Any] = {}
     if options.certificate:
         files = (f"{options.certificate}.{what}.pem" for what in ("cert", "key", "ca"))
         remote["tls"] = TlsConfig(**dict(zip(("certificate_path", "key_path", "ca_path"), files, strict=True)))

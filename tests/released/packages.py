@@ -11,6 +11,9 @@ ROOT = Path(__file__).parents[2]
 VERSIONS = ["0.1.0", "e41f445", "0.2.0"]
 """What has been released, by its version or its commit."""
 
+PREVIOUS = VERSIONS[-1]
+"""The only release whose members can share a cluster with those of the checkout."""
+
 
 def unpack(version: str, folder: Path) -> Path:
     """The source tree of `version`, below `folder`."""

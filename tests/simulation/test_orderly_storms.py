@@ -27,7 +27,6 @@ from dbgrains import (
     Stopping,
     StorageUnavailableError,
 )
-from dbgrains.lookups import consistent_hash
 from dbgrains.lookups.handover import Handover
 from dbgrains.lookups.handover_codec import identities_from_wire
 from dbgrains.providers.ecs import Ecs
@@ -35,7 +34,7 @@ from dbgrains.testing.simulation.checkers import one_at_a_time
 from dbgrains.testing.simulation.simulation import SimulatedMember, Simulation, Stage
 from dbgrains.testing.simulation.storm import quiet
 from dbgrains.testing.simulation.timeline import SimulatedProcess
-from dbgrains.wire.lookup_pb2 import Chunk, ChunkReply, Pull, PullReply
+from dbgrains.wire.lookup_pb2 import Chunk, ChunkReply
 from tests.simulation.redis_members import RedisRegistry, SimulatedAccess, open_list
 from tests.simulation.test_ecs_tasks import LateEcs, in_a_task  # noqa: F401
 from tests.simulation.test_seeds import Seeds
@@ -240,42 +239,6 @@ def test_a_single_member_that_has_blocked_all_others_takes_none_of_them_with_it(
 
     with quiet():
         simulation_of(2, monkeypatch).run(story)
-
-
-@pytest.fixture
-def old_answers(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Members answer reminders as those of e41f445 do."""
-    answer = Handover._pull_came
-
-    def pull_came(handover: Handover, pull: Pull) -> PullReply:
-        reply = answer(handover, pull)
-        return PullReply(verdict=reply.verdict, idle=reply.idle)
-
-    monkeypatch.setattr(Handover, "_pull_came", pull_came)
-
-
-@pytest.mark.usefixtures("old_answers")
-@pytest.mark.parametrize("leaves", [True, False], ids=["it leaves", "its grains move"])
-def test_a_member_of_an_older_release_is_waited_for_while_it_ends_its_grains(monkeypatch, leaves: bool):
-    async def story(sim: Simulation) -> None:
-        a = await sim.add_member("a")
-        b = await sim.add_member("b") if leaves else None
-        await call_all(a)
-        for name in a.active(KIND):
-            a.spawn(a.cluster.request(name, KIND, 9.0, 30))
-        await sim.sleep(0.1)
-
-        if b is None:
-            await call_all(await sim.add_member("b"))
-        else:
-            await asyncio.gather(a.leave(), call_all(b))
-
-    monkeypatch.setattr(consistent_hash, "DRAIN_TIMEOUT_S", 8.0)  # as with a shorter lease, or many grains
-    sim = simulation_of(0 if leaves else 1, monkeypatch)
-    with quiet():
-        sim.run(story)
-
-    assert not list(one_at_a_time(sim.history))
 
 
 def test_a_member_that_has_left_is_not_waited_for_until_its_port_refuses_connections(monkeypatch):

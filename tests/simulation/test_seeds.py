@@ -10,7 +10,6 @@ import pytest
 
 from dbgrains import ConsistentHashIdentityLookup, HandshakeError, LeaseConfig, PartitionIdentityLookup, SeedProvider
 from dbgrains.cluster.cluster import ClusterState
-from dbgrains.remote.handshake import Hello
 from dbgrains.testing.simulation.checkers import one_at_a_time
 from dbgrains.testing.simulation.simulation import SimulatedMember, Simulation, simulated_config
 from dbgrains.testing.simulation.storm import quiet
@@ -298,21 +297,6 @@ def test_of_two_processes_that_began_alone_with_other_settings_the_earlier_one_s
 
         assert earlier.is_running
 
-    with quiet():
-        Simulation(WITH_DATABASE).run(story)
-
-
-def test_a_new_seed_is_not_stopped_by_a_refused_process_that_does_not_say_that_it_still_joins(monkeypatch):
-    async def story(sim: Simulation) -> None:
-        await sim.open_database()
-        seed = await sim.add_member("a")
-        with pytest.raises(HandshakeError, match="settings"):
-            await add_misfit(sim, "x")
-        await sim.sleep(10)
-
-        assert seed.is_running
-
-    monkeypatch.setattr(Hello, "is_member", property(lambda hello: not hello.is_client))  # as with e41f445
     with quiet():
         Simulation(WITH_DATABASE).run(story)
 

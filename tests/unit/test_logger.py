@@ -18,10 +18,11 @@ log = get_logger("dbgrains.part.module")
 
 @pytest.fixture(autouse=True)
 def _levels_and_structlog_as_at_the_start() -> Iterator[None]:
-    before = structlog.get_config()
+    before, logger_class = structlog.get_config(), logging.getLoggerClass()
     structlog.reset_defaults()
     yield
     structlog.configure(**before)
+    logging.setLoggerClass(logger_class)  # `LoggerFactory()` installs its own; that of structlog 23 ignores stacklevel
     for name in ("dbgrains", "dbgrains.part"):
         logging.getLogger(name).setLevel(logging.NOTSET)
 

@@ -390,23 +390,3 @@ def test_a_member_that_takes_the_place_of_the_only_one_of_the_first_release_does
     server.folder = SCRIPTS
 
     assert server.renew("b").number > before.number
-
-
-def test_members_of_the_first_release_register_again_as_well_and_wait_as_long(server: Server, tmp_path: Path):
-    released = unpack("0.1.0", tmp_path) / "dbgrains/providers/redis_scripts"
-    opened(server, "ab")
-    older = server.picture()
-    before = opened(server, "abc")
-    restart_from_an_older_picture(server, older)
-    first = server.renew("a")
-
-    server.folder = released
-    closed = server.pass_time(LEASE.quarantine_s - 0.5, "bc")
-    server.folder = SCRIPTS
-    server.renew("a")
-    server.folder = released
-    after = server.pass_time(1, "bc")[-1]
-
-    assert {answer.code for answer in (first, *closed)} == {"OK"}
-    assert {answer.number for answer in (first, *closed)} == {0}
-    assert after.number > before.number

@@ -29,7 +29,7 @@ from dbgrains.errors import (
 from dbgrains.pubsub.messages import PublishResult
 from dbgrains.remote.failure import decode_failure, encode_failure
 from dbgrains.wire.remote_pb2 import Failure
-from tests.released.packages import environment_of, unpack
+from tests.released.packages import PREVIOUS, environment_of, unpack
 
 PLAIN = [
     cls
@@ -149,7 +149,6 @@ import sys
 from dbgrains import errors
 from dbgrains.remote.failure import decode_failure, encode_failure
 from dbgrains.wire.remote_pb2 import Failure
-from tests.released.packages import environment_of, unpack
 
 error = decode_failure(Failure.FromString(bytes.fromhex(sys.argv[1])))
 assert (type(error), str(error), error.code) == (errors.GrainError, "only 3 left", "out_of_stock"), repr(error)
@@ -167,7 +166,7 @@ def test_errors_of_methods_travel_to_and_from_members_of_a_released_version(tmp_
     ours = encode_failure(1, OutOfStock("only 3 left", code="out_of_stock", details={"left": 3}))
     theirs = subprocess.run(
         [sys.executable, "-c", EXCHANGE, ours.SerializeToString().hex()],
-        env={**os.environ, **environment_of(unpack("0.1.0", tmp_path))}, capture_output=True, text=True, check=False,
+        env={**os.environ, **environment_of(unpack(PREVIOUS, tmp_path))}, capture_output=True, text=True, check=False,
     )  # fmt: skip
 
     assert theirs.returncode == 0, theirs.stderr

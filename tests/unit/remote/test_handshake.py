@@ -201,27 +201,6 @@ async def test_both_learn_who_the_other_is():
     assert await shake(own, PEER) == [PEER, own]
 
 
-async def test_members_of_e41f445_that_trace_are_known_as_such_and_send_us_traces_as_headers():
-    network = MemoryNetwork()
-    heard: asyncio.Future[Hello] = asyncio.get_running_loop().create_future()
-
-    async def accept(connection: Connection) -> None:
-        heard.set_result(await answer(connection, replace(PEER, traces=True), 1.0))
-
-    listener = await network.transport().serve("h", 2, accept)
-    connection = AwaitableConnection(await network.transport().connect("h:2"))
-    own = WireHello(
-        protocol_min=1, protocol_max=1, cluster="shop", member_id="a.1", address="h:1", settings="ttl=5",
-        joins_traces=True,
-    )  # fmt: skip
-    await connection.send(Frame(hello=own).SerializeToString())
-
-    assert (await heard).traces
-    told = Frame.FromString(await connection.receive() or b"").hello
-    assert (told.traces, told.joins_traces) == (True, False)
-    await listener.stop()
-
-
 async def test_of_more_blocked_members_than_anybody_remembers_the_rest_is_not_read():
     _, heard = await shake(replace(OWN, blocked={f"z.{number}": "" for number in range(BLOCKED_MAX + 5)}), PEER)
 
