@@ -6,130 +6,89 @@ BIN := $(VENV)/bin
 PIP := $(BIN)/python -m pip --disable-pip-version-check
 ARGS ?=
 WORKERS ?=
-PEERS_PYTHON ?= python3.12
 
-# Hundreds of processes are started by the tests: each would compile everything anew, a second of its processor.
+# The tests start hundreds of processes. Without cached bytecode, each would spend a second of CPU on compiling.
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help demo test test-all quick lint check format bench peers sim orders twins mutants site protos docs chaos proof rolling reminders states soak compose-test registries collector matrix packages release ci clean
+.PHONY: help demo test test-all lint format docs protos bench long release clean quick check site ci
 
-help:  ## what there is
-	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):.*##[[:space:]]*/  make \1\t/' | expand -t 22
+# Prints the targets of a makefile that have a ## comment, each after a prefix.
+list = grep -E '^[a-z-]+:.*\#\#' $(1) | sed -E 's/^([a-z-]+):.*\#\#[[:space:]]*/  $(2)\1\t/' | expand -t 18
 
-demo: $(VENV)/.runtime  ## a cluster of three processes, one of which is killed: make demo ARGS="--members 5"
+help:
+	@$(call list,Makefile,make )
+
+demo: $(VENV)/.runtime  ## start a cluster of three processes, and kill one; ARGS="--members 5"
 	$(BIN)/python -m dbgrains demo $(ARGS)
 
-test: $(VENV)/.dev  ## the tests for each change, in about eight minutes: make test ARGS="-k gossip" for some, WORKERS=0 for one after the other
+test: $(VENV)/.dev  ## test every part, in about five minutes; ARGS="tests/unit/actor -x" selects tests, WORKERS=0 runs them serially
 	@$(BIN)/python -m tests $(WORKERS:%=--workers %) $(ARGS)
 
-test-all: test  ## these, and the ones that take longer and prove the same more thoroughly
+test-all: test  ## also run real-time fault tests, other servers, upgrades and more seeds
 	@$(BIN)/python -m tests $(WORKERS:%=--workers %) --thorough
 
-# A few examples of each law are enough here; `make test` tries a hundred.
-quick: $(VENV)/.dev  ## unit tests for each change, in less than a minute: make quick ARGS="-k gossip"
-	$(BIN)/python -m pytest -q -n logical -m "not slow" --hypothesis-profile quick tests/unit $(ARGS)
-
-check: lint  ## lint, and the tests of the architecture
-	$(BIN)/python -m pytest -q tests/architecture --ignore-glob '*_documentation.py'
-
-lint: $(VENV)/.dev  ## style, format, types, import contracts
+lint: $(VENV)/.dev  ## check style, format, types and import contracts
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
 	$(BIN)/mypy
 	$(BIN)/pyright --pythonpath $(BIN)/python
 	$(BIN)/lint-imports
 
-format: $(VENV)/.dev  ## bring the code into shape
+format: $(VENV)/.dev  ## format the code, and apply ruff's fixes
 	$(BIN)/ruff check --fix .
 	$(BIN)/ruff format .
 
-bench: $(VENV)/.dev  ## all benchmarks with their floors and targets: make bench ARGS="local_request --json out.json"
-	$(BIN)/python -m benchmarks $(ARGS)
-
-peers:  ## calls and jobs, beside other actor libraries and Celery: make peers PEERS_PYTHON=python3.13
-	@$(PEERS_PYTHON) -m venv .matrix/peers
-	@.matrix/peers/bin/python -m pip install --quiet --upgrade --editable ".[cli,embedded,hiredis]" \
-	    rich psutil casty celery lapinbeam thespian xoscar
-	.matrix/peers/bin/python -m benchmarks remote_peers outbox --peers $(ARGS)
-
-sim: $(VENV)/.dev  ## 40,000 seeded storms over simulated clusters, 100,000 over lookups: make sim ARGS="--first 20000 --seeds 1000"
-	nice $(BIN)/python -m tests.simulation.clusters $(ARGS)
-	nice $(BIN)/python -m tests.simulation.wrong_members $(ARGS)
-	nice $(BIN)/python -m tests.simulation.lookups $(ARGS)
-
-orders: $(VENV)/.dev  ## every order of four events around one grain, and who may act: make orders ARGS="--events 5"
-	nice $(BIN)/python -m tests.simulation.every_order $(ARGS)
-
-twins: $(VENV)/.dev  ## 20,000 random operations on the Lua scripts and on their twin in memory, per server
-	DBGRAINS_TWIN_OPERATIONS=20000 nice $(BIN)/python -m pytest -q --timeout 3600 tests/conformance/test_storage_twins.py $(ARGS)
-
-site: $(VENV)/.dev  ## the docs as a website with search and a reference, in build/site
-	NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build --strict
-
-protos: $(VENV)/.dev  ## generate dbgrains/wire from protos/
-	$(BIN)/python protos/generate.py
-
-mutants: $(VENV)/.dev  ## small mistakes in a copy of the source that no test notices: make mutants ARGS="dbgrains/state --count 100"
-	@$(BIN)/python -m tests.mutants $(ARGS)
-
-docs: $(VENV)/.dev  ## write the pages that are generated, run the examples in README.md and docs/, check links
+docs: $(VENV)/.dev  ## regenerate the generated pages, run the examples in README.md and docs/, and check links
 	$(BIN)/python -m tests.architecture.configuration_page
 	$(BIN)/python -m tests.architecture.metrics_page
 	$(BIN)/python -m tests.simulation.stories
 	$(BIN)/python -m pytest -q tests/architecture/test_documentation.py
 
-chaos: $(VENV)/.dev  ## faults against real processes and servers, as a table: make chaos ARGS="--rows 1,11 --lease default"
-	$(BIN)/python -m tests.chaos $(ARGS)
+protos: $(VENV)/.dev  ## generate dbgrains/wire from protos/
+	$(BIN)/python protos/generate.py
 
-proof: $(VENV)/.dev  ## histories of clusters that are hurt, judged by a public checker, as a page: make proof ARGS="--minutes 60"
-	@$(BIN)/python -m tests.chaos.proof $(ARGS)
+bench: $(VENV)/.dev  ## run the benchmarks; ARGS="local_request --json out.json"
+	$(BIN)/python -m benchmarks $(ARGS)
 
-rolling: $(VENV)/.dev  ## 20 rolling restarts of three members under load, and the calls that failed: make rolling ARGS="--runs 2"
-	$(BIN)/python -m tests.multiprocess.rolling_restart $(ARGS)
+include tests/long.mk
 
-reminders: $(VENV)/.dev  ## 100,000 reminders on three processes, a killed member, a stopped Redis and a night: make reminders ARGS="--count 1000"
-	$(BIN)/python -m tests.multiprocess.reminder_night $(ARGS)
+long: $(filter $(LONG_RUNS),$(NAME))  ## start a long run, such as NAME=chaos or NAME=mutants; without NAME, list them
+ifeq ($(filter $(LONG_RUNS),$(NAME)),)
+	@echo 'make long NAME=... [ARGS="..."], where NAME is one of:'
+	@$(call list,tests/long.mk,)
+	@test -z "$(NAME)"
+endif
 
-states: $(VENV)/.dev  ## an hour of random programs for states in each store, compared with a model: make states MINUTES=5 ARGS="-k redis"
-	DBGRAINS_STATE_MINUTES=$(or $(MINUTES),60) nice $(BIN)/python -m pytest -q -rP --show-capture=stdout --timeout 0 tests/conformance/test_random_states.py $(ARGS)
-
-soak: $(VENV)/.dev  ## an hour of mixed load on a member whose peers die again and again: make soak ARGS="--minutes 5"
-	$(BIN)/python -m tests.multiprocess.dying_peers $(ARGS)
-
-registries: $(VENV)/.dev  ## tests of providers on a real Consul agent and Kubernetes API server: make registries ARGS="test consul"
-	$(BIN)/python -m tests.registries $(if $(ARGS),$(ARGS),test)
-
-compose-test: $(VENV)/.dev  ## compose.yaml under a real Docker engine: load, kill -9 a member, restart Redis
-	$(BIN)/python -m tests.compose
-
-collector: $(VENV)/.dev  ## the test of traces with a real OpenTelemetry Collector, built with Go in some 10 minutes
-	cd tests/collector && CGO_ENABLED=0 go build -o ../../build/collector .
-	DBGRAINS_COLLECTOR=$(CURDIR)/build/collector $(BIN)/python -m pytest -q tests/multiprocess/test_traces.py $(ARGS)
-
-matrix:  ## unit, conformance and remote tests on every CPython found, and on the lowest versions allowed
-	$(PYTHON) -m tests.matrix $(ARGS)
-
-packages: $(VENV)/.dev  ## wheel, source package and git URL run the README's first program on every CPython found
-	$(BIN)/python -m tests.matrix.packages $(ARGS)
-
-release: $(VENV)/.dev  ## the packages of a new version in dist/, checked, and what is left to a person
+release: $(VENV)/.dev  ## build and check the packages of a new version in dist/; publishes nothing
 	$(BIN)/python -m tests.matrix.release
 
-ci:  ## what the continuous integration runs
-	bash .ci/run
-
-clean:  ## remove what was installed and cached
+clean:  ## remove the virtualenvs and caches
 	rm -rf $(VENV) .matrix .mypy_cache .ruff_cache .pytest_cache .import_linter_cache .hypothesis
 
-# Where ensurepip is missing (Debian without python3-venv), the pip that is there fills the virtualenv.
-# Dependency groups need pip 25.1.
+# --- Shortcuts that `make help` doesn't list --------------------------------------------------------------
+
+quick: $(VENV)/.dev
+	$(BIN)/python -m pytest -q -n logical -m "not thorough" --hypothesis-profile quick tests/unit $(ARGS)
+
+check: lint
+	$(BIN)/python -m pytest -q tests/architecture --ignore-glob '*_documentation.py'
+
+site: $(VENV)/.dev
+	NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build --strict
+
+ci:
+	bash .ci/run
+
+# --- Installation -----------------------------------------------------------------------------------------
+
+# Where ensurepip is missing (Debian without python3-venv), the system's pip fills the virtualenv.
 $(BIN)/pip-is-new:
 	@echo "making $(VENV)"
 	@$(PYTHON) -m venv $(VENV) 2>/dev/null || { \
 	    $(PYTHON) -m venv --clear --without-pip $(VENV) && \
 	    $(PYTHON) -m pip --python $(BIN)/python install --quiet pip; }
-	@$(PIP) install --quiet --upgrade "pip>=25.1"
+	@$(PIP) install --quiet --upgrade "pip>=25.1"  # for dependency groups
 	@touch $@
 
 $(VENV)/.runtime: pyproject.toml | $(BIN)/pip-is-new
@@ -137,7 +96,10 @@ $(VENV)/.runtime: pyproject.toml | $(BIN)/pip-is-new
 	@$(PIP) install --quiet --editable ".[cli,embedded,hiredis]"
 	@touch $@
 
+# uv saves a minute here. It ignores pip's configuration, so pip takes over where that names an index, or uv fails.
 $(VENV)/.dev: pyproject.toml | $(BIN)/pip-is-new
 	@echo "installing dbgrains and what its development needs into $(VENV)"
-	@$(PIP) install --quiet --editable . --group dev
+	@{ ! $(PIP) config list | grep -q index && $(PIP) install --quiet uv && \
+	    $(BIN)/uv pip install --quiet --python $(BIN)/python --editable . --group dev; } || \
+	    $(PIP) install --quiet --editable . --group dev
 	@touch $@ $(VENV)/.runtime

@@ -1,60 +1,65 @@
-"""Runs the tests as `make test` does: two rounds, then once more what has failed.
+"""Run one tier of the tests: that of `make test`, or with --thorough the one that `make test-all` adds.
 
-Most tests compute more than half of their time: two run at a time on each processor. Those in the other folders wait
-for leases and processes, and hardly use a processor: ten at a time. Leases are promises in real time, and a test may
-fail for want of a processor: so what failed is run again by itself, and counts if it fails again.
+`make test` reruns nothing. Thorough tests depend on real time, so a few that fail are rerun alone with the same seed.
+Each that passes then is reported as flaky.
 """
 
 from __future__ import annotations
 
 import argparse
+import json
 import os
 import random
 import subprocess
 import sys
+import tempfile
+from pathlib import Path
 
-COMPUTING = ["tests/architecture", "tests/simulation", "tests/unit", "examples"]
-WAITING = ["tests/multiprocess", "tests/integration", "tests", *(f"--ignore={folder}" for folder in COMPUTING)]
-"""The longest first, so that no worker is left alone with one at the end."""
-
-PASSED, FAILED = 0, 1
+RERUNS_MAX = 10
+"""More failures than this are not caused by timing."""
 
 
-def main() -> int:
+def main(arguments: list[str]) -> int:
     parser = argparse.ArgumentParser(prog="python -m tests", description=__doc__, allow_abbrev=False)
-    parser.add_argument("--workers", help="tests at a time, 0 for one after the other in one process")
-    parser.add_argument("--thorough", action="store_true", help="the tests that `make test` leaves out")
-    options, chosen = parser.parse_known_args()
+    parser.add_argument("--workers", help="number of worker processes; 0 runs the tests in this one")
+    parser.add_argument("--thorough", action="store_true", help="run the tests that `make test` leaves out")
+    options, selection = parser.parse_known_args(arguments)
 
-    # One seed for all rounds: with another one, a fault that a random test has found would pass its second run.
-    os.environ["DBGRAINS_TEST_SEED"] = os.environ.get("DBGRAINS_TEST_SEED") or str(random.randrange(2**32))
+    seed = os.environ["DBGRAINS_TEST_SEED"] = os.environ.get("DBGRAINS_TEST_SEED") or str(random.randrange(2**32))
+    print(f"seed: DBGRAINS_TEST_SEED={seed}", flush=True)
+    # More workers than CPUs, because tests also wait for timers and processes. Thorough ones mostly wait.
+    workers = options.workers or str(min((4 if options.thorough else 2) * (os.cpu_count() or 2), 16))
+    parallel = ["-n", workers, "--dist", "worksteal"]
 
-    if chosen:  # paths or options of pytest
-        rounds = [("4", chosen)]
-    elif options.thorough:
-        rounds = [("6", ["-m", "thorough"])]
-    else:
-        rounds = [
-            (str(2 * (os.cpu_count() or 2)), ["-m", "not thorough", *COMPUTING]),
-            ("10", ["-m", "not thorough", *WAITING]),
-        ]
+    if options.thorough:
+        return run_and_rerun(parallel, ["-m", "thorough or hypothesis", f"--hypothesis-seed={seed}", *selection])
+    return run(*parallel, *(selection or ["-m", "not thorough", "--hypothesis-profile", "quick"]))
 
-    failed = False
-    for number, (workers, arguments) in enumerate(rounds):
-        fresh = [] if chosen or number else ["--cache-clear"]  # forget what failed in an earlier run
-        code = pytest("-n", options.workers or workers, "--dist", "worksteal", *fresh, *arguments)
-        if code not in (PASSED, FAILED):
+
+def run_and_rerun(parallel: list[str], selection: list[str]) -> int:
+    """Run the tests in parallel, then the failed ones serially. Return the exit code of the last run."""
+    with tempfile.TemporaryDirectory() as cache:
+        selection = ["-o", f"cache_dir={cache}", *selection]
+        code = run(*parallel, *selection)
+        failed = last_failed(cache)
+        if code != 1 or not 0 < len(failed) <= RERUNS_MAX:
             return code
-        failed |= code == FAILED
-    if not failed:
-        return PASSED
-    print("*** failed among the others; each is run again by itself, and what fails again counts", flush=True)
-    return pytest("--verbose", "--last-failed", "--last-failed-no-failures", "none", *chosen)
+        print(f"rerunning {len(failed)} failed tests alone", flush=True)
+        code = run("--last-failed", *selection)
+        for test in sorted(failed - last_failed(cache)):
+            print(f"FLAKY {test}")
+        return code
 
 
-def pytest(*arguments: str) -> int:
-    return subprocess.run([sys.executable, "-m", "pytest", *arguments], check=False).returncode
+def last_failed(cache: str) -> set[str]:
+    """Return the ids of the tests that pytest has recorded as failed."""
+    record = Path(cache, "v", "cache", "lastfailed")
+    return set(json.loads(record.read_text(encoding="utf-8"))) if record.exists() else set()
+
+
+def run(*arguments: str) -> int:
+    return subprocess.run([sys.executable, "-m", "pytest", "--quiet", *arguments], check=False).returncode
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    sys.exit(main(sys.argv[1:]))

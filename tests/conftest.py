@@ -13,8 +13,7 @@ import pytest_asyncio
 import structlog
 from hypothesis import HealthCheck, settings
 
-# Failures of shipped suites are explained as those of our own tests. Here, because what failed is collected first when
-# it is run again, and other folders import from the suites as well.
+# Failures of shipped suites are explained as those of our own tests. Here, because several folders import them.
 pytest.register_assert_rewrite("dbgrains.testing.conformance")
 
 SEED_VARIABLE = "DBGRAINS_TEST_SEED"
@@ -23,15 +22,15 @@ LEFTOVER_GRACE_S = 1.0
 
 # How long one example takes says how busy the machine is, and nothing about the law.
 settings.register_profile("dbgrains", deadline=None, suppress_health_check=[HealthCheck.too_slow])
-settings.register_profile("quick", settings.get_profile("dbgrains"), max_examples=10)
+settings.register_profile("quick", settings.get_profile("dbgrains"), max_examples=25, derandomize=True)
 settings.load_profile("dbgrains")
 
 _SEED = int(os.environ.get(SEED_VARIABLE) or random.SystemRandom().randrange(2**32))
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Tests of leases fail when the machine stands still: those get a second run."""
-    config.pluginmanager.import_plugin("tests.standstill")
+    os.environ[SEED_VARIABLE] = str(_SEED)  # xdist workers inherit it
+    config.pluginmanager.import_plugin("tests.tiers")
 
 
 @pytest.hookimpl(wrapper=True)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import ast
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
-from functools import lru_cache
+from functools import cache
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
@@ -34,7 +34,11 @@ class Source:
 
     @property
     def tree(self) -> ast.Module:
-        return _parsed(self.path)
+        return self.nodes[0]
+
+    @property
+    def nodes(self) -> list[ast.AST]:
+        return syntax_nodes(self.path)
 
     def public_definitions(self) -> Iterator[Definition]:
         """Classes and functions of the module that don't begin with an underscore."""
@@ -52,10 +56,10 @@ class Source:
         return None
 
 
-@lru_cache(maxsize=4)
-def _parsed(path: Path) -> ast.Module:
-    """Parse a file. The trees of all files together would slow down each collection of garbage by seconds."""
-    return ast.parse(path.read_text(encoding="utf-8"), str(path))
+@cache
+def syntax_nodes(path: Path) -> list[ast.AST]:
+    """Parse a file, and return all its nodes, the module first. `conftest.py` clears the cache."""
+    return list(ast.walk(ast.parse(path.read_text(encoding="utf-8"), str(path))))
 
 
 def sources(*folders: Path) -> list[Source]:

@@ -100,7 +100,7 @@ def _exists(name: str) -> bool:
 
 def _docstrings(source: Source) -> Iterator[tuple[int, str]]:
     """All docstrings with their lines, those of attributes and constants included."""
-    for node in ast.walk(source.tree):
+    for node in source.nodes:
         body = getattr(node, "body", None)
         for statement in body if isinstance(body, list) else ():
             match statement:

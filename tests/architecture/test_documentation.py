@@ -71,7 +71,7 @@ def test_the_log_events_that_operators_are_told_to_watch_exist():
     logged = {
         node.args[0].value
         for source in sources(PACKAGE)
-        for node in ast.walk(source.tree)
+        for node in source.nodes
         if isinstance(node, ast.Call) and node.args and isinstance(node.args[0], ast.Constant)
     }
 

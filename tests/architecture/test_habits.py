@@ -65,7 +65,7 @@ def test_every_task_is_held_by_somebody():
     lost = [
         f"{source.name}:{node.lineno} {ast.unparse(node)}"
         for source in sources(PACKAGE)
-        for node in ast.walk(source.tree)
+        for node in source.nodes
         if isinstance(node, ast.Expr)
         and isinstance(node.value, ast.Call)
         and ast.unparse(node.value.func).endswith(
@@ -82,7 +82,7 @@ def test_no_task_of_a_member_depends_on_the_task_factory():
         f"{source.name}:{node.lineno} {ast.unparse(node)[:80]}"
         for source in sources(PACKAGE)
         if not re.search("/(cli|demo|testing)/|/task_set.py", source.name)
-        for node in ast.walk(source.tree)
+        for node in source.nodes
         if isinstance(node, ast.Call) and ast.unparse(node.func).endswith(".create_task")
     ]
 
@@ -94,7 +94,7 @@ def test_no_logger_is_handed_an_exception_to_render():
     handed = [
         f"{source.name}:{node.lineno} {ast.unparse(node)[:80]}"
         for source in sources(PACKAGE)
-        for node in ast.walk(source.tree)
+        for node in source.nodes
         if isinstance(node, ast.Call)
         and isinstance(node.func, ast.Attribute)
         and (
@@ -112,7 +112,7 @@ def test_no_member_waits_for_the_default_executor():
         f"{source.name}:{node.lineno} {ast.unparse(node)[:80]}"
         for source in sources(PACKAGE)
         if "/testing/" not in source.name
-        for node in ast.walk(source.tree)
+        for node in source.nodes
         if isinstance(node, ast.Call)
         and (name := ast.unparse(node.func)) not in ("socket.getaddrinfo", "socket.create_connection")
         and (
@@ -134,7 +134,7 @@ def _exists(module: str) -> bool:
 
 def _imports(source: Source, module: str) -> bool:
     """False if the import stands in a text, such as a program that a test writes."""
-    return any(isinstance(node, ast.ImportFrom) and node.module == module for node in ast.walk(source.tree))
+    return any(isinstance(node, ast.ImportFrom) and node.module == module for node in source.nodes)
 
 
 def _forbidden(tree: ast.Module) -> Iterator[tuple[int, str, str]]:

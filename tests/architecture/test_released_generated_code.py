@@ -11,6 +11,8 @@ import pytest
 
 from tests.released.packages import ROOT, VERSIONS, environment_of, unpack
 
+pytestmark = pytest.mark.thorough
+
 PROGRAM = """
 import asyncio
 

@@ -18,7 +18,6 @@ def is_promised(finding: Finding) -> bool:
     return (finding.required == "0" and not finding.what.startswith("failed calls")) or finding.what == "could be run"
 
 
-@pytest.mark.thorough
 async def test_the_short_part_of_the_chaos_table_holds():
     """
     Goal: no fault makes two activations of one identity act, loses an acknowledged write or leaks.

@@ -100,7 +100,6 @@ def test_an_increment_is_lost_when_a_long_call_counts_less_than_was_acknowledged
 
 
 @pytest.mark.multiprocess
-@pytest.mark.thorough
 @pytest.mark.timeout(480)
 @pytest.mark.parametrize("lookup", [DATABASE, "partition"])  # consistent hash has the registration of partition
 async def test_both_checkers_find_a_member_that_acts_without_a_lease(lookup: str, tmp_path: Path):

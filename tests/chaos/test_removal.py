@@ -28,19 +28,17 @@ async def is_removed_in_short_steps(server: RedisServer, records: int, shrunk_fr
     return False
 
 
-@pytest.mark.parametrize("records", [1, 10_000, pytest.param(100_000, marks=pytest.mark.thorough)])
+@pytest.mark.parametrize("records", [1, 10_000, 100_000])
 async def test_a_dead_members_records_are_removed_in_short_steps(records: int):
     async with EmbeddedRedis() as server:
         assert await is_removed_in_short_steps(server, records)
 
 
-@pytest.mark.thorough
 async def test_an_index_that_shrank_from_a_million_to_two_hundred_is_no_slower():
     async with EmbeddedRedis() as server:
         assert await is_removed_in_short_steps(server, 200, shrunk_from=1_000_000)
 
 
-@pytest.mark.thorough
 @pytest.mark.redis_server
 @pytest.mark.skipif(DebianRedis.binary() is None, reason="redis-server is not on PATH")
 async def test_the_same_holds_for_the_other_server():

@@ -30,6 +30,7 @@ class TestDbLookupOnValkey(IdentityLookupConformance):
         yield RedisSite(valkey.url)
 
 
+@pytest.mark.thorough
 class TestConsistentHashLookup(IdentityLookupConformance):
     follows_strategies = False
 
@@ -38,6 +39,7 @@ class TestConsistentHashLookup(IdentityLookupConformance):
         yield MemorySite(lookup=ConsistentHashIdentityLookup)
 
 
+@pytest.mark.thorough
 class TestPartitionLookup(IdentityLookupConformance):
     @pytest.fixture
     async def site(self) -> AsyncIterator[Site]:

@@ -15,6 +15,8 @@ from dbgrains.testing.conformance.lookup_grains import MESSAGES, Witness, grain_
 from tests.architecture.pages import examples
 from tests.architecture.source import ROOT
 
+pytestmark = pytest.mark.thorough
+
 PAGE = ROOT / "docs" / "identity-lookups.md"
 
 _shown = ModuleType("lookup_of_the_page")

@@ -19,6 +19,7 @@ class TestInMemory(OrderedProviderConformance):
         return MemoryProviderFactory()
 
 
+@pytest.mark.thorough
 class TestValkey(OrderedProviderConformance):
     @pytest.fixture
     def provider_factory(self, valkey: RedisServer) -> ServerProviderFactory:

@@ -39,7 +39,7 @@ from dbgrains.testing.postgres_server import PostgresServer, binaries
 from dbgrains.testing.waiting import until
 from tests.conformance.test_state_store import Activation
 
-pytestmark = pytest.mark.skipif(binaries() is None, reason="PostgreSQL is not installed")
+pytestmark = [pytest.mark.skipif(binaries() is None, reason="PostgreSQL is not installed"), pytest.mark.thorough]
 
 
 class Till(Grain):

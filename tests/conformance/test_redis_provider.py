@@ -9,6 +9,7 @@ from dbgrains.testing.redis_server import RedisServer
 from tests.conformance.provider_factories import FakeProviderFactory, ServerProviderFactory
 
 
+@pytest.mark.thorough
 class TestFakeRedis(ClusterProviderConformance):
     @pytest.fixture
     def provider_factory(self) -> FakeProviderFactory:

@@ -54,6 +54,7 @@ class TestRedisCluster(ReminderStoreSuite):
         return lambda: RedisReminderStore(cluster_servers.url, shards=20, timeout_s=TIMEOUT_S)
 
 
+@pytest.mark.thorough
 class TestSentinels(ReminderStoreSuite):
     @pytest.fixture
     def make_store(self, sentinel_servers: SentinelServers) -> MakeStore:

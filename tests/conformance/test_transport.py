@@ -85,13 +85,16 @@ class TestHttp2TransportWithMutualTls(_WithMutualTls, TestHttp2Transport):
         assert [set(known) for known in names] == [{"127.0.0.1", "one.member.shop"}] * 2
 
 
+@pytest.mark.thorough
 class TestHttp2TransportWithMutualTlsOnAsynciosLoop(TestHttp2TransportWithMutualTls):
     on_asyncios_loop = True
 
 
+@pytest.mark.thorough
 class TestHttp2TransportToGrpcioWithMutualTls(_WithMutualTls, TestHttp2TransportToGrpcio):
     pass
 
 
+@pytest.mark.thorough
 class TestGrpcioToHttp2TransportWithMutualTls(_WithMutualTls, TestGrpcioToHttp2Transport):
     pass

@@ -53,6 +53,8 @@ from tests.certificates import tls
 from tests.peers import Peer, Peers
 from tests.waiting import until
 
+pytestmark = pytest.mark.thorough
+
 KEPT_BYTES_MAX = 40 * 1024 * 1024
 """What a member may keep at most for one broken peer: a message of the largest size, and two windows."""
 

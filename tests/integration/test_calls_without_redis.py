@@ -22,6 +22,8 @@ from dbgrains import (
 from dbgrains.testing.redis_server import EmbeddedRedis
 from tests.integration.worlds import LEASE
 
+pytestmark = pytest.mark.thorough
+
 
 class Basket(Grain):
     async def add(self) -> int:

@@ -35,7 +35,8 @@ from dbgrains.testing.fake_consul import FakeConsul
 from dbgrains.testing.fake_server import Trouble
 from dbgrains.testing.waiting import until
 from tests.conformance.provider_factories import FakeServerFactory
-from tests.daily import daily
+
+pytestmark = pytest.mark.thorough
 
 TTL_S = LEASE.ttl_s
 
@@ -68,7 +69,7 @@ def never_lost(*everybody: RecordingServices) -> bool:
     return all(sorted(one) == one for one in sizes) and not any(one.losses for one in everybody)
 
 
-@pytest.mark.parametrize("trouble", daily(["silent", "failing", "read-only", "proxy"], 2))
+@pytest.mark.parametrize("trouble", ["silent", "failing", "read-only", "proxy"])
 async def test_while_consul_cannot_be_used_the_last_list_stays(
     scene: ProviderScene, consul: FakeConsul, trouble: Trouble
 ):

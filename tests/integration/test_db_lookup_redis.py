@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 
+import pytest
 import pytest_asyncio
 
 from dbgrains.config import LeaseConfig
@@ -12,6 +13,8 @@ from dbgrains.storage.redis import RedisIdentityStorage
 from dbgrains.testing.redis_server import EmbeddedRedis
 from tests.unit.lookups.world import TestMember, World
 from tests.waiting import until
+
+pytestmark = pytest.mark.thorough
 
 # Between `for_tests` and `fast`: this machine may be busy, and a late renewal would be taken for a fault.
 LEASE = LeaseConfig(

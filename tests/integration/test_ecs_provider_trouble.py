@@ -24,6 +24,8 @@ from dbgrains.testing.waiting import until
 from tests.architecture.source import ROOT
 from tests.fake_ecs import CLUSTER, REGION, TASK_ADDRESS, Metadata, no_amazon
 
+pytestmark = pytest.mark.thorough
+
 TASK = f"arn:aws:ecs:{REGION}:123456789012:task/{CLUSTER}/"
 MEMBER = Member("a.01J", "10.0.3.7:8090", frozenset({"cart"}), {"zone": "a"})
 

@@ -280,6 +280,7 @@ async def test_a_grain_that_ends_while_its_lease_is_in_doubt_saves_when_it_is_co
         assert Basket.log[2:] == ["saved, may_act=True", "closed, may_act=True"]
 
 
+@pytest.mark.thorough
 async def test_a_member_that_leaves_does_not_wait_long_for_leases_that_are_in_doubt(lookup: Leased):
     async with member(lookup) as cluster:
         await asyncio.gather(*(cluster.grain(Basket, str(number)).put("tea") for number in range(300)))

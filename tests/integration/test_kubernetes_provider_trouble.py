@@ -26,6 +26,8 @@ from dbgrains.testing.waiting import until
 from tests.architecture.source import ROOT
 from tests.conformance.provider_factories import FakeServerFactory
 
+pytestmark = pytest.mark.thorough
+
 
 @pytest.fixture
 async def kubernetes(tmp_path: Path) -> AsyncIterator[FakeKubernetes]:

@@ -7,11 +7,14 @@ import time
 from collections import Counter
 from dataclasses import replace
 
+import pytest
 from structlog.testing import capture_logs
 
 from dbgrains import ClusterConfig, Grain
 from dbgrains.testing.cluster_fixture import cluster_of
 from tests.integration.worlds import LEASE
+
+pytestmark = pytest.mark.thorough
 
 COUNT = 400
 BUDGET_S = 2.0

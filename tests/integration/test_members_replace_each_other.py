@@ -13,6 +13,8 @@ from dbgrains.testing.cluster_fixture import cluster_of
 from dbgrains.testing.redis_server import RedisServer
 from dbgrains.testing.waiting import until
 
+pytestmark = pytest.mark.thorough
+
 
 async def test_a_kept_topic_that_is_behind_goes_on_although_its_member_takes_long_to_leave():
     got, has_left = set(), asyncio.Event()

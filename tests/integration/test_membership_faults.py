@@ -36,6 +36,8 @@ from tests.integration.worlds import LEASE
 from tests.peers import Call
 from tests.waiting import until
 
+pytestmark = pytest.mark.thorough
+
 TESTS = ClusterConfig.for_tests()
 
 

@@ -34,6 +34,8 @@ from dbgrains.actor.router import RoundRobin, pool
 from dbgrains.testing.cluster_fixture import cluster_of
 from tests.waiting import until
 
+pytestmark = pytest.mark.thorough
+
 CALLS = 400
 GRAINS = 8
 AT_ONCE = 25

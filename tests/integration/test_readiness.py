@@ -28,6 +28,8 @@ from dbgrains.testing.redis_server import EmbeddedRedis, RedisServer
 from tests.integration.worlds import LEASE
 from tests.waiting import until
 
+pytestmark = pytest.mark.thorough
+
 READY = {"joined": "ok", "draining": "ok", "members": "ok", "storage": "ok"}
 
 

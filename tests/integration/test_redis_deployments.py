@@ -32,13 +32,13 @@ from tests.integration.redis_world import OPEN, once_available, storage_on
 from tests.redis_servers import needs_redis, needs_redis_62
 from tests.waiting import until
 
-pytestmark = [pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.timeout(120), pytest.mark.thorough]
 
 BINARIES = [
     pytest.param(None, id="valkey"),
-    pytest.param(DebianRedis.binary(), id="redis", marks=[*needs_redis, pytest.mark.thorough]),
+    pytest.param(DebianRedis.binary(), id="redis", marks=needs_redis),
 ]
-REDIS_62 = pytest.param(Redis62.binary(), id="redis-6.2", marks=[*needs_redis_62, pytest.mark.thorough])
+REDIS_62 = pytest.param(Redis62.binary(), id="redis-6.2", marks=needs_redis_62)
 """Without a cluster: how these tests lay one out needs settings and commands of 7.0."""
 CLOSING = LeaseTerms(ttl_s=3600, gap_s=3600, quarantine_s=600)
 """Shards that stay closed once their history broke."""

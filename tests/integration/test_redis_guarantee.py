@@ -16,6 +16,8 @@ from dbgrains.storage.redis import RedisIdentityStorage
 from dbgrains.testing.redis_server import EmbeddedRedis
 from tests.waiting import until
 
+pytestmark = pytest.mark.thorough
+
 LEASE = LeaseConfig(
     ttl_s=2, renew_interval_s=0.3, margin_s=0.7, gap_s=0.5, quarantine_s=2.1, storage_timeout_s=0.2, available_s=60
 )

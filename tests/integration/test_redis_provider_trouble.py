@@ -23,6 +23,8 @@ from dbgrains.testing.conformance.cluster_provider import LEASE, ProviderScene, 
 from dbgrains.testing.redis_server import EmbeddedRedis, RedisServer
 from dbgrains.testing.waiting import until
 
+pytestmark = pytest.mark.thorough
+
 TTL_S = LEASE.ttl_s
 
 

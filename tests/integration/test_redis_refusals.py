@@ -28,6 +28,8 @@ from tests.integration.redis_world import storage_on
 from tests.redis_servers import ALL_SERVERS
 from tests.waiting import until
 
+pytestmark = pytest.mark.thorough
+
 LEASE = LeaseConfig.fast()
 
 

@@ -13,6 +13,8 @@ from dbgrains.redisio.url import parse_deployment
 from dbgrains.testing.redis_deployments import ClusterServers, SentinelServers
 from tests.waiting import until
 
+pytestmark = pytest.mark.thorough
+
 KEYS = [f"{{tag {number % 20}}}:{number}" for number in range(1000)]
 SLOT = key_slot(KEYS[0].encode())
 

@@ -19,6 +19,8 @@ from tests.claiming import claim, generation_of
 from tests.integration.redis_world import once_available, storage_on
 from tests.waiting import until
 
+pytestmark = pytest.mark.thorough
+
 
 @pytest.fixture
 def server() -> Iterator[RedisServer]:

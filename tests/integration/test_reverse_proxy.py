@@ -19,6 +19,8 @@ import trustme
 from dbgrains.testing.redis_server import free_port
 from tests.architecture.source import ROOT
 
+pytestmark = pytest.mark.thorough
+
 HOST = "booking.example.com"
 
 PROXIES = [
@@ -116,7 +118,6 @@ async def test_a_proxy_passes_on_what_buyers_need_and_nothing_else(name: str, tm
     assert large.status_code == 413
 
 
-@pytest.mark.thorough
 @pytest.mark.timeout(60)
 @pytest.mark.parametrize("name", PROXIES)
 async def test_an_address_may_have_20_pages_open_and_can_still_buy(name: str, tmp_path: Path):

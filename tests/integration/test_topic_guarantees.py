@@ -30,6 +30,8 @@ from tests.unit.pubsub.scene import (
 )
 from tests.waiting import until
 
+pytestmark = pytest.mark.thorough
+
 PATIENT = TopicsConfig(
     subscriber_timeout_s=1.0, retry_min_s=0.02, retry_max_s=0.1, deliveries_max=200, member_gone_after_s=0.2
 )

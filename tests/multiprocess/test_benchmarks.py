@@ -32,7 +32,7 @@ async def benchmarks(*arguments: str) -> subprocess.CompletedProcess[str]:
 
 @pytest.mark.parametrize(
     "name",
-    [pytest.param(name, marks=[] if name == "local_request" else [pytest.mark.thorough]) for name in sorted(ROWS)],
+    [pytest.param(name, marks=[pytest.mark.smoke] if name == "local_request" else []) for name in sorted(ROWS)],
 )
 async def test_a_benchmark_gives_a_row_for_each_of_its_budgets(name: str, tmp_path: Path):
     done = await benchmarks(name, "--quick", "--json", str(tmp_path / "out.json"))

@@ -27,7 +27,6 @@ GRAINS = ["click-counter", *(f"with/slash {number}" for number in range(29))]
 REQUEST_TIMEOUT_S = 30.0
 
 
-@pytest.mark.thorough
 async def test_the_commands_of_the_page_tell_the_truth_and_drain_a_member():
     """`run`, `demo` and `bench` are left out: they start clusters of their own, which other tests do. The members here
     keep no reminders and no typed grains to `call` or `find`, and some commands go on until Ctrl-C."""
@@ -123,7 +122,6 @@ class Subscription(Grain):
         return any(reminder.failed for reminder in await self.reminders.list())
 
 
-@pytest.mark.thorough
 async def test_reminders_that_have_failed_are_listed_and_called_again():
     async with EmbeddedRedis() as redis, Cluster("shop", kinds=[Subscription], redis=redis.url) as cluster:
         where = ("--redis", redis.url, "--cluster", "shop", "--timeout", "30")
@@ -155,6 +153,7 @@ async def test_reminders_that_have_failed_are_listed_and_called_again():
     assert (all_of_them[0], json.loads(all_of_them[1])) == (0, [])
 
 
+@pytest.mark.smoke
 async def test_topics_are_listed_with_their_subscribers_and_what_they_keep():
     topics = Topics(keep={"orders": timedelta(hours=1)})
     async with EmbeddedRedis() as redis, Cluster("shop", extensions=[topics], redis=redis.url) as cluster:
@@ -183,7 +182,6 @@ async def test_topics_are_listed_with_their_subscribers_and_what_they_keep():
     assert view["last"] == messages[-1]["position"]
 
 
-@pytest.mark.thorough
 async def test_all_reminders_of_a_kind_that_have_failed_are_called_again_at_once():
     Subscription.bank_is_open = False
     async with EmbeddedRedis() as redis, Cluster("shop", kinds=[Subscription], redis=redis.url) as cluster:
@@ -241,7 +239,6 @@ async def test_a_cluster_without_members_may_have_another_name():
     assert "This Redis has members of: shop" in errors
 
 
-@pytest.mark.thorough
 async def test_the_bench_measures_every_layer():
     code, output, errors = await run("bench", "--seconds", "0.3", "--json")
 

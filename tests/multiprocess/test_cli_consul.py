@@ -19,7 +19,6 @@ class Cart(Grain):
         return 1
 
 
-@pytest.mark.thorough
 async def test_the_commands_find_members_through_consul_and_drain_one():
     async with FakeConsul(tokens={"t0ken": "write"}) as consul:
         members = [

@@ -54,7 +54,6 @@ def member(node: str = "a", database: MemoryDatabase | None = None) -> Cluster:
     )
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("provider", ["kubernetes", "ecs"])
 async def test_the_commands_find_the_members_of_a_program_and_drain_one(
     provider: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

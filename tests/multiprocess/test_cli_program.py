@@ -31,7 +31,6 @@ class Cart(Grain):
         return count
 
 
-@pytest.mark.thorough
 async def test_the_commands_find_members_that_know_only_addresses_and_drain_one(tmp_path: Path):
     database, port = MemoryDatabase(), free_port()
     seed = f"127.0.0.1:{port}"

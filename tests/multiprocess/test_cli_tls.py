@@ -72,7 +72,6 @@ async def options(tmp_path: Path) -> AsyncIterator[list[str]]:
         yield ["--redis", redis.url, "--cluster", "shop", "--timeout", "30", *tls_options]
 
 
-@pytest.mark.thorough
 async def test_members_that_speak_tls_are_asked_with_a_certificate_and_tell_how_their_kinds_differ(options: list[str]):
     found = json.loads(await run_well("members", "--json", *options))
     table = await run_well("members", *options)
@@ -86,7 +85,6 @@ async def test_members_that_speak_tls_are_asked_with_a_certificate_and_tell_how_
     assert all(one["error"] for one in json.loads(refusal))
 
 
-@pytest.mark.thorough
 async def test_the_doctor_names_kinds_that_differ_and_finds_no_problem_in_it(options: list[str]):
     findings = json.loads(await run_well("doctor", "--json", *options))
 

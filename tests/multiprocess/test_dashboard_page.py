@@ -139,6 +139,7 @@ async def test_a_member_that_others_do_not_reach_is_named_and_they_are_not():
     assert lines[0].startswith("vm BAZ9 isn't reached by vm-A.")
 
 
+@pytest.mark.smoke
 async def test_pages_can_be_told_apart_and_read_by_keyboard():
     cluster = view_of(report_of("vm-a.01JG5ZZZZZZZZZZZZZZZZZAAAA"))
     async with served({"cluster": cluster}) as url, a_page() as page:

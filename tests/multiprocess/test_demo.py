@@ -49,7 +49,6 @@ def is_alive(process: psutil.Process) -> bool:
         return False
 
 
-@pytest.mark.thorough
 async def test_the_demo_accounts_for_every_acknowledged_increment():
     code, output, errors = await demo("--json", "--seconds", "6", "--counters", "120").finished()
 
@@ -70,7 +69,6 @@ async def test_the_demo_accounts_for_every_acknowledged_increment():
     assert sorted(report["exit_codes"].values()) == [0, 0, 0]
 
 
-@pytest.mark.thorough
 async def test_the_demo_plays_on_a_given_server_with_a_given_number_of_members():
     async with EmbeddedRedis() as server:
         program = demo("--members", "2", "--seconds", "3", "--counters", "40", "--redis", server.url)
@@ -86,8 +84,8 @@ async def test_the_demo_plays_on_a_given_server_with_a_given_number_of_members()
 @pytest.mark.parametrize(
     "ending",
     [
-        pytest.param(signal.SIGINT, marks=pytest.mark.thorough),
-        pytest.param(signal.SIGTERM, marks=pytest.mark.thorough),
+        signal.SIGINT,
+        signal.SIGTERM,
         signal.SIGKILL,
     ],
 )
@@ -119,6 +117,7 @@ async def test_a_process_of_the_demo_without_its_server_says_so_in_one_line(modu
     assert "127.0.0.1:1" in errors.splitlines()[-1]
 
 
+@pytest.mark.smoke
 async def test_a_plan_that_cannot_work_is_refused():
     code, _, errors = await demo("--members", "1").finished()
 
@@ -126,7 +125,6 @@ async def test_a_plan_that_cannot_work_is_refused():
     assert "at least 2, because one of them is killed" in errors
 
 
-@pytest.mark.thorough
 async def test_the_driver_finds_its_counters_again_and_accounts_for_them(tmp_path: Path):
     async with EmbeddedRedis() as server:
         ready = tmp_path / "ready"

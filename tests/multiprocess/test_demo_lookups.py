@@ -17,7 +17,6 @@ async def demo(*arguments: str) -> subprocess.CompletedProcess[str]:
     return await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True, check=False)
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("lookup", ["partition", "consistent-hash"])
 async def test_the_demo_accounts_for_every_increment_with_either_lookup(lookup: str):
     done = await demo("--json", "--lookup", lookup, "--seconds", "4", "--counters", "60")

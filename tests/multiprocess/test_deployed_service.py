@@ -78,6 +78,7 @@ class Container:
         self.process.wait()
 
 
+@pytest.mark.smoke
 def test_each_platform_waits_longer_than_the_service_may_take_to_end():
     arguments = command()
     pages_s = int(arguments[arguments.index("--timeout-graceful-shutdown") + 1])
@@ -95,7 +96,6 @@ def test_each_platform_waits_longer_than_the_service_may_take_to_end():
         assert grace_s > lame_duck_s + pages_s + ClusterConfig().shutdown_timeout_s
 
 
-@pytest.mark.thorough
 async def test_a_seat_is_sold_once_by_the_service_as_it_is_deployed_and_it_ends_within_its_grace(tmp_path: Path):
     """The members speak TLS with files as cert-manager writes them. One has an open page when it is told to end."""
     certificate = (authority := trustme.CA()).issue_cert("booking")

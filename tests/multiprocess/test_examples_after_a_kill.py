@@ -14,7 +14,7 @@ from dbgrains.testing.redis_server import EmbeddedRedis
 from tests.multiprocess.web_server import WebServer
 from tests.waiting import until
 
-pytestmark = [pytest.mark.multiprocess, pytest.mark.thorough, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.multiprocess, pytest.mark.timeout(240)]
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 IDENTITIES = [f"number-{number}" for number in range(60)]

@@ -18,7 +18,7 @@ from tests.multiprocess.member import PROBE, Here, WhereAreYou
 from tests.multiprocess.processes import a_site, member_id, port_of
 from tests.waiting import until
 
-pytestmark = [pytest.mark.multiprocess, pytest.mark.thorough, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.multiprocess, pytest.mark.timeout(180)]
 
 log = structlog.get_logger()
 

@@ -99,6 +99,7 @@ def forks() -> Any:
     return json.loads(answers.removeprefix("answers:"))
 
 
+@pytest.mark.smoke
 def test_a_forked_process_has_no_part_in_the_cluster_that_it_inherits(forks: Any) -> None:
     _, before, after, first, _ = forks
 

@@ -18,11 +18,8 @@ pytestmark = [pytest.mark.multiprocess, pytest.mark.timeout(180)]
 
 BLOCKED_S = 30.0
 
-LOOKUPS = [pytest.param(name, marks=[pytest.mark.thorough] if name != "db" else []) for name in demo_members.LOOKUPS]
-"""The kernel does the same for each: all of them in `make test-all`."""
 
-
-@pytest.mark.parametrize("lookup", LOOKUPS)
+@pytest.mark.parametrize("lookup", demo_members.LOOKUPS)
 async def test_a_member_whose_turn_blocks_the_loop_beyond_its_lease_is_ended_by_the_kernel(lookup: str):
     async with a_site("a", lease="wide", lookup=lookup) as site:
         await site.where("1")
@@ -35,7 +32,7 @@ async def test_a_member_whose_turn_blocks_the_loop_beyond_its_lease_is_ended_by_
             await blocking
 
 
-@pytest.mark.parametrize("lookup", LOOKUPS)
+@pytest.mark.parametrize("lookup", demo_members.LOOKUPS)
 async def test_a_member_that_stops_its_grains_in_time_lives_although_it_cannot_renew_its_lease(lookup: str):
     async with a_site("a", lease="wide", lookup=lookup) as site:
         before = await site.where("1")

@@ -46,7 +46,6 @@ async def seat_is(page: Page, seat: str, status: str) -> None:
     await until(is_shown, 60.0)
 
 
-@pytest.mark.thorough
 async def test_a_seat_that_one_visitor_takes_is_taken_on_the_page_of_another_server(urls: list[str]):
     async with a_page() as ada, a_page() as bob:
         for page, url in ((ada, urls[0]), (bob, urls[1])):

@@ -18,7 +18,6 @@ pytestmark = [pytest.mark.multiprocess, pytest.mark.timeout(120)]
 IDENTITIES = [f"probe-{number}" for number in range(60)]
 
 
-@pytest.mark.thorough
 async def test_grains_spread_over_the_members_and_each_lives_once():
     async with a_site("a", "b", "c") as site:
         first = await site.where_all(IDENTITIES)
@@ -47,6 +46,7 @@ async def test_the_grains_of_a_killed_member_come_back_on_the_others_with_larger
         assert all(after[identity].turns == 2 for identity in IDENTITIES if identity not in moved)
 
 
+@pytest.mark.smoke
 async def test_nothing_acknowledged_is_lost_with_a_killed_member():
     async with a_site("a", "b") as site:
         for identity in IDENTITIES:
@@ -61,6 +61,7 @@ async def test_nothing_acknowledged_is_lost_with_a_killed_member():
         assert sums == [8] * len(IDENTITIES)
 
 
+@pytest.mark.smoke
 async def test_a_member_that_leaves_answers_what_it_has_begun(tmp_path: Path):
     async with a_site("a", "b") as site:
         places = await site.where_all(IDENTITIES)

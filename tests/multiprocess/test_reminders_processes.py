@@ -11,7 +11,6 @@ from tests.multiprocess.reminder_night import TIMES, Night, calls_in
 pytestmark = pytest.mark.multiprocess
 
 
-@pytest.mark.thorough
 @pytest.mark.timeout(300)
 async def test_no_reminder_is_lost_early_or_twice_at_once_while_processes_and_redis_fail(tmp_path: Path):
     night = Night(300, 4.0, tmp_path / "calls", lease="fast")

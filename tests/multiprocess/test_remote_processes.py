@@ -39,6 +39,7 @@ def pid(process: MemberProcess, name: str) -> PID:
     return PID(process.announcement["address"], name, process.announcement["member_id"])
 
 
+@pytest.mark.smoke
 async def test_a_killed_peer_fails_what_it_had_at_once_and_later_requests_as_not_started(
     peers: Peers, process: MemberProcess
 ):

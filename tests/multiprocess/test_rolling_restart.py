@@ -9,7 +9,6 @@ from tests.multiprocess.rolling_restart import rolling_restart
 pytestmark = pytest.mark.multiprocess
 
 
-@pytest.mark.thorough
 @pytest.mark.timeout(400)
 async def test_a_rolling_restart_under_load_loses_no_call():
     load = await rolling_restart("patient")

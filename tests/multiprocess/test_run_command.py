@@ -71,6 +71,7 @@ def running(folder: Path, *arguments: str, **environment: str) -> Iterator[Comma
         command.process.wait()
 
 
+@pytest.mark.smoke
 def test_it_runs_the_cluster_until_it_is_told_to_end(tmp_path: Path):
     with running(tmp_path, "shop") as command:
         command.wait_for("joined cluster='alone'")
@@ -134,7 +135,6 @@ async def test_members_serve_on_while_a_replacement_cannot_start(tmp_path: Path)
             assert command.ended()[0] == 128 + signal.SIGKILL
 
 
-@pytest.mark.thorough
 def test_a_changed_file_starts_the_member_anew(tmp_path: Path):
     with running(tmp_path, "shop:alone", "--reload") as command:
         command.wait_for("joined cluster='alone'")

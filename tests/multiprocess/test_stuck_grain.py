@@ -50,7 +50,6 @@ async def shop() -> AsyncIterator[Shop]:
         yield Shop(("--redis", redis.url, "--cluster", "shop", "--timeout", "30"), hosts)
 
 
-@pytest.mark.thorough
 async def test_the_command_why_names_the_turn_since_when_it_runs_and_whom_it_waits_for(shop: Shop):
     async with asyncio.timeout(60):  # a turn counts as stuck after a second
         while (found := await run("why", "order/7", *shop.options))[0] == 0:
@@ -68,7 +67,6 @@ async def test_the_command_why_names_the_turn_since_when_it_runs_and_whom_it_wai
     assert "await asyncio.Event().wait()" in store
 
 
-@pytest.mark.thorough
 async def test_the_command_why_prints_the_state_if_it_is_asked_to(shop: Shop):
     _, output, errors = await run("why", "order/7", "--state", *shop.options)
     _, as_json, _ = await run("why", "order/7", "--state", "--json", *shop.options)
@@ -80,7 +78,6 @@ async def test_the_command_why_prints_the_state_if_it_is_asked_to(shop: Shop):
     assert "state" not in json.loads(without)
 
 
-@pytest.mark.thorough
 @pytest.mark.skipif(CHROMIUM is None, reason="Chromium is not installed: apt-get install chromium")
 async def test_the_dashboard_shows_the_state_of_a_stuck_grain_as_text_if_it_is_switched_on(shop: Shop):
     async with dashboard_url("--states", *shop.options) as url, a_page() as page:
@@ -94,7 +91,6 @@ async def test_the_dashboard_shows_the_state_of_a_stuck_grain_as_text_if_it_is_s
         assert page.errors == []
 
 
-@pytest.mark.thorough
 @pytest.mark.skipif(CHROMIUM is None, reason="Chromium is not installed: apt-get install chromium")
 async def test_the_dashboard_leads_from_its_first_page_to_the_reason(shop: Shop):
     async with dashboard_url(*shop.options) as url, a_page() as page:

@@ -163,7 +163,6 @@ async def test_at_most_once_subscribers_lose_a_part_and_see_the_gap_but_get_noth
         assert len(gaps) == 1
 
 
-@pytest.mark.thorough
 async def test_a_clients_subscription_outlives_the_restart_of_all_members():
     async with a_site("a", "b") as site:
         client = site.client

@@ -115,7 +115,6 @@ async def by_operator(server: WebServer) -> None:
     await run_well("drain", member[1], "--redis", server.environment["SHOP_REDIS"], "--cluster", "shop")
 
 
-@pytest.mark.thorough
 async def test_servers_are_stopped_under_load_and_no_request_fails(tmp_path: Path):
     async with shop(tmp_path, 3) as balancer:
         first = await balancer.request("POST", "/carts/ada/items/tea?count=2")  # waits for the new database

@@ -96,6 +96,7 @@ def checkout(tmp_path: Path) -> Path:
     return tmp_path
 
 
+@pytest.mark.thorough
 def test_mistakes_that_no_test_notices_are_listed(checkout: Path, capsys: pytest.CaptureFixture[str]):
     before = {path: path.read_bytes() for path in checkout.rglob("*") if path.is_file()}
 
@@ -111,6 +112,7 @@ def test_mistakes_that_no_test_notices_are_listed(checkout: Path, capsys: pytest
     assert {path: path.read_bytes() for path in checkout.rglob("*") if path.is_file()} == before
 
 
+@pytest.mark.thorough
 def test_tests_that_fail_without_a_mistake_are_shown(checkout: Path, capsys: pytest.CaptureFixture[str]):
     (checkout / "tests" / "unit" / "ages" / "test_rules.py").write_text("def test_broken():\n    assert False\n")
 

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 import pytest
 
 from dbgrains.testing.simulation.storm import run_storm
+from tests.daily import daily
 from tests.simulation import ablations, scenes
 from tests.simulation.ablations import Ablation, without
 from tests.simulation.scenes import Play, play
@@ -54,7 +55,7 @@ DEFENCES = [
 NAMES = [defence.name for defence in DEFENCES]
 
 
-@pytest.mark.parametrize("defence", DEFENCES, ids=NAMES)
+@pytest.mark.parametrize("defence", daily(DEFENCES, 4), ids=NAMES)
 def test_nothing_happens_where_the_defence_is(defence: Defence):
     for seed in SEEDS:
         violations = play(defence.scene, seed, rate=defence.rate)
@@ -62,7 +63,7 @@ def test_nothing_happens_where_the_defence_is(defence: Defence):
         assert violations == [], f"seed {seed}"
 
 
-@pytest.mark.parametrize("defence", DEFENCES, ids=NAMES)
+@pytest.mark.parametrize("defence", daily(DEFENCES, 4), ids=NAMES)
 def test_without_the_defence_the_wrong_thing_happens_and_is_noticed(defence: Defence):
     found = []
     with without(defence.ablation):
@@ -72,6 +73,7 @@ def test_without_the_defence_the_wrong_thing_happens_and_is_noticed(defence: Def
     assert any(defence.breaks in rules for rules in found), found
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("ablation", [ablations.no_versions, ablations.writes_that_are_not_kept])
 def test_storms_notice_states_that_are_written_over_or_not_kept(ablation: Ablation):
     found = set()

@@ -227,6 +227,7 @@ def test_one_wrong_answer_is_enough():
     assert is_linearizable(operations, COUNTER) is False
 
 
+@pytest.mark.thorough
 def test_a_question_with_too_many_orders_stays_open(history: History):
     for number in range(24):
         history.begin("c", "k", "x", ("write", number)).failed(1.0, TimeoutError())

@@ -10,6 +10,7 @@ from dbgrains import ClusterConfig, Grain, reentrant
 from dbgrains.cluster import contract_check
 from dbgrains.testing.simulation.simulation import SimulatedMember, Simulation, Stage
 from dbgrains.testing.simulation.storm import quiet
+from tests.daily import daily
 from tests.simulation.told import events_of, logged
 
 
@@ -26,7 +27,7 @@ class Newer(Assistant, kind="assistant"):
         return self.context.self.member_id
 
 
-@pytest.mark.parametrize("seed", [1, 2])
+@pytest.mark.parametrize("seed", daily([1, 2]))
 def test_a_grain_moves_after_its_turn_although_that_is_long_and_others_wait_for_the_next(seed: int):
     async def story(sim: Simulation) -> None:
         await sim.open_database()

@@ -16,6 +16,7 @@ from dbgrains.testing.simulation.checkers import one_at_a_time
 from dbgrains.testing.simulation.simulation import SimulatedMember, Simulation, simulated_config
 from dbgrains.testing.simulation.storm import quiet
 from dbgrains.testing.simulation.timeline import SimulatedProcess, Timeline
+from tests.daily import daily
 from tests.fake_ecs import Metadata, no_amazon
 from tests.simulation.scenes import ACT, KIND, STAGE, Tell
 
@@ -89,9 +90,9 @@ def simulation(monkeypatch: pytest.MonkeyPatch, delays_s: list[float], lookup=No
     return sim
 
 
-@pytest.mark.parametrize("lookup", [PartitionIdentityLookup, ConsistentHashIdentityLookup])
-@pytest.mark.parametrize("delays_s", [[1, 1], [7, 7, 7], [0, 3], [0, 4, 7, 2]], ids=str)
-@pytest.mark.parametrize("apart_s", [0, 0.5])
+@pytest.mark.parametrize("lookup", daily([PartitionIdentityLookup, ConsistentHashIdentityLookup]))
+@pytest.mark.parametrize("delays_s", daily([[1, 1], [7, 7, 7], [0, 3], [0, 4, 7, 2]]), ids=str)
+@pytest.mark.parametrize("apart_s", daily([0, 0.5]))
 def test_tasks_that_start_together_run_no_grain_twice(monkeypatch, lookup, delays_s, apart_s):
     async def start_and_call(sim: Simulation, place: int) -> None:
         await sim.sleep(place * apart_s)
@@ -111,9 +112,9 @@ def test_tasks_that_start_together_run_no_grain_twice(monkeypatch, lookup, delay
     assert not list(one_at_a_time(sim.history))
 
 
-@pytest.mark.parametrize("lookup", [PartitionIdentityLookup, ConsistentHashIdentityLookup])
-@pytest.mark.parametrize("delay_s", [3, 7])
-@pytest.mark.parametrize("crashes", [False, True], ids=["has left", "was killed"])
+@pytest.mark.parametrize("lookup", daily([PartitionIdentityLookup, ConsistentHashIdentityLookup]))
+@pytest.mark.parametrize("delay_s", daily([3, 7]))
+@pytest.mark.parametrize("crashes", daily([False, True]), ids=["has left", "was killed"])
 def test_tasks_that_find_only_a_member_that_is_gone_run_no_grain_twice(monkeypatch, lookup, delay_s, crashes):
     async def start_and_call(sim: Simulation, name: str) -> None:
         member = await sim.add_member(name)
@@ -180,8 +181,8 @@ def test_a_task_starts_no_grain_of_a_member_that_answers_and_has_an_older_list(m
     assert not list(one_at_a_time(sim.history))
 
 
-@pytest.mark.parametrize("lookup", [PartitionIdentityLookup, ConsistentHashIdentityLookup])
-@pytest.mark.parametrize("one_leaves", [False, True], ids=["and nothing else", "and at once another one leaves"])
+@pytest.mark.parametrize("lookup", daily([PartitionIdentityLookup, ConsistentHashIdentityLookup]))
+@pytest.mark.parametrize("one_leaves", daily([False, True]), ids=["and nothing else", "and at once another one leaves"])
 def test_all_grains_answer_once_after_a_task_was_killed_that_only_one_member_listed(monkeypatch, lookup, one_leaves):
     async def call_all(member: SimulatedMember, prefix: str) -> None:
         await asyncio.gather(*(member.request(f"{prefix}{number}", KIND, ACT, 3) for number in range(60)))
@@ -218,6 +219,7 @@ async def call_some(member: SimulatedMember, timeout_s: float = 5) -> None:
     await asyncio.gather(*(member.request(f"g{number}", KIND, ACT, timeout_s) for number in range(24)))
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("lookup", [None, PartitionIdentityLookup, ConsistentHashIdentityLookup])
 def test_a_task_that_ecs_stops_keeps_its_grains_while_the_load_balancer_drains(monkeypatch, lookup):
     async def story(sim: Simulation) -> None:

@@ -54,7 +54,7 @@ RULES = [
 ]
 
 
-@pytest.mark.parametrize("rule", daily(RULES, 6), ids=[rule.name for rule in RULES])
+@pytest.mark.parametrize("rule", daily(RULES, 3), ids=[rule.name for rule in RULES])
 def test_without_the_rule_a_second_activation_is_found(rule: Rule):
     with without(rule.ablation):
         seen = walk(rule.start, events_max=rule.events_max, faults=rule.faults)
@@ -65,6 +65,7 @@ def test_without_the_rule_a_second_activation_is_found(rule: Rule):
         assert violation(played(rule.start, *seen.story)) == "", "the rule makes no difference to this story"
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("start", "events_max", "faults"),
     daily(

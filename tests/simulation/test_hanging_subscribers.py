@@ -14,6 +14,7 @@ from structlog.testing import capture_logs
 from dbgrains import ClusterConfig, Grain, TopicGap, Topics, TopicsConfig
 from dbgrains.pubsub.delivery import LocalDelivery
 from dbgrains.testing.simulation.simulation import Simulation, Stage
+from tests.daily import daily
 from tests.unit.pubsub.scene import Collector, SlowCollector
 
 TOPICS = pytest.mark.parametrize("topic", ["news", "kept"])
@@ -57,6 +58,7 @@ async def publish_hundreds(cluster: Any, topic: str, batches: int) -> None:
         await cluster.publisher().publish_batch(topic, range(first, first + 100), wait_for="delivered")
 
 
+@pytest.mark.thorough
 @TOPICS
 @pytest.mark.parametrize("in_client", [False, True])
 def test_a_subscriber_that_hangs_is_reported_in_time_and_loses_nothing(seed: int, topic: str, *, in_client: bool):
@@ -212,8 +214,8 @@ def test_what_a_grain_loses_by_ending_after_it_hung_is_counted_and_later_message
 
 
 @TOPICS
-@pytest.mark.parametrize("in_client", [False, True])
-@pytest.mark.parametrize("end", ["unsubscribe", "shutdown"])
+@pytest.mark.parametrize("in_client", daily([False, True]))
+@pytest.mark.parametrize("end", daily(["unsubscribe", "shutdown"]))
 def test_messages_that_still_wait_for_a_hanging_subscriber_are_counted_as_lost_at_its_end(
     seed: int, topic: str, end: str, *, in_client: bool
 ):

@@ -17,6 +17,8 @@ from datetime import timedelta
 from random import Random
 from typing import Any
 
+import pytest
+
 from dbgrains import (
     BatchingProducerConfig,
     ClusterConfig,
@@ -224,5 +226,6 @@ def play(seed: int) -> list[Subscriber]:
     return list(subscribers.values())
 
 
+@pytest.mark.thorough
 def test_healthy_subscribers_get_everything_once_and_in_order(seed: int):
     assert [(one, one.wrong) for one in play(seed) if one.wrong] == []

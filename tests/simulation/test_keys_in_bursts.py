@@ -83,6 +83,7 @@ def test_calls_that_are_sent_again_run_once_although_they_are_more_than_the_keys
     assert {end.outcome for end in ends if end not in answered} == {Outcome.MAY_HAVE_RUN}
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("way", ["through a relay", "after the first member was lost"])
 def test_calls_that_are_sent_again_run_once_on_whichever_way_they_have_reached_their_grain(seed: int, way: str):
     ran: list[int] = []

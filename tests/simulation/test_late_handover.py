@@ -24,6 +24,7 @@ async def receive(context):
     return None
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("seed", daily([1, 12, 18, 27], 2))
 def test_a_late_piece_does_not_bring_back_a_grain_that_has_started_elsewhere(seed):
     kind = ClusterKind(KIND, Props.from_function(receive), member_strategy=LocalAffinityStrategy())

@@ -15,6 +15,7 @@ from dbgrains.sansio.flapping import PROVEN_S
 from dbgrains.sansio.load_balance import BUSY, JOINED_S, TRIED_FIRST, has_clearly_more
 from dbgrains.testing.simulation.simulation import Simulation, Stage, simulated_config
 from dbgrains.testing.simulation.storm import quiet
+from tests.daily import daily
 from tests.simulation.rolling_restart import rolling_restart
 from tests.simulation.told import events_of, logged
 
@@ -102,7 +103,7 @@ def after_a_second_member_came(
         return Simulation(stage).run(story)
 
 
-@pytest.mark.parametrize("kind", [Plain, Saving])
+@pytest.mark.parametrize("kind", daily([Plain, Saving]))
 def test_a_new_member_gets_its_share_of_the_grains_that_run(kind: type[Plain]):
     left, moved = after_a_second_member_came(kind)
 
@@ -110,7 +111,7 @@ def test_a_new_member_gets_its_share_of_the_grains_that_run(kind: type[Plain]):
     assert moved > GRAINS / 4
 
 
-@pytest.mark.parametrize("kind", [Cart, Ticking, Parent])
+@pytest.mark.parametrize("kind", daily([Cart, Ticking, Parent]))
 def test_grains_stay_that_would_be_missed_or_would_forget_something(kind: type[Plain]):
     assert after_a_second_member_came(kind) == (GRAINS, 0)
 
@@ -127,7 +128,7 @@ class Working(Plain):
             await asyncio.sleep(1.0)
 
 
-@pytest.mark.parametrize("streams", [False, True], ids=["a turn", "a stream"])
+@pytest.mark.parametrize("streams", daily([False, True]), ids=["a turn", "a stream"])
 def test_grains_stay_while_they_work_and_operators_are_told(streams: bool):
     async def story(sim: Simulation) -> None:
         await sim.open_database()
@@ -220,6 +221,7 @@ def test_no_grain_moves_while_members_differ_in_its_methods():
     assert after_a_second_member_came(Plain, newer=Newer) == (GRAINS, 0)
 
 
+@pytest.mark.thorough
 def test_grains_go_on_where_they_were_if_the_new_member_cannot_start_them():
     tried: set[str] = set()
 
@@ -249,6 +251,7 @@ class Account(Plain):
         await self.balance.save(self.balance.value + 1)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("options", [{}, {"forget_after": timedelta(days=3)}], ids=["", "forget_after"])
 def test_grains_move_that_get_stored_calls_all_the_time(options: dict[str, Any]):
     assert after_a_second_member_came(Account, **options)[1] > GRAINS / 4
@@ -268,6 +271,7 @@ def test_no_grain_moves_at_a_rate_of_0():
     assert after_a_second_member_came(Plain, replace(CONFIG, balance_per_s=0)) == (GRAINS, 0)
 
 
+@pytest.mark.thorough
 def test_a_member_that_was_lost_again_and_again_gets_no_grains_until_it_has_stayed():
     async def story(sim: Simulation) -> None:
         await sim.open_database()

@@ -84,7 +84,7 @@ Scene = Callable[[int, Callable[[], IdentityLookup]], Coroutine[Any, Any, World]
 
 @pytest.mark.parametrize(
     "scene",
-    [changes_while_many_start, guest_whom_one_member_never_saw, newcomer_whom_one_member_never_reaches],
+    daily([changes_while_many_start, guest_whom_one_member_never_saw, newcomer_whom_one_member_never_reaches]),
 )
 @pytest.mark.parametrize("lookup", LOOKUPS)
 def test_no_identity_runs_twice_or_waits_in_the_scenes_that_storms_seldom_hit(lookup: str, scene: Scene):
@@ -99,11 +99,13 @@ def _accept_gaps(tenure: Tenure, progress: SourceProgress, piece: Piece, *, had_
 
 @pytest.mark.parametrize(
     ("where", "name", "instead", "scene"),
-    [
-        (Handover, "stands", lambda *_: True, changes_while_many_start),
-        (handover, "take", _accept_gaps, guest_whom_one_member_never_saw),
-        (MemberRequests, "_ways", lambda *_: [None], newcomer_whom_one_member_never_reaches),
-    ],
+    daily(
+        [
+            (Handover, "stands", lambda *_: True, changes_while_many_start),
+            (handover, "take", _accept_gaps, guest_whom_one_member_never_saw),
+            (MemberRequests, "_ways", lambda *_: [None], newcomer_whom_one_member_never_reaches),
+        ]
+    ),
     ids=["grants that outlive their view", "what changed, taken for everything", "nobody relays"],
 )
 def test_the_judge_sees_in_these_scenes_what_storms_do_not(

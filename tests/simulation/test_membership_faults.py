@@ -159,7 +159,7 @@ def test_a_member_that_no_other_one_can_connect_to_is_blocked_with_its_address_a
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-@pytest.mark.parametrize("size", [3, 10])
+@pytest.mark.parametrize("size", daily([3, 10]))
 def test_a_member_that_most_can_connect_to_stays(size, seed):
     world = settled(size, seed)
 
@@ -230,11 +230,12 @@ def test_a_member_whose_loop_was_blocked_for_twenty_seconds_blames_nobody(seed):
     assert world.agree()
 
 
+@pytest.mark.parametrize("both", [True, False], ids=["both directions", "one direction"])
 @pytest.mark.parametrize("seed", SEEDS)
-def test_one_broken_direction_between_two_members_throws_nobody_out(seed):
+def test_two_members_that_cannot_talk_to_each_other_are_kept_by_the_others(seed, both: bool):
     world = settled(5, seed)
 
-    world.cut(world.members[0], world.members[1], both=False)
+    world.cut(world.members[0], world.members[1], both=both)
     world.run(30)
 
     assert not world.block_records
@@ -242,18 +243,7 @@ def test_one_broken_direction_between_two_members_throws_nobody_out(seed):
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_two_members_that_cannot_talk_to_each_other_are_kept_by_the_others(seed):
-    world = settled(5, seed)
-
-    world.cut(world.members[0], world.members[1])
-    world.run(30)
-
-    assert not world.block_records
-    assert world.agree()
-
-
-@pytest.mark.parametrize("seed", SEEDS)
-@pytest.mark.parametrize("rejects", [False, True], ids=["silent", "refused"])
+@pytest.mark.parametrize("rejects", daily([False, True]), ids=["silent", "refused"])
 @pytest.mark.parametrize("sizes", [(1, 2), (2, 3), (1, 9)])
 def test_the_larger_part_of_a_split_cluster_goes_on_and_the_smaller_one_judges_nobody(sizes, rejects, seed):
     world = settled(sum(sizes), seed)
@@ -338,6 +328,7 @@ def test_a_cut_that_heals_in_time_is_forgotten(seed):
     assert world.topology_consensus()
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("seed", daily(range(4)))
 def test_a_third_of_all_messages_may_be_lost(seed):
     world = settled(10, seed)
@@ -374,6 +365,7 @@ def test_a_provider_that_tells_too_little_removes_nobody(fault, seed):
     assert world.views[before:] == []
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("size", [5, 40])
 def test_a_member_that_no_list_names_is_kept_through_a_short_pause_and_lost_messages(size, seed):

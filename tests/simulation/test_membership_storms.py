@@ -78,6 +78,7 @@ def storm_of(seed: int) -> Storm:
     return STORMS[seed % len(STORMS)](seed // len(STORMS))
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("storm", STORMS)
 @pytest.mark.parametrize("first", SEEDS[::BLOCK], ids=lambda first: f"seeds {first} to {first + BLOCK - 1}")
 def test_members_that_are_wrong_about_each_other_break_nothing_and_answer_after_it(first: int, storm):

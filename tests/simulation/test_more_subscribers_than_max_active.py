@@ -48,6 +48,7 @@ def burst(count, *, guarantee="at_most_once", keeps=False, members=1, turn_s=0.0
     return list(got.values()), counts["starts"], took_s
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("members", [1, 2])
 @pytest.mark.parametrize("keeps", [False, True])
 @pytest.mark.parametrize("guarantee", ["at_most_once", "at_least_once"])
@@ -58,6 +59,7 @@ def test_each_grain_gets_a_burst_in_order_and_is_started_a_few_times_only(guaran
     assert starts < 4 * SUBSCRIBERS
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("keeps", [False, True])
 def test_grains_do_not_wait_until_slow_ones_have_ended_their_turns(keeps):
     got, _, took_s = burst(1, keeps=keeps, turn_s=3.0)

@@ -25,6 +25,7 @@ def unordered(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -
     return Simulation(replace(SEEDED, config=simulated_config(LeaseConfig())))
 
 
+@pytest.mark.thorough
 def test_newcomers_to_which_no_member_can_connect_do_not_join_although_they_reach_each_other(unordered: Simulation):
     async def story(sim: Simulation) -> None:
         members = [await sim.add_member(name) for name in "ab"]
@@ -54,6 +55,7 @@ def test_all_members_of_a_new_cluster_can_start_at_once(unordered: Simulation):
         unordered.run(story)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("lookup", [None, PartitionIdentityLookup])
 @pytest.mark.parametrize(("running", "newcomers"), [("abc", "xy"), ("ab", "xy")], ids=["fewer", "as many"])
 def test_no_more_newcomers_than_members_throw_out_none_if_they_reach_only_each_other(lookup, running, newcomers):
@@ -77,6 +79,7 @@ def test_no_more_newcomers_than_members_throw_out_none_if_they_reach_only_each_o
         Simulation(stage if lookup is None else replace(stage, lookup=lambda *_: lookup())).run(story)
 
 
+@pytest.mark.thorough
 def test_newcomers_to_which_no_member_can_connect_do_not_join_while_the_members_pause(unordered: Simulation):
     async def story(sim: Simulation) -> None:
         members = [await sim.add_member(name) for name in "ab"]

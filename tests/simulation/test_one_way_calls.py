@@ -14,6 +14,7 @@ from dbgrains.errors import ActivationFailedError, CallCycleError, QueueTimeoutE
 from dbgrains.telemetry.request_context import RequestContext, request_values
 from dbgrains.telemetry.tracing import Tracing
 from dbgrains.testing.simulation.simulation import Simulation, Stage
+from tests.daily import daily
 
 
 def sent_while_members_leave(seed, *, count, each_s, all_leave):
@@ -45,7 +46,7 @@ def sent_while_members_leave(seed, *, count, each_s, all_leave):
     return sent
 
 
-@pytest.mark.parametrize("each_s", [0.4, 5.0, 8.0])
+@pytest.mark.parametrize("each_s", daily([0.4, 5.0, 8.0]))
 def test_a_member_that_leaves_beside_one_that_stays_begins_no_call_that_it_would_have_to_cancel(seed, each_s):
     assert sent_while_members_leave(seed, count=4, each_s=each_s, all_leave=False) == [0, 1, 2, 3]
 
@@ -94,6 +95,7 @@ def test_calls_that_a_leaving_member_has_accepted_run_although_other_callers_fil
     assert sorted(sent) == sorted(accepted)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("absence", ["it starts slowly", "its member leaves"])
 def test_calls_that_stayed_behind_for_an_absent_grain_run_although_its_mailbox_is_full_for_long(seed, absence):
     told, sent = [], []
@@ -326,8 +328,8 @@ def test_a_call_that_was_sent_again_and_accepted_runs_behind_many_other_keys_whe
     assert sent == list(range(31))
 
 
-@pytest.mark.parametrize("failure", [OSError, StorageUnavailableError])
-@pytest.mark.parametrize("members", ["a", "abc"])
+@pytest.mark.parametrize("failure", daily([OSError, StorageUnavailableError]))
+@pytest.mark.parametrize("members", daily(["a", "abc"]))
 def test_calls_without_a_caller_outlast_starts_that_fail_and_other_calls_get_the_error(seed, members, failure):
     sent, starts = [], []
 
@@ -448,7 +450,7 @@ def test_a_start_has_the_time_of_a_call_behind_stored_calls():
     assert len(loads) == 1
 
 
-@pytest.mark.parametrize("run", range(6))
+@pytest.mark.parametrize("run", daily(range(6)))
 def test_a_cycle_is_found_behind_stored_calls_when_another_member_has_begun_the_start(run):
     kept = []
 
@@ -491,6 +493,7 @@ def test_a_cycle_is_found_behind_stored_calls_when_another_member_has_begun_the_
     assert kept == list(range(20))
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("beside_others", [reentrant, readonly])
 def test_the_calls_of_a_method_that_runs_while_its_member_leaves_are_not_overtaken(beside_others):
     got = []

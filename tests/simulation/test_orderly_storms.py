@@ -35,6 +35,7 @@ from dbgrains.testing.simulation.simulation import SimulatedMember, Simulation, 
 from dbgrains.testing.simulation.storm import quiet
 from dbgrains.testing.simulation.timeline import SimulatedProcess
 from dbgrains.wire.lookup_pb2 import Chunk, ChunkReply
+from tests.daily import daily
 from tests.simulation.redis_members import RedisRegistry, SimulatedAccess, open_list
 from tests.simulation.test_ecs_tasks import LateEcs, in_a_task  # noqa: F401
 from tests.simulation.test_seeds import Seeds
@@ -45,7 +46,8 @@ KIND = "slow"
 NAMES = [f"g{number}" for number in range(16)]
 MACHINES = "abcde"
 CHANGES = 8
-THOROUGH = [pytest.param(seed, marks=pytest.mark.thorough) for seed in range(1000, 1000 + 2 * len(SEEDS))]
+MORE_SEEDS = range(1000, 1000 + 2 * len(SEEDS))
+STORMS = [(seed, True) for seed in (0, 3, *MORE_SEEDS)] + [(seed, False) for seed in sorted({*SEEDS, *FAILED_ONCE})]
 
 
 class Slow:
@@ -149,21 +151,13 @@ def simulation_of(seed: int, monkeypatch: pytest.MonkeyPatch) -> Simulation:
     return sim
 
 
-@pytest.mark.parametrize("seed", sorted({*SEEDS, *FAILED_ONCE}))
-def test_no_grain_runs_twice_while_members_join_and_leave_in_good_order(monkeypatch, seed: int):
+@pytest.mark.parametrize(("seed", "hiccups"), daily(STORMS))
+def test_no_grain_runs_twice_while_members_join_and_leave_gracefully(monkeypatch, seed: int, hiccups: bool):
+    """With `hiccups`, leaving members also pause or lose their connections."""
     sim = simulation_of(seed, monkeypatch)
+
     with quiet():
-        sim.run(orderly_changes)
-
-    assert not list(one_at_a_time(sim.history)), sim.history.notes
-    assert not sim.history.violations
-
-
-@pytest.mark.parametrize("seed", [0, 3, *THOROUGH])
-def test_no_grain_runs_twice_when_members_that_leave_pause_or_lose_their_streams(monkeypatch, seed: int):
-    sim = simulation_of(seed, monkeypatch)
-    with quiet():
-        sim.run(partial(orderly_changes, hiccups=True))
+        sim.run(partial(orderly_changes, hiccups=hiccups))
 
     assert not list(one_at_a_time(sim.history)), sim.history.notes
     assert not sim.history.violations
@@ -210,7 +204,8 @@ def test_of_two_parts_that_have_blocked_each_other_the_larger_one_stays(
         simulation_of(seed, monkeypatch).run(story)
 
 
-@pytest.mark.parametrize("seed", THOROUGH)
+@pytest.mark.thorough
+@pytest.mark.parametrize("seed", MORE_SEEDS)
 def test_a_cluster_is_one_again_after_a_split_during_which_members_have_joined(monkeypatch, seed: int):
     async def story(sim: Simulation) -> None:
         draw = sim.random("split")
@@ -271,7 +266,7 @@ async def leave_during_turns(sim: Simulation, member: SimulatedMember, turn_s: f
     return leaving
 
 
-@pytest.mark.parametrize("fault", ["reject", "cut"])
+@pytest.mark.parametrize("fault", daily(["reject", "cut"]))
 def test_a_leaving_member_is_waited_for_while_a_third_one_reaches_it(monkeypatch, fault: str):
     async def story(sim: Simulation) -> None:
         _, b, c = [await sim.add_member(name) for name in "abc"]
@@ -320,6 +315,7 @@ def test_a_member_that_has_more_time_to_leave_than_the_others_keeps_its_connecti
         simulation_of(0, monkeypatch).run(story)
 
 
+@pytest.mark.thorough
 def test_a_lost_member_that_none_can_connect_to_is_not_listed_while_it_tries_to_join_again(monkeypatch):
     async def story(sim: Simulation) -> None:
         a, _, c = [await sim.add_member(name) for name in "abc"]
@@ -339,6 +335,7 @@ def test_a_lost_member_that_none_can_connect_to_is_not_listed_while_it_tries_to_
         simulation_of(1, monkeypatch).run(story)
 
 
+@pytest.mark.thorough
 def test_a_lost_member_that_only_one_other_can_connect_to_runs_again(monkeypatch):
     async def story(sim: Simulation) -> None:
         a, _, _, d = [await sim.add_member(name) for name in "abcd"]
@@ -388,6 +385,7 @@ def test_duplicates_end_when_a_piece_is_repeated_without_a_grain_that_has_ended(
         sim.run(story)
 
 
+@pytest.mark.thorough
 def test_the_row_of_a_member_runs_out_when_all_answers_of_redis_to_it_get_lost(monkeypatch):
     run, deaf = SimulatedAccess.run, set[str]()
 

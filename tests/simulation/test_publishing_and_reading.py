@@ -5,10 +5,13 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
+import pytest
+
 from dbgrains import TopicsConfig
 from tests.simulation.test_slow_subscribers import play
 
 
+@pytest.mark.thorough
 def test_publishes_that_begin_just_after_a_burst_do_not_overtake_it(seed: int):
     got: list[int] = []
 
@@ -29,6 +32,7 @@ def test_publishes_that_begin_just_after_a_burst_do_not_overtake_it(seed: int):
     assert got == list(range(170))
 
 
+@pytest.mark.thorough
 def test_a_reader_goes_on_although_its_quiet_topic_ends_during_each_wait(seed: int):
     async def work(cluster: Any) -> None:
         first = asyncio.ensure_future(anext(cluster.messages("kept", start="first")))

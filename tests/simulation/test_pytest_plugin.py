@@ -62,6 +62,7 @@ def suite(pytester: pytest.Pytester) -> pytest.Pytester:
     return pytester
 
 
+@pytest.mark.thorough
 def test_a_storm_over_a_users_grain_runs_once_for_each_seed(suite: pytest.Pytester):
     suite.makepyfile(
         GRAINS
@@ -133,6 +134,7 @@ def test_a_crash(simulation):
     suite.runpytest_inprocess().assert_outcomes(passed=1)
 
 
+@pytest.mark.thorough
 def test_a_marker_says_how_many_seeds_or_is_refused(suite: pytest.Pytester):
     def outcomes(marker: str) -> dict[str, int]:
         suite.makepyfile(f"import pytest\n@pytest.mark.simulation({marker})\ndef test_nothing(simulation): ...\n")

@@ -138,6 +138,7 @@ def test_no_reminder_is_lost_early_or_twice_at_once_while_members_and_redis_fail
     Simulation(alarm, seed=seed).run(story)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("seed", daily(range(2)))
 def test_a_state_that_is_saved_with_the_acknowledgement_changes_once_for_each_due_time(seed: int):
     """Also when the database loses its last seconds: it loses both, and the call is repeated."""
@@ -218,6 +219,7 @@ def test_after_the_database_was_emptied_a_reminder_that_is_set_again_comes():
     Simulation(alarm, seed=4).run(story)
 
 
+@pytest.mark.thorough
 def test_members_that_start_together_share_the_reminders_that_are_late():
     logs: list[Log] = []
     alarm = stage(logs)
@@ -345,6 +347,7 @@ def test_a_call_that_waited_for_its_grain_does_not_leave_after_the_lease_of_its_
     Simulation(alarm, seed=5).run(story)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("change", ["leave", "join"])
 @pytest.mark.parametrize("takes_s", daily([6, 40]), ids=["some seconds", "longer than a member may take to leave"])
 def test_reminders_at_work_are_finished_and_not_repeated_when_the_members_change(change: str, takes_s: float):

@@ -51,6 +51,7 @@ def test_a_seed_is_the_same_run_in_another_process_whatever_its_hashes():
         assert _printed(PRINT_FINGERPRINTS, hashes).split() == here
 
 
+@pytest.mark.thorough
 def test_a_seed_of_the_storms_over_lookups_is_the_same_run_whatever_the_hashes():
     assert _printed(PRINT_LOOKUP_STORMS, "1") == _printed(PRINT_LOOKUP_STORMS, "2")
 
@@ -79,6 +80,7 @@ STALL = Fault(0.2, "stall", seconds=0.2)
 ISOLATE = Fault(0.5, "isolate", 0, 1.5)
 
 
+@pytest.mark.thorough
 def test_a_failure_names_its_seed_its_schedule_and_the_few_faults_that_suffice(monkeypatch: pytest.MonkeyPatch):
     ablations.no_soft_fence(monkeypatch)
     storm = replace(STORM, storm_s=2.5)

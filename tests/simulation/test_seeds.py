@@ -14,6 +14,7 @@ from dbgrains.testing.simulation.checkers import one_at_a_time
 from dbgrains.testing.simulation.simulation import SimulatedMember, Simulation, simulated_config
 from dbgrains.testing.simulation.storm import quiet
 from dbgrains.testing.simulation.timeline import SimulatedProcess, Timeline
+from tests.daily import daily
 from tests.simulation.scenes import ACT, KIND, LEASE, STAGE, Tell
 
 CONFIG = replace(STAGE.config, gossip=replace(STAGE.config.gossip, forget_after_s=5.0))
@@ -37,13 +38,13 @@ SEEDED = replace(STAGE, config=CONFIG, registry=Seeds, lookup=lambda sim, proces
 
 @pytest.mark.parametrize(
     ("cut_off", "for_s", "gone", "replaced"),
-    [
+    daily([
         ("a", FORGOTTEN_S, "", ""),
         ("ab", FORGOTTEN_S, "", ""),
         ("b", 5.0, "", "ac"),
         ("b", FORGOTTEN_S, "a", ""),
         ("bc", FORGOTTEN_S, "a", ""),
-    ],
+    ]),
     ids=[
         "the seed", "some with the seed", "one, while the others are replaced", "one, and the seed is gone",
         "some, and the seed is gone",
@@ -84,10 +85,10 @@ def test_parts_of_a_cluster_with_seeds_find_together_after_a_cut(cut_off: str, f
         Simulation(SEEDED).run(story)
 
 
-@pytest.mark.parametrize("lookup", [PartitionIdentityLookup, ConsistentHashIdentityLookup])
+@pytest.mark.parametrize("lookup", daily([PartitionIdentityLookup, ConsistentHashIdentityLookup]))
 @pytest.mark.parametrize(
     ("members", "starting", "power"),
-    [("ab", "a", True), ("abc", "a", True), ("abc", "a", False), ("abc", "ax", True)],
+    daily([("ab", "a", True), ("abc", "a", True), ("abc", "a", False), ("abc", "ax", True)]),
     ids=["of two", "of three", "after a loss of power", "and a new member finds it first"],
 )
 def test_the_only_seed_starts_no_grain_that_runs_elsewhere_when_it_is_restarted(lookup, members, starting, power):
@@ -138,9 +139,11 @@ def test_a_restarted_seed_starts_no_grain_that_is_in_a_turn_on_the_last_member_w
     assert not list(one_at_a_time(sim.history))
 
 
-@pytest.mark.parametrize("lookup", [PartitionIdentityLookup, ConsistentHashIdentityLookup])
+@pytest.mark.parametrize("lookup", daily([PartitionIdentityLookup, ConsistentHashIdentityLookup]))
 @pytest.mark.parametrize(
-    ("turn_s", "called_after_s", "caller"), [(9, 6.5, "b"), (4, 0.5, "new")], ids=["for long", "and another one joins"]
+    ("turn_s", "called_after_s", "caller"),
+    daily([(9, 6.5, "b"), (4, 0.5, "new")]),
+    ids=["for long", "and another one joins"],
 )
 def test_no_grain_starts_while_it_is_in_a_turn_on_a_member_that_leaves(lookup, turn_s, called_after_s, caller):
     async def story(sim: Simulation) -> None:
@@ -215,7 +218,7 @@ async def add_misfit(sim: Simulation, name: str) -> SimulatedMember:
 
 @pytest.mark.parametrize(
     ("members", "starting", "crashes"),
-    [("ab", "a", False), ("abc", "a", False), ("abc", "a", True), ("abc", "ax", False)],
+    daily([("ab", "a", False), ("abc", "a", False), ("abc", "a", True), ("abc", "ax", False)]),
     ids=["of two", "of three", "after a loss of power", "and another one like it finds it first"],
 )
 def test_with_a_database_the_only_seed_starts_at_once_and_stops_if_the_members_have_other_settings(
@@ -301,7 +304,7 @@ def test_of_two_processes_that_began_alone_with_other_settings_the_earlier_one_s
         Simulation(WITH_DATABASE).run(story)
 
 
-@pytest.mark.parametrize("poll_interval_s", [0.1, 0.2, 0.5])
+@pytest.mark.parametrize("poll_interval_s", daily([0.1, 0.2, 0.5]))
 def test_a_seed_with_other_settings_stops_also_if_the_members_ask_often(monkeypatch, poll_interval_s: float):
     async def story(sim: Simulation) -> None:
         await sim.open_database()

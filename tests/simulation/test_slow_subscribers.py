@@ -30,6 +30,7 @@ from dbgrains.actor.router import ConsistentHash, pool
 from dbgrains.pubsub.messages import SubscriberFailing
 from dbgrains.pubsub.topic import TopicActor
 from dbgrains.testing.simulation.simulation import Simulation, Stage
+from tests.daily import daily
 
 SMALL = TopicsConfig(backlog_count_max=100, batch_count_max=100, subscriber_timeout_s=3600.0)
 
@@ -75,6 +76,7 @@ def test_a_close_that_was_given_a_time_keeps_to_it(seed: int):
     assert took_s == pytest.approx(4.0, abs=0.5)
 
 
+@pytest.mark.thorough
 def test_a_close_ends_although_the_topic_stays_full_and_batches_are_retried_for_ever(seed: int):
     config = BatchingProducerConfig(on_error=lambda *_: PublishingErrorDecision.RETRY_BATCH_IMMEDIATELY)
 
@@ -99,6 +101,7 @@ def play(seed: int, work: Callable[[Any], Coroutine[Any, Any, None]], *kinds: An
     Simulation(stage, seed=seed).run(story)
 
 
+@pytest.mark.thorough
 def test_a_producer_that_lingers_lets_virtual_time_go_on(seed: int):
     async def work(cluster: Any) -> None:
         async with cluster.batching_producer("news", BatchingProducerConfig(linger_s=0.05)) as producer:
@@ -110,6 +113,7 @@ def test_a_producer_that_lingers_lets_virtual_time_go_on(seed: int):
 DELIVERED = BatchingProducerConfig(wait_for="delivered")
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("topic", ["news", "kept"])
 @pytest.mark.parametrize(("guarantee", "pause_s"), [("at_most_once", 0.1), ("at_least_once", 0.4)])
 def test_a_producer_waits_until_a_slow_subscriber_has_handled_its_batch(
@@ -133,6 +137,7 @@ def test_a_producer_waits_until_a_slow_subscriber_has_handled_its_batch(
     assert got == list(range(1100))
 
 
+@pytest.mark.thorough
 def test_a_producer_waits_for_deliveries_behind_the_messages_of_others(seed: int):
     async def handler(_: Any) -> None:
         await asyncio.sleep(0.1)
@@ -146,6 +151,7 @@ def test_a_producer_waits_for_deliveries_behind_the_messages_of_others(seed: int
     play(seed, work)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("is_killed", [True, False], ids=["no member", "hanging"])
 def test_a_producer_that_waits_for_deliveries_gives_up_in_the_end(
     seed: int, monkeypatch: pytest.MonkeyPatch, *, is_killed: bool
@@ -175,8 +181,8 @@ def test_a_producer_that_waits_for_deliveries_gives_up_in_the_end(
     Simulation(Stage(config=ClusterConfig(), extensions=lambda _: [Topics()]), seed=seed).run(story)
 
 
-@pytest.mark.parametrize("topic", ["news", "kept"])
-@pytest.mark.parametrize("retries", [False, True], ids=["fails", "retries"])
+@pytest.mark.parametrize("topic", daily(["news", "kept"]))
+@pytest.mark.parametrize("retries", daily([False, True]), ids=["fails", "retries"])
 def test_only_its_error_handler_lets_a_producer_publish_a_batch_again_that_the_topic_has_forgotten(
     seed: int, topic: str, *, retries: bool
 ):
@@ -217,6 +223,7 @@ def test_only_its_error_handler_lets_a_producer_publish_a_batch_again_that_the_t
     assert (got, outcomes) == (list(range(10)) * (1 + retries), [Outcome.MAY_HAVE_RUN])
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("topic", ["news", "kept"])
 def test_a_grain_that_ends_while_it_is_behind_gets_the_rest_in_its_next_life(seed: int, topic: str):
     got: list[int] = []
@@ -240,6 +247,7 @@ def test_a_grain_that_ends_while_it_is_behind_gets_the_rest_in_its_next_life(see
     assert got == list(range(200))
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("topic", ["news", "kept"])
 def test_a_message_on_which_a_subscriber_fails_slowly_is_the_only_dead_letter(seed: int, topic: str):
     got: list[int] = []
@@ -264,6 +272,7 @@ def test_a_message_on_which_a_subscriber_fails_slowly_is_the_only_dead_letter(se
     assert (got, letters) == ([0, 1, 2, 4, 5], [3])
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("guarantee", ["at_most_once", "at_least_once"])
 @pytest.mark.parametrize(
     ("batch", "count"), [([0] * 300, 50), ([bytes(100_000)], 400)], ids=["uneven batches", "large messages"]
@@ -293,6 +302,7 @@ def test_publishers_wait_before_subscribers_of_the_same_pace_lose_a_message(
 TINY = TopicsConfig(backlog_count_max=20, batch_count_max=10, subscriber_queue_max=40, redelivery_count_max=40)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("guarantee", ["at_most_once", "at_least_once"])
 @pytest.mark.parametrize("other_s", [1.0, 3600.0], ids=["slow", "hanging"])
 def test_the_fastest_subscriber_loses_nothing_because_another_one_does(seed: int, guarantee: str, other_s: float):
@@ -316,6 +326,7 @@ def test_the_fastest_subscriber_loses_nothing_because_another_one_does(seed: int
     assert got == list(range(300))
 
 
+@pytest.mark.thorough
 def test_publishers_go_on_when_a_subscriber_is_back_that_has_hung_on_what_fills_the_backlog(seed: int):
     got: list[int] = []
 
@@ -359,6 +370,7 @@ def test_a_grain_that_was_found_has_all_the_time_for_what_came_while_it_started(
     assert got == list(range(100))
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("topic", ["news", "kept"])
 def test_a_subscriber_that_goes_on_with_another_topic_is_not_stuck(seed: int, topic: str):
     got: list[int] = []
@@ -378,6 +390,7 @@ def test_a_subscriber_that_goes_on_with_another_topic_is_not_stuck(seed: int, to
     assert sorted(got) == list(range(200))
 
 
+@pytest.mark.thorough
 def test_other_messages_give_a_subscriber_no_more_time_for_an_answer(seed: int):
     senders: list[Any] = []
 
@@ -394,6 +407,7 @@ def test_other_messages_give_a_subscriber_no_more_time_for_an_answer(seed: int):
     play(seed, work)
 
 
+@pytest.mark.thorough
 def test_a_grain_that_has_slept_keeps_what_was_accepted_when_the_member_of_the_topic_leaves(seed: int):
     got: dict[str, list[int]] = {str(number): [] for number in range(12)}
 
@@ -425,6 +439,7 @@ def test_a_grain_that_has_slept_keeps_what_was_accepted_when_the_member_of_the_t
     Simulation(stage, seed=seed).run(story)
 
 
+@pytest.mark.thorough
 def test_a_subscriber_that_hangs_lets_in_no_more_than_a_very_slow_one_has_room_for(seed: int):
     got: list[int] = []
 
@@ -446,6 +461,7 @@ def test_a_subscriber_that_hangs_lets_in_no_more_than_a_very_slow_one_has_room_f
     assert got == list(range(100))
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("topic", ["news", "kept"])
 def test_a_router_whose_routees_go_on_with_another_topic_is_not_stuck(seed: int, topic: str):
     got: list[int] = []
@@ -466,6 +482,7 @@ def test_a_router_whose_routees_go_on_with_another_topic_is_not_stuck(seed: int,
     assert sorted(got) == list(range(200))
 
 
+@pytest.mark.thorough
 def test_a_router_is_stuck_if_one_routee_hangs_while_the_others_go_on(seed: int):
     async def routee(context: Any) -> None:
         if isinstance(context.message, str):
@@ -486,6 +503,7 @@ def test_a_router_is_stuck_if_one_routee_hangs_while_the_others_go_on(seed: int)
     play(seed, work)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("guarantee", ["at_most_once", "at_least_once"])
 @pytest.mark.parametrize("topic", ["news", "kept"])
 def test_a_grain_is_not_stuck_while_its_next_activation_works_on_what_came_before(
@@ -534,6 +552,7 @@ def test_a_short_standstill_of_its_process_is_no_failure_of_a_slow_subscriber(se
     Simulation(stage, seed=seed).run(story)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("topic", ["news", "kept"])
 def test_a_message_is_no_dead_letter_because_its_grain_has_often_ended_before_it_came(seed: int, topic: str):
     got: dict[str, list[str]] = {str(number): [] for number in range(6)}
@@ -568,6 +587,7 @@ def test_a_message_is_no_dead_letter_because_its_grain_has_often_ended_before_it
     Simulation(stage, seed=seed).run(story)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("batch", [1, 10])
 def test_a_grain_loses_no_publish_because_the_member_of_a_full_topic_stands_still_for_a_moment(seed: int, batch: int):
     got: list[int] = []
@@ -616,6 +636,7 @@ def test_a_grain_loses_no_publish_because_the_member_of_a_full_topic_stands_stil
     assert [number for number in got if number in published] == published
 
 
+@pytest.mark.thorough
 def test_grains_lose_no_publish_because_their_topic_starts_slowly_and_is_full_then(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ):
@@ -652,6 +673,7 @@ def test_grains_lose_no_publish_because_their_topic_starts_slowly_and_is_full_th
     assert sorted(got) == list(range(40))
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("topic", ["news", "kept"])
 def test_a_subscriber_that_fails_on_several_messages_of_a_batch_counts_once(seed: int, topic: str):
     results: list[Any] = []
@@ -668,6 +690,7 @@ def test_a_subscriber_that_fails_on_several_messages_of_a_batch_counts_once(seed
     assert [(one.subscribers, one.failed, len(one.failures)) for one in results] == [(1, 1, 3)]
 
 
+@pytest.mark.thorough
 def test_a_slow_subscriber_holds_publishers_for_a_minute_at_most_when_a_fast_one_is_back(seed: int):
     got: list[int] = []
 

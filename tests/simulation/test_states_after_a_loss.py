@@ -15,6 +15,7 @@ from dbgrains.storage.memory_database import MemorySnapshot
 from dbgrains.testing.simulation.database import SimulatedDatabase
 from dbgrains.testing.simulation.simulation import Simulation, Stage
 from dbgrains.testing.simulation.storm import quiet
+from tests.daily import daily
 from tests.simulation.scenes import LEASE
 
 
@@ -57,8 +58,8 @@ def restart(database: SimulatedDatabase, before: MemorySnapshot) -> None:
     database.restart(lose_after=before)
 
 
-@pytest.mark.parametrize("lose", [flush, restart])
-@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.parametrize("lose", daily([flush, restart]))
+@pytest.mark.parametrize("seed", daily(range(5)))
 def test_a_grain_that_saves_goes_on_when_the_database_forgets(
     lose: Callable[[SimulatedDatabase, MemorySnapshot], None], seed: int
 ):

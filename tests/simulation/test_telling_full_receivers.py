@@ -152,6 +152,7 @@ def test_two_full_grains_that_tell_each_other_go_on(seed: int):
     play(seed, "clerk", story)
 
 
+@pytest.mark.thorough
 def test_a_full_grain_loses_no_call_to_a_slow_receiver(seed: int):
     async def story(sim: Simulation, client: Any, name: str) -> None:
         for number in range(30):
@@ -264,6 +265,7 @@ def relay(seed: int, members: str, way: str, turn_s: dict[str, float], count: in
     return done, most
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("members", ["a", "abc"])
 @pytest.mark.parametrize(
     ("way", "turn_s"),
@@ -277,6 +279,7 @@ def test_full_grains_pass_all_calls_on_and_hold_back_their_callers(seed: int, me
     assert most < 200
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("way", ["xxxxx", "xyxyxyx"])
 def test_grains_that_take_several_turns_for_each_call_hold_back_their_callers(seed: int, way: str):
     done, most = relay(seed, "a", way, {"x": 0.01, "y": 0.01}, 800)

@@ -50,7 +50,7 @@ class User:
         return None
 
 
-@pytest.mark.parametrize("away_s", [0.5 * LEASE.ttl_s, 1.1 * LEASE.ttl_s, 3 * LEASE.ttl_s])
+@pytest.mark.parametrize("away_s", daily([0.5 * LEASE.ttl_s, 1.1 * LEASE.ttl_s, 3 * LEASE.ttl_s]))
 @pytest.mark.parametrize("seed", daily(range(3)))
 def test_a_member_with_busy_topics_answers_again_soon_after_any_pause_of_the_database(away_s: float, seed: int):
     """
@@ -166,6 +166,7 @@ def test_a_starting_grain_whose_subscription_only_the_store_knows_becomes_known_
     assert got == [1]
 
 
+@pytest.mark.thorough
 def test_a_kept_topic_whose_member_is_lost_goes_on_without_a_publish_however_long_its_store_was_away():
     store, got = AwayStore(), set[int]()
 
@@ -195,7 +196,7 @@ def test_a_kept_topic_whose_member_is_lost_goes_on_without_a_publish_however_lon
         Simulation(Stage(kinds=lambda _: [Slow], extensions=lambda _: [Topics(store, keep=keep)])).run(story)
 
 
-@pytest.mark.parametrize("topic", ["news", "kept"])
+@pytest.mark.parametrize("topic", daily(["news", "kept"]))
 def test_a_dead_letter_waits_for_the_database_whose_outage_has_made_its_subscriber_fail(topic: str):
     store, letters = AwayStore(), list[str]()
 
@@ -225,8 +226,8 @@ def test_a_dead_letter_waits_for_the_database_whose_outage_has_made_its_subscrib
     assert letters == ["order"]
 
 
-@pytest.mark.parametrize("away_s", [4, 30])
-@pytest.mark.parametrize("database", ["of the cluster", "of the grain"])
+@pytest.mark.parametrize("away_s", daily([4, 30]))
+@pytest.mark.parametrize("database", daily(["of the cluster", "of the grain"]))
 def test_grains_that_cannot_start_while_a_database_is_away_get_their_messages_afterwards(database: str, away_s: int):
     store, got = AwayStore(), {"at_most_once": list[int](), "at_least_once": list[int]()}
 
@@ -264,6 +265,7 @@ def test_grains_that_cannot_start_while_a_database_is_away_get_their_messages_af
     assert got == {"at_most_once": [0, 1, 2, 3, 4], "at_least_once": [0, 1, 2, 3, 4]}
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("members", "fails_after_s", "is_called", "is_kept"),
     [
@@ -328,8 +330,8 @@ def test_grains_whose_starts_wait_for_their_database_in_vain_get_their_messages_
     assert got == {"at_most_once": [0, 1, 2, 3, 4], "at_least_once": [0, 1, 2, 3, 4]}
 
 
-@pytest.mark.parametrize("topic", ["news", "kept"])
-@pytest.mark.parametrize("saver", ["the subscriber", "a grain that it calls"])
+@pytest.mark.parametrize("topic", daily(["news", "kept"]))
+@pytest.mark.parametrize("saver", daily(["the subscriber", "a grain that it calls"]))
 def test_turns_that_fail_while_a_database_is_away_use_up_no_attempts(topic: str, saver: str):
     store, tried, saved = AwayStore(), list[int](), list[int]()
 

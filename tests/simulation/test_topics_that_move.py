@@ -15,6 +15,7 @@ from dbgrains.errors import DeliveryFailedError
 from dbgrains.pubsub.messages import TOPIC_KIND
 from dbgrains.pubsub.subscription import Guarantee
 from dbgrains.testing.simulation.simulation import Simulation, Stage
+from tests.daily import daily
 
 COUNT = 500
 
@@ -76,6 +77,7 @@ class Scene:
         await self.end_topic(sim, how)
 
 
+@pytest.mark.thorough
 @both_kinds
 @pytest.mark.parametrize("guarantee", ["at_most_once", "at_least_once"])
 @pytest.mark.parametrize("how", ["leaves", "deactivates"])
@@ -105,6 +107,7 @@ def test_a_producer_is_told_of_a_slow_subscriber_and_does_not_publish_again(
     assert scene.got == list(range(COUNT))
 
 
+@pytest.mark.thorough
 @both_kinds
 def test_publishers_with_keys_notice_nothing_when_the_topic_of_a_quick_subscriber_moves(seed: int, is_kept: bool):
     scene = Scene(is_kept=is_kept, work_s=0.005, guarantee="at_least_once")
@@ -128,6 +131,7 @@ def test_publishers_with_keys_notice_nothing_when_the_topic_of_a_quick_subscribe
     assert sorted(scene.got) == list(range(COUNT))
 
 
+@pytest.mark.thorough
 def test_kept_messages_behind_the_delivery_that_is_under_way_come_from_the_next_activation(seed: int):
     scene = Scene(is_kept=True)
 
@@ -145,6 +149,7 @@ def test_kept_messages_behind_the_delivery_that_is_under_way_come_from_the_next_
     assert scene.got == list(range(COUNT + 2))
 
 
+@pytest.mark.thorough
 @both_kinds
 def test_a_backlog_that_is_handled_after_its_topic_has_moved_is_no_loss(seed: int, is_kept: bool):
     scene = Scene(is_kept=is_kept)
@@ -155,7 +160,7 @@ def test_a_backlog_that_is_handled_after_its_topic_has_moved_is_no_loss(seed: in
 
 
 @both_kinds
-@pytest.mark.parametrize("is_together", [False, True])
+@pytest.mark.parametrize("is_together", daily([False, True]))
 def test_a_backlog_that_is_lost_in_a_rolling_restart_is_counted_and_logged(
     seed: int, is_together: bool, is_kept: bool, caplog: pytest.LogCaptureFixture
 ):
@@ -173,7 +178,7 @@ def test_a_backlog_that_is_lost_in_a_rolling_restart_is_counted_and_logged(
 
 
 @both_kinds
-@pytest.mark.parametrize("mishap", ["raises", "deactivates"])
+@pytest.mark.parametrize("mishap", daily(["raises", "deactivates"]))
 def test_what_a_grain_loses_after_its_topic_has_moved_is_counted(seed: int, mishap: str, is_kept: bool):
     scene = Scene(is_kept=is_kept)
 
@@ -190,6 +195,7 @@ def test_what_a_grain_loses_after_its_topic_has_moved_is_counted(seed: int, mish
     assert scene.failed == COUNT - len(scene.got) > 0
 
 
+@pytest.mark.thorough
 @both_kinds
 def test_a_loss_whose_report_crosses_the_end_of_its_topic_is_counted_once(seed: int, is_kept: bool):
     scene = Scene(is_kept=is_kept, work_s=1.0)
@@ -225,9 +231,9 @@ def test_numbers_go_on_without_a_gap_when_the_topic_of_a_subscriber_that_is_behi
     assert scene.user_home.cluster.pubsub.statistics().gaps == 0
 
 
-@pytest.mark.parametrize("seed", range(2))
-@pytest.mark.parametrize("guarantee", ["at_most_once", "at_least_once"])
-@pytest.mark.parametrize("unsubscribes", [False, True])
+@pytest.mark.parametrize("seed", daily(range(2)))
+@pytest.mark.parametrize("guarantee", daily(["at_most_once", "at_least_once"]))
+@pytest.mark.parametrize("unsubscribes", daily([False, True]))
 def test_a_grain_that_subscribes_in_each_start_gets_the_messages_of_a_topic_that_leaves(
     seed: int, guarantee: Guarantee, unsubscribes: bool
 ):

@@ -279,6 +279,7 @@ def _is_in_order(notes: list[tuple[int, int]]) -> bool:
     return sorted(notes, key=lambda note: note[0]) == sorted(set(notes))
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("is_kept", [False, True])
 @pytest.mark.parametrize("seed", daily(range(20), 2))
 def test_topics_lose_and_double_only_what_the_table_of_guarantees_allows(seed: int, is_kept: bool):
@@ -377,7 +378,7 @@ def test_a_kept_message_is_not_lost_with_the_member_on_which_its_dead_letter_wai
     assert set(dead) == {"order"}
 
 
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", daily(range(4)))
 def test_a_message_that_waited_at_a_grain_of_a_frozen_member_does_not_run_after_a_later_one(seed: int):
     begun = list[int]()
 
@@ -414,6 +415,7 @@ def test_a_message_that_waited_at_a_grain_of_a_frozen_member_does_not_run_after_
     assert begun == [1, 3]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("is_kept", [False, True])
 def test_the_publishes_of_a_grain_keep_their_order_when_it_leaves_together_with_the_topic(is_kept):
     class Ticker(Grain):

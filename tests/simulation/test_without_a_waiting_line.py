@@ -5,6 +5,8 @@ from collections import defaultdict
 from contextlib import suppress
 from datetime import timedelta
 
+import pytest
+
 from dbgrains import ClusterConfig, Grain, OverloadedError, Topics, oneway
 from dbgrains.testing.simulation.simulation import Simulation, Stage
 
@@ -55,6 +57,7 @@ def test_stored_calls_keep_their_order_at_a_full_mailbox():
     assert simulate(story, turn_s=0.1) == {"tea": list(range(100))}
 
 
+@pytest.mark.thorough
 def test_one_way_calls_that_a_leaving_member_has_accepted_wait_at_the_next_activation():
     accepted = []
 
@@ -81,6 +84,7 @@ def test_one_way_calls_that_a_leaving_member_has_accepted_wait_at_the_next_activ
     assert sorted(simulate(story, turn_s=0.2)["tea"]) == sorted(accepted)
 
 
+@pytest.mark.thorough
 def test_messages_of_a_topic_that_an_activation_leaves_wait_at_the_next_one():
     async def story(sim, stock, _):
         member = await sim.add_member("only")

@@ -311,7 +311,6 @@ raise SystemExit(run(cluster, until=leave))
 """
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("end", "code", "said"),
     [
@@ -349,7 +348,6 @@ raise SystemExit(code)
 """
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("end", "code"),
     [("signal.raise_signal(signal.SIGTERM)", EXIT_LEFT), ("raise ValueError('nonsense')", EXIT_STOPPED)],
@@ -365,7 +363,6 @@ def test_a_process_ends_although_a_worker_thread_blocks(end: str, code: int):
     assert "returned" not in ended.stdout
 
 
-@pytest.mark.slow
 def test_worker_threads_may_finish_within_the_budget_of_the_shutdown():
     script = BLOCKING.format(work_s=1.5, end="signal.raise_signal(signal.SIGTERM)", budget_s=50)
 

@@ -64,9 +64,9 @@ def test_an_error_amid_huge_local_variables_costs_little():
     huge = {number: [Endless()] * 100 for number in range(100_000)}
     error = error_of(deep, 500, huge)
 
-    began = time.perf_counter()
+    began = time.thread_time()
     fields = failure_fields(error)
-    took_s = time.perf_counter() - began
+    took_s = time.thread_time() - began
 
     assert took_s < CHEAP_S
     assert len(fields["stack"]) <= TRACEBACK_CHARACTERS_MAX

@@ -14,7 +14,7 @@ from dbgrains.actor.props import Props
 from dbgrains.actor.system import ActorSystem
 from dbgrains.config import ActorSystemConfig
 from dbgrains.errors import NotHereError, Outcome, RequestCancelledError, RequestTimeoutError
-from tests.unit.actor.conftest import echo
+from tests.unit.actor.conftest import echo, in_virtual_time
 from tests.waiting import until
 
 
@@ -54,20 +54,21 @@ async def test_an_error_that_nobody_awaits_complains_nowhere(system: ActorSystem
 
 
 @pytest.mark.parametrize("timeout", [0.01, 0.06, 0.12])
-async def test_a_future_without_an_answer_ends_soon_after_its_deadline_and_never_before(
-    system: ActorSystem, timeout: float
-) -> None:
-    loop = asyncio.get_running_loop()
-    began = loop.time()
-    future = Future(system, PID("local", "a"), str, timeout)
-    with pytest.raises(RequestTimeoutError, match="no answer to str from local/a") as caught:
-        await future
-    took = loop.time() - began
+def test_a_future_without_an_answer_ends_soon_after_its_deadline_and_never_before(timeout: float) -> None:
+    async def story(system: ActorSystem) -> None:
+        loop = asyncio.get_running_loop()
+        began = loop.time()
+        future = Future(system, PID("local", "a"), str, timeout)
+        with pytest.raises(RequestTimeoutError, match="no answer to str from local/a") as caught:
+            await future
+        took = loop.time() - began
 
-    assert caught.value.outcome is Outcome.MAY_HAVE_RUN
-    assert isinstance(caught.value, TimeoutError)
-    assert took >= timeout - 0.005
-    assert took < timeout + 0.5
+        assert caught.value.outcome is Outcome.MAY_HAVE_RUN
+        assert isinstance(caught.value, TimeoutError)
+        assert took >= timeout - 0.005
+        assert took < timeout + 0.1
+
+    in_virtual_time(story)
 
 
 async def test_a_deadline_costs_no_timer_and_an_idle_system_has_no_sweep(system: ActorSystem) -> None:

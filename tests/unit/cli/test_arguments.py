@@ -83,7 +83,6 @@ def test_a_redis_that_is_not_there_is_said_in_a_sentence():
     assert NOBODY.removeprefix("redis://") in json.loads(result.stdout)["error"]["text"]
 
 
-@pytest.mark.slow
 def test_members_are_listed_on_a_redis_whose_memory_is_full():
     with EmbeddedRedis() as server:
         assert server.reply_to("CONFIG", "SET", "maxmemory", "1") == "OK"
@@ -93,7 +92,6 @@ def test_members_are_listed_on_a_redis_whose_memory_is_full():
     assert (members.exit_code, json.loads(members.stdout)) == (EXIT_BAD_NEWS, [])
 
 
-@pytest.mark.slow
 def test_a_cluster_that_nobody_is_in_has_no_members():
     with EmbeddedRedis() as server:
         members = run("members", "--json", "--cluster", "shop", "--redis", server.url)
@@ -104,7 +102,6 @@ def test_a_cluster_that_nobody_is_in_has_no_members():
     assert "'shop' has no members" in where.output
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "check", "advice"),
     [
@@ -123,7 +120,6 @@ def test_the_doctor_finds_what_would_lose_leases(options: dict[str, str], check:
     assert advice in next(one["advice"] for one in findings if one["status"] == "problem")
 
 
-@pytest.mark.slow
 def test_the_doctor_finds_a_redis_that_is_not_there():
     result = run("doctor", DBGRAINS_REDIS=NOBODY)
 

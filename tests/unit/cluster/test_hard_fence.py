@@ -9,8 +9,6 @@ import time
 
 import pytest
 
-pytestmark = pytest.mark.slow
-
 SCRIPT = """
 import asyncio, signal, time
 import structlog
@@ -53,6 +51,7 @@ def run(then: str, lease: str = LONG) -> tuple[int, str, float]:
     return done.returncode, output + done.stderr, time.monotonic() - float(began)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     "busy",
     [

@@ -12,7 +12,8 @@ from pathlib import Path
 import grpc_tools
 import pytest
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.thorough
+
 
 ROOT = Path(__file__).parents[3]
 TIMEOUT_S = 120

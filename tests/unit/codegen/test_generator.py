@@ -217,7 +217,6 @@ def test_a_generated_module_compiles_for_every_name(tmp_path: Path):
     assert 'getattr(cart__pb2.Outer, "class")' in text
 
 
-@pytest.mark.slow
 def test_what_is_generated_can_be_imported(tmp_path: Path):
     rpcs = "".join(
         f"rpc {name} (M) returns (M); " for name in ("Abstractmethod", "Float", "Final", "Self", "OnStarted")
@@ -284,7 +283,6 @@ def test_the_command_writes_messages_and_grains(cart: Path, tmp_path: Path):
     assert sorted(path.name for path in out.iterdir()) == ["cart_grain.py", "cart_pb2.py", "cart_pb2.pyi"]
 
 
-@pytest.mark.slow
 def test_a_folder_that_python_does_not_look_into_is_told(
     cart: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ):
@@ -305,7 +303,6 @@ def test_a_folder_that_python_does_not_look_into_is_told(
     assert "`import calendar` finds " in capsys.readouterr().err
 
 
-@pytest.mark.slow
 def test_check_finds_what_is_stale_and_writes_nothing(cart: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]):
     out = tmp_path / "out"
     call = [str(cart), "--proto_path", str(cart.parent), "--out", str(out), "--imports", "relative"]
@@ -347,7 +344,6 @@ def test_a_proto_that_is_a_link_is_known_by_the_name_of_the_link(cart: Path, tmp
     assert (tmp_path / "out" / "basket_grain.py").exists()
 
 
-@pytest.mark.slow
 def test_check_knows_messages_that_another_protobuf_wrote(
     cart: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ):
@@ -365,7 +361,6 @@ def test_check_knows_messages_that_another_protobuf_wrote(
     assert re.search(r"cart_pb2.pyi: protobuf 4\S* wrote it, and this is \d", capsys.readouterr().err)
 
 
-@pytest.mark.slow
 def test_errors_of_the_command_say_what_helps(cart: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]):
     assert main([str(tmp_path / "none.proto"), "--proto-path", str(cart.parent)]) == 1
     assert "there is no such file" in capsys.readouterr().err
@@ -396,7 +391,6 @@ def test_without_protoc_the_extra_is_named(monkeypatch: pytest.MonkeyPatch):
     assert find_protoc() == ["/usr/bin/protoc"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("syntax", ['syntax = "proto3";', 'edition = "2023";'])
 def test_protoc_runs_the_plugin(syntax: str, cart: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]):
     cart.write_text(cart.read_text(encoding="utf-8").replace('syntax = "proto3";', syntax), encoding="utf-8")
@@ -423,7 +417,6 @@ def test_protoc_runs_the_plugin(syntax: str, cart: Path, tmp_path: Path, capsys:
 # --- the build hook
 
 
-@pytest.mark.slow
 def test_a_build_generates_and_packs_what_it_wrote(cart: Path, tmp_path: Path):
     config = {"files": ["protos/*.proto"], "proto-path": ["protos"], "out": "src/shop", "imports": "relative"}
     hook = GrainBuildHook(str(tmp_path), config, None, None, str(tmp_path), "wheel")  # type: ignore[arg-type]

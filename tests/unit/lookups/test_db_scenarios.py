@@ -690,7 +690,6 @@ def test_records_that_nobody_stands_for_are_released_within_a_minute():
     play(story)
 
 
-@pytest.mark.slow
 def test_an_audit_that_meets_a_roll_back_leaves_the_grains_to_be_restored():
     async def story(world: World, one: TestMember, two: TestMember) -> None:
         await asyncio.gather(*(one.call(f"y{n}") for n in range(30)))
@@ -707,6 +706,7 @@ def test_an_audit_that_meets_a_roll_back_leaves_the_grains_to_be_restored():
     play(story)
 
 
+@pytest.mark.thorough
 def test_an_audit_looks_at_a_few_of_many_activations_in_one_iteration_of_the_event_loop(monkeypatch):
     looked = [0]
     era_of = Shard.era_of

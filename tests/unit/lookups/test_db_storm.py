@@ -9,10 +9,9 @@ import pytest
 import structlog
 
 from dbgrains.testing import virtual_clock
+from tests.daily import daily
 from tests.unit.lookups.nemesis import FAULTS, Storm
 from tests.unit.lookups.world import World
-
-pytestmark = pytest.mark.slow
 
 SEEDS = range(int(os.environ.get("DBGRAINS_STORMS_FROM", "0")), int(os.environ.get("DBGRAINS_STORMS", "10")))
 """More of them: DBGRAINS_STORMS_FROM=100 DBGRAINS_STORMS=1000 python -m pytest tests/unit/lookups/test_db_storm.py"""
@@ -34,7 +33,7 @@ def weather(seed: int) -> tuple[str, ...]:
     return (*(fault for fault in FAULTS if fault != "flush"), "clock back") if seed % 3 == 0 else FAULTS
 
 
-@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize("seed", daily(SEEDS, 3))
 def test_no_identity_ever_has_two_that_may_act_and_all_answer_again_after_the_storm(seed: int):
     """
     Goal: I1, I2, I3 under random faults, and I12 after them.

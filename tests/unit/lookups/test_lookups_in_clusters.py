@@ -221,7 +221,6 @@ async def test_what_belongs_elsewhere_finishes_its_turn_and_what_waits_is_run_by
     assert witness.doubles == []
 
 
-@pytest.mark.slow
 async def test_a_partition_tells_only_what_changed_hands():
     async with cluster_of(
         3, kinds=[grain_kind("user", Witness())], messages=MESSAGES, client=True,

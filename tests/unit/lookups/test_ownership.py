@@ -46,7 +46,6 @@ def owned(t: Tenure) -> set[str]:
 # --- balance ----------------------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("count", daily([3, 4, 8, 16, 32, 64], 5))
 def test_no_member_has_more_than_fifteen_percent_above_the_mean(count: int):
     """10,000 identities, and more where a member would have so few that chance alone (1 / sqrt) exceeds the bound."""
@@ -172,7 +171,6 @@ def test_a_tenure_does_not_span_more_views_than_it_may():
     assert settled(told(t, "b")) == owned(t)
 
 
-@pytest.mark.slow
 @settings(max_examples=200, deadline=None)
 @given(st.data())
 def test_of_two_members_at_most_one_has_the_tenure_of_an_identity(data: st.DataObject):

@@ -14,8 +14,6 @@ from dbgrains.errors import ConfigError
 from dbgrains.lookups.db import process_lock
 from dbgrains.lookups.db.process_lock import ProcessLock
 
-pytestmark = pytest.mark.slow
-
 HOLD = """
 import sys
 from dbgrains.lookups.db.process_lock import ProcessLock

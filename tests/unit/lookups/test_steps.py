@@ -65,7 +65,7 @@ async def test_everything_comes_in_its_order_and_others_get_their_turn_between_t
     assert steps.most <= 64
 
 
-@pytest.mark.slow
+@pytest.mark.thorough
 @pytest.mark.parametrize("make", LOOKUPS)
 async def test_a_member_that_joins_or_leaves_blocks_nobodys_loop(make: type, monkeypatch: pytest.MonkeyPatch):
     """

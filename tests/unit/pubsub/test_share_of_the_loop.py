@@ -43,6 +43,7 @@ async def longest_step() -> AsyncIterator[list[float]]:
         gc.enable()
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("topics", "subscribers"), [(400, 10), (4, 1_000)], ids=["many topics", "many subscribers of each"]
 )

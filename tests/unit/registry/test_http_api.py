@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Iterator
+from collections.abc import AsyncIterator
 from contextlib import suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from threading import Event, Thread
@@ -13,57 +13,59 @@ import pytest
 
 from dbgrains.errors import StorageUnavailableError
 from dbgrains.registry.http_api import HttpApi
+from tests.waiting import until
 
-TIMEOUT_S = 0.5
+TIMEOUT_S = 2.0
 
 
 class Server(BaseHTTPRequestHandler):
-    protocol_version = "HTTP/1.1"
+    """Responds to a request only after `may_respond` is set."""
 
-    silence = Event()
-    """What `/silent` waits for."""
+    protocol_version = "HTTP/1.1"
+    disable_nagle_algorithm = True
+
+    received, may_respond, responded = Event(), Event(), Event()
 
     def do_GET(self) -> None:
-        if self.path == "/silent":
-            self.silence.wait()
-        self.send_response(200)
-        self.send_header("Content-Length", "2")
-        self.end_headers()
-        with suppress(BrokenPipeError):
+        self.received.set()
+        self.may_respond.wait()
+        with suppress(ConnectionError):
+            self.send_response(200)
+            self.send_header("Content-Length", "2")
+            self.end_headers()
             self.wfile.write(b"ok")
+        self.responded.set()
 
     def log_message(self, format: str, *args: object) -> None:
         """Log nothing."""
 
 
 @pytest.fixture
-def url() -> Iterator[str]:
-    Server.silence.clear()
+async def api() -> AsyncIterator[HttpApi]:
+    for event in (Server.received, Server.may_respond, Server.responded):
+        event.clear()
     with ThreadingHTTPServer(("127.0.0.1", 0), Server) as server:
         thread = Thread(target=server.serve_forever)
         thread.start()
-        yield f"http://127.0.0.1:{server.server_port}"
-        Server.silence.set()
+        api = HttpApi(f"http://127.0.0.1:{server.server_port}", timeout_s=TIMEOUT_S, headers=dict)
+        yield api
+        await api.close()
+        Server.may_respond.set()
         server.shutdown()
         thread.join()
 
 
-async def test_an_answer_counts_that_came_while_the_event_loop_was_held_up(url: str):
-    api = HttpApi(url, timeout_s=TIMEOUT_S, headers=dict)
-    await api.call("GET", "/")
-
+async def test_a_response_that_arrived_while_the_event_loop_was_blocked_is_no_timeout(api: HttpApi):
     call = asyncio.create_task(api.call("GET", "/"))
-    await asyncio.sleep(0)  # it is sent
-    time.sleep(1.5 * TIMEOUT_S)  # noqa: ASYNC251  the event loop is held up
+    await until(Server.received.is_set)  # uvloop 0.21 buffers a write until a later iteration
+
+    Server.may_respond.set()
+    assert Server.responded.wait(30)
+    time.sleep(TIMEOUT_S)  # noqa: ASYNC251  blocks the event loop past the deadline
 
     assert (await call).body == b"ok"
-    await api.close()
 
 
-async def test_a_server_that_does_not_answer_is_not_waited_for(url: str):
-    api = HttpApi(url, timeout_s=TIMEOUT_S, headers=dict)
-
-    with pytest.raises(StorageUnavailableError, match=r"no answer within 0\.5 s"):
-        await api.call("GET", "/silent")
-
-    await api.close()
+async def test_a_server_that_does_not_answer_is_not_waited_for(api: HttpApi):
+    with pytest.raises(StorageUnavailableError, match="no answer within 2 s"):
+        await api.call("GET", "/")

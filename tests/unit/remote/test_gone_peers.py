@@ -47,23 +47,13 @@ def test_only_so_many_peers_are_remembered():
     gone.check(("10.0.0.1:1", "a.4"))
 
 
-async def test_a_process_that_joined_again_reaches_who_had_refused_it_as_blocked(peers: Peers):
+@pytest.mark.parametrize(("was_blocked", "error"), [(True, UnreachableError), (False, NotHereError)])
+async def test_a_rejoined_process_reaches_its_peer_whichever_had_blocked_the_other(peers: Peers, was_blocked, error):
     a, b = await peers.start("a"), await peers.start("b")
     echo = b.echo()
-    b.remote.block_list.block(a.id, "it stood still")
-    with pytest.raises(UnreachableError, match="it stood still"):
-        await a.ask(echo, "as the old one").answer()
-
-    await a.remote.rejoin(Hello(member_id="a.second"))
-
-    assert await a.ask(echo, "as the new one").answer() == "as the new one"
-
-
-async def test_a_process_that_joined_again_reaches_whom_it_had_blocked(peers: Peers):
-    a, b = await peers.start("a"), await peers.start("b")
-    echo = b.echo()
-    a.remote.block_list.block(b.id, "it stood still")
-    with pytest.raises(NotHereError, match="it stood still"):
+    blocker, blocked = (b, a) if was_blocked else (a, b)
+    blocker.remote.block_list.block(blocked.id, "it was paused")
+    with pytest.raises(error, match="it was paused"):
         await a.ask(echo, "as the old one").answer()
 
     await a.remote.rejoin(Hello(member_id="a.second"))

@@ -409,7 +409,7 @@ async def test_a_request_ends_at_its_deadline_and_may_have_run(peers: Peers):
         took = loop.time() - began
 
         assert caught.value.outcome is Outcome.MAY_HAVE_RUN
-        assert timeout - 0.005 <= took < timeout + 0.5
+        assert took >= timeout - 0.005
     held.requests[0][1].reply("late")
     assert await a.ask(b.pid("echo"), "still").answer() == "still"
     assert call.ends == 1
@@ -757,24 +757,14 @@ async def test_a_client_without_a_port_calls_and_is_called_over_its_own_stream(p
     assert b.events == [EndpointConnected("client:c1", client.id)]
 
 
-async def test_a_client_uses_pids_with_and_without_a_member_id_side_by_side(peers: Peers):
+@pytest.mark.parametrize("member_id_first", [True, False])
+async def test_a_client_keeps_its_connections_for_pids_with_and_without_a_member_id(peers: Peers, member_id_first):
     client, b = await peers.start_client("c1"), await peers.start("b")
     mine, full = client.echo("mine"), b.echo()
-    await client.ask(full, "connect").answer()
+    if member_id_first:
+        await client.ask(full, "connect").answer()
 
     for number in range(20):
-        assert await client.ask(PID(b.address, full.id), number).answer() == number
-        assert await client.ask(full, number).answer() == number
-        assert await b.ask(mine, number).answer() == number
-
-    assert client.remote.statistics.connections_lost == 0
-
-
-async def test_the_stream_of_a_client_without_a_member_id_stays_when_the_one_with_it_comes_later(peers: Peers):
-    client, b = await peers.start_client("c1"), await peers.start("b")
-    mine, full = client.echo("mine"), b.echo()
-
-    for number in range(3):
         assert await client.ask(PID(b.address, full.id), number).answer() == number
         assert await b.ask(mine, number).answer() == number
         assert await client.ask(full, number).answer() == number

@@ -136,14 +136,15 @@ async def test_a_watch_of_a_dead_incarnation_ends_at_once(peers: Peers):
     assert learned[0].why is TerminatedWhy.ADDRESS_TERMINATED
 
 
-async def test_a_watch_by_address_ends_when_another_incarnation_answers(peers: Peers):
+@pytest.mark.parametrize("by_address", [True, False], ids=["by address", "by member id"])
+async def test_a_watch_ends_when_another_process_answers_at_the_same_address(peers: Peers, by_address: bool):
     a, b = await peers.start("a", reconnect_min_s=0.01), await peers.start("b")
-    b.echo()
-    target = PID(b.address, "echo")
+    echo = b.echo()
+    target = PID(b.address, echo.id) if by_address else echo
     _, learned = watcher(a, target)
     await until(lambda: watches_of(b) == 1)
 
-    await b.remote.rejoin(Hello(member_id="b.second"))
+    await b.remote.rejoin(Hello(member_id="b.second"))  # names no earlier incarnation
 
     await until(lambda: learned)
     assert learned == [Terminated(target, TerminatedWhy.ADDRESS_TERMINATED)]
@@ -259,18 +260,6 @@ async def test_a_watch_of_a_blocked_member_that_does_not_join_again_ends(peers: 
     await until(lambda: learned)
     assert learned == [Terminated(target, TerminatedWhy.ADDRESS_TERMINATED)]
     assert not a.remote._watches._watching
-
-
-async def test_a_watch_follows_no_other_process_at_the_same_address(peers: Peers):
-    a, b = await peers.start("a", reconnect_min_s=0.01), await peers.start("b")
-    target = b.echo()
-    _, learned = watcher(a, target)
-    await until(lambda: watches_of(b) == 1)
-
-    await b.remote.rejoin(Hello(member_id="b.second"))  # which says nothing of an earlier one
-
-    await until(lambda: learned)
-    assert learned == [Terminated(target, TerminatedWhy.ADDRESS_TERMINATED)]
 
 
 async def test_a_new_member_watches_the_actor_of_a_client_that_has_not_found_it_yet(peers: Peers):

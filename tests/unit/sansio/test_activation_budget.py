@@ -5,7 +5,6 @@ from __future__ import annotations
 import itertools
 import random
 
-import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -34,7 +33,6 @@ def test_the_most_wanted_come_first_and_equally_wanted_ones_in_the_order_in_whic
     assert all((-demand[a], places[a]) < (-demand[b], places[b]) for a, b in itertools.pairwise(order))
 
 
-@pytest.mark.slow
 @given(st.integers(0, 10_000))
 def test_everybody_begins_within_the_time_that_the_rate_gives(seed: int) -> None:
     """However the demand changes while they wait."""

@@ -16,8 +16,6 @@ import pytest
 from dbgrains.testing.member_process import MemberProcess, ProcessFailedError
 from tests.waiting import until
 
-pytestmark = pytest.mark.slow
-
 CHILD = """
     import asyncio, os, sys
     from dbgrains.testing.member_process import announce, parent_gone

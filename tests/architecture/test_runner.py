@@ -1,0 +1,72 @@
+"""`python -m tests` selects the right tier, and reruns only thorough tests."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.architecture.source import ROOT
+
+pytestmark = pytest.mark.thorough
+
+FAILS_ONCE = """
+from pathlib import Path
+import pytest
+
+{mark}
+def test_it():
+    first = not Path("ran").exists()
+    Path("ran").touch()
+    assert not first
+"""
+
+
+def run(folder: Path, files: dict[str, str], *arguments: str) -> tuple[int, str]:
+    """Run the tests of a project that consists of `files`; return the exit code and the output."""
+    conftest = 'pytest_plugins = ["tiers"]\nimport hypothesis\nhypothesis.settings.register_profile("quick")'
+    plugin = (ROOT / "tests" / "tiers.py").read_text(encoding="utf-8")
+    for name, text in {"pytest.ini": "", "conftest.py": conftest, "tiers.py": plugin, **files}.items():
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        (folder / name).write_text(text, encoding="utf-8")
+    command = [sys.executable, "-P", ROOT / "tests" / "__main__.py", "--workers", "0", *arguments]
+    done = subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=150, check=False)
+    return done.returncode, done.stdout
+
+
+def test_make_test_reruns_nothing(tmp_path: Path):
+    code, output = run(tmp_path, {"test_a.py": FAILS_ONCE.format(mark="")})
+
+    assert code == 1
+    assert output.splitlines()[-1].startswith("1 failed")
+
+
+def test_only_a_thorough_test_that_passes_its_rerun_is_named_as_flaky(tmp_path: Path):
+    flaky = FAILS_ONCE.format(mark="@pytest.mark.thorough")
+    broken = "import pytest\n@pytest.mark.thorough\ndef test_it():\n    assert False"
+
+    code, output = run(tmp_path, {"test_flaky.py": flaky, "test_broken.py": broken}, "--thorough")
+
+    assert code == 1
+    assert [line for line in output.splitlines() if "FLAKY" in line] == ["FLAKY test_flaky.py::test_it"]
+
+
+def test_make_test_runs_only_the_smoke_tests_of_thorough_folders_and_groups_skips(tmp_path: Path):
+    tests = """
+import pytest
+
+def test_thorough():
+    assert False
+
+@pytest.mark.smoke
+@pytest.mark.parametrize("number", [1, 2])
+def test_smoke(number):
+    pytest.skip("no server")
+"""
+
+    code, output = run(tmp_path, {"tests/multiprocess/test_a.py": tests})
+
+    assert code == 0
+    assert "   2  no server" in output.splitlines()

@@ -1,0 +1,61 @@
+# Long runs, included by the Makefile. `make long` lists them; `make long NAME=chaos` and `make chaos` start one.
+
+LONG_RUNS := chaos collector compose-test matrix mutants orders packages peers proof registries reminders rolling sim \
+    soak states twins
+PEERS_PYTHON ?= python3.12
+
+.PHONY: $(LONG_RUNS)
+
+chaos: $(VENV)/.dev  ## inject faults into real processes and servers, and print a table; ARGS="--rows 1,11 --lease default"
+	$(BIN)/python -m tests.chaos $(ARGS)
+
+collector: $(VENV)/.dev  ## test traces with a real OpenTelemetry Collector; building it needs Go and 10 minutes
+	cd tests/collector && CGO_ENABLED=0 go build -o ../../build/collector .
+	DBGRAINS_COLLECTOR=$(CURDIR)/build/collector $(BIN)/python -m pytest -q tests/multiprocess/test_traces.py $(ARGS)
+
+compose-test: $(VENV)/.dev  ## run compose.yaml in Docker under load, kill a member, restart Redis
+	$(BIN)/python -m tests.compose
+
+matrix:  ## test on every CPython found, and with the lowest dependency versions; ARGS=floor for one row
+	$(PYTHON) -m tests.matrix $(ARGS)
+
+mutants: $(VENV)/.dev  ## mutation testing: list the mutants that no test kills; ARGS="dbgrains/state --count 100"
+	@$(BIN)/python -m tests.mutants $(ARGS)
+
+orders: $(VENV)/.dev  ## check every order of four events around one grain for a double activation; ARGS="--events 5"
+	nice $(BIN)/python -m tests.simulation.every_order $(ARGS)
+
+packages: $(VENV)/.dev  ## install wheel, sdist and git URL on every CPython found, and run the README's first program
+	$(BIN)/python -m tests.matrix.packages $(ARGS)
+
+peers:  ## benchmark calls and jobs against other actor libraries and Celery; PEERS_PYTHON=python3.13
+	@$(PEERS_PYTHON) -m venv .matrix/peers
+	@.matrix/peers/bin/python -m pip install --quiet --upgrade --editable ".[cli,embedded,hiredis]" \
+	    rich psutil casty celery lapinbeam thespian xoscar
+	.matrix/peers/bin/python -m benchmarks remote_peers outbox --peers $(ARGS)
+
+proof: $(VENV)/.dev  ## check call histories under random faults for linearizability; ARGS="--minutes 60"
+	@$(BIN)/python -m tests.chaos.proof $(ARGS)
+
+registries: $(VENV)/.dev  ## test providers on real Consul and Kubernetes servers; ARGS="test consul", storm, times or costs
+	$(BIN)/python -m tests.registries $(if $(ARGS),$(ARGS),test)
+
+reminders: $(VENV)/.dev  ## run 100,000 reminders through a killed member, a Redis outage and a shutdown; ARGS="--count 1000"
+	$(BIN)/python -m tests.multiprocess.reminder_night $(ARGS)
+
+rolling: $(VENV)/.dev  ## count failed calls in 20 rolling restarts under load; ARGS="--runs 2 --released 0.2.0 --contracts"
+	$(BIN)/python -m tests.multiprocess.rolling_restart $(ARGS)
+
+sim: $(VENV)/.dev  ## simulate 140,000 seeded fault schedules; ARGS="--first 20000 --seeds 1000"
+	nice $(BIN)/python -m tests.simulation.clusters $(ARGS)
+	nice $(BIN)/python -m tests.simulation.wrong_members $(ARGS)
+	nice $(BIN)/python -m tests.simulation.lookups $(ARGS)
+
+soak: $(VENV)/.dev  ## look for leaks in an hour of load on a member whose peers keep crashing; ARGS="--minutes 5"
+	$(BIN)/python -m tests.multiprocess.dying_peers $(ARGS)
+
+states: $(VENV)/.dev  ## compare each state store with a model in an hour of random programs; MINUTES=5 ARGS="-k redis"
+	DBGRAINS_STATE_MINUTES=$(or $(MINUTES),60) nice $(BIN)/python -m pytest -q -rP --show-capture=stdout --timeout 0 tests/conformance/test_random_states.py $(ARGS)
+
+twins: $(VENV)/.dev  ## compare the Lua scripts with their in-memory twin in 20,000 random operations per server
+	DBGRAINS_TWIN_OPERATIONS=20000 nice $(BIN)/python -m pytest -q --timeout 3600 tests/conformance/test_storage_twins.py $(ARGS)
