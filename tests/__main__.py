@@ -28,7 +28,7 @@ def main(arguments: list[str]) -> int:
     seed = os.environ["DBGRAINS_TEST_SEED"] = os.environ.get("DBGRAINS_TEST_SEED") or str(random.randrange(2**32))
     print(f"seed: DBGRAINS_TEST_SEED={seed}", flush=True)
     # More workers than CPUs, because tests also wait for timers and processes. Thorough ones mostly wait.
-    workers = options.workers or str(min((4 if options.thorough else 2) * (os.cpu_count() or 2), 16))
+    workers = options.workers or str(min((4 if options.thorough else 3) * (os.cpu_count() or 2), 16))
     parallel = ["-n", workers, "--dist", "worksteal"]
 
     if options.thorough:

@@ -12,12 +12,9 @@ from dbgrains.testing.redis_server import EmbeddedRedis
 from tests.architecture.pages import run_examples
 from tests.released.packages import VERSIONS, pages_with_python, unpack
 
-PAGES = [
-    pytest.param(version, page, marks=[] if version == VERSIONS[0] else [pytest.mark.thorough])
-    for version in VERSIONS
-    for page in pages_with_python(version)
-]
-"""Those of later releases are mostly those of today, which are run as well."""
+pytestmark = pytest.mark.thorough
+
+PAGES = [(version, page) for version in VERSIONS for page in pages_with_python(version)]
 
 
 @pytest.fixture(scope="session")

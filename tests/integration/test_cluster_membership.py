@@ -652,6 +652,7 @@ async def _waited(milestone) -> None:
     await milestone
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("part", ["lookup", "provider"])
 async def test_a_cluster_that_is_refused_a_part_of_another_leaves_that_part_running(part):
     class Echo(dbgrains.Grain):

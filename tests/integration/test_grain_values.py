@@ -279,6 +279,7 @@ async def test_a_class_that_is_defined_again_can_be_called(world: str):
             cluster.grain(wrong, "a")
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("world", WORLDS)
 async def test_a_method_that_came_later_is_named_to_its_caller(world: str):
     first, edited = defined(None), defined(int)

@@ -206,6 +206,7 @@ async def test_a_call_whose_caller_has_given_up_while_it_waited_for_readers_is_n
     assert await node.look() == 0
 
 
+@pytest.mark.thorough
 async def test_a_grain_that_leaves_lets_its_readers_finish(watcher: Watcher):
     async with fixture_in("client", kinds(watcher)) as fixture:
         node = fixture.client.grain(Node, "n")
@@ -219,6 +220,7 @@ async def test_a_grain_that_leaves_lets_its_readers_finish(watcher: Watcher):
         await leaving
 
 
+@pytest.mark.thorough
 async def test_a_run_that_does_not_end_is_cut_off_with_its_member(watcher: Watcher):
     async with fixture_in("client", kinds(watcher), {"shutdown_timeout_s": 1.0}) as fixture:
         read = asyncio.create_task(fixture.client.grain(Node, "n").read("a"))

@@ -85,6 +85,7 @@ class Till(Grain):
         await asyncio.to_thread(asyncio.run, self.add())
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("database", ["redis", "postgres"])
 async def test_the_database_of_a_member_is_not_used_from_another_thread(database):
     with RedisServer() if database == "redis" else PostgresServer() as server:

@@ -136,6 +136,7 @@ async def test_a_replica_is_refused_with_the_name_of_its_primary(server: RedisSe
             await start_on(replica.url)
 
 
+@pytest.mark.thorough
 async def test_a_replica_that_does_not_reach_its_primary_may_soon_be_the_primary():
     async with EmbeddedRedis() as primary, EmbeddedRedis(options={"replicaof": f"127.0.0.1 {primary.port}"}) as replica:
         await until(lambda: "master_link_status:up" in replica.reply_to("INFO", "replication"))

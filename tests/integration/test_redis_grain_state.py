@@ -8,6 +8,8 @@ from contextlib import AsyncExitStack
 from dataclasses import dataclass, replace
 from typing import Any
 
+import pytest
+
 from dbgrains.actor.messages import Started
 from dbgrains.actor.props import Props
 from dbgrains.cluster.cluster import Cluster
@@ -20,6 +22,8 @@ from dbgrains.storage.redis import RedisIdentityStorage
 from dbgrains.testing.redis_server import EmbeddedRedis
 from tests.integration.worlds import LEASE
 from tests.waiting import until
+
+pytestmark = pytest.mark.thorough
 
 
 @dataclass

@@ -153,7 +153,6 @@ async def test_reminders_that_have_failed_are_listed_and_called_again():
     assert (all_of_them[0], json.loads(all_of_them[1])) == (0, [])
 
 
-@pytest.mark.smoke
 async def test_topics_are_listed_with_their_subscribers_and_what_they_keep():
     topics = Topics(keep={"orders": timedelta(hours=1)})
     async with EmbeddedRedis() as redis, Cluster("shop", extensions=[topics], redis=redis.url) as cluster:
@@ -230,6 +229,7 @@ async def test_a_grain_that_hangs_can_be_found_and_ended():
     assert "`dbgrains why subscription/ada` says what holds it up" in errors
 
 
+@pytest.mark.smoke
 async def test_a_cluster_without_members_may_have_another_name():
     async with EmbeddedRedis() as redis, Cluster("shop", kinds=[Subscription], redis=redis.url):
         code, output, errors = await run("members", "--redis", redis.url, "--cluster", "shpo")

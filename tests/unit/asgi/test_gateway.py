@@ -46,6 +46,9 @@ from tests.browser import CHROMIUM, a_page
 from tests.unit.asgi.test_endpoints import Tally, TallyClient
 from tests.waiting import until
 
+QUICK_SHUTDOWN = ClusterConfig(shutdown_timeout_s=0.5)
+"""For tests that leave a slow turn running."""
+
 LARGE = 8_000_000
 """Characters of an answer that doesn't fit into the buffers of a connection."""
 
@@ -374,7 +377,7 @@ async def test_a_client_gets_the_refusal_that_the_function_for_its_name_raises()
 async def test_the_calls_of_clients_that_have_gone_end():
     Shop.is_slow = asyncio.Event()
     async with (
-        Cluster("shop", kinds=[Shop]) as cluster,
+        Cluster("shop", kinds=[Shop], config=QUICK_SHUTDOWN) as cluster,
         a_server(gateway(cluster, kinds=[Shop], calls_max=1)) as url,
         httpx.AsyncClient(base_url=url) as client,
     ):
@@ -415,7 +418,7 @@ async def test_an_endpoint_cancels_the_call_of_a_client_that_hangs_up():
 async def test_a_client_that_hangs_up_makes_no_error_in_a_middleware(caplog: pytest.LogCaptureFixture):
     Shop.is_slow = asyncio.Event()
     statuses: list[int] = []
-    async with Cluster("shop", kinds=[Shop]) as cluster:
+    async with Cluster("shop", kinds=[Shop], config=QUICK_SHUTDOWN) as cluster:
         app = FastAPI()
 
         @app.middleware("http")

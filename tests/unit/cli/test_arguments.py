@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import atexit
 import json
 import socket
 import sys
@@ -23,6 +24,7 @@ HELD = socket.socket()
 """Bound and not listening: connections are refused, and no other process gets the port."""
 
 HELD.bind(("127.0.0.1", 0))
+atexit.register(HELD.close)
 NOBODY = f"redis://127.0.0.1:{HELD.getsockname()[1]}"
 
 
@@ -120,6 +122,7 @@ def test_the_doctor_finds_what_would_lose_leases(options: dict[str, str], check:
     assert advice in next(one["advice"] for one in findings if one["status"] == "problem")
 
 
+@pytest.mark.thorough
 def test_the_doctor_finds_a_redis_that_is_not_there():
     result = run("doctor", DBGRAINS_REDIS=NOBODY)
 

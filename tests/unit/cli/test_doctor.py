@@ -41,6 +41,7 @@ def refusing(request: pytest.FixtureRequest) -> Iterator[str]:
         server.shutdown()
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("refusing", "advice"),
     [(LOADING, "wait until it has read its file"), (NO_PASSWORD, "name the user and the password")],
