@@ -44,6 +44,7 @@ from dbgrains.state.export_file import (
 )
 from dbgrains.state.places import GrainPlace, PostgresPlace, RedisPlace
 from dbgrains.state.session import IMPORTED, is_partial
+from dbgrains.testing.cluster_fixture import open_storage
 from dbgrains.testing.postgres_server import PostgresServer
 from dbgrains.testing.redis_deployments import ClusterServers
 from dbgrains.testing.redis_server import EmbeddedRedis, RedisServer
@@ -109,6 +110,14 @@ class Shelf(Grain, listed=True):
         await self.total.save(1)
 
 
+@pytest.fixture
+async def name(valkey: RedisServer) -> str:
+    """The name of a new cluster that need not wait for the quarantine of an empty Redis."""
+    name = f"export-{uuid.uuid4().hex[:8]}"
+    await open_storage(RedisIdentityStorage(valkey.url), name)
+    return name
+
+
 def in_redis(name: str, url: str) -> Cluster:
     config = ClusterConfig(lease=LeaseConfig.fast())
     return Cluster(name, kinds=[Cart, Shelf], lookup=DbIdentityLookup(RedisIdentityStorage(url)), config=config)
@@ -157,10 +166,11 @@ async def seen_in(cluster: Cluster, counts: Sequence[int]) -> list[object]:
 async def test_grains_move_from_redis_to_postgres_and_to_a_redis_cluster(
     tmp_path: Path,
     valkey: RedisServer,
+    name: str,
     postgres: PostgresServer,  # noqa: F811
     cluster_servers: ClusterServers,
 ):
-    name, counts = f"move-{uuid.uuid4().hex[:8]}", [*range(1, 120), MANY]
+    counts = [*range(1, 120), MANY]
     async with in_redis(name, valkey.url) as cluster:
         await asyncio.gather(*(cluster.grain(Cart, f"c {count}").fill(count) for count in counts))
         before = await seen_in(cluster, counts)
@@ -184,8 +194,8 @@ async def test_grains_move_from_redis_to_postgres_and_to_a_redis_cluster(
         assert await seen_in(cluster, counts) == before
 
 
-async def test_a_grain_is_exported_as_it_was_at_one_moment(tmp_path: Path, valkey: RedisServer):
-    name, path = f"moment-{uuid.uuid4().hex[:8]}", tmp_path / "carts.jsonl"
+async def test_a_grain_is_exported_as_it_was_at_one_moment(tmp_path: Path, valkey: RedisServer, name: str):
+    path = tmp_path / "carts.jsonl"
     async with in_redis(name, valkey.url) as cluster:
         cart = cluster.grain(Cart, "ada")
         await cart.sell()
@@ -206,9 +216,9 @@ async def test_a_grain_is_exported_as_it_was_at_one_moment(tmp_path: Path, valke
 
 
 async def test_an_export_has_the_reminders_of_a_step_just_before_its_states_are_read(
-    tmp_path: Path, valkey: RedisServer
+    tmp_path: Path, valkey: RedisServer, name: str
 ):
-    name, path = f"before-{uuid.uuid4().hex[:8]}", tmp_path / "carts.jsonl"
+    path = tmp_path / "carts.jsonl"
     async with in_redis(name, valkey.url) as cluster:
         cart = cluster.grain(Cart, "ada")
         await cart.sell()
@@ -231,9 +241,9 @@ async def test_an_export_has_the_reminders_of_a_step_just_before_its_states_are_
 
 @pytest.mark.parametrize("has_saved_first", [False, True])
 async def test_an_export_has_a_grain_that_exchanges_its_reminder_and_its_state_meanwhile(
-    tmp_path: Path, valkey: RedisServer, has_saved_first: bool
+    tmp_path: Path, valkey: RedisServer, name: str, has_saved_first: bool
 ):
-    name, path = f"exchange-{uuid.uuid4().hex[:8]}", tmp_path / "carts.jsonl"
+    path = tmp_path / "carts.jsonl"
     async with in_redis(name, valkey.url) as cluster:
         ada = cluster.grain(Cart, "ada")
         await (ada.add("tea") if has_saved_first else ada.expect())
@@ -254,8 +264,10 @@ async def test_an_export_has_a_grain_that_exchanges_its_reminder_and_its_state_m
     assert (bool(grain.values), bool(grain.reminders)) == (not has_saved_first, has_saved_first)
 
 
-async def test_an_export_has_a_grain_that_forgets_itself_and_saves_again_meanwhile(tmp_path: Path, valkey: RedisServer):
-    name, path = f"again-{uuid.uuid4().hex[:8]}", tmp_path / "carts.jsonl"
+async def test_an_export_has_a_grain_that_forgets_itself_and_saves_again_meanwhile(
+    tmp_path: Path, valkey: RedisServer, name: str
+):
+    path = tmp_path / "carts.jsonl"
     async with in_redis(name, valkey.url) as cluster:
         ada = cluster.grain(Cart, "ada")
         await ada.buy()
@@ -279,9 +291,9 @@ async def test_an_export_has_a_grain_that_forgets_itself_and_saves_again_meanwhi
 
 
 async def test_an_export_has_no_reminder_of_a_state_that_came_and_went_while_it_was_read(
-    tmp_path: Path, valkey: RedisServer
+    tmp_path: Path, valkey: RedisServer, name: str
 ):
-    name, path = f"brief-{uuid.uuid4().hex[:8]}", tmp_path / "carts.jsonl"
+    path = tmp_path / "carts.jsonl"
     async with in_redis(name, valkey.url) as cluster:
         ada = cluster.grain(Cart, "ada")
         await ada.expect()
@@ -301,8 +313,10 @@ async def test_an_export_has_no_reminder_of_a_state_that_came_and_went_while_it_
     assert list(read_export(path)) == []
 
 
-async def test_an_export_has_a_grain_without_states_whose_reminders_never_rest(tmp_path: Path, valkey: RedisServer):
-    name, path = f"busy-{uuid.uuid4().hex[:8]}", tmp_path / "carts.jsonl"
+async def test_an_export_has_a_grain_without_states_whose_reminders_never_rest(
+    tmp_path: Path, valkey: RedisServer, name: str
+):
+    path = tmp_path / "carts.jsonl"
     async with in_redis(name, valkey.url) as cluster:
         ada = cluster.grain(Cart, "ada")
         await ada.expect()
@@ -337,6 +351,7 @@ async def test_an_export_from_postgres_is_one_snapshot(tmp_path, postgres):  # n
     assert list(read_export(tmp_path / "busy.jsonl")) == list(read_export(tmp_path / "quiet.jsonl"))
 
 
+@pytest.mark.thorough
 async def test_an_export_from_an_rdb_copy_has_the_moment_of_the_copy(tmp_path):
     path = tmp_path / "carts.jsonl"
     async with EmbeddedRedis(options={"dir": str(tmp_path)}) as live, in_redis("shop", live.url) as cluster:
@@ -354,8 +369,8 @@ async def test_an_export_from_an_rdb_copy_has_the_moment_of_the_copy(tmp_path):
             assert await seen_in(restored, [3, 4]) == before
 
 
-async def test_an_export_has_maps_that_were_begun_after_it(tmp_path: Path, valkey: RedisServer):
-    name, path = f"begun-{uuid.uuid4().hex[:8]}", tmp_path / "carts.jsonl"
+async def test_an_export_has_maps_that_were_begun_after_it(tmp_path: Path, valkey: RedisServer, name: str):
+    path = tmp_path / "carts.jsonl"
     async with in_redis(name, valkey.url) as cluster:
         await cluster.grain(Cart, "ada").sell()
         place = redis_place(name, valkey.url)
@@ -374,9 +389,9 @@ async def test_an_export_has_maps_that_were_begun_after_it(tmp_path: Path, valke
 
 
 async def test_what_members_of_the_first_version_have_saved_is_exported_and_not_written_over(
-    tmp_path: Path, valkey: RedisServer
+    tmp_path: Path, valkey: RedisServer, name: str
 ):
-    name, path = f"old-{uuid.uuid4().hex[:8]}", tmp_path / "carts.jsonl"
+    path = tmp_path / "carts.jsonl"
     async with in_redis(name, valkey.url) as cluster:
         assert (await cluster.grain(Cart, "new").seen())[0] == 0
     valkey.reply_to("HSET", f"{{dg:{name}:0}}:S:cart/old", "v", "1", "t", "1", "d", "\x07")
@@ -391,9 +406,10 @@ async def test_what_members_of_the_first_version_have_saved_is_exported_and_not_
 async def test_reminders_in_redis_are_exported_with_states_in_postgres(
     tmp_path: Path,
     valkey: RedisServer,
+    name: str,
     postgres: PostgresServer,  # noqa: F811
 ):
-    name, path = f"both-{uuid.uuid4().hex[:8]}", tmp_path / "carts.jsonl"
+    path = tmp_path / "carts.jsonl"
 
     def place(name: str) -> PostgresPlace:
         states = PostgresStateStore(postgres.dsn)
@@ -418,8 +434,8 @@ async def test_reminders_in_redis_are_exported_with_states_in_postgres(
         assert await seen_in(cluster, [0, 3]) == before == [(0, 0, [], 1, 1), (3, 3, ["3 lines"], 1, 2)]
 
 
-async def test_a_grain_with_other_entries_is_left_alone(tmp_path: Path, valkey: RedisServer):
-    name, path = f"other-{uuid.uuid4().hex[:8]}", tmp_path / "carts.jsonl"
+async def test_a_grain_with_other_entries_is_left_alone(tmp_path: Path, valkey: RedisServer, name: str):
+    path = tmp_path / "carts.jsonl"
     with ExportWriter(path, Head(FORMAT, "shop")) as writer:
         writer.write(ExportedGrain("cart", "ada", 1, maps={"lines": [(b"tea", b"\x01")]}))
         writer.finish()
@@ -430,9 +446,9 @@ async def test_a_grain_with_other_entries_is_left_alone(tmp_path: Path, valkey: 
 
 
 async def test_the_part_of_a_stopped_import_is_never_used_and_another_file_replaces_it(
-    tmp_path: Path, valkey: RedisServer
+    tmp_path: Path, valkey: RedisServer, name: str
 ):
-    name, old, new = f"two-{uuid.uuid4().hex[:8]}", tmp_path / "old.jsonl", tmp_path / "new.jsonl"
+    old, new = tmp_path / "old.jsonl", tmp_path / "new.jsonl"
     with ExportWriter(old, Head(FORMAT, "shop")) as writer:
         writer.write(ExportedGrain("cart", "ada", 1, maps={"lines": [(b"tea", b"\x01")]}, more=True))
         writer.write(ExportedGrain("cart", "ada", 1, maps={"lines": [(b"water", b"\x01")]}))
@@ -469,10 +485,11 @@ async def test_the_part_of_a_stopped_import_is_never_used_and_another_file_repla
 async def test_no_reminder_that_has_ended_comes_again_after_an_import(
     tmp_path: Path,
     valkey: RedisServer,
+    name: str,
     postgres: PostgresServer,  # noqa: F811
     database: str,
 ):
-    name, path, day_us = f"ended-{uuid.uuid4().hex[:8]}", tmp_path / "carts.jsonl", 86_400_000_000
+    path, day_us = tmp_path / "carts.jsonl", 86_400_000_000
     forget = Plan(FORGET, every_us=30 * day_us, times=1).as_text()
     remind = Plan("remind").as_text()
     reminders = [
@@ -502,8 +519,8 @@ async def test_no_reminder_that_has_ended_comes_again_after_an_import(
     assert stored == {"over": 2, "failed": 3, "due": 4}
 
 
-async def test_a_grain_that_runs_or_has_saved_something_is_left_alone(tmp_path: Path, valkey: RedisServer):
-    name, path = f"busy-{uuid.uuid4().hex[:8]}", tmp_path / "carts.jsonl"
+async def test_a_grain_that_runs_or_has_saved_something_is_left_alone(tmp_path: Path, valkey: RedisServer, name: str):
+    path = tmp_path / "carts.jsonl"
     with ExportWriter(path, Head(FORMAT, "shop")) as writer:
         for identity in ("runs", "saved", "new"):
             writer.write(ExportedGrain("cart", identity, 1, {"total": b"\x07"}))
@@ -533,8 +550,10 @@ async def test_a_grain_is_restored_into_postgres_right_after_it_was_deleted(tmp_
         assert await seen_in(cluster, [3]) == before
 
 
-async def test_a_grain_that_has_saved_no_state_keeps_its_newer_reminders(tmp_path: Path, valkey: RedisServer):
-    name, path = f"newer-{uuid.uuid4().hex[:8]}", tmp_path / "carts.jsonl"
+async def test_a_grain_that_has_saved_no_state_keeps_its_newer_reminders(
+    tmp_path: Path, valkey: RedisServer, name: str
+):
+    path = tmp_path / "carts.jsonl"
 
     async def set_reminder() -> int:
         async with in_redis(name, valkey.url) as cluster:
@@ -555,10 +574,11 @@ async def test_a_grain_that_has_saved_no_state_keeps_its_newer_reminders(tmp_pat
 async def test_no_search_misses_imported_grains(
     tmp_path: Path,
     valkey: RedisServer,
+    name: str,
     postgres: PostgresServer,  # noqa: F811
     database: str,
 ):
-    name, path = f"listed-{uuid.uuid4().hex[:8]}", tmp_path / "shelves.jsonl"
+    path = tmp_path / "shelves.jsonl"
     with ExportWriter(path, Head(FORMAT, "shop")) as writer:
         writer.write(ExportedGrain("shelf", "new", 1, {"total": b"\x07"}))
         writer.finish()
@@ -576,8 +596,8 @@ async def test_no_search_misses_imported_grains(
         assert await cluster.find(Shelf).count() == 2
 
 
-async def test_an_export_and_an_import_that_were_stopped_go_on(tmp_path: Path, valkey: RedisServer):
-    name, path = f"stop-{uuid.uuid4().hex[:8]}", tmp_path / "carts.jsonl"
+async def test_an_export_and_an_import_that_were_stopped_go_on(tmp_path: Path, valkey: RedisServer, name: str):
+    path = tmp_path / "carts.jsonl"
     async with in_redis(name, valkey.url) as cluster:
         await asyncio.gather(*(cluster.grain(Cart, f"c {count}").fill(count) for count in (1, 2, MANY)))
     await exported(redis_place(name, valkey.url), path, name)
@@ -677,8 +697,8 @@ async def test_an_import_into_a_new_redis_tells_that_it_waits_and_waits_once(tmp
     assert time.monotonic() - began < 2 * sum(waits)
 
 
-async def test_a_failed_call_is_listed_after_an_import_that_was_stopped(tmp_path: Path, valkey: RedisServer):
-    name, path = f"again-{uuid.uuid4().hex[:8]}", tmp_path / "carts.jsonl"
+async def test_a_failed_call_is_listed_after_an_import_that_was_stopped(tmp_path: Path, valkey: RedisServer, name: str):
+    path = tmp_path / "carts.jsonl"
     failed = ExportedReminder("pay", 3, Plan("remind").as_text(), Progress(failed=True).as_text())
     with ExportWriter(path, Head(FORMAT, "shop")) as writer:
         writer.write(ExportedGrain("cart", "ada", 1, reminders=[failed]))

@@ -27,6 +27,7 @@ from dbgrains import (
     atomic,
 )
 from dbgrains.config import RemoteConfig
+from dbgrains.testing.cluster_fixture import open_storage
 from dbgrains.testing.postgres_server import PostgresServer, binaries
 from dbgrains.testing.redis_deployments import ClusterServers
 from dbgrains.testing.redis_server import RedisServer
@@ -104,6 +105,7 @@ class OutboxSuite:
 async def on_redis(url: str, shards: int, kinds: Sequence[type[Grain]] = (Account,)) -> AsyncIterator[Cluster]:
     """A client of two members."""
     name = f"outbox-{uuid.uuid4().hex[:12]}"
+    await open_storage(RedisIdentityStorage(url, shards=shards), name)
 
     def made(*, client: bool = False) -> Cluster:
         lookup = DbIdentityLookup(RedisIdentityStorage(url, shards=shards))
