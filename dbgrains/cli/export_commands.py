@@ -11,7 +11,7 @@ from typing import Annotated, Any, Final
 
 import typer
 
-from dbgrains.cli.observer import CLUSTER_VARIABLE, DEFAULT_REDIS_URL, REDIS_VARIABLE, Address
+from dbgrains.cli.observer import CLUSTER_VARIABLE, DEFAULT_REDIS_URL, PROGRAM_VARIABLE, REDIS_VARIABLE, Address
 from dbgrains.cli.options import AsJson, is_typed, looks_at_cluster
 from dbgrains.cli.output import EXIT_BAD_NEWS, EXIT_GOOD, carry_out, counted, say, show_json
 from dbgrains.errors import ConfigError
@@ -86,7 +86,7 @@ def import_(
         known = f" {found.known:,} were there already." if found.known else ""
         say(f"{counted(found.grains, 'grain')} {'was' if found.grains == 1 else 'were'} imported.{known}")
         _name("These run or have saved something else, and were left alone", found.others)
-        say("Topics and indexes are not in the file. When members run: `dbgrains index KIND` for kinds with an index.")
+        say("Topics and indexes are not in the file. The first search rebuilds an index.")
     _name("These are not in the file, because they changed all the time during the export", left_out, stderr=True)
     _name_database("written", address, postgres)
     sys.exit(EXIT_BAD_NEWS if found.others or left_out else EXIT_GOOD)
@@ -129,6 +129,7 @@ def _place(address: Address, postgres: str) -> GrainPlace:
                 "--postgres and --redis name two databases. Give one, or --program if the service uses both"
             )
         states = PostgresStateStore(postgres)
+        _check_same_postgres(states, address.program)
         states.serve(address.cluster)
         return PostgresPlace(states)
     program = address.program
@@ -148,6 +149,18 @@ def _place(address: Address, postgres: str) -> GrainPlace:
     if program.states is None and isinstance(storage, RedisIdentityStorage):
         return RedisPlace(program.name, storage, reminders, program.config.lease, tell_wait=_waiting())
     raise ConfigError(f"cluster {program.name!r} keeps its states neither in Redis nor in PostgreSQL")
+
+
+def _check_same_postgres(given: PostgresStateStore, program: Any) -> None:
+    """Raise ConfigError if there is a program, and it keeps its states in another database."""
+    if program is None:
+        return
+    used = program.states.pool.place if isinstance(program.states, PostgresStateStore) else "no PostgreSQL"
+    if used != given.pool.place:
+        raise ConfigError(
+            f"--postgres is {given.pool.place}, but --program (or {PROGRAM_VARIABLE}) uses {used}. "
+            "Give only one of them"
+        )
 
 
 def _name_database(done: str, address: Address, postgres: str) -> None:

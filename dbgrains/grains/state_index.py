@@ -33,8 +33,8 @@ VERSION_MARK: Final = "~"
 INDEX_LABEL: Final = "index:"
 """Begins the label of a member that has the versions of the indexes of a kind."""
 
-LEGACY_MARK: Final = "~+"
-"""In that label, precedes the versions that are listed only for members of 0.2.0, whose versions ignore upgrades."""
+BASE_MARK: Final = "~+"
+"""In that label, precedes the base versions of indexes with upgrade functions. A base version ignores those."""
 
 END_OF_VALUE: Final = b"\x00"
 

@@ -97,6 +97,8 @@ def encode_failure(request_id: int, error: DbgrainsError) -> Failure:
             failure.is_final = error.is_final
         if isinstance(error, errors.QueueTimeoutError):
             failure.waited_ms = max(1, _ms(error.waited_s))
+    elif isinstance(error, errors.ClusterStateError) and error.retryable:
+        failure.retry_after_ms = 1  # marks it as retryable; 0.2.0 ignores it
     return failure
 
 
@@ -139,6 +141,8 @@ def decode_failure(failure: Failure) -> DbgrainsError:
     if isinstance(error, errors.ActorFailedError):
         error.retryable = error.retryable and not failure.is_final
         error.retry_after_s = failure.retry_after_ms / 1000
+    if cls is errors.ClusterStateError:
+        error.retryable = failure.retry_after_ms > 0
     if isinstance(error, errors.MessageError):
         error.by_receiver = True
     outcome = _OUTCOME_OF.get(failure.outcome, Outcome.MAY_HAVE_RUN)

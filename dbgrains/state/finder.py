@@ -2,6 +2,9 @@
 
 `search_for` turns the conditions of a caller into one range of an index, and `Finder` reads that range. A search never
 reads an incomplete index: it starts a background build (`index_build`), waits briefly, and otherwise raises an error.
+
+A complete index is stale if it was built with other upgrade functions. It still answers searches, so a rolling
+deployment fails none. It is rebuilt once all hosts of the kind have the same functions.
 """
 
 from __future__ import annotations
@@ -10,12 +13,9 @@ import asyncio
 import math
 import weakref
 from collections.abc import Sequence
-from contextlib import suppress
 from functools import reduce
 from operator import and_
 from typing import TYPE_CHECKING, Any, Final
-
-from msgspec.structs import replace
 
 from dbgrains.actor.task_set import TaskSet
 from dbgrains.config import described
@@ -33,11 +33,12 @@ from dbgrains.grains.state_index import (
 from dbgrains.grains.state_store import KeyRange
 from dbgrains.logger import get_logger
 from dbgrains.sansio.identity import encoded
-from dbgrains.state.index import TRACKS_UPGRADES, ClassIndexes, Condition
-from dbgrains.state.index_build import IndexBuild, check_hosts
+from dbgrains.state.index import UPGRADES_MARK, ClassIndexes, Condition
+from dbgrains.state.index_build import IndexBuild, check_hosts, not_ready
 
 if TYPE_CHECKING:
     from dbgrains.cluster.cluster import Cluster
+    from dbgrains.sansio.topology import Topology
 
 BUILD_WAIT_S: Final = 3.0
 """Longest wait of a search for an index build."""
@@ -80,37 +81,32 @@ class Finder:
         self._store = store
         self._builds: dict[tuple[str, tuple[str, ...]], IndexBuild] = {}
         """The latest build by kind and index names. Concurrent searches share it."""
+        self._checked_in: dict[Index, Topology] = {}
+        """The topology in which each index was last found not to be stale. Only another member can make it stale."""
         self._tasks = TaskSet(log, "index build failed")
         cluster.system.on_shutdown(self._tasks.close)
 
     async def find(self, indexes: ClassIndexes, search: FindGrains) -> FoundGrains:
         """Run a search. ClusterStateError while the index may be incomplete."""
         self._check_supported(indexes, search)
-        current = replace(search, version=indexes.versions[search.name])
-        try:
-            check_hosts(self._cluster, search.kind, joined([current.version]))
-        except ClusterStateError:
-            if await self._is_legacy(indexes, search) and (found := await self._read(search)) is not None:
-                return found
-            raise
-        if (found := await self._read(current)) is not None:
+        check_hosts(self._cluster, search.kind, joined([search.version]), ignores_upgrades=True)
+        names = (search.name,)
+        previous = self._builds.get((search.kind, names))
+        deadline = asyncio.get_running_loop().time() + BUILD_WAIT_S
+        if await self._needs_rebuild(indexes, search):
+            build = self._start_build(indexes, search.kind, names, REBUILD_RETRY_S)
+            await build.wait(build.started_at + BUILD_WAIT_S)  # a small index is rebuilt by then
+        if (found := await self._read(search)) is not None:
             return found
 
-        loop, names = asyncio.get_running_loop(), (search.name,)
-        previous = self._builds.get((search.kind, names))
-        is_legacy = await self._is_legacy(indexes, search)
-        build = self._start_build(indexes, search.kind, names, REBUILD_RETRY_S if is_legacy else 0.0)
-        if is_legacy:
-            await build.wait(build.started_at + BUILD_WAIT_S)  # a small index is rebuilt by then
-            if (found := await self._read(search)) is not None:
-                return found
-        await build.wait(loop.time() + BUILD_WAIT_S)
-        if (found := await self._read(current)) is not None:
+        build = self._start_build(indexes, search.kind, names, 0.0)
+        await build.wait(deadline)
+        if (found := await self._read(search)) is not None:
             return found
         if build.error is not None:
             raise build.error.again()
         failure = f" The previous build failed: {previous.error}" if previous and previous.error else ""
-        raise ClusterStateError(
+        raise not_ready(
             f"grains of kind {search.kind!r}: the index is being built ({build.progress.looked_at:,} grains scanned). "
             f"Retry later; `dbgrains index {encoded(search.kind)}` waits until it is complete.{failure}"
         )
@@ -143,20 +139,20 @@ class Finder:
                 f"{what}: member {self._cluster.member_id} has a version of their class without this index"
             )
 
-    async def _is_legacy(self, indexes: ClassIndexes, search: FindGrains) -> bool:
-        """True if 0.2.0 built this index of a state with upgrade functions, and all members still maintain it.
-
-        0.2.0 did not record which upgrades an index reflects, so it may be stale and needs one rebuild. It answers
-        searches until then, as it did under 0.2.0: a rolling upgrade must not fail calls.
-        """
-        if indexes.versions[search.name] == search.version:
+    async def _needs_rebuild(self, indexes: ClassIndexes, search: FindGrains) -> bool:
+        """True if the index is complete but stale, and all hosts have the upgrade functions of this member."""
+        index, topology = search.index, self._cluster.member_list.topology
+        if index.name == LISTED or self._checked_in.get(index) is topology:
             return False
-        with suppress(ClusterStateError):
-            check_hosts(self._cluster, search.kind, joined([search.version]), accepts_legacy=True)
-            index = search.index
-            is_tracked = await self._is_marked(index._replace(name=index.name + TRACKS_UPGRADES))
-            return not is_tracked and await self._is_marked(index)
-        return False
+        version = indexes.versions[index.name]
+        try:
+            check_hosts(self._cluster, search.kind, joined([version]))
+        except ClusterStateError:
+            return False
+        if await self._is_marked(Index(index.kind, index.name + UPGRADES_MARK, version)):
+            self._checked_in[index] = topology
+            return False
+        return await self._is_marked(index)
 
     async def _is_marked(self, index: Index) -> bool:
         return await self._store.find(index, KeyRange(index.beginning, index.end), 1) is not None

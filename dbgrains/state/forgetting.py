@@ -149,7 +149,7 @@ def _warn_if_it_may_count_twice(context: Any, step: Block) -> None:
             "forget in a topic's message or another grain's stored call: the step's calls may be lost or made twice",
             {"identity": context.identity},
             kind=context.kind,
-            help="move these calls and `forget` into another @atomic method, and call that by `self.outbox.call`",
+            help="move these calls and `forget` into another @transaction method, and call that by `self.outbox.call`",
         )
 
 

@@ -19,7 +19,7 @@ from urllib.parse import unquote
 
 from dbgrains.actor.failure_text import summary_of
 from dbgrains.errors import ClusterNotRunningError, ClusterStateError, DbgrainsError, StorageError
-from dbgrains.grains.state_index import INDEX_LABEL, LEGACY_MARK, IndexProgress, lacks
+from dbgrains.grains.state_index import BASE_MARK, INDEX_LABEL, IndexProgress, lacks
 from dbgrains.logger import get_logger
 from dbgrains.sansio.identity import ClusterIdentity, encoded
 from dbgrains.state.index import ClassIndexes
@@ -39,12 +39,19 @@ OTHER_WRITER_S: Final = 60.0
 log = get_logger(__name__)
 
 
-def check_hosts(cluster: Cluster, kind: str, versions: str, *, accepts_legacy: bool = False) -> None:
+def not_ready(text: str) -> ClusterStateError:
+    """A retryable error: the index cannot answer yet."""
+    error = ClusterStateError(text)
+    error.retryable = True
+    return error
+
+
+def check_hosts(cluster: Cluster, kind: str, versions: str, *, ignores_upgrades: bool = False) -> None:
     """Raise ClusterStateError if a member hosts the kind without maintaining these index versions."""
     for member in cluster.member_list.topology.hosting(kind):
         label = member.labels.get(f"{INDEX_LABEL}{kind}", "")
-        if lacks(label if accepts_legacy else label.partition(LEGACY_MARK)[0], versions):
-            raise ClusterStateError(
+        if lacks(label if ignores_upgrades else label.partition(BASE_MARK)[0], versions):
+            raise not_ready(
                 f"grains of kind {kind!r}: member {member.id} hosts them with a version that doesn't maintain this "
                 "index, so results could be incomplete. Retry after that member has been replaced"
             )
@@ -106,7 +113,7 @@ class IndexBuild:
         until = loop.time() + OTHER_WRITER_S
         while other := await self._mark_complete({}):
             if loop.time() > until:
-                raise ClusterStateError(
+                raise not_ready(
                     f"index of kind {self._kind!r}: {other} is not a member but may still save; retry after its lease "
                     "has expired"
                 )

@@ -69,10 +69,17 @@ def _fields_of(value: Any, stored: Mapping[Any, Any]) -> dict[str, Any] | None:
     elif hasattr(cls, "__attrs_attrs__"):
         names = {one.name: one.name for one in cls.__attrs_attrs__}
     elif hasattr(cls, "model_fields") and not getattr(cls, "__pydantic_root_model__", False):
-        names = {one.alias if one.alias in stored else name: name for name, one in cls.model_fields.items()}
+        names = {_stored_name(name, one, stored): name for name, one in cls.model_fields.items()}
     else:
         return None
     return {stored_name: getattr(value, name, None) for stored_name, name in names.items()}
+
+
+def _stored_name(name: str, field: Any, stored: Mapping[Any, Any]) -> str:
+    """The key of a pydantic field in `stored`: an alias, the first key of an alias path, or else its name."""
+    choices = getattr(field.validation_alias, "choices", [field.validation_alias])
+    aliases = [*(getattr(one, "path", [one])[0] for one in choices), field.serialization_alias, field.alias]
+    return next((alias for alias in aliases if isinstance(alias, str) and alias in stored), name)
 
 
 def _are_compatible(stored: Any, default: Any) -> bool:

@@ -76,7 +76,9 @@ class PostgresPool:
         self._timeout_s = timeout_s
         self._connections = connections
         self._options = options
-        self._name = f"{name} ({place_of(dsn)})"
+        self.place = place_of(dsn)
+        """The server and the database, without credentials."""
+        self._name = f"{name} ({self.place})"
         self._pool: Any = None
         self._loop: asyncio.AbstractEventLoop | None = None
         self._opening = asyncio.Lock()

@@ -189,6 +189,16 @@ async def test_only_renames_are_reported_in_nested_objects(new_cluster, class_wi
     assert len(warnings) == is_reported
 
 
+@pytest.mark.parametrize("alias", ["A1", pydantic.AliasChoices("A0", "A1"), pydantic.AliasPath("A1")])
+async def test_an_unchanged_model_with_aliases_is_not_reported(new_cluster, alias):
+    class Model(pydantic.BaseModel):
+        amount: int = pydantic.Field(0, validation_alias=alias, serialization_alias="A1")
+
+    await store(new_cluster, grain(saves={"last": Model(A1=5)}, last=State(Model)))
+
+    assert await deploy(new_cluster, grain(last=State(Model)), "last") == ("amount=5", [])
+
+
 async def test_a_renamed_class_of_a_tagged_union_fails_with_the_fix(new_cluster):
     card, cash, coins = (msgspec.defstruct(name, [], tag=True) for name in ("Card", "Cash", "Coins"))
     await store(new_cluster, grain(saves={"way": cash()}, way=State(card | cash)))

@@ -25,6 +25,7 @@ HELD = socket.socket()
 
 HELD.bind(("127.0.0.1", 0))
 atexit.register(HELD.close)
+NO_POSTGRES = f"postgresql://127.0.0.1:{HELD.getsockname()[1]}/shop"
 NOBODY = f"redis://127.0.0.1:{HELD.getsockname()[1]}"
 
 
@@ -167,10 +168,12 @@ def test_export_and_import_without_the_program_say_that_they_have_used_redis_alo
         asyncio.run(join_once(redis.url))
         where = ("--redis", redis.url, "--cluster", "c")
         exported, imported = run("export", "--out", file, *where), run("import", file, "--json", *where)
+        as_text = run("import", file, *where)
 
     assert "Only Redis was read. If the service keeps states or reminders in PostgreSQL" in exported.stderr
     assert "outbox calls meanwhile, a restore can lose" in exported.stderr
     assert "Only Redis was written" in imported.stderr
+    assert "The first search rebuilds an index" in as_text.stdout
     assert json.loads(imported.stdout)["grains"] == 0
 
 
@@ -180,6 +183,8 @@ def test_export_and_import_without_the_program_say_that_they_have_used_redis_alo
         (("--program", "PROGRAM", "--redis", f"{NOBODY}/1"), {}, "Give only one of them"),
         (("--redis", f"{NOBODY}/1"), {"DBGRAINS_PROGRAM": "PROGRAM"}, "Give only one of them"),
         (("--program", "PROGRAM"), {"DBGRAINS_REDIS": f"{NOBODY}/1"}, "Give only one of them"),
+        (("--program", "PROGRAM", "--postgres", NO_POSTGRES), {}, "uses no PostgreSQL"),
+        (("--postgres", NO_POSTGRES), {"DBGRAINS_PROGRAM": "PROGRAM"}, "uses no PostgreSQL"),
         (("--program", "PROGRAM", "--cluster", "staging"), {}, "uses the data of cluster 'shop'"),
         (("--cluster", "c", "--redis", NOBODY, "--postgres", NOBODY), {}, "name two databases"),
         (("--cluster", "c", "--redis", NOBODY, "--consul", NOBODY, "--kubernetes"), {}, "conflict"),
@@ -205,10 +210,22 @@ def test_a_redis_option_that_agrees_with_the_program_is_accepted(tmp_path, monke
     assert NOBODY.removeprefix("redis://") in result.stderr, "it tries to connect"
 
 
-def shop_program(directory, monkeypatch) -> str:
+@pytest.mark.parametrize(
+    ("url", "is_rejected"), [(f"{NO_POSTGRES}2", True), (NO_POSTGRES.replace("//", "//operator:secret@"), False)]
+)
+def test_a_postgres_option_must_name_the_database_of_the_program(tmp_path, monkeypatch, url, is_rejected):
+    program = shop_program(tmp_path, monkeypatch, f"extensions=[dbgrains.PostgresStateStore({NO_POSTGRES!r})]")
+
+    result = run("export", "--out", str(tmp_path / "shop.jsonl"), "--postgres", url, "--program", program)
+
+    assert ("Give only one" in result.stderr) == is_rejected
+
+
+def shop_program(directory, monkeypatch, more="") -> str:
     monkeypatch.syspath_prepend(directory)
     monkeypatch.delitem(sys.modules, "options_shop", raising=False)
-    (directory / "options_shop.py").write_text(f"import dbgrains\ncluster = dbgrains.Cluster('shop', redis={NOBODY!r})")
+    source = f"import dbgrains\ncluster = dbgrains.Cluster('shop', redis={NOBODY!r}, {more})"
+    (directory / "options_shop.py").write_text(source)
     return "options_shop:cluster"
 
 

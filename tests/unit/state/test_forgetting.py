@@ -454,6 +454,7 @@ async def test_a_stored_call_of_another_grain_that_stores_calls_and_forgets_is_a
             await cluster.grain(Order, "shop").ask("4711", "close")
 
             await until(lambda: any("made twice" in line["event"] for line in logs))
+            assert any("@transaction" in line.get("help", "") for line in logs)
 
 
 async def test_a_step_after_forget_runs_once():

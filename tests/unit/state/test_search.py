@@ -154,34 +154,64 @@ async def test_an_upgrade_function_rebuilds_the_index_and_so_does_removing_it():
             assert names((await cluster.find(cls, cls.active == value).page(5)).items) == ["b"]
 
 
-async def test_a_slow_rebuild_rejects_searches_instead_of_returning_stale_results(monkeypatch):
-    site, proceed = MemorySite(), asyncio.Event()
+class ChatInMicros(Grain, kind="chat", listed=True):
+    active = State(int, default=0, index=True, version=3, upgrade={1: lambda s: s * 1000, 2: lambda ms: ms * 1000})
+
+    async def touch(self, at: int) -> None:
+        await self.active.save(at)
+
+
+def stall_builds(site: MemorySite) -> asyncio.Event:
+    proceed = asyncio.Event()
 
     async def stall(verb: str) -> None:
-        if verb == "add_to_indexes":
+        if verb == "complete":
             await proceed.wait()
 
-    async with cluster_of(1, kinds=[Chat], site=site) as members:
+    site.database.on_request = stall
+    return proceed
+
+
+@pytest.mark.parametrize(("before", "after", "value"), [(Chat, ChatInMillis, 2000), (ChatInMillis, ChatInMicros, 2000)])
+async def test_no_search_fails_while_a_deployment_adds_an_upgrade_function(before, after, value, monkeypatch):
+    site = MemorySite()
+    async with cluster_of(1, kinds=[before], site=site) as members:
         old = members.members[0]
-        await touch_all(old, {"a": 1, "b": 2})
-        assert await old.find(Chat, Chat.active > 0).count() == 2
-        new = await members.add_member([ChatInMillis])
+        await asyncio.gather(*(old.grain(before, f"old{at}").touch(at) for at in (1, 2)))
+        assert await old.find(before, before.active > 0).count() == 2
+        new = await members.add_member([after])
         await members.agreed()
-        search = new.find(ChatInMillis, ChatInMillis.active >= 1000)
-        for mixed in (search, old.find(Chat, Chat.active > 0)):
-            with pytest.raises(ClusterStateError, match="doesn't maintain this index"):
-                await mixed.count()
+        await asyncio.gather(*(new.grain(after, f"new{number}").touch(7) for number in range(20)))
+        search = new.find(after, after.active > 0)
+
+        assert (await old.find(before, before.active > 0).count(), await search.count()) == (22, 22)
+
         await members.leave(old)
         await members.agreed()
-        site.database.on_request = stall
+        proceed = stall_builds(site)
+        with monkeypatch.context() as patch:
+            patch.setattr(finder, "BUILD_WAIT_S", 0.01)
+            assert await search.count() == 22
+        proceed.set()
+
+        assert names((await new.find(after, after.active == value).page(5)).items) == ["old2"]
+
+
+async def test_a_search_during_the_first_build_raises_a_retryable_error(monkeypatch):
+    site = MemorySite()
+    async with cluster_of(1, kinds=[Chat], site=site, client=True) as members:
+        await touch_all(members.client, {"a": 1, "b": 2})
+        proceed = stall_builds(site)
 
         with monkeypatch.context() as patch:
             patch.setattr(finder, "BUILD_WAIT_S", 0.01)
-            with pytest.raises(ClusterStateError, match="the index is being built"):
-                await search.count()
+            for cluster in (members.members[0], members.client):
+                with pytest.raises(ClusterStateError, match="the index is being built") as raised:
+                    await cluster.find(Chat, Chat.active > 0).count()
+                assert raised.value.retryable
         proceed.set()
 
-        assert await search.count() == 2
+        assert await members.client.find(Chat, Chat.active > 0).count() == 2
 
 
 async def test_a_grain_that_cannot_be_upgraded_is_named_by_the_search():
