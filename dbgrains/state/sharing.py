@@ -28,7 +28,7 @@ def _mutable_parts(values: Iterable[object]) -> set[int]:
     seen: dict[int, object] = {}
     level: Iterable[Any] = values
     while parts := {
-        id(one): one for one in level if type(one) not in _SCALARS and id(one) not in seen and _has_parts(type(one))
+        id(one): one for one in level if type(one) not in _SCALARS and id(one) not in seen and _has_parts(one.__class__)
     }:
         seen |= parts
         level = gc.get_referents(*parts.values())
