@@ -15,10 +15,12 @@ import pytest
 
 from dbgrains import (
     Cluster,
+    ClusterConfig,
     ClusterStateError,
     ConfigError,
     Grain,
     GrainError,
+    LeaseConfig,
     SingleNodeIdentityLookup,
     State,
     StateMap,
@@ -35,6 +37,9 @@ from dbgrains.state.index import IndexCodec
 from dbgrains.storage.memory import MemoryIdentityStorage
 from dbgrains.testing.cluster_fixture import MemorySite, cluster_of
 from tests.waiting import until
+
+LONG_TIMEOUTS = ClusterConfig(lease=LeaseConfig.failover())
+"""For tests that hold back a reply of the storage. The default of `cluster_of` times out after 0.12 s."""
 
 
 class Status(StrEnum):
@@ -266,7 +271,7 @@ async def test_a_grain_is_found_that_a_lost_member_has_saved_while_others_were_i
             began.set()
             await has_left.wait()
 
-    async with cluster_of(1, kinds=[Order], site=site) as members:
+    async with cluster_of(1, kinds=[Order], site=site, config=LONG_TIMEOUTS) as members:
         cluster, lost = members.members[0], MemoryIdentityStorage(site.database)
         await cluster.grain(Order, "a").fill("open", 1.0)
         lease = cluster.config.lease
@@ -299,7 +304,7 @@ async def test_no_index_is_complete_that_a_member_lacks_which_joined_while_grain
             began.set()
             await has_joined.wait()
 
-    async with cluster_of(1, kinds=[Order], site=site) as members:
+    async with cluster_of(1, kinds=[Order], site=site, config=LONG_TIMEOUTS) as members:
         cluster = members.members[0]
         await cluster.grain(Order, "a").fill("open", 1.0)
         site.database.on_reply = wait
