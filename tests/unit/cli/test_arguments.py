@@ -211,7 +211,9 @@ def test_a_redis_option_that_agrees_with_the_program_is_accepted(tmp_path, monke
 
 
 @pytest.mark.parametrize(
-    ("url", "is_rejected"), [(f"{NO_POSTGRES}2", True), (NO_POSTGRES.replace("//", "//operator:secret@"), False)]
+    ("url", "is_rejected"),
+    [(f"{NO_POSTGRES}2", True), (NO_POSTGRES.replace("//", "//operator:secret@"), False)],
+    ids=["another database", "another user"],  # the port differs between xdist workers
 )
 def test_a_postgres_option_must_name_the_database_of_the_program(tmp_path, monkeypatch, url, is_rejected):
     program = shop_program(tmp_path, monkeypatch, f"extensions=[dbgrains.PostgresStateStore({NO_POSTGRES!r})]")
