@@ -22,7 +22,7 @@ help:
 demo: $(VENV)/.runtime  ## start a cluster of three processes, and kill one; ARGS="--members 5"
 	$(BIN)/python -m dbgrains demo $(ARGS)
 
-test: $(VENV)/.dev  ## test every part, in about five minutes; ARGS="tests/unit/actor -x" selects tests, WORKERS=0 runs them serially
+test: $(VENV)/.dev  ## test every part, in five to six minutes; ARGS="tests/unit/actor -x" selects tests, WORKERS=0 runs them serially
 	@$(BIN)/python -m tests $(WORKERS:%=--workers %) $(ARGS)
 
 test-all: test  ## also run real-time fault tests, other servers, upgrades and more seeds

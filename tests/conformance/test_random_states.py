@@ -68,6 +68,7 @@ async def test_in_memory(seed: int):
     await compare(seed, lookup=SingleNodeIdentityLookup())
 
 
+@pytest.mark.thorough
 async def test_in_redis(seed: int, valkey: RedisServer):
     # Its programs need whole answers from a busy machine: a lapsed lease is no fault that the model knows.
     await compare(seed, redis=valkey.url, config=replace(ClusterConfig.for_tests(), lease=LeaseConfig()))
@@ -84,6 +85,7 @@ def postgres() -> Iterator[PostgresServer]:
         yield server
 
 
+@pytest.mark.thorough
 @pytest.mark.skipif(binaries() is None, reason="PostgreSQL is not installed")
 async def test_in_postgresql(seed: int, postgres: PostgresServer):
     states = PostgresStateStore(postgres.dsn)

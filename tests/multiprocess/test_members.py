@@ -61,7 +61,6 @@ async def test_nothing_acknowledged_is_lost_with_a_killed_member():
         assert sums == [8] * len(IDENTITIES)
 
 
-@pytest.mark.smoke
 async def test_a_member_that_leaves_answers_what_it_has_begun(tmp_path: Path):
     async with a_site("a", "b") as site:
         places = await site.where_all(IDENTITIES)

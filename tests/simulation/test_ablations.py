@@ -84,6 +84,7 @@ def test_storms_notice_states_that_are_written_over_or_not_kept(ablation: Ablati
     assert any(rule.startswith("I11") for rule in found), found
 
 
+@pytest.mark.thorough
 def test_storms_notice_a_list_of_members_that_has_forgotten_some():
     found = set()
     with without(ablations.no_history_of_the_list):

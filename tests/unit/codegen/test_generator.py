@@ -283,6 +283,7 @@ def test_the_command_writes_messages_and_grains(cart: Path, tmp_path: Path):
     assert sorted(path.name for path in out.iterdir()) == ["cart_grain.py", "cart_pb2.py", "cart_pb2.pyi"]
 
 
+@pytest.mark.thorough
 def test_a_folder_that_python_does_not_look_into_is_told(
     cart: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ):

@@ -171,6 +171,7 @@ def test_a_tenure_does_not_span_more_views_than_it_may():
     assert settled(told(t, "b")) == owned(t)
 
 
+@pytest.mark.thorough
 @settings(max_examples=200, deadline=None)
 @given(st.data())
 def test_of_two_members_at_most_one_has_the_tenure_of_an_identity(data: st.DataObject):

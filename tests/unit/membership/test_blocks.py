@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -72,6 +73,7 @@ def test_what_was_forgotten_does_not_come_back_but_can_be_said_again():
     assert merged({}, later.items(), {"x": 1}) == later
 
 
+@pytest.mark.thorough
 def test_both_what_is_kept_and_what_is_told_are_bounded():
     many = {f"m{number:06}": BlockEntry(1, True, float(number), "", "a") for number in range(20 * KEPT_MAX)}
 
