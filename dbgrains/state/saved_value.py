@@ -139,7 +139,7 @@ class SavedValue(ValueInMemory[T]):
             self._check_not_gone_back()
         written = self.value if value is UNCHANGED else value
         is_assignment = value is self._value is self._known_object and not _may_change(value)
-        save = ValueSave(self, UNCHANGED if written is self._value else written)
+        save: ValueSave[Any] = ValueSave(self, UNCHANGED if written is self._value else written)
         save.is_assignment = is_assignment
         try:
             encoded = self.encode(written)  # now: the value may change while earlier writes are in flight

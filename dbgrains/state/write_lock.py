@@ -7,7 +7,6 @@ application's code runs. So a wait behind a transaction has a deadline, and fail
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Coroutine
 from typing import Any, Final, Literal
 
 from dbgrains.errors import StateError
@@ -30,11 +29,11 @@ class WriteLock(asyncio.Lock):
         super().__init__()
         self._context = context
 
-    def acquire(self) -> Coroutine[Any, Any, Literal[True]]:  # not `async`: the plain path needs no frame
-        return self._acquire_behind_transaction() if self.transactions else super().acquire()
+    async def acquire(self) -> Literal[True]:
+        return await (self._acquire_behind_transaction() if self.transactions else super().acquire())
 
     async def acquire_for_transaction(self) -> None:
-        acquiring = self.acquire()
+        acquiring = self._acquire_behind_transaction() if self.transactions else super().acquire()
         self.transactions += 1
         try:
             await acquiring
