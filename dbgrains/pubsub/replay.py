@@ -16,6 +16,7 @@ from dbgrains.errors import ConfigError, DbgrainsError, RequestTimeoutError
 from dbgrains.grains.page_reader import PageReader
 from dbgrains.pubsub.messages import FIRST, TOPIC_KIND, KeptMessages, ReadKept, Unreadable
 from dbgrains.pubsub.rules import Position, TopicGap
+from dbgrains.serialization.plain import as_shown
 
 if TYPE_CHECKING:
     from dbgrains.grains.cell import GrainCell
@@ -112,11 +113,18 @@ def start_text(start: str | datetime | None, argument: str = "start") -> str:
 
 
 async def replay(
-    requests: Any, topic: str, start: str, serializers: Serializers | None, on_gap: Callable[[TopicGap], None]
+    requests: Any,
+    topic: str,
+    start: str,
+    serializers: Serializers | None,
+    on_gap: Callable[[TopicGap], None],
+    *,
+    for_web: bool = False,
 ) -> AsyncGenerator[Sequence[KeptMessage | TopicGap | Position], None]:
     """Yield the messages from a place on, batch by batch and for ever. `start` as `start_text` returns it.
 
     Also yields the gaps between them, and first the position at which a reader of new messages begins.
+    `for_web` decodes the messages as web clients may see them.
     """
     loop = asyncio.get_running_loop()
     away_since: float | None = None
@@ -143,7 +151,7 @@ async def replay(
             values = batch.content.copies(serializers, 0, len(batch.content))
             yield [
                 KeptMessage(value, str(Position(batch.last.epoch, number)), at)
-                for number, value in enumerate(values, batch.first)
+                for number, value in enumerate(as_shown(list, values) if for_web else values, batch.first)
             ]
         start = found.position
 

@@ -377,6 +377,9 @@ PASSWORD = Password(secret="s3", note="n")
 ITEMS = [Item("tea", Decimal("2.50"))]
 
 SAME = [
+    Visit(at=TOKYO, seen=TOKYO),
+    Fee(Vat.LOW, 5),
+    Receipt(Vat.LOW, "n"),
     CARD,
     Visit(at=TOKYO, seen=TOKYO.astimezone(dt.UTC)),
     Patient(ssn="123-45", note="n", pin="77"),
@@ -434,18 +437,13 @@ WARNED = [
     model("Based", tuple[Stripped, Item], ("a", dataclasses.make_dataclass("Sale", ["off"], bases=(Item,))("a", 1, 5))),
     model("Amount", str | Decimal, Decimal(1)),
     Ticket(),
-    Patient(ssn="123-45"),
-    Visit(at=TOKYO, seen=TOKYO),
-    Fee(Vat.LOW, 5),
     Doubled(count=1),
     Comment("a & b"),
     Trail([]),
-    Receipt(Vat.LOW, "n"),
-    Session(History(["a"], limit=3)),
     model("Escaped", Annotated[str, p.AfterValidator(html.escape)], "a & b"),
     model("Hashed", Annotated[SecretStr, p.BeforeValidator(lambda text: f"#{text}")], "s3"),
     model("Midnight", dt.date | dt.datetime, dt.datetime.fromisoformat("2026-01-01T00:00")),
-    model("Unchecked", p.SkipValidation[Item], ITEMS[0]),
+    model("Numbers", list[int] | set[int], {1}),
     model("CheckedJobs", CheckedJob, changed(CheckedJob(), status="done")),
 ]
 
@@ -454,7 +452,9 @@ DOCUMENTED = [
     model("LooseEnum", tuple[Refund | Cancel, Any], (Refund.DAMAGED, Cancel.TOO_LATE)),
     changed(Task(reason=1, other=5), reason=Refund.DAMAGED),
     Envelope[int](content=1, more=PASSWORD),
-    model("Numbers", list[int] | set[int], {1}),
+    Patient(ssn="123-45"),
+    Session(History(["a"], limit=3)),
+    model("Unchecked", p.SkipValidation[Item], ITEMS[0]),
     model("Keys", dict[int | str, int], {1: 1}),
     model("Paint", Colour | str, Colour.RED),
 ]

@@ -1,7 +1,7 @@
 """Values that members of a released version exchange with ours: python -m tests.multiprocess.exchanged_values
 
 Run with the released package, it reads one payload per line, and writes for each what it has decoded, and that encoded
-again.
+again. With arguments, it does the same for the payloads of the messages `Joined` and `Left`.
 """
 
 from __future__ import annotations
@@ -11,11 +11,12 @@ import sys
 import zoneinfo
 from dataclasses import dataclass
 from decimal import Decimal
+from importlib import import_module
 from typing import Any
 
 import pydantic
 
-from dbgrains.grains.annotation_codec import AnnotationCodec
+from dbgrains.remote.serializer import Serializers
 
 MORNING = datetime.datetime(2026, 7, 2, 8, tzinfo=zoneinfo.ZoneInfo("Asia/Tokyo"))
 
@@ -56,9 +57,38 @@ VALUES: list[tuple[Any, Any]] = [
 """Pairs of an annotation and a value."""
 
 
+@pydantic.dataclasses.dataclass
+class Login:
+    name: str
+    password: str = pydantic.Field(exclude=True)
+
+
+class Joined(pydantic.BaseModel, extra="forbid"):
+    data: dict[str, Any]
+
+
+@dataclass
+class Left:
+    data: dict[str, Any]
+    at: datetime.datetime = MORNING
+
+
+def echo_message(cls: Any, payload: bytes | None = None) -> tuple[Any, bytes]:
+    """Decode `payload`, and encode a message that web clients see differently."""
+    serializers = Serializers()
+    serializers.register(cls)
+    wire, own = serializers.encode(cls(data={"login": Login("ada", "s3")}))
+    return payload and serializers.decoder(wire)(payload).data, own
+
+
 def main() -> int:
+    if sys.argv[1:]:
+        for cls, payload in zip((Joined, Left), sys.argv[1:], strict=True):
+            data, own = echo_message(cls, bytes.fromhex(payload))
+            sys.stdout.write(f"{data['login']['password']} {own.hex()}\n")
+        return 0
     for (annotation, expected), line in zip(VALUES, sys.stdin, strict=True):
-        codec = AnnotationCodec(annotation)
+        codec = import_module("dbgrains.grains.annotation_codec").AnnotationCodec(annotation)  # its released name
         value = codec.decode(bytes.fromhex(line))
         fields_set = sorted(getattr(value, "model_fields_set", ()))
         sys.stdout.write(f"{value == expected} {fields_set} {codec.encode(value).hex()}\n")

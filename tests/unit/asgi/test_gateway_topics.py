@@ -9,9 +9,11 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from datetime import timedelta
+from typing import Any
 
 import httpx
 import msgspec
+import pydantic
 import pytest
 from google.protobuf.duration_pb2 import Duration
 
@@ -62,6 +64,23 @@ async def events(url: str, count: int, last: str | None = None) -> list[tuple[st
     return found
 
 
+async def test_a_message_from_another_process_shows_no_secret_in_an_untyped_field():
+    class Joined(pydantic.BaseModel, extra="forbid"):
+        text: dict[str, Any]
+
+    topics = lambda: [Topics(keep={"room/*": timedelta(hours=1)})]  # noqa: E731
+    async with (
+        cluster_of(2, kinds=[Room], messages=[Joined], extensions=topics) as cluster,
+        a_server(gateway(cluster.members[0], topics=["room/*"])) as url,
+    ):
+        await cluster.members[1].publisher().publish("room/7", Joined(text={"token": pydantic.SecretStr("hunter2")}))
+
+        [(_, shown)] = await events(f"{url}/topics/room/7?after=first", 1)
+        received = await anext(cluster.members[0].messages("room/7", start="first"))
+
+    assert (shown, received.value.text) == ({"token": "**********"}, {"token": "hunter2"})
+
+
 async def test_a_page_that_was_cut_off_gets_what_it_missed_and_then_what_is_new():
     async with served() as (cluster, url):
         publisher = cluster.publisher()
@@ -106,10 +125,10 @@ async def test_a_page_that_is_open_misses_nothing_although_its_topic_was_slow_to
     is_published = asyncio.Event()
     at_once = replay.replay
 
-    async def slowly(*arguments):
+    async def slowly(*arguments, **options):
         with suppress(TimeoutError):
             await asyncio.wait_for(is_published.wait(), 0.2)
-        async for batch in at_once(*arguments):
+        async for batch in at_once(*arguments, **options):
             yield batch
 
     monkeypatch.setattr("dbgrains.asgi.event_stream.FIRST_ITEM_S", 0.0)

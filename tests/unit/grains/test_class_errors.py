@@ -133,7 +133,7 @@ MISTAKES: list[tuple[str, str]] = [
     ),
     (
         "    async def add(self, item: Dog | Cat) -> int: ...\n",
-        "Nothing would tell them apart: make them msgspec Structs",
+        "The union is ambiguous: use msgspec Structs",
     ),
     (
         "    async def add(self, sku: 1 / 0) -> int: ...\n",

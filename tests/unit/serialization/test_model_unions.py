@@ -9,7 +9,7 @@ from pydantic import BaseModel, Field, create_model
 
 from dbgrains import Cluster, Grain, State
 from dbgrains.errors import DbgrainsError, SerializationError
-from dbgrains.grains.annotation_codec import model_as_json
+from tests.serialization import model_as_json
 
 T = TypeVar("T")
 
@@ -81,7 +81,6 @@ async def echoed(model):
         (dict[str, Deposit | Withdrawal], {"a": Withdrawal(amount=5)}),
         (frozenset[Deposit | Withdrawal], frozenset({Withdrawal(amount=5)})),
         (list[Deposit] | list[Withdrawal], [Withdrawal(amount=5)]),
-        (Deposit | Gift, Gift(amount=5)),
         (Start | Stop, Stop(1)),
         (Step, Step(Stop(1))),
         (Booking, Booking(change=Withdrawal(amount=5))),
@@ -100,6 +99,7 @@ async def test_a_value_that_would_arrive_as_another_class_is_refused(annotation,
     ("annotation", "value"),
     [
         (Deposit | Withdrawal, Deposit(amount=5)),
+        (Deposit | Gift, Gift(amount=5)),
         (Fee | Interest, Interest(amount=5)),
         (Fee | Deposit | None, None),
         (Start | Deposit, Deposit(amount=5)),
@@ -114,7 +114,7 @@ async def test_a_value_whose_fields_tell_its_class_arrives(annotation, value):
 
 async def test_a_state_that_would_be_loaded_as_another_class_is_not_saved():
     class Account(Grain):
-        last: State[Booking | None] = State(None)
+        last = State(Booking, default=None)
 
         async def withdraw(self) -> None:
             await self.last.save(Booking(change=Withdrawal(amount=5)))
@@ -147,9 +147,9 @@ async def test_a_model_beside_a_dict_arrives_if_its_union_is_read_from_left_to_r
 
 
 def test_a_value_that_the_union_of_a_base_would_read_as_another_class_is_refused_within_a_model():
-    entry = create_model("Entry", change=(Deposit | Gift, ...))
-    gift_entry = create_model("GiftEntry", __base__=entry, change=(Gift, ...))
+    entry = create_model("Entry", change=(Deposit | Withdrawal, ...))
+    debit = create_model("Debit", __base__=entry, change=(Withdrawal, ...))
     book = create_model("Book", last=(entry, ...))
 
-    with pytest.raises(TypeError, match="the Gift in this Book would be read as a Deposit"):
-        model_as_json(book(last=gift_entry(change=Gift(amount=1))))
+    with pytest.raises(TypeError, match="the Withdrawal in this Entry would be read as a Deposit"):
+        model_as_json(book(last=debit(change=Withdrawal(amount=1))))

@@ -1,6 +1,6 @@
-"""Decoding of a large value in parts, with a round of the event loop after each.
+"""Decodes a large value in parts, and yields to the event loop after each part.
 
-A list of many entries is cut into shorter lists, and each of them is decoded by itself; dicts, sets and tuples
+A list of many entries is cut into shorter lists, and each of them is decoded separately; dicts, sets and tuples
 likewise. An entry that is large is decoded in parts as well. A dataclass or Struct is first decoded without its large
 collections, which are then put into it. Start with `decode_in_parts`.
 """
@@ -18,8 +18,8 @@ from typing import Any, Final, NamedTuple, TypeAlias
 
 import msgspec
 
-from dbgrains.remote.msgpack_parts import PART_BYTES, first_item, header_of, split, with_header
-from dbgrains.remote.type_parts import field_types
+from dbgrains.serialization.annotations import field_types
+from dbgrains.serialization.msgpack_parts import PART_BYTES, first_item, header_of, split, with_header
 
 DecoderOf: TypeAlias = Callable[[Any], Callable[[bytes | memoryview], Any]]
 """Returns the function that decodes values of a type in one step. Called often with the same types."""

@@ -23,11 +23,11 @@ from pydantic import (
 )
 from typing_extensions import TypeAliasType
 
-from dbgrains.grains.annotation_codec import AnnotationCodec
-from dbgrains.grains.exact_values import as_shown
 from dbgrains.grains.json_method import to_json
-from tests.unit.grains.nested_types import seen
-from tests.unit.grains.test_nested_types import as_message, as_result
+from dbgrains.serialization.codec import AnnotationCodec
+from dbgrains.serialization.plain import as_shown
+from tests.unit.serialization.nested_types import seen
+from tests.unit.serialization.test_nested_types import as_message, as_result
 
 T = TypeVar("T")
 

@@ -8,10 +8,10 @@ from pydantic import AfterValidator, AwareDatetime, BaseModel, PlainSerializer
 from structlog.testing import capture_logs
 
 from dbgrains import DbgrainsError
-from dbgrains.grains.annotation_codec import AnnotationCodec
-from dbgrains.remote import read_back
 from dbgrains.remote.serializer import Serializers
-from tests.unit.grains.nested_types import LAYERS, LEAVES, Alias, built, seen
+from dbgrains.serialization.codec import AnnotationCodec
+from tests.serialization import reset_warnings
+from tests.unit.serialization.nested_types import LAYERS, LEAVES, Alias, built, seen
 
 
 def as_result(annotation, value):
@@ -29,7 +29,7 @@ def as_message(_, value):
 def outcome(way, *names):
     if (made := built(*names)) is None or (way is as_message and made[0] is not type(made[1])):
         return "no such type"
-    read_back._warned.clear()
+    reset_warnings()
     with capture_logs() as logs:
         try:
             came = way(*made)
@@ -59,6 +59,8 @@ def test_no_value_of_a_random_type_is_changed_in_silence(seed, way):
         "payment new_type model",
         "payment own_list",
         "positive ordered",
+        "own_text key page_in_generic_dataclass",
+        "json value page_in_generic_dataclass",
         "reordered deque",
         "reordered beside_enum_of_floats model",
         "moment deque typed_dict",
@@ -71,11 +73,6 @@ def test_no_value_of_a_random_type_is_changed_in_silence(seed, way):
 )
 def test_a_value_arrives_as_it_was_also_where_msgspec_or_pydantic_does_not_look(shape):
     assert outcome(as_result, *shape.split()) == "same"
-
-
-@pytest.mark.parametrize("shape", ["own_text key", "json value"])
-def test_a_key_that_arrives_as_another_class_in_a_model_without_its_argument_is_a_warning(shape):
-    assert outcome(as_result, *shape.split(), "page_in_generic_dataclass") == "warned"
 
 
 @pytest.mark.parametrize("way", [as_result, as_message])

@@ -10,7 +10,7 @@ import pytest
 import typing_extensions
 from pydantic import AwareDatetime, BaseModel, Field
 
-from dbgrains.grains.annotation_codec import AnnotationCodec
+from dbgrains.serialization.codec import AnnotationCodec
 
 T = TypeVar("T")
 

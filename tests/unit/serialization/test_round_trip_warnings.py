@@ -9,7 +9,6 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from decimal import Decimal
-from pathlib import PurePath
 from typing import Any, NamedTuple
 
 import attrs
@@ -19,10 +18,11 @@ from pydantic import BaseModel, Field, computed_field
 from structlog.testing import capture_logs
 from typing_extensions import TypedDict
 
-from dbgrains.grains.annotation_codec import AnnotationCodec
 from dbgrains.grains.codec import Parameter, TypedArguments
-from dbgrains.remote import read_back
 from dbgrains.remote.serializer import Serializers
+from dbgrains.serialization import changes as read_back
+from dbgrains.serialization.codec import AnnotationCodec
+from tests.serialization import reset_warnings
 
 
 @dataclass(frozen=True)
@@ -83,7 +83,7 @@ WAYS = pytest.mark.parametrize("way", [as_message, as_argument, as_result_or_sta
 
 @pytest.fixture
 def logs() -> Iterator[list[Any]]:
-    read_back._warned.clear()
+    reset_warnings()
     with capture_logs() as logs:
         yield logs
 
@@ -123,10 +123,6 @@ def test_a_class_whose_first_values_stay_the_same_is_found_later(logs: list[Any]
 
 class Limit(BaseModel):
     count: int = 1
-
-
-class AliasedLimit(BaseModel):
-    count: int = Field(1, alias="Count")
 
 
 class NamedLimit(Limit):
@@ -181,14 +177,6 @@ class Setting(BaseModel):
 
 
 @dataclass
-class Basket:
-    owner: str
-
-    def __post_init__(self) -> None:
-        self.id = uuid.uuid4().hex
-
-
-@dataclass
 class Guarded:
     name: str
 
@@ -207,15 +195,6 @@ class ForeignPayment(Payment):
     currency: str = "USD"
 
 
-@dataclass
-class Upload:
-    __slots__ = ("name", "path")
-    name: str
-
-    def __post_init__(self) -> None:
-        self.path = PurePath(uuid.uuid4().hex)
-
-
 class Price(TypedDict):
     amount: str | Decimal
 
@@ -229,29 +208,17 @@ class Place(NamedTuple):
     lon: float
 
 
-class Swapped(NamedTuple):
-    lon: float
-    lat: float
-
-
 @pytest.mark.parametrize("way", [as_argument, as_result_or_state])
 @pytest.mark.parametrize(
     ("annotation", "value", "names"),
     [
-        (AliasedLimit, Limit(count=5), ["count"]),
-        (Swapped, Place(1.0, 2.0), ["lat", "lon"]),
         (deque[Comment], deque([Comment("&")]), ["text"]),
         (list[Comment], [Comment("&")] * 2000, ["text"]),
         (Offer, Offer(price={"amount": Decimal(7)}), ["price"]),
         (Code, Code(text=Decimal(7)), ["text"]),
         (Setting, Setting(value=Decimal(7)), ["value"]),
         (Limit, NamedLimit(count=5, name="a"), ["name"]),
-        (Basket, Basket("a"), ["id"]),
-        (Limit, OpenLimit(count=5, name="a"), ["name"]),
-        (Empty, Filled(5), ["value"]),
-        (Outer, {"inner": [{"count": 5, "name": "a"}]}, ["value"]),
-        (Filled, {"count": 5, "name": "a"}, ["value"]),
-        (Upload, Upload("a"), ["path"]),
+        (Empty, Filled(5), ["count"]),
         (Payment, ForeignPayment(5), ["currency"]),
     ],
 )
@@ -292,14 +259,3 @@ def test_a_message_is_read_back_with_its_own_codec(logs):
     serializers.encode(measured(math.inf))
 
     assert [one["fields"] for one in logs] == [["value"]]
-
-
-def test_only_one_of_the_objects_in_a_large_value_is_read_back():
-    made = []
-    line = msgspec.defstruct("Line", [("count", int)], namespace={"__post_init__": lambda _: made.append(1)})
-    lines = [line(1)] * 2000
-    made.clear()
-
-    as_result_or_state(list[line])(lines)
-
-    assert made == [1]

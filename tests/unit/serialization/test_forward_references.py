@@ -13,10 +13,10 @@ from pydantic import BaseModel, Field, JsonValue, SecretStr, create_model
 from typing_extensions import TypedDict
 
 from dbgrains.actor.pid import LOCAL_ADDRESS, PID
-from dbgrains.grains.annotation_codec import AnnotationCodec
 from dbgrains.remote.serializer import Serializers
-from tests.unit.grains.nested_types import AT
-from tests.unit.grains.test_nested_types import as_message, as_result
+from dbgrains.serialization.codec import AnnotationCodec
+from tests.unit.serialization.nested_types import AT
+from tests.unit.serialization.test_nested_types import as_message, as_result
 
 # ruff: noqa: F821
 

@@ -30,8 +30,9 @@ from pydantic import (
 )
 from typing_extensions import TypeAliasType, TypedDict
 
-from dbgrains.grains.annotation_codec import AnnotationCodec, model_as_json, model_from_json
-from dbgrains.grains.exact_values import as_shown
+from dbgrains.serialization.codec import AnnotationCodec
+from dbgrains.serialization.plain import as_shown
+from tests.serialization import model_as_json, model_from_json
 
 T = TypeVar("T")
 
@@ -91,7 +92,7 @@ def model_with(annotation, value, **settings):
 
 
 def assert_arrives(model):
-    for codec in AnnotationCodec(type(model)), AnnotationCodec(type(model), is_stored=True):
+    for codec in AnnotationCodec(type(model)), AnnotationCodec(type(model), is_stored=True, writes_defaults=True):
         assert codec.decode(codec.pack(model)) == model
     assert model_from_json(type(model), model_as_json(model)) == model
 
@@ -153,7 +154,7 @@ def test_a_dataclass_with_aliases_keeps_its_secret_and_its_open_values():
         part=(dataclasses.make_dataclass("Access", fields), ...),
         __config__=ConfigDict(alias_generator=str.upper),
     )(PART=given)
-    codec = AnnotationCodec(type(model), is_stored=True)
+    codec = AnnotationCodec(type(model), is_stored=True, writes_defaults=True)
 
     assert codec.decode(codec.pack(model)) == model
 
@@ -166,7 +167,7 @@ def test_text_stays_text_beside_an_enum_that_is_written_alike():
 
 def test_a_model_in_a_dataclass_of_a_model_remembers_which_fields_were_set():
     state = model_with(Box[Login], {"content": {"word": "open"}})
-    codec = AnnotationCodec(type(state), is_stored=True)
+    codec = AnnotationCodec(type(state), is_stored=True, writes_defaults=True)
 
     assert codec.decode(codec.pack(state)).part.content.model_fields_set == {"word"}
 
@@ -177,7 +178,10 @@ def test_what_pydantic_wrote_for_an_older_release_opens_with_bytes_beside_an_enc
     model = model_with(scan, {"at": AT, "content": TWICE_ENCODED, "raw": b"abcd"})
     written = {"part": {"at": AT, "content": TWICE_ENCODED, "raw": "abcd"}}
 
-    assert AnnotationCodec(type(model), is_stored=True).decode(msgspec.msgpack.encode(written)) == model
+    assert (
+        AnnotationCodec(type(model), is_stored=True, writes_defaults=True).decode(msgspec.msgpack.encode(written))
+        == model
+    )
     assert model_from_json(type(model), msgspec.json.encode(written)) == model
 
 
@@ -348,8 +352,5 @@ def test_a_model_within_an_alias_or_json_remembers_which_fields_were_set(annotat
     assert codec.decode(codec.pack(result)).part[0].model_fields_set == {"count"}
 
 
-def test_a_secret_that_would_arrive_as_stars_is_refused():
-    state = model_with(tuple[re.Pattern, SecretStr], ("a+", "open"))
-
-    with pytest.raises(ValueError, match="a secret in the field 'part' of this Message would arrive as stars"):
-        AnnotationCodec(type(state), is_stored=True).pack(state)
+def test_a_secret_next_to_a_type_that_only_pydantic_writes_round_trips():
+    assert_arrives(model_with(tuple[re.Pattern, SecretStr], ("a+", "open")))

@@ -36,7 +36,8 @@ import pytest
 from pydantic.alias_generators import to_camel
 from pydantic_core import core_schema
 
-from dbgrains.grains.annotation_codec import AnnotationCodec, model_as_json, model_from_json
+from dbgrains.serialization.codec import AnnotationCodec
+from tests.serialization import model_as_json, model_from_json
 
 TOKYO = zoneinfo.ZoneInfo("Asia/Tokyo")
 MORNING = datetime.datetime(2026, 7, 2, 8, tzinfo=TOKYO)
@@ -388,7 +389,7 @@ def test_a_value_comes_back_wherever_it_stands(shape: str):
         for codec in (
             AnnotationCodec(outer),
             AnnotationCodec(outer, hides=True),
-            AnnotationCodec(outer, is_stored=True),
+            AnnotationCodec(outer, is_stored=True, writes_defaults=True),
         ):
             assert codec.decode(codec.pack(whole)) == whole, annotation
 
@@ -551,7 +552,7 @@ class Odd(str):
         (str, Odd("a"), "Odd would lose its note"),
         (deque[int], deque([1], maxlen=5), "would lose its maxlen"),
         (datetime.time, datetime.time(8, tzinfo=TOKYO), "depends on the date"),
-        (dict[int, int], {2**80: 1}, "cannot be keys of a dict"),
+        (dict[int, int], {2**80: 1}, "cannot be dict keys"),
         (pydantic.HttpUrl, "no address", "valid URL"),
     ],
 )
@@ -592,7 +593,7 @@ def test_a_model_is_sent_without_what_can_not_be_sent():
 def test_an_annotation_without_bytes_is_refused():
     for annotation, text in (
         (Handler, "object cannot be the value of an enum that is sent"),
-        (list[Alike], "the values of DAY and TEXT are sent alike"),
+        (list[Alike], "the values of DAY and TEXT have the same encoding"),
         (list[object], "object cannot be encoded"),
         (pydantic.BaseModel, "BaseModel cannot be encoded"),
         (defaultdict[str, int], "defaultdict cannot be encoded"),

@@ -10,8 +10,8 @@ import msgspec
 import pytest
 
 from dbgrains import Cluster, Grain, GrainError
-from dbgrains.grains.annotation_codec import AnnotationCodec
 from dbgrains.remote.serializer import Serializers
+from dbgrains.serialization.codec import AnnotationCodec
 from dbgrains.storage.state_codec import StateCodec
 
 

@@ -13,7 +13,8 @@ from sqlalchemy.ext.mutable import MutableList
 from sqlmodel import Field, SQLModel
 
 from dbgrains.actor.message_copy import copied
-from dbgrains.grains.annotation_codec import AnnotationCodec, model_as_json, model_from_json
+from dbgrains.serialization.codec import AnnotationCodec
+from tests.serialization import model_as_json, model_from_json
 
 
 class Base(orm.MappedAsDataclass, orm.DeclarativeBase):

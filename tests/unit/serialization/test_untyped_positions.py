@@ -12,9 +12,9 @@ import msgspec
 import pydantic
 import pytest
 
-from dbgrains.grains.annotation_codec import AnnotationCodec
-from dbgrains.grains.exact_values import as_shown
 from dbgrains.grains.json_method import to_json
+from dbgrains.serialization.codec import AnnotationCodec
+from dbgrains.serialization.plain import as_shown
 
 T = TypeVar("T")
 
@@ -154,7 +154,7 @@ async def test_a_large_result_with_a_secret_is_decoded_by_the_one_who_shows_it()
 
     payload = codec.pack([User(name="a" * 200_000)])
 
-    with pytest.raises(ValueError, match="will see this value"):
+    with pytest.raises(ValueError, match="receives this value"):
         await codec.decode_in_parts(payload)
 
 

@@ -1,0 +1,35 @@
+"""Serialization of users' values: arguments, results, state and registered messages.
+
+The rule:
+
+1. The receiver rebuilds each value from its annotation. Validators and `__post_init__` run again.
+2. A pydantic model is sent whole: with secrets, excluded fields and `model_fields_set`.
+3. An untyped position (`Any`, a bare `dict` or `list`) deserializes to plain dicts, lists and scalars.
+4. A value that does not round-trip logs a warning. `save` rejects one that would lose fields or become a string.
+5. Web clients see no more than FastAPI would show.
+
+The type tree:
+
+`tree.node_of` compiles an annotation into a tree with one node per position in a value. For `list[Order]` that is an
+`Items` node, a `Record` or `Model` node below it, and a node for each field of `Order`. A node's `write` turns a value
+into its *plain form*, which msgspec can encode, and `read` turns it back. Most subtrees need neither, so msgspec
+handles them directly. Inside a model, dbgrains writes and pydantic reads. A `Mode` selects the variant of the tree for
+a call, a state, a message or the gateway.
+
+The tree writes every model whose position names a class. So a model that remains in the plain form is in an untyped
+position, and `web` gives it a second form for web clients. If the tree misjudges a position, it hides too much rather
+than too little.
+
+A type that the tree does not support is rejected where it is declared. Prefer that error to a new special case.
+
+    codec, messages                 entry points: one annotation, one registered message class
+    tree                            chooses the node for an annotation
+    nodes, records, annotated       collections and unions; classes with fields; `Annotated`
+    models, model_reader            write and read pydantic models
+    after_decode                    checks constraints outside models, and fills in dataclass defaults
+    changes                         compares a value with its round trip
+    web                             hides secrets from web clients, and reads and writes their JSON
+    annotations, pydantic_api       helpers for `typing` and pydantic
+    plain, references               scalars and msgpack extensions; grain references
+    large_values, msgpack_parts     decode large values in chunks
+"""

@@ -1,0 +1,262 @@
+"""Two passes over a decoded value, outside models: one checks pydantic's constraints, and one fills in defaults.
+
+They run after decoding so that msgspec can still decode the whole value natively.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import inspect
+import operator
+import typing
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Annotated, Any, TypeAlias
+
+import msgspec
+
+from dbgrains.actor.failure_text import summary_of
+from dbgrains.serialization import annotations as hints
+from dbgrains.serialization import pydantic_api as api
+from dbgrains.serialization.annotated import AnnotatedNode
+from dbgrains.serialization.changes import warn_once
+from dbgrains.serialization.nodes import Entries, Items, MismatchError, Node, Union, Wrapper
+from dbgrains.serialization.records import ABSENT, Record
+
+Step: TypeAlias = Callable[[Any], Any]
+"""Takes a value, and returns it or a replacement."""
+
+
+class BrokenConstraintError(MismatchError):
+    """A value outside a model violates a pydantic constraint."""
+
+
+class UncheckedConstraintError(TypeError):
+    """A constraint cannot be checked, because pydantic is missing or rejects it."""
+
+
+class _Pass:
+    """Compiles a function that visits only the parts of a value to which the pass applies."""
+
+    def __init__(self) -> None:
+        self._compiled: dict[Node, Step | None] = {}
+
+    def applies_to(self, node: Node) -> bool:
+        raise NotImplementedError
+
+    def step_for(self, node: Any) -> Step:
+        """The step for a node to which the pass applies. It runs after the steps for the node's parts."""
+        raise NotImplementedError
+
+    def compile(self, node: Node) -> Step | None:
+        if node in self._compiled:
+            return self._compiled[node]
+        if node.in_model or not any(not one.in_model and self.applies_to(one) for one in node.walk(into_models=False)):
+            return None
+        self._compiled[node] = lambda value: step(value) if step else value  # for a class that contains itself
+        step = self._compiled[node] = self._compile(node)
+        return step
+
+    def _compile(self, node: Node) -> Step | None:
+        return _chain(self._visit_parts(node), self.step_for(node) if self.applies_to(node) else None)
+
+    def _visit_parts(self, node: Node) -> Step | None:
+        steps = [self.compile(child) for child in node.children]
+        if isinstance(node, Wrapper) or not any(steps):
+            return steps[0] if steps else None
+        if isinstance(node, Union):
+            by_member: dict[Node | None, Step | None] = dict(zip(node.members, steps, strict=True))
+            return lambda value: step(value) if (step := by_member.get(node.member_of(value))) else value
+        if isinstance(node, Record):
+            return _visit_fields(node, [(name, step) for name, step in zip(node.names, steps, strict=True) if step])
+        if isinstance(node, Entries):
+            return lambda value: _visit_entries(value, *steps)
+        assert isinstance(node, Items)
+        return lambda value: _visit_items(value, steps if node.is_fixed else steps * len(value))
+
+
+def _chain(first: Step | None, second: Step | None) -> Step | None:
+    return (lambda value: second(first(value))) if first and second else first or second
+
+
+def _visit_items(value: Any, steps: list[Step | None], path: str = "[{}]", create: Any = None) -> Any:
+    items: list[Any] = []
+    try:
+        for step, item in zip(steps, value, strict=True):
+            items.append(step(item) if step else item)
+    except BrokenConstraintError as error:
+        raise BrokenConstraintError(error, path.format(len(items))) from None
+    return value if all(map(operator.is_, items, value)) else (create or type(value))(items)
+
+
+def _visit_entries(value: Any, *steps: Step | None) -> Any:
+    given = value.keys(), value.values()
+    found = [_visit_items(one, [step] * len(value), "[...]", list) for one, step in zip(given, steps, strict=True)]
+    return value if all(map(operator.is_, found, given)) else type(value)(dict(zip(*found, strict=True)))
+
+
+def _visit_fields(node: Record, steps: list[tuple[str, Step]]) -> Step:
+    get: Any = dict.get if node.is_dict else getattr
+
+    def visit(value: Any) -> Any:
+        for name, step in steps:
+            try:
+                if (old := get(value, name, ABSENT)) is not ABSENT and (new := step(old)) is not old:
+                    value = with_field(value, name, new)
+            except BrokenConstraintError as error:
+                raise BrokenConstraintError(error, f".{name}") from None
+        return value
+
+    return visit
+
+
+def with_field(value: Any, name: str, part: Any) -> Any:
+    """Set a field, even of a frozen object. Returns the object, or a copy of a NamedTuple."""
+    if isinstance(value, tuple):
+        return value._replace(**{name: part})  # type: ignore[attr-defined]
+    if isinstance(value, dict):
+        value[name] = part
+    elif isinstance(value, msgspec.Struct):
+        msgspec.structs.force_setattr(value, name, part)
+    else:
+        object.__setattr__(value, name, part)
+    return value
+
+
+# --- constraints ----------------------------------------------------------------------------------------------
+
+
+def constraint_check(node: Node) -> Step | None:
+    """The check for constraints such as `PositiveInt`; None if there are none. Raises UncheckedConstraintError.
+
+    As in a model, a constraint may replace the value: `StringConstraints(strip_whitespace=True)` strips it.
+    """
+    return _Enforce().compile(node)
+
+
+class _Constraints(_Pass):
+    def applies_to(self, node: Node) -> bool:
+        return isinstance(node, AnnotatedNode) and any(map(_is_constraint, node.metadata))
+
+    def step_for(self, node: Any) -> Step:
+        validate = _validator(node.inner.annotation, [one for one in node.metadata if _is_constraint(one)])
+
+        def check(value: Any) -> Any:
+            try:
+                return validate(value)
+            except (ValueError, TypeError) as error:  # TypeError if the value cannot be compared with a limit
+                errors: Any = getattr(error, "errors", None)
+                found = errors(include_input=False) if errors else [{"msg": str(error)}]
+                raise BrokenConstraintError("; ".join(one["msg"] for one in found)) from None
+
+        return check
+
+
+class _Enforce(_Constraints):
+    """Rejects violations, except where released versions accept them, and may have stored them.
+
+    That is in type arguments, as in `Box[PositiveInt]`, and in a TypedDict from `typing_extensions`.
+    """
+
+    def _compile(self, node: Node) -> Step | None:
+        is_backport = hints.is_typed_dict(node.cls) and not typing.is_typeddict(node.cls)
+        is_generic = (isinstance(node, Record) or hints.is_alias(node.cls)) and node.annotation is not node.cls
+        if not (is_backport or is_generic):
+            return super()._compile(node)
+        warn = None
+        with suppress(UncheckedConstraintError):
+            warn = _Warn(node.annotation).compile(node)
+        return _chain(None if is_backport else self.compile(node.mode.node(node.cls)), warn)
+
+
+class _Warn(_Constraints):
+    """Logs the first violation, and changes no value."""
+
+    def __init__(self, owner: Any) -> None:
+        super().__init__()
+        self._owner = owner
+
+    def step_for(self, node: Any) -> Step:
+        check = super().step_for(node)
+
+        def warn(value: Any) -> Any:
+            try:
+                check(value)
+            except Exception:  # noqa: BLE001 - a validator may raise anything
+                event = "a value violates a constraint that is not enforced in this type; use a pydantic model"
+                warn_once(event, self._owner, constraint=str(node.annotation))
+            return value
+
+        return warn
+
+
+def _is_constraint(metadata: Any) -> bool:
+    if isinstance(metadata, msgspec.Meta | type):
+        return False
+    if api.is_field_info(metadata):
+        return bool(metadata.metadata)
+    return api.knows_pydantic(metadata) or any(
+        cls.__module__ == "annotated_types" and cls.__name__.endswith("Metadata") for cls in type(metadata).__mro__
+    )
+
+
+def _validator(annotation: Any, constraints: list[Any]) -> Any:
+    try:
+        from pydantic.errors import PydanticSchemaGenerationError
+    except ImportError:
+        raise UncheckedConstraintError(f"{constraints} needs pydantic; install it, or use msgspec.Meta") from None
+    try:
+        with suppress(PydanticSchemaGenerationError):  # a class that pydantic does not support, such as a Struct
+            return api.adapter(Annotated[(_outermost(annotation), *constraints)]).validate_python
+        return api.adapter(Annotated[(Any, *constraints)]).validate_python
+    except Exception as error:
+        raise UncheckedConstraintError(f"{constraints} cannot be checked: {summary_of(error)}") from error
+
+
+def _outermost(annotation: Any) -> Any:
+    """`annotation` without its type arguments and inner constraints, which have their own steps."""
+    annotation = hints.meaning(annotation)
+    origin = typing.get_origin(annotation)
+    if origin is Annotated:
+        return _outermost(typing.get_args(annotation)[0])
+    if origin in hints.UNIONS:
+        return hints.with_parts(annotation, _outermost)
+    return annotation if origin in (None, typing.Literal) else origin
+
+
+# --- defaults -------------------------------------------------------------------------------------------------
+
+
+def default_filler(node: Node) -> Step | None:
+    """The step that copies missing dataclass defaults into each instance; None if there are none.
+
+    msgspec leaves such a default on the class, and encodes only the instance's attributes. A state would then never
+    store the field, and its value would change with the default.
+    """
+    return _FillDefaults().compile(node)
+
+
+class _FillDefaults(_Pass):
+    def applies_to(self, node: Node) -> bool:
+        return isinstance(node, Record) and bool(_class_defaults(node.cls))
+
+    def step_for(self, node: Any) -> Step:
+        defaults = _class_defaults(node.cls)
+
+        def fill(value: Any) -> Any:
+            if type(value) is node.cls and not (attributes := vars(value)).keys() >= defaults.keys():
+                attributes.update(defaults | attributes)
+            return value
+
+        return fill
+
+
+def _class_defaults(cls: Any) -> dict[str, Any]:
+    if not dataclasses.is_dataclass(cls) or not cls.__dictoffset__:  # type: ignore[union-attr]
+        return {}
+    defaults = {field.name: field.default for field in dataclasses.fields(cls)}
+    return {
+        name: default
+        for name, default in defaults.items()
+        if inspect.getattr_static(cls, name, ABSENT) is default and not hasattr(default, "__set__")
+    }

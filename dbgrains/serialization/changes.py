@@ -1,0 +1,226 @@
+"""Compares a value with its round trip, to warn about a difference or to reject a save."""
+
+from __future__ import annotations
+
+import datetime
+import enum
+import itertools
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence, Sized
+from contextlib import suppress
+from typing import Any, Final, NamedTuple
+
+import msgspec
+
+from dbgrains.actor.log_summary import LogSummary
+from dbgrains.logger import get_logger
+from dbgrains.serialization.annotations import field_names
+from dbgrains.serialization.nodes import KEY_STEP, Container, Node, Union, Untyped
+
+FIRST_VALUES: Final = 20
+"""The sender checks this many values of each annotation, and then one in `SAMPLE_INTERVAL`."""
+
+SAMPLE_INTERVAL: Final = 1_000
+
+SAMPLE_BYTES_MAX: Final = 64 * 1024
+
+_PLAIN: Final = frozenset({type(None), bool, int, float, str, bytes})
+
+log = get_logger(__name__)
+
+_warnings = LogSummary(log)
+
+
+class Cause(enum.Enum):
+    """The reason that a part of a value does not round-trip."""
+
+    UNTYPED = enum.auto()
+    MISSING_FIELD = enum.auto()
+    OTHER_MEMBER = enum.auto()
+    """A union chose another member."""
+    OTHER_VALUE = enum.auto()
+    """A validator or `__post_init__` changed it."""
+
+
+class Change(NamedTuple):
+    """A part of a value that does not round-trip."""
+
+    cause: Cause
+    sent: Any
+    read: Any
+    owner: type
+    """The class of the nearest enclosing object."""
+    field: str
+
+
+def changes(node: Node, sent: Any, read: Any, owner: Any = None, field: str = "") -> Iterator[Change]:
+    """Yield the parts of `sent` that differ in `read`."""
+    own, owner = node.resolved(sent), owner or type(sent)
+    if isinstance(own, Untyped):
+        if not _is_plain(sent):
+            yield Change(Cause.UNTYPED, sent, read, owner, field)
+        return
+    if isinstance(own, Union) or not (isinstance(own, Container) or own.matches(sent)):
+        return  # converted to the annotated class, such as a dict to a dataclass
+    names = field_names(type(sent))
+    if node.resolved(read) is not own and (names is not None or sent != read):
+        yield Change(Cause.OTHER_MEMBER, sent, read, owner, field)
+    elif names is not None or own.children:
+        for name in sorted(set(names or ()) - set(field_names(type(read)) or ())):
+            if (lost := getattr(sent, name, None)) is not None:
+                yield Change(Cause.MISSING_FIELD, lost, None, type(sent), name)
+        if names is None and isinstance(sent, Sized) and isinstance(read, Sized) and len(sent) != len(read):
+            yield Change(Cause.OTHER_VALUE, sent, read, owner, field)
+        if isinstance(sent, set | frozenset) and isinstance(read, set | frozenset):
+            sent, read = sorted(sent - read, key=repr), sorted(read - sent, key=repr)
+        received = {step: part for step, _, part in own.parts(read)}
+        for step, inner, part in own.parts(sent):
+            around = (owner, field) if names is None else (type(sent), step.lstrip("."))
+            if step in received and step != KEY_STEP:
+                yield from changes(inner, part, received[step], *around)
+    elif not _is_equal(sent, read):
+        yield Change(Cause.OTHER_VALUE, sent, read, owner, field)
+
+
+def round_trips(node: Node, sent: Any, read: Any) -> bool:
+    """True if `read` has the type, the UTC offset and the typed content of `sent`."""
+    if type(sent) is not type(read) or getattr(sent, "utcoffset", bool)() != getattr(read, "utcoffset", bool)():
+        return False
+    if node.writer is None and is_identical(sent, read):
+        return True
+    return all(one.cause is Cause.UNTYPED for one in changes(node, sent, read))
+
+
+def is_identical(one: Any, other: Any) -> bool:
+    """True for equal values of the same class."""
+    try:
+        return one is other or (one.__class__ is other.__class__ and bool(one == other))
+    except Exception:  # noqa: BLE001 - some classes cannot be compared
+        return False
+
+
+def _is_equal(sent: Any, read: Any) -> bool:
+    """`==`, but also true for NaN, grain references and objects that cannot be compared."""
+    with suppress(Exception):
+        if isinstance(sent, enum.Enum):
+            return bool(read is sent or read == sent.value)
+        cls: Any = type(sent)
+        if cls.__eq__ is not object.__eq__ and not hasattr(sent, "cluster_identity"):
+            return bool(sent == read or sent != sent)
+    return True
+
+
+# --- warnings -------------------------------------------------------------------------------------------------
+
+
+def warn_once(event: str, cls: Any, **details: Any) -> None:
+    """Log `event` once per class. Pass no values: they may be secret."""
+    name = f"{cls.__module__}.{cls.__qualname__}" if isinstance(cls, type) else str(cls)
+    _warnings.warning_once(event, details, type=name)
+
+
+def warn_of_changes(found: Iterable[Change]) -> None:
+    fields: dict[type, set[str]] = {}
+    for change in found:
+        fields.setdefault(change.owner, set()).add(change.field)
+    for cls, names in fields.items():
+        event = (
+            "a value does not round-trip: __post_init__ or a validator changes it again, or the annotation does not "
+            "name its exact type"
+        )
+        warn_once(event, cls, fields=sorted(names))
+
+
+def warn_of_skipped_serializer(node: Node, cls: Any, fields: Iterable[str]) -> None:
+    """A serializer may encrypt, so its author must learn that the state is stored without it."""
+    if node.mode.is_stored and not node.mode.is_snapshot:
+        event = "fields are stored without their serializer, because its output does not deserialize to the same value"
+        warn_once(event, cls, fields=sorted(fields))
+
+
+def sampler() -> Callable[[bytes], bool]:
+    """Return a function that counts payloads, and is true for those that the sender should check."""
+    counter = itertools.count(1)
+
+    def is_sample(payload: bytes) -> bool:
+        count = next(counter)
+        return (count <= FIRST_VALUES or not count % SAMPLE_INTERVAL) and len(payload) <= SAMPLE_BYTES_MAX
+
+    return is_sample
+
+
+def with_sampling(node: Node, encode: Callable[[Any], bytes], decode: Callable[[bytes], Any]) -> Callable[[Any], bytes]:
+    """Wrap `encode` so that it decodes samples, and warns about changes in typed positions."""
+    is_sample = sampler()
+
+    def sampled(value: Any) -> bytes:
+        payload = encode(value)
+        if is_sample(payload):
+            with suppress(Exception):  # the receiver rejects an invalid value
+                warn_of_changes(one for one in changes(node, value, decode(payload)) if one.cause is not Cause.UNTYPED)
+        return payload
+
+    return sampled
+
+
+# --- values that a state rejects ------------------------------------------------------------------------------
+# Released versions save every value that these two functions accept. Do not make them stricter: warn instead.
+
+
+def first_untyped(node: Node, value: Any) -> tuple[str, Any] | None:
+    """The path and value of the first part that msgpack would not preserve in an untyped position.
+
+    Does not descend into models, or into classes that msgspec does not read itself.
+    """
+    if not node.has_untyped or _is_plain(value):
+        return None
+    own = node.resolved(value)
+    if isinstance(own, Untyped):
+        if type(value) not in (dict, list):
+            return "", value
+        own = own.mode.node(type(value))
+    for step, inner, part in () if own.in_model or own.needs_read else own.parts(value):
+        if step == KEY_STEP:
+            if isinstance(inner, Untyped) and not _is_plain_key(part):
+                return step, part
+        elif found := first_untyped(inner, part):
+            return step + found[0], found[1]
+    return None
+
+
+def first_lost(value: Any, loaded: Any) -> tuple[str, Any] | None:
+    """The path and value of the first part that lost fields in `loaded`, or became a scalar."""
+    parts: Iterable[tuple[str, Any, Any]]
+    if type(value) in _PLAIN:
+        return None
+    if names := field_names(type(value)):
+        if not set(names) <= set(field_names(type(loaded)) or ()):
+            return "", value
+        parts = ((f".{name}", getattr(value, name, None), getattr(loaded, name, None)) for name in names)
+    elif isinstance(value, Mapping) and isinstance(loaded, Mapping):
+        parts = ((f"[{key!r}]", item, loaded.get(key, item)) for key, item in value.items())
+    elif isinstance(value, Sequence) and isinstance(loaded, Sequence) and type(loaded) not in _PLAIN:
+        parts = ((f"[{n}]", *pair) for n, pair in enumerate(zip(value, loaded, strict=False)))
+    else:
+        return ("", value) if type(loaded) in _PLAIN and value != loaded else None
+    for step, part, other in parts:
+        if part is not other and (found := first_lost(part, other)):
+            return step + found[0], found[1]
+    return None
+
+
+def _is_plain(value: Any) -> bool:
+    """True if msgpack preserves `value` without an annotation."""
+    cls = type(value)
+    if cls is list:
+        return _are_plain(value)
+    if cls is dict:
+        return all(map(_is_plain_key, value)) and _are_plain(value.values())
+    return cls in _PLAIN or value is msgspec.UNSET or (cls is datetime.datetime and value.tzinfo is not None)
+
+
+def _are_plain(values: Collection[Any]) -> bool:
+    return _PLAIN.issuperset(map(type, values)) or all(map(_is_plain, values))
+
+
+def _is_plain_key(key: Any) -> bool:
+    return type(key) in _PLAIN or (type(key) is tuple and all(map(_is_plain_key, key)))

@@ -1,0 +1,168 @@
+"""AnnotationCodec: encodes and decodes the values of one annotation, for arguments, results and state."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from functools import cached_property, lru_cache, partial
+from typing import Any, Final
+
+import msgspec
+
+from dbgrains.actor.failure_text import summary_of
+from dbgrains.serialization.after_decode import UncheckedConstraintError, constraint_check
+from dbgrains.serialization.annotations import field_names, name_of
+from dbgrains.serialization.changes import with_sampling
+from dbgrains.serialization.large_values import decode_in_parts, has_parts
+from dbgrains.serialization.nodes import KEY_STEP, Node, Union
+from dbgrains.serialization.plain import HIDDEN, packed, read_extension, unpacked
+from dbgrains.serialization.pydantic_api import is_incomplete
+from dbgrains.serialization.references import NO_CALLER, in_name_of, is_grain_class
+from dbgrains.serialization.tree import dump, node_of
+from dbgrains.serialization.web import dump_hiding, may_need_two_forms, with_two_forms
+
+_SUPPORTED_TYPES: Final = (
+    "Use plain types, dataclasses, msgspec Structs, enums, datetimes, Decimal, UUID, pydantic models, and lists, "
+    "dicts, tuples, sets and unions of them"
+)
+
+_AMBIGUOUS_UNION: Final = (
+    "The union is ambiguous: use msgspec Structs with `tag=True`, or pydantic models with a "
+    "`Field(discriminator=...)`, or one argument for each member"
+)
+
+
+def checked_tree(annotation: Any, **options: Any) -> Node:
+    """Compile the whole tree now, so that an unsupported type raises TypeError where it is declared."""
+    try:
+        node = node_of(annotation, **options)
+        for one in list(node.walk(into_models=False)):
+            if isinstance(one, Union) and not one.in_model:
+                one.check()
+        if node.is_native:
+            msgspec.msgpack.Decoder(node.annotation)
+    except (TypeError, NameError, RecursionError) as error:
+        what = str(error) if str(error).replace(".", "").isidentifier() else f"{name_of(annotation)} ({error})"
+        advice = _AMBIGUOUS_UNION if "type union" in what.lower() else _SUPPORTED_TYPES
+        raise TypeError(f"{what} cannot be encoded. {advice}") from error
+    return node
+
+
+class AnnotationCodec:
+    """Encodes and decodes the values of one annotation. Takes the options of `Mode`; TypeError for an unsupported type.
+
+    If it `refers` to grains, decode inside `in_name_of`.
+    """
+
+    def __init__(self, annotation: Any, **options: Any) -> None:
+        self.node = node = checked_tree(annotation, **options)
+        self.unchecked = ""
+        """The reason that the annotation's constraints are not checked; empty if they are."""
+        self._check = None
+        try:
+            self._check = None if node.mode.is_lenient else constraint_check(node)
+        except UncheckedConstraintError as error:
+            self.unchecked = str(error)
+        self.refers: Final = any(is_grain_class(one.cls) or is_incomplete(one.cls) for one in node.walk())
+        self.has_parts: Final = self._check is None and not self.refers and has_parts(annotation)
+        """True if `decode_in_parts` decodes large values in several steps."""
+        self._hook = dump_hiding if node.mode.hides else dump
+        self._write = node.writer
+        if node.mode.hides and may_need_two_forms(node):
+            self._write = lambda value: with_two_forms(node.written(value))
+        self.unpack_quickly: Final = self._fast_decoder()
+        """The fast path of `decode`. It may reject bytes that `decode` accepts."""
+        self.pack_quickly: Final = self._fast_encoder()
+        """The fast path of `pack`. It may fail for values that `pack` encodes."""
+
+    def _fast_decoder(self) -> Callable[[Any], Any]:
+        decode, check = _decoder(self.node, read_extension), self._check
+        return decode if check is None else lambda payload: check(decode(payload))
+
+    def _fast_encoder(self) -> Callable[[Any], bytes]:
+        encode, write, node = msgspec.msgpack.Encoder(enc_hook=self._hook).encode, self._write, self.node
+        pack: Callable[[Any], bytes] = encode if write is None else lambda value: encode(write(value))
+        classes = (one.cls for one in node.walk(into_models=False) if isinstance(one.cls, type))
+        may_change = self._check is not None or any(field_names(cls) is not None for cls in classes)
+        if may_change and not node.mode.is_stored:  # a state decodes every value that it saves
+            return with_sampling(node, pack, partial(in_name_of, NO_CALLER, self.decode))
+        return pack
+
+    def pack_exactly(self, value: Any) -> bytes:
+        """The slow path of `pack`, for large ints and lone surrogates."""
+        return packed(value if self._write is None else self._write(value), self._hook)
+
+    def pack(self, value: Any) -> bytes:
+        """Encode `value` without checking it against the annotation. Raises ValueError if it is not serializable."""
+        with suppress(Exception):  # the slow path handles more values, and explains a failure
+            return self.pack_quickly(value)
+        try:
+            return self.pack_exactly(value)
+        except Exception as error:
+            at = f" - at `${path}`" if (path := self.unencodable_path(self.node, value)) else ""
+            raise ValueError(f"cannot be encoded: {summary_of(error)}{at}") from error
+
+    def unencodable_path(self, node: Node, value: Any) -> str:
+        """The path to the innermost part of `value` that cannot be encoded, such as `.lines[2]`."""
+        for step, inner, part in node.resolved(value).parts(value):
+            try:
+                packed(inner.written(part), self._hook)
+            except RecursionError:
+                break
+            except Exception:  # noqa: BLE001 - user code may raise anything
+                return ("[...]" if step == KEY_STEP else step) + self.unencodable_path(inner, part)
+        return ""
+
+    def encode(self, value: Any) -> bytes:
+        """Encode `value`. Raises ValueError, with the path to the problem, if the bytes could not be decoded."""
+        self.decode(payload := self.pack(value))
+        return payload
+
+    def decode(self, payload: bytes) -> Any:
+        """Decode a value. Raises ValueError if the bytes do not match the annotation."""
+        try:
+            try:
+                return self.unpack_quickly(payload)
+            except msgspec.ValidationError:
+                if not (self.node.is_native and _has_extensions(payload)):  # msgspec rejects them in typed positions
+                    raise
+            value = self.node.reader(unpacked(payload))
+            return value if self._check is None else self._check(value)
+        except RecursionError:
+            raise ValueError("it is nested too deeply") from None
+
+    async def decode_in_parts(self, payload: bytes | msgspec.Raw) -> Any:
+        """Decode a large value, and yield to the event loop between chunks. May fail where `decode` does not."""
+        return await decode_in_parts(self.node.annotation, memoryview(payload), _part_decoder)
+
+    @cached_property
+    def _sorting_node(self) -> Node:
+        return node_of(self.node.annotation, sorts_sets=True)
+
+    def comparable(self, value: Any) -> Any:
+        """A plain form that a deterministic encoder turns into the same bytes for equal sets."""
+        return self._sorting_node.written(value)
+
+
+def _decoder(node: Node, ext_hook: Callable[[int, memoryview], Any]) -> Callable[[Any], Any]:
+    if node.is_native:
+        return msgspec.msgpack.Decoder(node.annotation, ext_hook=ext_hook).decode
+    decode, read = msgspec.msgpack.Decoder(ext_hook=ext_hook).decode, node.read
+    return lambda payload: read(decode(payload))
+
+
+def _has_extensions(payload: bytes) -> bool:
+    found: list[int] = []
+    msgspec.msgpack.decode(payload, ext_hook=lambda code, _: found.append(code))
+    return bool(found)
+
+
+def _read_visible_extension(code: int, data: memoryview) -> Any:
+    if code == HIDDEN:
+        raise ValueError("it is not known yet whether a grain or a web client receives this value")
+    return read_extension(code, data)
+
+
+@lru_cache(maxsize=1024)
+def _part_decoder(annotation: Any) -> Callable[[Any], Any]:
+    return _decoder(node_of(annotation), _read_visible_extension)

@@ -1,0 +1,80 @@
+"""Encodes and decodes registered message classes, as msgpack or JSON.
+
+A gateway may show a message of a topic to web clients. Messages have no extension types, and a class may forbid
+unknown keys. So a top-level field that web clients see differently is written twice, with the web form first.
+All decoders, also in earlier releases, keep the last value of a duplicate key. Only the gateway keeps the first.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable
+from functools import partial, wraps
+from typing import Any, TypeAlias
+
+import msgspec
+
+from dbgrains.serialization.changes import with_sampling
+from dbgrains.serialization.codec import checked_tree
+from dbgrains.serialization.models import Model
+from dbgrains.serialization.msgpack_parts import header_of, with_header
+from dbgrains.serialization.nodes import Node, Untyped
+from dbgrains.serialization.plain import FOR_WEB, as_json
+from dbgrains.serialization.pydantic_api import is_model
+from dbgrains.serialization.tree import dump
+from dbgrains.serialization.web import web_form
+
+Encode: TypeAlias = Callable[[Any], bytes]
+
+Decode: TypeAlias = Callable[[Any], Any]
+
+
+def message_codec(cls: Any, *, is_json: bool, replaced: Any = ()) -> tuple[Encode, Decode]:
+    """The encoder and decoder of a message class. A model is always JSON. Raises TypeError for an unsupported type."""
+    is_json = is_json or is_model(cls)
+    node = checked_tree(cls, is_message=True, is_json=is_json, hides=True, replaced=replaced)
+    formats: Any = msgspec.json if is_json else msgspec.msgpack
+    dumps: Encode = partial(as_json, hook=dump) if is_model(cls) else formats.Encoder(enc_hook=dump).encode
+    loads: Decode = json.loads if is_json else formats.decode
+    decode: Decode = formats.Decoder(cls).decode if node.is_native else lambda payload: node.read(loads(payload))
+    if not any(isinstance(one, Untyped | Model) for one in node.walk()):
+        return with_sampling(node, lambda message: dumps(node.written(message)), decode), decode
+
+    @wraps(decode)
+    def decode_either_form(payload: bytes) -> Any:
+        return decode(_first_values(payload, is_json=is_json) if FOR_WEB.get() else payload)
+
+    return with_sampling(node, partial(_encode_both_forms, node, dumps), decode), decode_either_form
+
+
+def _encode_both_forms(node: Node, dumps: Encode, message: Any) -> bytes:
+    plain = node.written(message)
+    if (shown := web_form(plain)) is plain:
+        return dumps(plain)
+    if node.writer is None:
+        shown = web_form(plain := node.write(message))
+    if not isinstance(plain, dict):
+        if not is_model(node.cls) and dumps(shown) != dumps(plain):
+            raise TypeError("a message that is encoded as an array cannot hide secrets; use a dataclass or a model")
+        return dumps(plain)
+    entries: list[bytes] = []
+    for key, part in plain.items():
+        entries += dict.fromkeys((dumps({key: shown[key]}), dumps({key: part})))  # once if the forms are equal
+    if node.mode.is_json:
+        return b"{%b}" % b",".join(entry[1:-1] for entry in entries)
+    return with_header(memoryview(b"".join(entry[1:] for entry in entries)), len(entries), is_map=True)
+
+
+def _first_values(payload: bytes, *, is_json: bool) -> bytes:
+    """Keep the first value of each duplicate key."""
+    if is_json:
+        first = json.loads(bytes(payload), object_pairs_hook=lambda pairs: dict(pairs) | dict(reversed(pairs)))
+        return json.dumps(first).encode()
+    if (header := header_of(view := memoryview(payload))) is None or not header[2]:
+        return payload
+    start, count, _ = header
+    items = msgspec.msgpack.decode(with_header(view[start:], 2 * count, is_map=False), type=list[msgspec.Raw])
+    entries: dict[bytes, msgspec.Raw] = {}
+    for key, part in zip(items[::2], items[1::2], strict=True):
+        entries.setdefault(bytes(key), part)
+    return with_header(memoryview(b"".join(key + part for key, part in entries.items())), len(entries), is_map=True)

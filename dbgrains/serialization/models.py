@@ -1,0 +1,334 @@
+"""Writes pydantic models.
+
+`model_dump` would lose secrets, excluded fields and `model_fields_set`. So `Model` writes the input of
+`model_validate` itself: each field under the key that pydantic reads. Two metadata keys carry what validation would
+lose, and `model_reader` applies them.
+"""
+
+from __future__ import annotations
+
+import enum
+import inspect
+import typing
+from collections.abc import Iterable
+from contextlib import suppress
+from functools import cached_property, partial
+from typing import Annotated, Any, Final, NamedTuple
+
+from dbgrains.actor.message_copy import FIXED, is_row
+from dbgrains.serialization import pydantic_api as api
+from dbgrains.serialization.annotations import field_names
+from dbgrains.serialization.changes import Cause, changes, is_identical, round_trips, warn_of_skipped_serializer
+from dbgrains.serialization.nodes import Entries, Mode, Node, Opaque, Union, Untyped
+from dbgrains.serialization.plain import TwoForms, packed, unpacked
+from dbgrains.serialization.records import ABSENT, Field, put, read_fields, write_dict
+from dbgrains.serialization.references import NO_CALLER, in_name_of
+
+NOT_SET: Final = "__pydantic_fields_not_set__"
+"""Metadata key: the names of fields that are written although they are unset."""
+
+DEFAULTS: Final = "__pydantic_defaults__"
+"""Metadata key: the sender's values of unset fields that are omitted."""
+
+METADATA: Final = frozenset({NOT_SET, DEFAULTS})
+
+
+class _Plan(NamedTuple):
+    """The plan for writing instances of one class, which may be a subclass of the annotated class."""
+
+    fields: list[tuple[Field, Any]]
+    """Each field, with the default at which it may be omitted."""
+    paired: list[Field]
+    """Fields with a decorated serializer that a validator may reverse."""
+    hidden: list[Field]
+    """Fields of a subclass that the annotated class must not show to web clients."""
+    may_choose: bool
+    """True if a validator may create the subclass, whose fields then need their own types."""
+
+
+class Model(Node):
+    """A pydantic model, below the `PydanticRoot` that reads it."""
+
+    wire_type, needs_write = "map", True
+
+    def __init__(self, cls: Any, mode: Mode) -> None:
+        super().__init__(cls, mode)
+        self.needs_read = mode.is_lenient
+        self.is_root = any(base.__module__ == "pydantic.root_model" for base in cls.__mro__)
+        self.extra = cls.model_config.get("extra") or "ignore"
+        self._plans: dict[type, _Plan] = {}
+        self._untyped = Untyped(Any, mode)
+        self._serialized, self._validated = api.decorated(cls)
+        self._is_whole_paired = api.WHOLE in self._serialized & self._validated
+        # Earlier releases pass the metadata keys to pydantic. A snapshot never leaves this process.
+        self._has_metadata = (self.extra == "ignore" or mode.is_snapshot) and not mode.is_untyped
+
+    def _build_fields(self) -> list[Field]:
+        with suppress(Exception):  # pydantic reports an unresolved name when it validates
+            api.complete(self.cls, self.mode.model)
+        return [
+            Field(name, api.keys_of(name, info, self.cls), self.mode.node(_annotation_of(info), model=self.cls), info)
+            for name, info in self.cls.model_fields.items()
+        ]
+
+    fields = cached_property(_build_fields)
+
+    @property
+    def children(self) -> Iterable[Node]:
+        # A grain class may be defined before a class that this model names. Do not cache the fields that early.
+        fields = self._build_fields() if api.is_incomplete(self.cls) else self.fields
+        return [field.node for field in fields] + [self._untyped] * (self.extra == "allow")
+
+    @property
+    def sees_metadata(self) -> bool:
+        """True if user code or the `extra` setting would notice the metadata keys."""
+        return self.extra != "ignore" or bool(self._validated) or "pydantic" not in self.cls.__init__.__module__
+
+    @cached_property
+    def _sends_defaults(self) -> bool:
+        parameters = inspect.signature(self.cls.__init__).parameters.values()
+        takes_any = any(one.kind is one.VAR_KEYWORD for one in parameters)
+        return self._has_metadata and takes_any and api.WHOLE not in self._validated
+
+    @cached_property
+    def _ambiguous(self) -> list[Field]:
+        """The fields with a union in which pydantic may choose the wrong member."""
+        untagged = (field for field in self.fields if not field.info.discriminator)
+        return [field for field in untagged if any(map(_is_ambiguous, field.node.walk(into_models=False)))]
+
+    def _hides(self, field: Field) -> bool:
+        is_decorated = bool({field.name, api.WHOLE} & self._serialized)
+        return is_decorated or field.may_be_excluded or field.node.has_marker(api.SERIALIZERS)
+
+    def _plan(self, cls: Any) -> _Plan:
+        own: Any = self if cls is self.cls else self.mode.node(cls)
+        declared = {field.name: field for field in self.fields}
+        fields, paired, hidden, is_narrower = [], [], [], False
+        for field in own.fields:
+            target: Field = declared.get(field.name) or field
+            if target is field and own is not self and self.extra == "allow":  # the receiver gets it as an extra
+                is_narrower = True
+                if self.mode.hides and not self.mode.is_message and _is_confidential(field):
+                    continue
+                target = field._replace(node=self._untyped)
+                hidden.append(target)
+            elif target is not field:
+                is_narrower |= target.node.has_untyped and target.node.annotation != field.node.annotation
+                if own._hides(field) and not self._hides(target):
+                    hidden.append(target)
+            if not field.info.exclude and _is_paired(target, self.cls if field.name in declared else cls):
+                paired.append(target)
+            default = _default_of(field.info)
+            default = default if is_identical(default, _default_of(target.info)) else ABSENT
+            fields.append((target, default))
+            if field.keys != target.keys and self.extra == "ignore":  # a validator may create the subclass
+                fields.append((target._replace(keys=field.keys), default))
+        is_custom = api.WHOLE in self._validated or "pydantic" not in self.cls.model_validate.__module__
+        hides = self.mode.hides
+        plan = self._plans[cls] = _Plan(fields, paired, hidden if hides else [], hides and is_narrower and is_custom)
+        return plan
+
+    def write(self, value: Any) -> Any:
+        if (plan := self._plans.get(cls := value.__class__)) is None:
+            if not api.is_model(cls):
+                return self.fields[0].node.written(value) if self.is_root else write_dict(self.fields, value)
+            plan = self._plan(cls)
+        if self.is_root:
+            return self.fields[0].node.written(value.root)
+        if plan.may_choose and type(self._round_trip(plain := self.mode.node(cls).write(value))) is cls:
+            return plain
+        plain, metadata = self._write_fields(value, plan)
+        if plan.paired or self._is_whole_paired:
+            plain = self._with_serializers(value, plan, plain)
+        if self._ambiguous and not self.mode.is_untyped:
+            plain = self._disambiguated(value, plain)
+        if metadata and self._has_metadata and not self._is_whole_paired:
+            plain |= metadata
+        return self._with_web_form(value, plan, plain) if plan.hidden and isinstance(plain, dict) else plain
+
+    def _write_fields(self, model: Any, plan: _Plan) -> tuple[Any, dict[str, Any]]:
+        values, was_set, writes_defaults = model.__dict__, model.model_fields_set, self.mode.writes_defaults
+        if len(values) <= len(plan.fields) and is_row(model.__class__):  # a commit expires the values; this loads them
+            values = {field.name: getattr(model, field.name) for field, _ in plan.fields}
+        plain: dict[Any, Any] = {}
+        metadata: dict[str, Any] = {}
+        for (name, keys, node, _), default in plan.fields:
+            if (value := values.get(name, ABSENT)) is ABSENT:  # after `model_construct`
+                continue
+            if name not in was_set:
+                if not writes_defaults and is_identical(value, default):  # an unset list may have been mutated
+                    if self._sends_defaults and (value.__class__ in FIXED or self._is_encodable(value)):
+                        metadata.setdefault(DEFAULTS, {})[name] = node.written(value)
+                    continue
+                metadata.setdefault(NOT_SET, []).append(name)
+            value = value if node.writer is None else node.writer(value)
+            if len(keys) == 1:
+                plain[keys[0]] = value
+            else:
+                put(plain, keys, value)
+        if extra := model.model_extra:
+            plain.update(extra)
+        return plain, metadata
+
+    def _is_encodable(self, default: Any) -> bool:
+        with suppress(Exception):  # such as a lock or a function; the receiver has its own
+            return bool(packed(default, self.mode.dump))
+        return False
+
+    # --- trial round trips, for the models whose class alone does not determine the right plain form ------
+
+    @cached_property
+    def _receiver(self) -> Any:
+        return self.mode.node(self.cls, model=None)
+
+    def _round_trip(self, plain: Any) -> Any:
+        """The model that a receiver creates from `plain`, or its error."""
+        try:
+            return in_name_of(NO_CALLER, self._receiver.validate, unpacked(packed(plain, self.mode.dump)))
+        except Exception as error:  # noqa: BLE001 - user code may raise anything
+            return error
+
+    def _changed(self, model: Any, fields: list[Field], plain: Any) -> set[str]:
+        """The names of the `fields` that do not round-trip through `plain`."""
+        if not isinstance(read := self._round_trip(plain), Exception):
+            sent, read = model.__dict__, read.__dict__
+            return {f.name for f in fields if f.name in read and not round_trips(f.node, sent[f.name], read[f.name])}
+        errors: Any = getattr(getattr(read, "origin", None), "errors", list)()
+        keys = {one["loc"][:1] for one in errors}
+        return {field.name for field in fields if field.keys[:1] in keys} or {field.name for field in fields}
+
+    def _with_serializers(self, model: Any, plan: _Plan, plain: dict[Any, Any]) -> Any:
+        """Apply the decorated serializers, except where the plain field round-trips and their output does not.
+
+        A serializer that encrypts must be used, and one that masks or rounds must not. Only a trial distinguishes
+        them. A validation error names only some of the bad fields, so the loop repeats until it finds no new ones.
+        """
+        is_whole = self._is_whole_paired
+        fields = [field for field, _ in plan.fields] if is_whole else [f for f in plan.paired if f.keys[0] in plain]
+        if not fields or (self.mode.is_snapshot and not self._changed(model, fields, plain)):
+            return plain
+
+        def merged(base: Any, names: set[str], source: Any) -> Any:
+            return base | {f.keys[0]: source[f.keys[0]] for f in fields if f.name in names and f.keys[0] in source}
+
+        dump = partial(api.class_adapter(type(model)).dump_python, model, **api.ROUND_TRIP)
+        own = dump(by_alias=True) if is_whole else dump(include={field.name for field in fields}, by_alias=False)
+        best = own if is_whole else plain | {f.keys[0]: own[f.name] for f in fields if f.name in own}
+        changed, tried = self._changed(model, fields, best), set[str]()
+        if changed and not isinstance(best, dict) and not self._changed(model, fields, plain):
+            warn_of_skipped_serializer(self, type(model), changed)
+            return plain
+        while changed - tried and isinstance(best, dict):
+            tried |= changed
+            remaining = self._changed(model, fields, merged(best, changed, plain))
+            if fixed := changed - remaining:
+                warn_of_skipped_serializer(self, type(model), fixed)
+            best, changed = merged(best, fixed, plain), remaining
+        return best
+
+    def _disambiguated(self, model: Any, plain: Any) -> Any:
+        """Return a plain form from which each union chooses the right class. Raises TypeError if there is none."""
+        if (wrong := self._wrong_member(model, plain)) and not self.mode.writes_defaults and isinstance(plain, dict):
+            plain = dict(plain)  # the unset fields of a member may identify its class
+            for name, keys, node, _ in self._ambiguous:
+                if keys[0] in plain:
+                    complete = node.mode.node(node.annotation, writes_defaults=True)
+                    put(plain, keys, complete.written(model.__dict__[name]))
+            wrong = self._wrong_member(model, plain)
+        if wrong:
+            raise TypeError(
+                f"the {wrong[0].__name__} in this {self.cls.__name__} would be read as a {wrong[1].__name__}, because "
+                'the union is ambiguous. Give each class a tag such as `kind: Literal["card"] = "card"`, and each enum '
+                'distinct values. In a union with a dict, name the class first and set `union_mode="left_to_right"`'
+            )
+        return plain
+
+    def _wrong_member(self, model: Any, plain: Any) -> tuple[type, type] | None:
+        if not api.is_model(type(read := self._round_trip(plain))):
+            return None  # the receiver reports the error
+        for name, _, node, _ in self._ambiguous:
+            for one in changes(node, model.__dict__.get(name), read.__dict__.get(name)):
+                sent = next(iter(one.sent), None) if type(one.sent) in (list, set, tuple) else one.sent
+                if one.cause is Cause.OTHER_MEMBER and _is_nominal(type(sent)) and not isinstance(one.read, str):
+                    return type(sent), type(one.read)
+        return None
+
+    def _with_web_form(self, model: Any, plan: _Plan, plain: dict[Any, Any]) -> TwoForms:
+        """Hide what a subclass adds or hides, as far as the annotated class still validates the result."""
+        declared = {field.name for field in plan.hidden if field.name in self.cls.model_fields}
+        extras = {field.keys[0] for field in plan.hidden if field.name not in declared}
+        web = {key: part for key, part in plain.items() if key not in extras}
+        dump = api.class_adapter(type(model)).dump_python
+        shown = dump(model, mode="json", include=declared, by_alias=False, warnings=False) if declared else {}
+        for name, (key, *path), _, _ in plan.hidden:
+            if name in declared and key in web and not path and isinstance(shown, dict):
+                masked = web | {key: shown[name]} if name in shown else {k: v for k, v in web.items() if k != key}
+                web = web if isinstance(self._round_trip(masked), Exception) else masked
+        return TwoForms(plain, web)
+
+    # --- reading ------------------------------------------------------------------------------------------
+
+    def read(self, plain: Any) -> Any:
+        """In lenient mode, drop what stored data may contain but the class rejects.
+
+        That is a field that a later version added to a class with `extra="forbid"`, and the default of an unset field,
+        which pydantic never validated.
+        """
+        if self.is_root:
+            return self.fields[0].node.reader(plain)
+        if self.mode.is_lenient and isinstance(plain, dict):
+            known = {field.keys[0] for field in self.fields} | METADATA if self.extra == "forbid" else plain.keys()
+            unset = (field for field in self.fields if field.name in plain.get(NOT_SET, ()))
+            defaults = {f.keys[0] for f in unset if is_identical(plain.get(f.keys[0]), _default_of(f.info))}
+            plain = {key: part for key, part in plain.items() if key in known and key not in defaults}
+        return read_fields(self.fields, plain)
+
+    def matches(self, value: Any) -> bool:
+        return isinstance(value, api.generic_origin(self.cls))
+
+    def parts(self, value: Any) -> Iterable[tuple[str, Node, Any]]:
+        if api.is_model(type(value)):
+            values = vars(value)
+            yield from ((f".{name}", node, values[name]) for name, _, node, _ in self.fields if name in values)
+            yield from ((f".{name}", self._untyped, extra) for name, extra in (value.model_extra or {}).items())
+
+
+def _annotation_of(info: Any) -> Any:
+    return Annotated[(info.annotation, *info.metadata)] if info.metadata else info.annotation
+
+
+def _default_of(info: Any) -> Any:
+    """The default that a receiver gives the field; `ABSENT` if the field must always be written."""
+    if typing.get_origin(info.annotation) is typing.Literal and info.default is not None:
+        return ABSENT  # it may be the tag of a union
+    if info.default_factory is not None:
+        return info.default_factory() if info.default_factory in (list, dict, set, tuple, str, int) else ABSENT
+    return ABSENT if info.is_required() else info.default
+
+
+def _is_paired(field: Field, owner: Any) -> bool:
+    """True if a serializer of the field may be needed. `AnnotatedNode` handles a pair within one `Annotated`."""
+    serialized, validated = api.decorated(owner)
+    if field.name in serialized and field.node.has_marker(api.VALIDATORS):
+        return True
+    has_serializer = field.name in serialized or field.node.has_marker(api.SERIALIZERS)
+    return has_serializer and (field.name in validated or field.node.contains(Opaque))
+
+
+def _is_confidential(field: Field) -> bool:
+    return field.may_be_excluded or any(api.is_secret(one.cls) for one in field.node.walk())
+
+
+def _is_nominal(cls: Any) -> bool:
+    """True for a class whose name is lost in its plain form."""
+    return isinstance(cls, type) and (issubclass(cls, enum.Enum) or field_names(cls) is not None)
+
+
+def _is_ambiguous(node: Node) -> bool:
+    """True for a union with an untagged class whose plain form another member may accept."""
+    if not isinstance(node, Union) or len(node.members) < 2:
+        return False
+    classes = [one for member in node.members for one in member.walk(into_models=False) if _is_nominal(one.cls)]
+    untagged = [one for one in classes if not any(part.cls is typing.Literal for part in one.children)]
+    others = [one for one in node.members if isinstance(one, Entries | Untyped) or one.cls is int]
+    return bool(untagged) and len(classes) + len(others) > 1

@@ -1,0 +1,400 @@
+"""The base class of the type tree, and the nodes for scalars, collections and unions."""
+
+from __future__ import annotations
+
+import re
+import types
+import typing
+from collections import Counter, OrderedDict, abc, deque
+from collections.abc import Callable, Iterable, Iterator
+from functools import cached_property, partial
+from itertools import islice
+from typing import Any, Final, NamedTuple
+
+import msgspec
+
+from dbgrains.serialization import annotations as hints
+from dbgrains.serialization.plain import packed, plain_of
+from dbgrains.serialization.pydantic_api import is_model
+
+NODES_MAX: Final = 10_000
+"""Stops the walk of an infinite tree, such as that of `Nest[T]` with a field `Nest[list[T]]`."""
+
+COLLECTIONS: Final = (list, tuple, set, frozenset, deque)
+
+_MATCHED_ITEMS_MAX: Final = 8
+"""Items of a collection that a union inspects to choose a member."""
+
+_PATH: Final = re.compile(r"(.*) - at (?:`key` in )?`\$(.*)`", re.DOTALL)
+
+
+class Mode(NamedTuple):
+    """The options of a tree. `tree.node_of` supplies the first two, so that the node modules need not import it."""
+
+    build: Callable[[Any, Mode], Node]
+    dump: Callable[[Any], Any]
+    """The encoder's hook for objects in untyped positions."""
+    is_stored: bool = False
+    is_snapshot: bool = False
+    """The bytes only detect and undo mutations of a state. They should be deterministic, and nothing is logged."""
+    is_lenient: bool = False
+    """Read stored data that the classes reject: see `Model.read`. Constraints outside models are not checked."""
+    writes_defaults: bool = False
+    """Also write the unset fields of models, because the reader may have other defaults."""
+    is_message: bool = False
+    is_json: bool = False
+    hides: bool = False
+    """A gateway may pass the value on, so parts of it may need `TwoForms`."""
+    is_web: bool = False
+    """The gateway reads the value from a web client, or writes it for one."""
+    is_untyped: bool = False
+    """The receiver has no class for the value."""
+    sorts_sets: bool = False
+    replaced: tuple[tuple[type, Callable[[Any], Any]], ...] = ()
+    """Classes whose values are replaced before they are written."""
+    model: Any = None
+    """The nearest enclosing class that pydantic reads; `object` below a root that is not a class; None outside."""
+
+    def node(self, annotation: Any, **changes: Any) -> Node:
+        """The node for `annotation` in this mode, with `changes` to the options."""
+        return self.build(annotation, self._replace(**changes) if changes else self)
+
+    def convert(self, annotation: Any, plain: Any) -> Any:
+        return msgspec.convert(plain, annotation, str_keys=self.is_json)
+
+
+class MismatchError(ValueError):
+    """A value does not match its annotation. The message ends with the path to it, as msgspec's messages do."""
+
+    def __init__(self, error: BaseException | str, step: str = "") -> None:
+        found = _PATH.fullmatch(str(error))
+        self.text, self.path = (found[1], step + found[2]) if found else (str(error), step)
+        self.origin: Any = getattr(error, "origin", error)
+        super().__init__(f"{self.text} - at `${self.path}`" if self.path else self.text)
+
+
+class Node:
+    """One position in a value."""
+
+    needs_write = False
+    """True if msgspec cannot encode this node itself. Its children have their own flags."""
+    needs_read = False
+    wire_type = ""
+    """The type of the plain form. A union outside a model cannot have two members with the same wire type."""
+    markers: frozenset[str] = frozenset()
+    """Class names of the `Annotated` metadata."""
+
+    def __init__(self, annotation: Any, mode: Mode) -> None:
+        self.annotation, self.mode = annotation, mode
+        self.cls: Any = typing.get_origin(annotation) or annotation
+        self.in_model = mode.model is not None
+
+    @property
+    def children(self) -> Iterable[Node]:
+        return ()
+
+    def walk(self, *, into_models: bool = True) -> Iterator[Node]:
+        """Yield this node and its descendants, each once."""
+        todo: list[Node] = [self]
+        seen = set(todo)
+        for node in todo:
+            yield node
+            if len(todo) > NODES_MAX:
+                raise TypeError("it names ever more types")
+            if into_models or not is_model(node.cls):
+                new = [one for one in dict.fromkeys(node.children) if one not in seen]
+                seen.update(new)
+                todo += new
+
+    def contains(self, kind: Any) -> bool:
+        """True if the subtree has a node of class `kind`. Does not descend into models."""
+        return any(isinstance(one, kind) for one in self.walk(into_models=False))
+
+    def has_marker(self, names: abc.Set[str]) -> bool:
+        """True if the subtree has one of these `markers`. Does not descend into models."""
+        return any(one.markers & names for one in self.walk(into_models=False))
+
+    @cached_property
+    def has_untyped(self) -> bool:
+        return self.contains(Untyped)
+
+    @cached_property
+    def writer(self) -> Callable[[Any], Any] | None:
+        """`write`, or None if the whole subtree can be encoded directly."""
+        return self.write if any(one.needs_write for one in self.walk(into_models=False)) else None
+
+    @cached_property
+    def is_native(self) -> bool:
+        """True if msgspec reads the whole subtree, or pydantic does inside a model."""
+        return not any(one.needs_read for one in self.walk(into_models=self.in_model))
+
+    @cached_property
+    def reader(self) -> Callable[[Any], Any]:
+        if not self.is_native:
+            return self.read
+        return _unchanged if self.in_model else partial(self.mode.convert, self.annotation)
+
+    def written(self, value: Any) -> Any:
+        return value if self.writer is None else self.writer(value)
+
+    def write(self, value: Any) -> Any:
+        """Return the plain form. A value of the wrong type is left for the receiver to reject."""
+        return value
+
+    def read(self, plain: Any) -> Any:
+        """Return the value. Inside a model, return pydantic's input, with the objects that pydantic cannot create."""
+        return plain
+
+    def read_at(self, step: str, plain: Any) -> Any:
+        """Read `plain`, and add `step` to the path of an error."""
+        try:
+            return self.reader(plain)
+        except ValueError as error:
+            raise MismatchError(error, step) from None
+
+    def matches(self, value: Any) -> bool:
+        """True if a union may choose this member for `value`."""
+        if self.cls is typing.Literal:
+            return value in typing.get_args(self.annotation)
+        return isinstance(self.cls, type) and isinstance(value, self.cls)
+
+    def parts(self, value: Any) -> Iterable[tuple[str, Node, Any]]:
+        """The direct parts of `value`, each with its path step, such as `.lines` or `[2]`, and its node."""
+        return ()
+
+    def resolved(self, value: Any) -> Node:
+        """The node of `value` itself, below any aliases and unions."""
+        return self
+
+
+def _unchanged(value: Any) -> Any:
+    return value
+
+
+class Untyped(Node):
+    """`Any`, `object` or a type variable."""
+
+    wire_type = "any"
+
+    def __init__(self, annotation: Any, mode: Mode) -> None:
+        super().__init__(annotation, mode)
+        self.needs_read = annotation is not Any and not self.in_model
+
+    def matches(self, value: Any) -> bool:
+        return True
+
+
+class Opaque(Node):
+    """A class that only a serializer of the enclosing model can write."""
+
+
+class Leaf(Node):
+    """A scalar, with optional functions that write and read it."""
+
+    def __init__(self, annotation: Any, mode: Mode, wire_type: str, write: Any = None, read: Any = None) -> None:
+        super().__init__(annotation, mode)
+        self.wire_type, self._read = wire_type, read
+        self.needs_write, self.needs_read = write is not None, read is not None
+        self.write = write or _unchanged  # type: ignore[method-assign]
+
+    def read(self, plain: Any) -> Any:
+        try:
+            return self._read(plain)
+        except ValueError:
+            if not self.in_model:
+                raise
+            return plain  # a validator may accept it
+
+
+class Wrapper(Node):
+    """An alias or NewType. `inner` is built lazily, because an alias may be recursive."""
+
+    def __init__(self, annotation: Any, mode: Mode, inner: Callable[[], Node]) -> None:
+        super().__init__(annotation, mode)
+        self._inner = inner
+        self.needs_read = not self.in_model and hints.is_alias(self.cls)
+
+    @cached_property
+    def inner(self) -> Node:
+        return self._inner()
+
+    @property
+    def children(self) -> Iterable[Node]:
+        return (self.inner,)
+
+    @property
+    def wire_type(self) -> str:  # type: ignore[override]
+        return self.inner.wire_type
+
+    def write(self, value: Any) -> Any:
+        return self.inner.written(value)
+
+    def read(self, plain: Any) -> Any:
+        return self.inner.reader(plain)
+
+    def matches(self, value: Any) -> bool:
+        return self.inner.matches(value)
+
+    def resolved(self, value: Any) -> Node:
+        return self.inner.resolved(value)
+
+
+class Union(Node):
+    """A union. Outside a model, its members must have different wire types."""
+
+    def __init__(self, annotation: Any, mode: Mode, members: Iterable[Node]) -> None:
+        super().__init__(annotation, mode)
+        self.is_optional = types.NoneType in typing.get_args(annotation)
+        self.members = sorted(members, key=lambda one: one.cls is float)  # float also reads an int, so it goes last
+
+    @property
+    def children(self) -> Iterable[Node]:
+        return self.members
+
+    def check(self) -> None:
+        """Raise TypeError if the bytes could not identify the member."""
+        if self.is_native:
+            msgspec.msgpack.Decoder(self.annotation)
+            return
+        found = [one.wire_type for one in self.members if one.wire_type]
+        if len(self.members) > 1 and (len(set(found)) < len(found) or "any" in found):
+            raise TypeError("Type unions may not have several members with the same encoding")
+
+    def member_of(self, value: Any) -> Node | None:
+        if len(self.members) == 1:
+            return None if value is None else self.members[0]
+        matching = [one for one in self.members if one.matches(value)]
+        closest = (one for cls in type(value).__mro__ for one in matching if one.resolved(value).cls is cls)
+        return next(closest, matching[0] if matching else None)
+
+    def write(self, value: Any) -> Any:
+        return value if (member := self.member_of(value)) is None else member.written(value)
+
+    def read(self, plain: Any) -> Any:
+        if plain is None and self.is_optional:
+            return None
+        found, errors = [], []
+        for member in self.members:
+            try:
+                found.append(member.reader(plain))
+            except ValueError as error:
+                errors.append(error)
+            if found and not self.in_model:
+                return found[0]
+        if not self.in_model:  # report the member that has the right wire type
+            raise min(errors, key=lambda error: str(error).startswith("Expected") and " - at " not in str(error))
+        if not found or any(one.is_native and one.matches(plain) for one in self.members):
+            return plain
+        if self.mode.is_lenient:  # each member drops the keys that it rejects, and the right one drops the least
+            return max(found, key=lambda one: len(repr(one)))
+        return next((one for one in found if one is not plain and one != plain), found[0])
+
+    def matches(self, value: Any) -> bool:
+        return self.is_optional if value is None else any(one.matches(value) for one in self.members)
+
+    def resolved(self, value: Any) -> Node:
+        return self if (member := self.member_of(value)) is None else member.resolved(value)
+
+
+class Container(Node):
+    """The base class of `Items` and `Entries`."""
+
+    def matches(self, value: Any) -> bool:
+        first = islice(self.parts(value), _MATCHED_ITEMS_MAX)
+        return isinstance(value, self.cls) and all(node.matches(item) for _, node, item in first)
+
+    def _expect(self, plain: Any, kind: Any, name: str) -> bool:
+        """True if `plain` has this wire type. Otherwise raise, or inside a model leave the decision to pydantic."""
+        if not isinstance(plain, kind) and not self.in_model:
+            got = {dict: "object", list: "array", types.NoneType: "null"}.get(type(plain), type(plain).__name__)
+            raise MismatchError(f"Expected `{name}`, got `{got}`")
+        return isinstance(plain, kind)
+
+
+class Items(Container):
+    """A list, set, deque or tuple."""
+
+    wire_type = "array"
+
+    def __init__(self, annotation: Any, mode: Mode) -> None:
+        super().__init__(annotation, mode)
+        arguments = hints.arguments_of(annotation) or (Any, ...)
+        self.is_fixed = self.cls is tuple and ... not in arguments
+        self.items = [mode.node(one) for one in (arguments if self.is_fixed else arguments[:1])]
+        is_abstract = self.cls.__module__ == "collections.abc"
+        self._create = self.cls if not is_abstract else set if issubclass(self.cls, abc.Set) else list
+        self.needs_read = self._create not in (list, tuple, set, frozenset) and not self.in_model
+
+    @property
+    def children(self) -> Iterable[Node]:
+        return self.items
+
+    def _nodes(self, value: Any) -> list[Node]:
+        return self.items if self.is_fixed else self.items * len(value)
+
+    def write(self, value: Any) -> Any:
+        if not isinstance(value, COLLECTIONS) or (self.is_fixed and len(value) != len(self.items)):
+            return value
+        given = plain_of(value) if isinstance(value, deque) else value
+        if self.is_fixed:
+            return tuple([node.written(item) for node, item in zip(self.items, given, strict=True)])
+        items = tuple(map(self.items[0].written, given))  # a tuple, because it may be a dict key
+        return sorted(items, key=repr) if self.mode.sorts_sets and isinstance(value, abc.Set) else items
+
+    def read(self, plain: Any) -> Any:
+        if not self._expect(plain, list | tuple, "array"):
+            return plain
+        if len(nodes := self._nodes(plain)) != len(plain):
+            raise MismatchError(f"Expected `array` of length {len(nodes)}, got {len(plain)}")
+        items = [node.read_at(f"[{n}]", item) for n, (node, item) in enumerate(zip(nodes, plain, strict=True))]
+        return type(plain)(items) if self.in_model else self._create(items)
+
+    def parts(self, value: Any) -> Iterable[tuple[str, Node, Any]]:
+        pairs = zip(self._nodes(value), value, strict=False) if isinstance(value, COLLECTIONS) else ()
+        return ((f"[{n}]", node, item) for n, (node, item) in enumerate(pairs))
+
+
+KEY_STEP: Final = " has a key that"
+"""The path step to a dict key. It reads as part of an error message."""
+
+
+class Entries(Container):
+    """A dict or another mapping."""
+
+    wire_type = "map"
+
+    def __init__(self, annotation: Any, mode: Mode) -> None:
+        super().__init__(annotation, mode)
+        arguments = (*(hints.arguments_of(annotation) or (Any,)), int if issubclass(self.cls, Counter) else Any)
+        self.key, self.item = mode.node(arguments[0]), mode.node(arguments[1])
+        self._create = dict if self.cls.__module__ == "collections.abc" else self.cls
+        self.needs_write = issubclass(self.cls, OrderedDict)  # msgspec ignores the effect of `move_to_end`
+        self.needs_read = self._create is not dict and not self.in_model
+
+    @property
+    def children(self) -> Iterable[Node]:
+        return self.key, self.item
+
+    def write(self, value: Any) -> Any:
+        if not isinstance(value, dict):
+            return value
+        return {_hashable(self.key.written(key)): self.item.written(item) for key, item in value.items()}
+
+    def read(self, plain: Any) -> Any:
+        if not self._expect(plain, dict, "object"):
+            return plain
+        if self.mode.is_json and not self.in_model and self.key.is_native:  # msgspec parses JSON keys only in a dict
+            keys = self.mode.convert(types.GenericAlias(dict, (self.key.annotation, Any)), plain)
+        else:
+            keys = [self.key.read_at("[...]", key) for key in plain]
+        entries = dict(zip(keys, [self.item.read_at("[...]", item) for item in plain.values()], strict=True))
+        return self._create(entries) if self.needs_read else entries
+
+    def parts(self, value: Any) -> Iterable[tuple[str, Node, Any]]:
+        for key, item in value.items() if isinstance(value, dict) else ():
+            yield KEY_STEP, self.key, key
+            yield f"[{key!r:.80}]", self.item, item
+
+
+def _hashable(key: Any) -> Any:
+    return msgspec.Raw(packed(key, plain_of)) if isinstance(key, dict) else key

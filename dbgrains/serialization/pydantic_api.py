@@ -1,0 +1,175 @@
+"""The interface to pydantic, which is optional and is imported only when an annotation needs it.
+
+Every private pydantic name that serialization depends on is in the last section of this module.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import sys
+from base64 import urlsafe_b64encode
+from collections.abc import Callable
+from functools import lru_cache
+from typing import Any, Final, NamedTuple
+
+SERIALIZERS: Final = frozenset({"PlainSerializer", "WrapSerializer"})
+"""Class names of the `Annotated` metadata that replace serialization."""
+
+VALIDATORS: Final = frozenset({"BeforeValidator", "PlainValidator", "WrapValidator"})
+"""Class names of the `Annotated` metadata that see the input before pydantic does."""
+
+ROUND_TRIP: Final[dict[str, Any]] = {"mode": "json", "round_trip": True, "warnings": False}
+"""Dump options for output that pydantic will validate again."""
+
+AS_RESPONSE: Final[dict[str, Any]] = {"mode": "json", "by_alias": True, "warnings": False}
+"""Dump options that match a FastAPI response."""
+
+WHOLE: Final = ""
+"""Stands for the whole object in a set of field names."""
+
+
+def is_model(cls: Any) -> bool:
+    """True for a pydantic model class."""
+    return hasattr(cls, "model_validate") and hasattr(cls, "model_dump")
+
+
+def is_secret(value: Any) -> bool:
+    """True for `SecretStr` and similar classes, and for their instances."""
+    return hasattr(value, "get_secret_value")
+
+
+def is_field_info(value: Any) -> bool:
+    """True for the result of `Field(...)`."""
+    return hasattr(value, "validation_alias")
+
+
+def knows_pydantic(cls: Any) -> bool:
+    """True if the class provides its own pydantic schema."""
+    return hasattr(cls, "__get_pydantic_core_schema__")
+
+
+def adapter(annotation: Any, **config: Any) -> Any:
+    """A `TypeAdapter`. Raises ImportError without pydantic."""
+    from pydantic import TypeAdapter
+
+    return TypeAdapter(annotation, config=config or None)  # type: ignore[arg-type]
+
+
+class_adapter: Final[Callable[[Any], Any]] = lru_cache(maxsize=4096)(adapter)
+
+
+class Adapter:
+    """Dumps and validates any annotation with `config`. Wraps it in a list, because pydantic rejects a config for a
+    model or dataclass."""
+
+    def __init__(self, annotation: Any, **config: Any) -> None:
+        self._list = adapter(list[annotation], **config | {"arbitrary_types_allowed": True})
+
+    def dump(self, value: Any, *, include: Any = None, **options: Any) -> Any:
+        return self._list.dump_python([value], include=None if include is None else {0: include}, **options)[0]
+
+    def validate(self, plain: Any) -> Any:
+        return self._list.validate_python([plain], strict=False)[0]
+
+
+def error_text(error: Any) -> str:
+    """The message of a validation error without the input values, which may be secret."""
+    if not hasattr(error, "errors"):
+        return str(error)
+    found = error.errors(include_url=False, include_context=False, include_input=False)
+    lines = [f"{len(found)} validation error{'s' if len(found) > 1 else ''} for {error.title}"]
+    for one in found:
+        lines += [".".join(map(str, one["loc"])), f"  {one['msg']}"] if one["loc"] else [f"  {one['msg']}"]
+    return "\n".join(lines)
+
+
+def keys_of(name: str, info: Any, owner: Any) -> tuple[str | int, ...]:
+    """The key under which the class `owner` reads a field; several keys for an `AliasPath`."""
+    config = config_of(owner)
+    alias: Any = getattr(info, "validation_alias", None)
+    if alias is None and (generate := config.get("alias_generator")):
+        alias = (getattr(generate, "validation_alias", None) or getattr(generate, "alias", generate) or str)(name)
+    if choices := getattr(alias, "choices", None):
+        alias = next((one for one in choices if isinstance(one, str)), choices[0])
+    others = getattr(owner, "model_fields", {})
+    is_name_taken = any(one.alias in others and one.alias != key for key, one in others.items())
+    reads_names = (config.get("populate_by_name") or config.get("validate_by_name")) and not is_name_taken
+    is_by_name = alias is None or reads_names or config.get("validate_by_alias") is False
+    return (name,) if is_by_name else tuple(getattr(alias, "path", (alias,)))
+
+
+def bytes_as_text(owner: Any, value: Any) -> Any:
+    """Encode bytes as the class `owner` reads them from JSON."""
+    if not isinstance(value, bytes | bytearray):
+        return value
+    setting = config_of(owner).get("val_json_bytes")
+    return value.hex() if setting == "hex" else (urlsafe_b64encode(value) if setting == "base64" else value).decode()
+
+
+# --- private names of pydantic --------------------------------------------------------------------------------
+
+
+def config_of(cls: Any) -> Any:
+    """The config of a model, dataclass or TypedDict; empty if it has none."""
+    return getattr(cls, "model_config", None) or getattr(cls, "__pydantic_config__", None) or {}
+
+
+def has_own_config(cls: Any) -> bool:
+    """True if a dataclass or TypedDict does not inherit the config of the enclosing model."""
+    return hasattr(cls, "__pydantic_config__")
+
+
+def is_pydantic_dataclass(cls: Any) -> bool:
+    return hasattr(cls, "__pydantic_fields__") and dataclasses.is_dataclass(cls)
+
+
+def generic_origin(cls: Any) -> Any:
+    """`Page` for the model `Page[Item]`. Any other model is its own origin."""
+    return cls.__pydantic_generic_metadata__["origin"] or cls
+
+
+def generic_parameters(annotation: Any) -> tuple[Any, ...]:
+    """The unbound type variables of a generic model; empty for any other annotation."""
+    return tuple(getattr(annotation, "__pydantic_generic_metadata__", {}).get("parameters", ()))
+
+
+def is_recursive_reference(annotation: Any) -> bool:
+    """True for the placeholder of a generic model inside itself."""
+    return type(annotation).__name__ == "PydanticRecursiveRef"
+
+
+def is_incomplete(cls: Any) -> bool:
+    """True for a model with unresolved forward references."""
+    return is_model(cls) and not cls.__pydantic_complete__
+
+
+def complete(cls: Any, outer: Any) -> None:
+    """Resolve the forward references of a model from its module and the enclosing class `outer`."""
+    if is_incomplete(cls):
+        cls.model_rebuild(_types_namespace={outer.__name__: outer} | vars(sys.modules[cls.__module__]))
+
+
+class Decorated(NamedTuple):
+    """The fields of a class that have a decorated serializer, and those with a validator that sees the raw input."""
+
+    serialized: frozenset[str]
+    validated: frozenset[str]
+
+
+@lru_cache(maxsize=4096)
+def decorated(cls: Any) -> Decorated:
+    """The decorators of a model or dataclass. Model-level decorators appear as `WHOLE`."""
+    if found := getattr(cls, "__pydantic_decorators__", None):
+        groups = found.field_serializers, found.model_serializers, found.field_validators, found.model_validators
+        infos = [one.info for group in groups for one in group.values()]
+    else:  # a standard dataclass keeps the decorators as its attributes
+        attributes = (one for base in cls.__mro__ for one in vars(base).values())
+        infos = [one.decorator_info for one in attributes if type(one).__name__ == "PydanticDescriptorProxy"]
+
+    def fields(kind: str) -> frozenset[str]:
+        chosen = (one for one in infos if kind in type(one).__name__ and one.mode != "after")
+        names = frozenset(name for one in chosen for name in getattr(one, "fields", (WHOLE,)))
+        every = getattr(cls, "model_fields", None) or getattr(cls, "__dataclass_fields__", ())
+        return names - {"*"} | frozenset(every) if "*" in names else names
+
+    return Decorated(fields("Serializer"), fields("Validator"))

@@ -1,0 +1,253 @@
+"""The node for dataclasses, Structs, attrs classes, NamedTuples and TypedDicts."""
+
+from __future__ import annotations
+
+import dataclasses
+import typing
+from collections.abc import Iterable
+from contextlib import suppress
+from copy import copy
+from functools import cached_property
+from importlib import import_module
+from typing import Annotated, Any, Final, NamedTuple
+
+import msgspec
+
+from dbgrains.actor.message_copy import FIXED
+from dbgrains.serialization import annotations as hints
+from dbgrains.serialization import pydantic_api as api
+from dbgrains.serialization.changes import round_trips, warn_of_skipped_serializer
+from dbgrains.serialization.nodes import MismatchError, Mode, Node
+
+ABSENT: Final[Any] = msgspec.UNSET
+
+
+class Field(NamedTuple):
+    name: str
+    keys: tuple[str | int, ...]
+    """The key in the plain form; several for pydantic's `AliasPath`."""
+    node: Node
+    info: Any = None
+    """The field's `pydantic.Field(...)`, if it has one."""
+
+    @property
+    def may_be_excluded(self) -> bool:
+        return bool(getattr(self.info, "exclude", None) or getattr(self.info, "exclude_if", None))
+
+
+class Record(Node):
+    """An object that is written field by field, other than a model."""
+
+    def __init__(self, annotation: Any, mode: Mode) -> None:
+        super().__init__(annotation, mode)
+        self.names: list[str] = hints.field_names(self.cls) or []
+        self.is_dict = hints.is_typed_dict(self.cls)
+        self.struct: Any = getattr(self.cls, "__struct_config__", None)
+        self.tag_field = self.struct and self.struct.tag_field
+        self.is_array = issubclass(self.cls, tuple) or bool(self.struct and self.struct.array_like)
+        self.wire_type = "" if self.tag_field else "array" if self.is_array else "map"
+        self._declared: dict[str, Any] = getattr(self.cls, "__dataclass_fields__", {})
+        self._owner = self.cls if self.in_model and api.has_own_config(self.cls) else mode.model
+
+    @cached_property
+    def fields(self) -> list[Field]:
+        try:
+            outer = {self._owner.__name__: self._owner} if self.in_model else {}
+            types = hints.field_types(self.annotation, outer)
+        except NameError:
+            if not self.in_model:
+                raise
+            types = {}  # only pydantic can resolve them
+        keys = getattr(self.cls, "__struct_encode_fields__", self.names)
+        return [self._field(name, key, types.get(name, Any)) for name, key in zip(self.names, keys, strict=True)]
+
+    def _field(self, name: str, key: str, annotation: Any) -> Field:
+        declared: Any = self._declared.get(name)
+        info: Any = getattr(declared, "default", None)
+        if api.is_field_info(info):
+            if info.discriminator or (info.metadata and api.is_pydantic_dataclass(self.cls)):
+                annotation = Annotated[annotation, info]
+        else:
+            metadata = [one for one in getattr(hints.meaning(annotation), "__metadata__", ()) if api.is_field_info(one)]
+            info = next((one for one in metadata if one.exclude), metadata[0] if metadata else None)
+        if annotation is object and declared and not declared.init:
+            annotation = Any
+        keys = api.keys_of(name, info, self._owner) if self.in_model else (key,)
+        return Field(name, keys, self.mode.node(annotation, model=self._owner), info)
+
+    @property
+    def children(self) -> Iterable[Node]:
+        return [field.node for field in self.fields]
+
+    @cached_property
+    def _serialized(self) -> frozenset[str]:
+        """The fields that pydantic writes: all it may hide for web clients, otherwise those that a validator reads."""
+        if self.mode.is_web:
+            conditional = {field.name for field in self.fields if getattr(field.info, "exclude_if", None)}
+            return api.decorated(self.cls).serialized | conditional
+        return frozenset.intersection(*api.decorated(self.cls)) if self.in_model else frozenset()
+
+    @cached_property
+    def _adapter(self) -> api.Adapter:
+        return api.Adapter(self.annotation, **api.config_of(self._owner))
+
+    @property
+    def needs_write(self) -> bool:  # type: ignore[override]
+        if self._serialized or api.is_pydantic_dataclass(self.cls):  # `web` treats a remaining one as untyped
+            return True
+        if self.in_model:
+            return any(field.keys != (field.name,) for field in self.fields)
+        has_private = hasattr(self.cls, "__attrs_attrs__") and any(name[0] == "_" for name in self.names)
+        return has_private or (self.mode.is_web and any(field.may_be_excluded for field in self.fields))
+
+    @property
+    def needs_read(self) -> bool:  # type: ignore[override]
+        """msgspec does not support `Self`, and would use a `pydantic.Field(...)` itself as the default."""
+        if self.in_model:
+            return False
+        has_self = any("Self" in str(vars(base).get("__annotations__", "")) for base in self.cls.__mro__)
+        return has_self or any(api.is_field_info(one.default) for one in self._declared.values())
+
+    def get(self, value: Any, name: str) -> Any:
+        return value.get(name, ABSENT) if self.is_dict else getattr(value, name, ABSENT)
+
+    def matches(self, value: Any) -> bool:
+        if not self.is_dict:
+            return isinstance(value, self.cls)
+        if not (isinstance(value, dict) and value.keys() <= set(self.names)):
+            return False
+        return all(node.matches(part) for _, node, part in self.parts(value) if node.cls is typing.Literal)
+
+    def parts(self, value: Any) -> Iterable[tuple[str, Node, Any]]:
+        for name, _, node, _ in self.fields if isinstance(value, dict if self.is_dict else self.cls) else ():
+            if (part := self.get(value, name)) is not ABSENT:
+                yield f"[{name!r}]" if self.is_dict else f".{name}", node, part
+
+    def write(self, value: Any) -> Any:
+        if not isinstance(value, dict if self.is_dict else self.cls):
+            return write_dict(self.fields, value)
+        is_web = self.mode.is_web
+        plain = {self.tag_field: self.get(value, "__struct_config__").tag} if self.tag_field else {}
+        for name, keys, node, info in self.fields:
+            if (part := self.get(value, name)) is not ABSENT and not (is_web and info and info.exclude):
+                put(plain, keys, part if node.writer is None else node.writer(part))
+        if self._serialized and not self.is_array:
+            return self._for_web(value, plain) if is_web else self._with_serializers(value, plain)
+        return tuple(plain.values()) if self.is_array else plain
+
+    def _for_web(self, value: Any, plain: dict[Any, Any]) -> Any:
+        if api.WHOLE in self._serialized:
+            return self._adapter.dump(value, **api.AS_RESPONSE)
+        shown = self._adapter.dump(value, include=set(self._serialized), mode="json", by_alias=False, warnings=False)
+        return {key: part for key, part in plain.items() if key in shown or key not in self._serialized} | shown
+
+    def _with_serializers(self, value: Any, plain: dict[Any, Any]) -> Any:
+        """Use each decorated serializer whose validator restores the value."""
+        skipped = set(self._serialized)
+        with suppress(Exception):  # user code may raise anything
+            if api.WHOLE in skipped:
+                own = self._adapter.dump(value, by_alias=True, **api.ROUND_TRIP)
+                if round_trips(self, value, self._adapter.validate(own)):
+                    return own
+            else:
+                own = self._adapter.dump(value, include=skipped, by_alias=False, **api.ROUND_TRIP)
+                fields = [field for field in self.fields if field.name in own]
+                read = self._adapter.validate(self.reader(plain | {f.keys[0]: own[f.name] for f in fields}))
+                for name, keys, node, _ in fields:
+                    if round_trips(node, self.get(value, name), self.get(read, name)):
+                        plain[keys[0]] = own[name]
+                        skipped.remove(name)
+        if skipped:
+            warn_of_skipped_serializer(self, self.cls, skipped)
+        return plain
+
+    @cached_property
+    def _struct_reader(self) -> tuple[Any, list[Field]]:
+        """A Struct with the same plain form, so that msgspec reads the native fields; and the other fields."""
+        absent = msgspec.field(default=ABSENT)
+        fields = [(name, node.annotation if node.is_native else Any, absent) for name, _, node, _ in self.fields]
+        options = {name: getattr(self.struct, name, None) for name in ("tag", "tag_field", "forbid_unknown_fields")}
+        rename = {field.name: field.keys[0] for field in self.fields}
+        given: Any = {name: value for name, value in options.items() if value} | {"rename": rename}
+        struct = msgspec.defstruct(self.cls.__name__, fields, array_like=self.is_array, **given)
+        return struct, [field for field in self.fields if not field.node.is_native]
+
+    def read(self, plain: Any) -> Any:
+        if self.in_model:
+            if self.is_array and isinstance(plain, list):
+                return [field.node.reader(part) for field, part in zip(self.fields, plain, strict=False)]
+            return read_fields(self.fields, plain)
+        struct, others = self._struct_reader
+        found = msgspec.structs.asdict(self.mode.convert(struct, plain))
+        for name, keys, node, _ in others:
+            if found[name] is not ABSENT:
+                found[name] = node.read_at(f".{keys[0]}", found[name])
+        values = {name: value for name, value in found.items() if value is not ABSENT}
+        return self._construct(values) if self.is_dict or self.struct or self.is_array else self._create(values)
+
+    def _construct(self, values: dict[str, Any]) -> Any:
+        cls = self.cls
+        optional = {name for name, hint in cls.__annotations__.items() if "NotRequired" in str(hint)}
+        if missing := sorted(getattr(cls, "__required_keys__", set()) - values.keys() - optional):
+            raise MismatchError(f"Object missing required field `{missing[0]}`")
+        try:
+            return cls(**values)
+        except TypeError as error:
+            raise MismatchError(error) from None
+
+    def _create(self, values: dict[str, Any]) -> Any:
+        """Create a dataclass or attrs instance as msgspec does, without calling `__init__`."""
+        instance, attributes = object.__new__(self.cls), getattr(self.cls, "__attrs_attrs__", None)
+        for field in (self._declared[name] for name in self.names) if attributes is None else attributes:
+            value = values[field.name] if field.name in values else _default(field, instance)
+            if value is not ABSENT:
+                convert = getattr(field, "converter", None)  # other converters may not be idempotent
+                object.__setattr__(instance, field.name, convert(value) if convert in (tuple, frozenset) else value)
+            elif field.init:
+                raise MismatchError(f"Object missing required field `{field.name}`")
+        try:
+            if attributes is not None:
+                import_module("attr").validate(instance)
+            getattr(instance, "__post_init__" if attributes is None else "__attrs_post_init__", bool)()
+        except TypeError as error:  # msgspec treats it as a validation error too
+            raise MismatchError(error) from error
+        return instance
+
+
+def _default(field: Any, instance: Any) -> Any:
+    """The default of a dataclass or attrs field."""
+    default = field.default
+    if api.is_field_info(default):
+        return ABSENT if default.is_required() else default.get_default(call_default_factory=True)
+    if hasattr(default, "takes_self"):  # an attrs factory
+        return default.factory(instance) if default.takes_self else default.factory()
+    if getattr(field, "default_factory", dataclasses.MISSING) is not dataclasses.MISSING:
+        return field.default_factory()
+    return ABSENT if default is dataclasses.MISSING or repr(default) == "NOTHING" else default
+
+
+def write_dict(fields: Iterable[Field], value: Any) -> Any:
+    """Write a dict that was passed in place of an object. Its scalars are already input for the class."""
+    if not isinstance(value, dict):
+        return value
+    given = ((keys[0], node) for _, keys, node, _ in fields if len(keys) == 1 and keys[0] in value)
+    return value | {key: node.written(value[key]) for key, node in given if value[key].__class__ not in FIXED}
+
+
+def read_fields(fields: Iterable[Field], plain: Any) -> Any:
+    """Inside a model: read the fields whose objects pydantic cannot create."""
+    if not isinstance(plain, dict):
+        return plain
+    return plain | {key: node.reader(plain[key]) for _, (key, *path), node, _ in fields if key in plain and not path}
+
+
+def put(plain: Any, keys: tuple[str | int, ...], value: Any) -> None:
+    """Set `plain[keys[0]][keys[1]]...`. Copies the containers on the path, because they may belong to the sender."""
+    key = keys[0]
+    if isinstance(key, int):
+        plain.extend([None] * (key + 1 - len(plain)))
+    if len(keys) > 1:
+        inner = copy(plain[key] if isinstance(key, int) else plain.get(key)) or ({} if isinstance(keys[1], str) else [])
+        put(inner, keys[1:], value)
+        value = inner
+    plain[key] = value

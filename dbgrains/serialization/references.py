@@ -1,0 +1,77 @@
+"""Grain references in values. They are sent as kind and identity, and call on behalf of their receiver."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Callable
+from contextvars import ContextVar
+from typing import Any, Final
+
+import msgspec
+
+from dbgrains.sansio.identity import ClusterIdentity, check_name
+
+_CALLER: ContextVar[Any] = ContextVar("dbgrains_caller")
+
+
+@dataclasses.dataclass(frozen=True)
+class _CheckedReference:
+    """A placeholder for a reference in a value that is decoded only to check it."""
+
+    grain_class: type
+    cluster_identity: ClusterIdentity
+
+
+class _NoCaller:
+    def grain(self, cls: Any, identity: str) -> _CheckedReference:
+        return _CheckedReference(cls, ClusterIdentity(cls.contract().kind, check_name("identity", identity)))
+
+
+NO_CALLER: Final = _NoCaller()
+"""The caller for `in_name_of` when a value is decoded only to check it."""
+
+
+def is_grain_class(cls: Any) -> bool:
+    """True for a subclass of `Grain`. As an annotation it means a reference to such a grain."""
+    return isinstance(cls, type) and any(hasattr(base, "__dbgrains_grain__") for base in cls.__bases__)
+
+
+def in_name_of(caller: Any, decode: Callable[..., Any], *arguments: Any) -> Any:
+    """Return `decode(*arguments)`. `caller.grain` creates the grain references in the value."""
+    token = _CALLER.set(caller)
+    try:
+        return decode(*arguments)
+    finally:
+        _CALLER.reset(token)
+
+
+def reference(cls: Any, plain: Any) -> Any:
+    """Decode a reference to a grain of class `cls`."""
+    try:
+        kind, identity = msgspec.convert(plain, tuple[str, str])
+    except msgspec.ValidationError as error:
+        form = f'["{cls.contract().kind}", "IDENTITY"]'
+        raise ValueError(f"{error}; a reference to a grain is `cluster.grain(...)`, in JSON {form}") from None
+    if (of_kind := _class_of_kind(cls, kind)) is None:
+        raise ValueError(f"Expected a reference to a grain of kind {cls.contract().kind!r}, got one of kind {kind!r}")
+    if (caller := _CALLER.get(None)) is None:
+        raise ValueError("a reference to a grain can only be read within a cluster")
+    return caller.grain(of_kind, identity)
+
+
+def reference_in_model(cls: Any) -> Any:
+    """The schema with which pydantic reads a field that is annotated with the grain class `cls`."""
+    from pydantic_core import core_schema
+
+    def read(value: Any) -> Any:
+        identity = getattr(value, "cluster_identity", None)  # the references of a `SyncCluster` are not instances
+        is_reference = isinstance(identity, ClusterIdentity) and _class_of_kind(cls, identity.kind) is not None
+        return value if is_reference or isinstance(value, cls) else reference(cls, value)
+
+    return core_schema.no_info_plain_validator_function(read)
+
+
+def _class_of_kind(cls: Any, kind: str) -> Any:
+    if cls.contract().kind == kind:
+        return cls
+    return next(filter(None, (_class_of_kind(derived, kind) for derived in cls.__subclasses__())), None)

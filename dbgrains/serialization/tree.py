@@ -1,0 +1,239 @@
+"""Compiles an annotation into its type tree."""
+
+from __future__ import annotations
+
+import datetime
+import enum
+import re
+import types
+import typing
+import uuid
+from collections import abc, defaultdict
+from collections.abc import Callable
+from contextlib import suppress
+from functools import lru_cache, partial
+from typing import Any, Final
+
+import msgspec
+
+from dbgrains.actor.message_copy import FIXED
+from dbgrains.serialization import annotations as hints
+from dbgrains.serialization import pydantic_api as api
+from dbgrains.serialization.annotated import AnnotatedNode, Unvalidated
+from dbgrains.serialization.model_reader import PydanticRoot
+from dbgrains.serialization.models import Model
+from dbgrains.serialization.nodes import (
+    COLLECTIONS,
+    NODES_MAX,
+    Entries,
+    Items,
+    Leaf,
+    Mode,
+    Node,
+    Opaque,
+    Union,
+    Untyped,
+    Wrapper,
+)
+from dbgrains.serialization.plain import SCALARS, STRING_LIKE, TIMES, TwoForms, plain_of, with_offset
+from dbgrains.serialization.records import Record
+from dbgrains.serialization.references import is_grain_class, reference
+
+_NATIVE: Final = (*SCALARS, *TIMES, bool, types.NoneType, bytearray, memoryview, uuid.UUID)
+
+_MAPPINGS: Final = (abc.Mapping, abc.MutableMapping)
+
+_SEQUENCES: Final = (abc.Sequence, abc.MutableSequence, abc.Collection, abc.Set, abc.MutableSet)
+
+_FORM_TIME: Final = re.compile(r"((?:\d{4}-\d\d-\d\d[T ])?\d\d:\d\d)(Z|[+-]\d\d:?\d\d)?", re.ASCII | re.IGNORECASE)
+
+
+def node_of(annotation: Any, **options: Any) -> Node:
+    """The tree for `annotation`, with the `options` of `Mode`. Raises TypeError for an unsupported type.
+
+    The fields of a class are compiled lazily, so a walk of the tree may raise as well.
+    """
+    return _node(annotation, Mode(_node, dump, **options))
+
+
+def dump(value: Any) -> Any:
+    """msgspec's `enc_hook`: the plain form of an object in an untyped position. Hides nothing."""
+    cls: Any = type(value)
+    if cls is TwoForms:
+        return value.plain
+    if api.is_model(cls):
+        return _untyped_model(cls).write(value)
+    try:
+        return plain_of(value)
+    except TypeError:
+        if not api.knows_pydantic(cls):
+            raise
+        return api.class_adapter(cls).dump_python(value, **api.ROUND_TRIP)
+
+
+@lru_cache(maxsize=1024)
+def _untyped_model(cls: Any) -> Node:
+    return node_of(cls, is_untyped=True, writes_defaults=True, model=cls)
+
+
+def _node(annotation: Any, mode: Mode) -> Node:
+    """Classes and aliases may be recursive. The cache gives each one a single node, which closes the cycle."""
+    origin = typing.get_origin(annotation) or annotation
+    if hints.is_alias(origin) or (isinstance(origin, type) and hints.field_names(origin) is not None):
+        with suppress(TypeError):  # the annotation is not hashable
+            return _cached_node(annotation, mode)
+    return _new_node(annotation, mode)
+
+
+def _new_node(annotation: Any, mode: Mode) -> Node:
+    annotation = types.NoneType if annotation is None else annotation
+    cls, in_model = typing.get_origin(annotation) or annotation, mode.model is not None
+    if cls is typing.Annotated:
+        return _annotated(annotation, mode)
+    if cls in hints.UNIONS:
+        return _union(annotation, mode)
+    if (named := getattr(annotation, "__bound__", None) or hints.named_by(annotation)) is not None:
+        return mode.node(named) if cls in hints.QUALIFIERS else Wrapper(annotation, mode, partial(mode.node, named))
+    if api.is_recursive_reference(annotation):
+        return mode.node(mode.model)
+    if cls is typing.Literal:
+        return Node(annotation, mode)
+    if not (in_model or isinstance(cls, type | str | typing.TypeVar | typing.ForwardRef)):
+        raise TypeError("it is not a type")
+    if annotation is Any or not isinstance(cls, type) or (cls is object and (in_model or mode.is_stored)):
+        return Untyped(annotation, mode)
+    return _class_node(annotation, cls, mode)
+
+
+_cached_node: Final = lru_cache(maxsize=2 * NODES_MAX)(_new_node)
+
+
+def _annotated(annotation: Any, mode: Mode) -> Node:
+    metadata = typing.get_args(annotation)[1:]
+    if mode.model is None and any(getattr(one, "discriminator", None) for one in metadata):
+        return PydanticRoot(annotation, mode)
+    if mode.model is not None and any(type(one).__name__ == "SkipValidation" for one in metadata):
+        return Unvalidated(annotation, mode)
+    return AnnotatedNode(annotation, mode)
+
+
+def _union(annotation: Any, mode: Mode) -> Node:
+    given = [one for one in typing.get_args(annotation) if one is not types.NoneType]
+    # In a union with `str`, a datetime must not be written as a string to keep its offset.
+    members = (Node(one, mode) if one is datetime.datetime and str in given else mode.node(one) for one in given)
+    return Union(annotation, mode, members)
+
+
+def _class_node(annotation: Any, cls: Any, mode: Mode) -> Node:
+    in_model = mode.model is not None
+    if replace := dict(mode.replaced).get(cls):
+        return Leaf(annotation, mode, "map", lambda value: replace(value) if isinstance(value, cls) else value)
+    if is_grain_class(cls):
+        return Leaf(annotation, mode, "array", read=None if in_model else partial(reference, cls))
+    if api.is_model(cls):
+        return Model(cls, mode) if in_model else PydanticRoot(cls, mode)
+    if hints.field_names(cls) is not None:
+        is_foreign = issubclass(cls, msgspec.Struct) or hasattr(cls, "__attrs_attrs__")
+        return _arbitrary_type(annotation, mode) if in_model and is_foreign else Record(annotation, mode)
+    if api.knows_pydantic(cls) and not hasattr(cls, "__dbgrains_grain__"):
+        return _pydantic_type(annotation, cls, mode) if in_model else PydanticRoot(annotation, mode)
+    if node := _scalar(cls, mode) or _collection(annotation, cls, mode):
+        return node
+    if in_model:
+        return _pydantic_type(annotation, cls, mode)
+    if mode.is_message:  # the class can be registered, and sent as long as this field is None
+        return Node(annotation, mode)
+    raise TypeError(hints.name_of(cls))
+
+
+def _scalar(cls: Any, mode: Mode) -> Node | None:
+    in_model = mode.model is not None
+    if issubclass(cls, enum.Enum):
+        return _enum(cls, mode)
+    if cls in (datetime.datetime, datetime.time):
+        read = partial(_form_time, cls) if mode.is_web and not in_model else None
+        return Leaf(cls, mode, "str", None if mode.is_untyped else with_offset, read)
+    if cls is bytes and mode.is_json and in_model:
+        return Leaf(cls, mode, "str", partial(api.bytes_as_text, mode.model))
+    if cls in _NATIVE or cls.__module__.startswith("msgspec"):
+        return Leaf(cls, mode, cls.__name__ if cls in (int, float, bool, bytes) else "str")
+    if issubclass(cls, STRING_LIKE):
+        return Leaf(cls, mode, "str", read=None if in_model else lambda plain: cls(mode.convert(str, plain)))
+    base: Any = next((one for one in SCALARS if issubclass(cls, one)), None)
+    if base is None:
+        return None
+    return Leaf(cls, mode, mode.node(base).wire_type, read=lambda plain: base.__new__(cls, mode.convert(base, plain)))
+
+
+def _collection(annotation: Any, cls: Any, mode: Mode) -> Node | None:
+    in_model = mode.model is not None
+    if in_model and issubclass(cls, (*COLLECTIONS, dict)) and cls.__module__ not in ("builtins", "collections"):
+        return _arbitrary_type(annotation, mode)
+    if (issubclass(cls, dict) and (in_model or not issubclass(cls, defaultdict))) or cls in _MAPPINGS:
+        return Entries(annotation, mode)
+    if issubclass(cls, COLLECTIONS) or cls in _SEQUENCES or (in_model and cls in (abc.Iterable, abc.Generator)):
+        return Items(annotation, mode)
+    return None
+
+
+def _arbitrary_type(annotation: Any, mode: Mode) -> Node:
+    """Inside a model: a class of which pydantic accepts only instances, so the tree creates them."""
+    own = mode.node(annotation, model=None)
+
+    def write(value: Any) -> Any:
+        return msgspec.to_builtins(own.written(value), enc_hook=dump) if mode.is_json else own.written(value)
+
+    return Leaf(annotation, mode, own.wire_type, write, own.reader)
+
+
+class _PydanticScalar(Leaf):
+    """A marker class such as `AwareDatetime`, whose values are instances of a standard class."""
+
+    def matches(self, value: Any) -> bool:
+        return type(value) in FIXED and value is not None
+
+
+def _pydantic_type(annotation: Any, cls: Any, mode: Mode) -> Node:
+    """Inside a model: a class that only pydantic supports."""
+    if api.is_secret(cls):
+        return Leaf(annotation, mode, "", lambda value: value.get_secret_value() if api.is_secret(value) else value)
+    if cls.__module__.startswith("pydantic.") and cls.__init__ is object.__init__:
+        return _PydanticScalar(annotation, mode, "", None if mode.is_untyped else with_offset)
+    try:
+        write = partial(api.adapter(annotation).dump_python, **api.ROUND_TRIP)
+    except Exception:  # noqa: BLE001 - pydantic has no schema for it
+        return Opaque(annotation, mode)
+    return Leaf(annotation, mode, "", lambda value: write(value) if isinstance(value, cls) else with_offset(value))
+
+
+def _form_time(cls: type, plain: Any) -> Any:
+    """Read a time or datetime that may lack seconds, as in HTML forms."""
+    found = _FORM_TIME.fullmatch(plain) if isinstance(plain, str) else None
+    return msgspec.convert(f"{found[1]}:00{found[2] or ''}" if found else plain, cls)
+
+
+def _enum(cls: Any, mode: Mode) -> Node:
+    """msgspec reads enums of strings or ints. Members of other enums are looked up by their encoded value."""
+    kinds = {type(member.value) for member in cls}
+    if issubclass(cls, enum.Flag) or kinds <= {str} or kinds == {int}:
+        return Leaf(cls, mode, "str" if kinds == {str} else "int")
+    encoders: tuple[Callable[..., bytes], ...] = (msgspec.msgpack.encode, msgspec.json.encode)
+    members: dict[bytes, Any] = {}
+    for member in cls:
+        for encode in encoders:
+            try:
+                known = members.setdefault(encode(member.value, enc_hook=plain_of), member)
+            except TypeError:
+                if mode.model is not None:
+                    return Opaque(cls, mode)
+                raise TypeError(f"{type(member.value).__name__} cannot be the value of an enum that is sent") from None
+            if known is not member and mode.model is None:
+                raise TypeError(f"the values of {known.name} and {member.name} have the same encoding")
+
+    def read(plain: Any) -> Any:
+        for encode in encoders:
+            if (key := encode(plain)) in members:
+                return members[key]
+        raise ValueError(f"Invalid enum value {plain!r:.80}")
+
+    return Leaf(cls, mode, "any", read=read)

@@ -1,0 +1,173 @@
+"""Values for web clients: what they may see, their JSON, and annotations for their JSON schema.
+
+A gateway decodes a result by its annotation, and pydantic then hides what the annotated classes hide. In an untyped
+position the class is lost by then. So the sender adds a second form of each model, secret and pydantic dataclass there.
+"""
+
+from __future__ import annotations
+
+import json
+import operator
+import sys
+import typing
+from collections.abc import Callable
+from contextlib import suppress
+from copy import copy
+from functools import lru_cache
+from typing import Any, Final
+
+import msgspec
+from msgspec.msgpack import Ext
+
+from dbgrains.actor.message_copy import FIXED
+from dbgrains.serialization import pydantic_api as api
+from dbgrains.serialization.after_decode import UncheckedConstraintError, constraint_check, with_field
+from dbgrains.serialization.annotations import field_names, meaning, name_of, with_parts
+from dbgrains.serialization.nodes import COLLECTIONS, Node, Untyped
+from dbgrains.serialization.plain import HIDDEN, TwoForms, packed
+from dbgrains.serialization.tree import dump, node_of
+
+# --- hiding ---------------------------------------------------------------------------------------------------
+
+
+def dump_shown(value: Any) -> Any:
+    """`dump` for web clients: the form of an object in a FastAPI response."""
+    cls: Any = type(value)
+    if api.is_model(cls):
+        return value.model_dump(**api.AS_RESPONSE)
+    if api.is_pydantic_dataclass(cls):
+        return api.class_adapter(cls).dump_python(value, **api.AS_RESPONSE)
+    return str(value) if api.is_secret(value) else dump(value)
+
+
+def dump_hiding(value: Any) -> Any:
+    """`dump` for results: an object that web clients see differently gets both forms."""
+    if not _may_hide(value.__class__):
+        return dump(value)
+    forms = value if value.__class__ is TwoForms else _two_forms(value)
+    with suppress(TypeError, ValueError, OverflowError):  # it contains objects, which may hide more
+        if msgspec.json.encode(forms.plain) == msgspec.json.encode(forms.shown):
+            return forms.plain
+    return Ext(HIDDEN, packed([forms.plain, forms.shown], dump_hiding))
+
+
+def may_need_two_forms(node: Node) -> bool:
+    """True if the tree has an untyped position, or may get one when a model's forward references are resolved."""
+    return any(isinstance(one, Untyped) or api.is_incomplete(one.cls) for one in node.walk())
+
+
+def with_two_forms(plain: Any) -> Any:
+    """Prepare a plain form for `dump_hiding`. msgspec would encode a pydantic dataclass without calling that hook."""
+    return _replace_hiding(plain, _two_forms) if "pydantic.dataclasses" in sys.modules else plain
+
+
+def web_form(plain: Any) -> Any:
+    """A plain form as web clients may see it. Returns the same object if nothing in it can hide data."""
+    return _replace_hiding(plain, _shown) if "pydantic" in sys.modules else plain
+
+
+def _two_forms(value: Any) -> TwoForms:
+    if value.__class__ is TwoForms:
+        return TwoForms(value.plain, with_two_forms(value.shown))
+    return TwoForms(value if api.is_pydantic_dataclass(type(value)) else dump(value), _shown(value))
+
+
+def _shown(value: Any) -> Any:
+    if value.__class__ is TwoForms:
+        return web_form(value.shown)
+    try:
+        return dump_shown(value)
+    except Exception:  # noqa: BLE001 - a value without JSON must not fail the calls between grains
+        return None
+
+
+@lru_cache(maxsize=4096)
+def _may_hide(cls: Any) -> bool:
+    return cls is TwoForms or api.is_model(cls) or api.is_secret(cls) or api.is_pydantic_dataclass(cls)
+
+
+_field_names: Final = lru_cache(maxsize=4096)(field_names)
+
+
+def _replace_hiding(value: Any, replace: Callable[[Any], Any]) -> Any:
+    """Apply `replace` to each object in `value` that may hide data. Copies only the containers that change."""
+    if (cls := value.__class__) in FIXED:
+        return value
+    if _may_hide(cls):
+        return replace(value)
+    if isinstance(value, (dict, *COLLECTIONS)):
+        items = value.values() if isinstance(value, dict) else value
+        if FIXED.issuperset(map(type, items)):
+            return value
+        replaced = [item if item.__class__ in FIXED else _replace_hiding(item, replace) for item in items]
+        if all(map(operator.is_, replaced, items)):
+            return value
+        return dict(zip(value, replaced, strict=True)) if isinstance(value, dict) else replaced
+    result = value
+    for name in _field_names(cls) or ():
+        if (new := _replace_hiding(old := getattr(value, name, None), replace)) is not old:
+            result = with_field(copy(value) if result is value else result, name, new)
+    return result
+
+
+# --- JSON -----------------------------------------------------------------------------------------------------
+
+_ENCODER: Final = msgspec.json.Encoder(enc_hook=dump_shown)
+
+
+def shown_json(value: Any, node: Node | None = None) -> bytes:
+    """The JSON of `value` for a web client. `node` is its tree in web mode; the default is the tree of its class.
+
+    Infinity and NaN are null.
+    """
+    if node is None and _field_names(value.__class__) is not None:
+        node = _class_node(value.__class__)
+    plain = value if node is None else node.written(value)
+    if (node is None or node.has_untyped) and "pydantic.dataclasses" in sys.modules:
+        plain = _replace_hiding(plain, dump_shown)
+    try:
+        return _ENCODER.encode(plain)
+    except (OverflowError, UnicodeEncodeError):  # an int beyond 64 bits, or a lone surrogate
+        plain = msgspec.to_builtins(plain, str_keys=True, enc_hook=dump_shown)
+        plain = json.loads(json.dumps(plain), parse_constant=lambda _: None)
+        return json.dumps(plain, ensure_ascii=False).encode("utf-8", "replace")
+
+
+@lru_cache(maxsize=1024)
+def _class_node(cls: Any) -> Node | None:
+    with suppress(TypeError, NameError):  # a message with a custom codec may have any annotations
+        node = node_of(cls, is_web=True, is_message=True)
+        if list(node.walk(into_models=False)):
+            return node
+    return None
+
+
+def json_reader(annotation: Any) -> Callable[[Any], Any]:
+    """Return a function that decodes and checks the JSON that a web client sends for `annotation`."""
+    node, check = node_of(annotation, is_json=True, is_web=True), None
+    native = msgspec.json.Decoder(annotation).decode if node_of(annotation).is_native else None
+    with suppress(UncheckedConstraintError):
+        check = constraint_check(node)
+
+    def read(text: Any) -> Any:
+        if native is not None:
+            try:
+                return native(text)
+            except msgspec.ValidationError as error:
+                if "RFC3339" not in str(error):  # the tree also reads a time without seconds
+                    raise
+        return node.reader(msgspec.json.decode(text))
+
+    return read if check is None else lambda text: check(read(text))
+
+
+def describable(annotation: Any) -> Any:
+    """Replace each type in `annotation` that msgspec rejects with a placeholder class, whose `of` is that type."""
+    annotation = meaning(annotation)
+    with suppress(TypeError, NameError, RecursionError):
+        msgspec.inspect.type_info(annotation)
+        return annotation
+    with suppress(TypeError, NameError, RecursionError):
+        msgspec.inspect.type_info(replaced := with_parts(annotation, describable))
+        return replaced
+    return Any if isinstance(annotation, typing.ForwardRef) else type(name_of(annotation), (), {"of": annotation})

@@ -1,0 +1,21 @@
+"""Helpers for tests of serialization."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from dbgrains.serialization import changes
+from dbgrains.serialization.messages import message_codec
+
+
+def model_as_json(model: Any) -> bytes:
+    return message_codec(type(model), is_json=True)[0](model)
+
+
+def model_from_json(cls: Any, payload: bytes) -> Any:
+    return message_codec(cls, is_json=True)[1](payload)
+
+
+def reset_warnings() -> None:
+    """Let the warnings that are logged once per class appear again."""
+    changes._warnings._logged.clear()

@@ -1,0 +1,231 @@
+"""The gateway shows no data that a FastAPI route hides, for each way to hide it and each position in a value."""
+
+import dataclasses
+from collections.abc import AsyncIterator
+from typing import Annotated, Any, Generic, NamedTuple, TypeVar
+
+import httpx
+import pydantic
+import pytest
+from fastapi import FastAPI
+from pydantic import BaseModel, Field, PlainSerializer, SecretStr, SkipValidation, create_model
+from typing_extensions import TypedDict
+
+from dbgrains import Cluster, Grain, SerializationError
+from dbgrains.asgi import gateway
+from dbgrains.grains.json_method import to_json
+from dbgrains.remote.serializer import Serializers
+from dbgrains.serialization.plain import as_shown
+
+T = TypeVar("T")
+
+SECRET, PUBLIC = "hunter2", "ada"
+
+Masked = Annotated[str, PlainSerializer(lambda _: "****")]
+
+
+class User(BaseModel):
+    name: str
+
+
+class OpenUser(User, extra="allow"):
+    pass
+
+
+class ByFieldSerializer(User):
+    word: str
+
+    @pydantic.field_serializer("word")
+    def mask(self, _):
+        return "****"
+
+
+class ByModelSerializer(User):
+    word: str
+
+    @pydantic.model_serializer
+    def mask(self):
+        return {"name": self.name}
+
+
+class ByPairedSerializer(ByFieldSerializer):
+    @pydantic.field_validator("word", mode="before")
+    @classmethod
+    def strip(cls, word):
+        return word.strip()
+
+
+@pydantic.dataclasses.dataclass
+class DataclassByExclude:
+    name: str
+    word: str = Field(exclude=True)
+
+
+@pydantic.dataclasses.dataclass
+class DataclassBySerializer:
+    name: str
+    word: str
+
+    @pydantic.field_serializer("word")
+    def mask(self, _):
+        return "****"
+
+
+class DictByExclude(TypedDict):
+    name: str
+    word: Annotated[str, Field(exclude=True)]
+
+
+def user_with(annotation, default=..., base=User):
+    return create_model("UserWithWord", __base__=base, word=(annotation, default))
+
+
+def way(cls, annotation=None):
+    return annotation or cls, cls(name=PUBLIC, word=SECRET)
+
+
+Stored = user_with(str)
+
+WAYS = {
+    "secret": way(user_with(SecretStr)),
+    "exclude": way(user_with(str, Field(exclude=True))),
+    "exclude_if": way(user_with(str, Field(exclude_if=bool))),
+    "annotated serializer": way(user_with(Masked)),
+    "field serializer": way(ByFieldSerializer),
+    "model serializer": way(ByModelSerializer),
+    "serializer with a validator": way(ByPairedSerializer),
+    "field of a subclass": way(Stored, User),
+    "field of a subclass of an open model": way(user_with(str, base=OpenUser), OpenUser),
+    "subclass in a field": (holder := create_model("Post", author=(User, ...)), holder(author=way(Stored)[1])),
+    "pydantic dataclass, exclude": way(DataclassByExclude),
+    "pydantic dataclass, serializer": way(DataclassBySerializer),
+    "dataclass, serializer": way(dataclasses.make_dataclass("Card", [("name", str), ("word", Masked)])),
+    "TypedDict, exclude": way(DictByExclude),
+}
+"""Annotations and values."""
+
+
+class Page(BaseModel, Generic[T]):
+    item: T
+
+
+def in_model(annotation, value, **options):
+    cls = create_model("Holder", __config__=options, item=(annotation, ...))
+    return cls, cls.model_construct(item=value)
+
+
+def in_dataclass(annotation, value):
+    cls = dataclasses.make_dataclass("Holder", [("item", annotation)])
+    return cls, cls(value)
+
+
+def positions(annotation, value):
+    return {
+        "result": (annotation, value),
+        "optional": (annotation | None, value),
+        "list": (list[annotation], [value]),
+        "dict": (dict[str, annotation], {"item": value}),
+        "model": in_model(annotation, value),
+        "generic model": (Page[annotation], Page[annotation](item=value)),
+        "dataclass": in_dataclass(annotation, value),
+        "TypedDict": (TypedDict("Holder", {"item": annotation}), {"item": value}),
+        "dict for a model": (in_model(annotation, value)[0], {"item": value}),
+        "Any": (Any, value),
+        "untyped list": (list, [value]),
+        "untyped dict": (dict[str, Any], {"items": [value]}),
+        "Any in a model": in_model(Any, value),
+        "Any in a strict model": in_model(dict[str, Any], {"item": value}, extra="forbid"),
+        "Any in a dataclass": in_dataclass(Any, value),
+        "extra": (OpenUser, OpenUser(name="", item=value)),
+        "generic model without its argument": (Page, Page(item=value)),
+        "SkipValidation": in_model(SkipValidation[annotation], value),
+    }
+
+
+def route(value):
+    async def get():
+        return value
+
+    return get
+
+
+def returning(annotation, value):
+    async def get(self):
+        return value
+
+    get.__annotations__ = {"return": annotation}
+    return get
+
+
+def yielding(annotation, value):
+    async def stream(self):
+        yield value
+
+    stream.__annotations__ = {"return": AsyncIterator[annotation]}
+    return stream
+
+
+def as_topic_message(message, codec):
+    """What the gateway shows of a message from its own process, and of one from another."""
+    serializers = Serializers()
+    serializers.register(type(message), codec=codec)
+    wire, payload = serializers.encode(message)
+    decode = serializers.decoder(wire)
+    return to_json(message).decode(), to_json(as_shown(decode, payload)).decode()
+
+
+def client_of(app):
+    return httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://localhost")
+
+
+@pytest.mark.parametrize("name", WAYS)
+async def test_the_gateway_shows_no_more_than_a_fastapi_route(name):
+    cases, app, methods = positions(*WAYS[name]), FastAPI(), {}
+    if name == "model serializer":
+        del cases["SkipValidation"]  # the receiver has a dict there, for which this serializer raises
+    for number, (annotation, value) in enumerate(cases.values()):
+        app.get(f"/{number}", response_model=annotation)(route(value))
+        methods |= {f"get{number}": returning(annotation, value), f"stream{number}": yielding(annotation, value)}
+    kind = type("Users", (Grain,), methods)
+
+    leaks, hidden_count = [], 0
+    async with (
+        Cluster("hiding", kinds=[kind]) as cluster,
+        client_of(gateway(cluster, kinds=[kind])) as ours,
+        client_of(app) as theirs,
+    ):
+        for number, (position, (annotation, value)) in enumerate(cases.items()):
+            expected = (await theirs.get(f"/{number}")).text
+            shown = {call: (await ours.post(f"/users/a/{call}{number}", json={})).text for call in ("get", "stream")}
+            if annotation is type(value) and not isinstance(value, dict | list):
+                for codec in ("msgpack", "json"):
+                    shown["local message"], shown[f"{codec} message"] = as_topic_message(value, codec)
+            assert all(PUBLIC in text for text in (expected, *shown.values())), (position, shown)
+            hidden_count += SECRET not in expected
+            leaks += [(position, call) for call, text in shown.items() if SECRET in text and SECRET not in expected]
+
+    assert leaks == []
+    assert hidden_count >= len(cases) // 2
+
+
+@pytest.mark.parametrize("codec", ["msgpack", "json"])
+@pytest.mark.parametrize("holder", [in_dataclass, in_model])
+def test_a_grain_receives_the_fields_of_a_message_that_web_clients_do_not_see(holder, codec):
+    cls, message = holder(Any, WAYS["exclude"][1])
+    serializers = Serializers()
+    serializers.register(cls, codec=codec)
+
+    wire, payload = serializers.encode(message)
+
+    assert serializers.decoder(wire)(payload).item == {"name": PUBLIC, "word": SECRET}
+
+
+def test_a_message_that_is_an_array_is_rejected_if_it_would_show_a_secret():
+    class Pair(NamedTuple):
+        item: Any
+
+    serializers = Serializers()
+    serializers.register(Pair)
+
+    with pytest.raises(SerializationError, match="cannot hide secrets"):
+        serializers.encode(Pair(WAYS["secret"][1]))
