@@ -30,6 +30,8 @@ def main(arguments: list[str]) -> int:
     # More workers than CPUs, because tests also wait for timers and processes. Thorough ones mostly wait.
     workers = options.workers or str(min((4 if options.thorough else 3) * (os.cpu_count() or 2), 16))
     parallel = ["-n", workers, "--dist", "worksteal"]
+    # After this many crashed workers xdist skips the remaining tests. Then too many have failed for a rerun.
+    parallel.append(f"--max-worker-restart={RERUNS_MAX}")
 
     if options.thorough:
         return run_and_rerun(parallel, ["-m", "thorough or hypothesis", f"--hypothesis-seed={seed}", *selection])
@@ -48,7 +50,7 @@ def run_and_rerun(parallel: list[str], selection: list[str]) -> int:
         code = run("--last-failed", *selection)
         for test in sorted(failed - last_failed(cache)):
             print(f"FLAKY {test}")
-        return code
+        return code or int(bool(last_failed(cache)))  # a rerun that skipped a failed test proves nothing
 
 
 def last_failed(cache: str) -> set[str]:

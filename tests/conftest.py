@@ -7,11 +7,14 @@ import gc
 import os
 import random
 from collections.abc import AsyncIterator, Callable, Generator, Mapping
+from dataclasses import replace
 
 import pytest
 import pytest_asyncio
 import structlog
 from hypothesis import HealthCheck, settings
+
+from dbgrains import ClusterConfig, LeaseConfig
 
 # Failures of shipped suites are explained as those of our own tests. Here, because several folders import them.
 pytest.register_assert_rewrite("dbgrains.testing.conformance")
@@ -74,6 +77,19 @@ def _seeded_and_tidy(request: pytest.FixtureRequest) -> None:
     structlog.reset_defaults()  # `capture_logs` leaves it configured, and then dbgrains logs through it
     if pytest_asyncio.is_async_test(request.node):
         request.getfixturevalue("no_leftover_tasks")
+
+
+class LongLease(ClusterConfig):
+    @classmethod
+    def for_tests(cls) -> ClusterConfig:
+        return replace(ClusterConfig.for_tests(), lease=LeaseConfig.failover())
+
+
+@pytest.fixture(autouse=True)
+def _long_lease(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let the clusters of `cluster_of` survive a pause of the test process. Their default lease lasts one second."""
+    if not any(request.node.get_closest_marker(name) for name in ("thorough", "short_lease")):
+        monkeypatch.setattr("dbgrains.testing.cluster_fixture.ClusterConfig", LongLease)
 
 
 @pytest_asyncio.fixture

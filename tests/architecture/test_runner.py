@@ -53,6 +53,15 @@ def test_only_a_thorough_test_that_passes_its_rerun_is_named_as_flaky(tmp_path: 
     assert [line for line in output.splitlines() if "FLAKY" in line] == ["FLAKY test_flaky.py::test_it"]
 
 
+def test_a_failed_test_that_the_rerun_does_not_reach_stays_failed(tmp_path: Path):
+    exits = FAILS_ONCE.format(mark="@pytest.mark.thorough").replace("not first", "not first and os._exit(0)")
+    broken = "import pytest\n@pytest.mark.thorough\ndef test_it():\n    assert False"
+
+    code, _ = run(tmp_path, {"test_a.py": f"import os\n{exits}", "test_b.py": broken}, "--thorough")
+
+    assert code == 1
+
+
 def test_make_test_runs_only_the_smoke_tests_of_thorough_folders_and_groups_skips(tmp_path: Path):
     tests = """
 import pytest

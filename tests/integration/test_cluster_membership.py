@@ -394,6 +394,7 @@ class TestMembers:
 
         assert told == [NOT_SERVING, NOT_SERVING]
 
+    @pytest.mark.short_lease
     async def test_a_member_that_may_not_come_back_stops(self, diary):
         site = MemorySite()
         async with cluster_of(1, kinds=kinds(diary), messages=MESSAGES, site=site) as fixture:
@@ -432,6 +433,7 @@ class TestMembers:
             )
 
     @pytest.mark.parametrize("as_client", [False, True])
+    @pytest.mark.short_lease
     async def test_who_does_not_fit_the_others_is_told_so_when_it_starts(self, diary, as_client):
         site = MemorySite()
         async with cluster_of(2, kinds=kinds(diary), messages=MESSAGES, site=site) as fixture:
@@ -450,6 +452,7 @@ class TestMembers:
             assert await fixture.members[0].request("1", "slow", Say("a")) == ["a"]
 
     @pytest.mark.parametrize("lookup", [PartitionIdentityLookup, None], ids=["partition", "database"])
+    @pytest.mark.short_lease
     async def test_a_process_that_no_member_can_connect_to_does_not_join_and_is_told_its_address(
         self, diary, lookup, monkeypatch
     ):

@@ -106,6 +106,7 @@ async def test_the_state_of_a_grain_that_is_not_active_is_read_and_the_grain_not
     assert not fixture.owners_of("main", "hall") + fixture.owners_of("other", "hall")
 
 
+@pytest.mark.short_lease
 async def test_a_member_may_refuse_and_no_other_member_tells_instead():
     silent = replace(ClusterConfig.for_tests(), operator_states=False)
     async with cluster_of(1, kinds=[Door], client=True) as fixture:

@@ -396,6 +396,7 @@ async def test_a_hundred_callers_at_once_are_all_answered(caller: Cluster):
     assert sorted(answers) == list(range(1, 101))
 
 
+@pytest.mark.short_lease
 async def test_a_call_without_bytes_keeps_no_later_one_from_finding_the_grain():
     async with cluster_of(2, kinds=[Cart], client=True, config=ClusterConfig(lease=LEASE)) as fixture:
         await fixture.members[0].grain(Cart, "c").add("tea")

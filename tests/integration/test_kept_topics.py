@@ -78,6 +78,7 @@ async def accepted(client: Any, number: int) -> None:
 
 
 @pytest.mark.timeout(60)
+@pytest.mark.short_lease
 async def test_no_accepted_message_is_lost_while_members_are_killed():
     async with members(MemorySubscriberStore(), 4) as cluster:
         ledger = cluster.client.grain(Ledger, "all", timeout=20)
@@ -98,6 +99,7 @@ async def test_no_accepted_message_is_lost_while_members_are_killed():
 
 
 @pytest.mark.timeout(60)
+@pytest.mark.short_lease
 async def test_a_batch_is_there_once_when_the_topic_is_killed_before_it_has_answered(monkeypatch: pytest.MonkeyPatch):
     store, is_written = MemorySubscriberStore(), asyncio.Event()
     async with members(store, 2) as cluster:
@@ -140,6 +142,7 @@ async def test_the_next_activation_of_a_topic_knows_a_key_for_the_same_messages_
 
 
 @pytest.mark.timeout(60)
+@pytest.mark.short_lease
 async def test_a_topic_that_was_killed_begins_again_by_itself_and_brings_the_rest():
     async with members(MemorySubscriberStore()) as cluster:
         ledger = cluster.client.grain(Ledger, "all", timeout=20)
@@ -259,6 +262,7 @@ async def test_messages_that_a_subscriber_makes_of_one_message_all_count():
         assert await member.grain(Ledger, "all").numbers() == list(range(1, 11))
 
 
+@pytest.mark.short_lease
 async def test_an_actor_whose_member_is_lost_is_unsubscribed_when_there_is_something_for_it():
     async with members(MemorySubscriberStore()) as cluster:
         await cluster.client.publisher().publish("kept", Number(0))
@@ -378,6 +382,7 @@ async def test_an_at_most_once_subscriber_misses_nothing_when_the_member_of_the_
         assert not gaps
 
 
+@pytest.mark.short_lease
 async def test_an_at_most_once_subscriber_that_is_away_keeps_its_place_when_the_topic_is_lost(
     monkeypatch: pytest.MonkeyPatch,
 ):

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import pytest
+
 from dbgrains.inspection.inspector import Inspector
 from dbgrains.inspection.survey import ClusterView, Survey
 from dbgrains.testing.cluster_fixture import cluster_of
 from tests.waiting import until
 
 
+@pytest.mark.short_lease
 async def test_a_killed_member_is_lost_and_one_that_left_is_not():
     async with cluster_of(4, client=True) as cluster:
         survey = Survey(Inspector(cluster.client, 5.0))

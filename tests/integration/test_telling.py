@@ -72,6 +72,7 @@ async def _auction_on(member: Cluster, cluster: ClusterFixture) -> Auction:
     raise AssertionError("no auction was placed there")
 
 
+@pytest.mark.short_lease
 async def test_a_one_way_call_holds_no_turn_while_the_member_of_its_receiver_is_replaced():
     async with cluster_of(2, kinds=[Auction, Bidder]) as cluster:
         here = cluster.members[0]
@@ -91,6 +92,7 @@ async def test_a_one_way_call_holds_no_turn_while_the_member_of_its_receiver_is_
         assert (told_at_once, Bidder.amounts) == ([], [1, 2, 3])
 
 
+@pytest.mark.short_lease
 async def test_a_grain_publishes_without_a_pause_while_the_member_of_the_topic_is_replaced():
     got: list[int] = []
 

@@ -65,11 +65,11 @@ def test_without_the_rule_a_second_activation_is_found(rule: Rule):
         assert violation(played(rule.start, *seen.story)) == "", "the rule makes no difference to this story"
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("start", "events_max", "faults"),
     daily(
         [
+            (RUNNING, 3, []),
             (RUNNING, 4, []),
             (THREE, 3, []),
             (RUNNING, 3, FAULTS),
@@ -77,9 +77,8 @@ def test_without_the_rule_a_second_activation_is_found(rule: Rule):
             (BACK, 3, FAULTS),
             (LATE, 3, ["fail-over"]),
         ],
-        3,
     ),
-    ids=["longer", "three members", "running", "taken over", "back", "late"],
+    ids=["short", "longer", "three members", "running", "taken over", "back", "late"],
 )
 def test_no_order_of_events_gives_a_second_activation(start: World, events_max: int, faults: list[str]):
     seen = walk(start, events_max=events_max, faults=faults)

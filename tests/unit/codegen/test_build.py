@@ -12,8 +12,7 @@ from pathlib import Path
 import grpc_tools
 import pytest
 
-pytestmark = pytest.mark.thorough
-
+from tests.daily import daily
 
 ROOT = Path(__file__).parents[3]
 TIMEOUT_S = 120
@@ -127,7 +126,7 @@ def run(folder: Path, shadow: Path, *arguments: str, **variables: str) -> subpro
     )  # fmt: skip
 
 
-@pytest.mark.parametrize("protoc", ["grpcio-tools", "on PATH"])
+@pytest.mark.parametrize("protoc", daily(["grpcio-tools", "on PATH"]))
 def test_a_project_that_is_built_with_the_hook_has_its_grains_in_the_wheel(
     protoc: str, project: Path, shadow: Path, tmp_path: Path
 ):
@@ -147,6 +146,7 @@ def test_a_project_that_is_built_with_the_hook_has_its_grains_in_the_wheel(
     assert (used.returncode, used.stdout.splitlines()[-1:]) == (0, ["7 cents"]), used.stderr
 
 
+@pytest.mark.thorough
 def test_a_build_without_any_protoc_says_what_to_install(project: Path, shadow: Path, tmp_path: Path):
     without_grpcio_tools(shadow, tmp_path)
 
@@ -156,6 +156,7 @@ def test_a_build_without_any_protoc_says_what_to_install(project: Path, shadow: 
     assert "there is no protoc: pip install 'dbgrains[codegen]' brings one" in built.stdout + built.stderr
 
 
+@pytest.mark.thorough
 def test_a_build_of_a_wrong_proto_fails_and_names_the_line(project: Path, shadow: Path):
     (project / "protos" / "cart.proto").write_text(PROTO.replace("returns (Price)", "returns (Cost)"), encoding="utf-8")
 

@@ -9,6 +9,7 @@ from dbgrains.inspection.topics import look_at_topic
 from dbgrains.testing.cluster_fixture import cluster_of
 
 
+@pytest.mark.short_lease
 async def test_another_member_is_asked_when_the_newest_one_is_dead_and_nobody_has_noticed():
     async with cluster_of(2, topics=True, client=True) as cluster:
         before = await look_at_topic(cluster.client, "news")

@@ -409,7 +409,7 @@ async def test_a_request_ends_at_its_deadline_and_may_have_run(peers: Peers):
         took = loop.time() - began
 
         assert caught.value.outcome is Outcome.MAY_HAVE_RUN
-        assert took >= timeout - 0.005
+        assert timeout - 0.005 <= took < timeout + 3
     held.requests[0][1].reply("late")
     assert await a.ask(b.pid("echo"), "still").answer() == "still"
     assert call.ends == 1

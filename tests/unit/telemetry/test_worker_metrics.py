@@ -66,6 +66,7 @@ async def test_members_that_serve_another_port_are_not_on_the_page(shop: Cluster
     assert list(started(await page_of(asked, port=1))) == [asked.member.address]
 
 
+@pytest.mark.short_lease
 async def test_a_worker_that_does_not_answer_in_time_is_left_out(
     shop: ClusterFixture, port: int, monkeypatch: pytest.MonkeyPatch
 ):

@@ -72,6 +72,7 @@ async def test_time_that_a_client_lets_pass_brings_the_reminders_of_the_members(
         assert await score.win() == 2
 
 
+@pytest.mark.short_lease
 async def test_an_idempotency_key_is_forgotten_with_the_member_of_its_grain():
     """The pages say so wherever they offer a key, and name what counts once all the same."""
     async with cluster_of(2, kinds=[Score], client=True) as cluster:
@@ -83,6 +84,7 @@ async def test_an_idempotency_key_is_forgotten_with_the_member_of_its_grain():
         assert await score.win() == 2
 
 
+@pytest.mark.short_lease
 async def test_states_outlive_a_killed_member():
     async with cluster_of(2, kinds=[Score], client=True) as cluster:
         score = cluster.client.grain(Score, "ada")
@@ -116,6 +118,7 @@ def test_simulated_members_start_without_a_warning(caplog: pytest.LogCaptureFixt
         Simulation(Stage()).run(story)
 
 
+@pytest.mark.short_lease
 async def test_a_lease_for_tests_is_warned_of_where_other_processes_share_the_storage(caplog: pytest.LogCaptureFixture):
     class SharedStorage(MemoryIdentityStorage):
         is_in_this_process = False
@@ -125,6 +128,7 @@ async def test_a_lease_for_tests_is_warned_of_where_other_processes_share_the_st
         assert "lease margin is for tests only" in caplog.text
 
 
+@pytest.mark.short_lease
 async def test_the_log_says_that_a_killed_member_was_cut_off_from_all_others(caplog: pytest.LogCaptureFixture):
     async with cluster_of(1, kinds=[Score], client=True) as cluster:
         await cluster.client.grain(Score, "ada").win()
