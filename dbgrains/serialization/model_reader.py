@@ -47,9 +47,10 @@ class PydanticRoot(Wrapper):
 
     @cached_property
     def _validate(self) -> Any:
+        if not api.is_model(self.cls):
+            return self._adapter.validate_python
         is_row_message = is_row(self.cls) and self.mode.is_json and not self.mode.is_web  # it need not be valid
-        is_direct = api.is_model(self.cls) and not is_row_message
-        return self.cls.model_validate if is_direct else self._adapter.validate_python
+        return self._adapter.validate_python if is_row_message else self.cls.model_validate
 
     @cached_property
     def _sees_metadata(self) -> bool:
