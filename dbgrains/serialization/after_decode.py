@@ -240,6 +240,24 @@ class _FillDefaults(_Pass):
     def applies_to(self, node: Node) -> bool:
         return isinstance(node, Record) and bool(_class_defaults(node.cls))
 
+    def _compile(self, node: Node) -> Step | None:
+        """Check a long list of flat dataclasses without a Python call per item. Usually no default is missing."""
+        step = super()._compile(node)
+        if not (step and isinstance(node, Items) and not node.is_fixed):
+            return step
+        item = node.items[0]
+        if not self.applies_to(item) or any(map(self.compile, item.children)):
+            return step
+        is_complete = frozenset(_class_defaults(item.cls)).issubset
+
+        def fill_if_needed(items: Any) -> Any:
+            with suppress(TypeError):  # a `__post_init__` may have replaced the items
+                if all(map(is_complete, map(vars, items))):
+                    return items
+            return step(items)
+
+        return fill_if_needed
+
     def step_for(self, node: Any) -> Step:
         defaults = _class_defaults(node.cls)
 

@@ -20,7 +20,7 @@ from dbgrains.serialization.models import Model
 from dbgrains.serialization.msgpack_parts import header_of, with_header
 from dbgrains.serialization.nodes import Node, Untyped
 from dbgrains.serialization.plain import FOR_WEB, as_json
-from dbgrains.serialization.pydantic_api import is_model
+from dbgrains.serialization.pydantic_api import is_model, is_secret
 from dbgrains.serialization.tree import dump
 from dbgrains.serialization.web import web_form
 
@@ -34,17 +34,25 @@ def message_codec(cls: Any, *, is_json: bool, replaced: Any = ()) -> tuple[Encod
     is_json = is_json or is_model(cls)
     node = checked_tree(cls, is_message=True, is_json=is_json, hides=True, replaced=replaced)
     formats: Any = msgspec.json if is_json else msgspec.msgpack
-    dumps: Encode = partial(as_json, hook=dump) if is_model(cls) else formats.Encoder(enc_hook=dump).encode
     loads: Decode = json.loads if is_json else formats.decode
     decode: Decode = formats.Decoder(cls).decode if node.is_native else lambda payload: node.read(loads(payload))
     if not any(isinstance(one, Untyped | Model) for one in node.walk()):
-        return with_sampling(node, lambda message: dumps(node.written(message)), decode), decode
+        encode = formats.Encoder(enc_hook=_dump_public).encode
+        return with_sampling(node, lambda message: encode(node.written(message)), decode), decode
+    dumps: Encode = partial(as_json, hook=dump) if is_model(cls) else formats.Encoder(enc_hook=dump).encode
 
     @wraps(decode)
     def decode_either_form(payload: bytes) -> Any:
         return decode(_first_values(payload, is_json=is_json) if FOR_WEB.get() else payload)
 
     return with_sampling(node, partial(_encode_both_forms, node, dumps), decode), decode_either_form
+
+
+def _dump_public(value: Any) -> Any:
+    """`dump` for a message that has no web form."""
+    if is_secret(value) or is_model(type(value)):
+        raise TypeError(f"web clients would see all of this {type(value).__name__}; annotate its field with that class")
+    return dump(value)
 
 
 def _encode_both_forms(node: Node, dumps: Encode, message: Any) -> bytes:

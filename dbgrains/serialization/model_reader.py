@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import enum
 import typing
 from collections import deque
 from contextlib import suppress
@@ -12,8 +13,8 @@ from dbgrains.actor.message_copy import FIXED, is_row
 from dbgrains.serialization import pydantic_api as api
 from dbgrains.serialization.changes import is_identical
 from dbgrains.serialization.models import DEFAULTS, METADATA, NOT_SET, Model
-from dbgrains.serialization.nodes import MismatchError, Mode, Wrapper
-from dbgrains.serialization.plain import packed
+from dbgrains.serialization.nodes import MismatchError, Mode, Node, Wrapper
+from dbgrains.serialization.plain import as_json, packed
 from dbgrains.serialization.records import Record
 
 
@@ -56,6 +57,14 @@ class PydanticRoot(Wrapper):
     def _sees_metadata(self) -> bool:
         return any(getattr(one, "sees_metadata", False) or one.markers & api.VALIDATORS for one in self.inner.walk())
 
+    @cached_property
+    def _validates_json(self) -> bool:
+        """True for a JSON message that pydantic can read alone. Only JSON mode reads a UUID from `UUID | str`."""
+        is_message = self.mode.is_message and self.mode.is_json and not self.mode.is_web
+        if not is_message or not api.is_model(self.cls) or is_row(self.cls):
+            return False
+        return all(isinstance(one.cls, enum.EnumType) for one in self.inner.walk() if one.needs_read)
+
     def read(self, plain: Any) -> Any:
         plain = _without_metadata(plain) if self.mode.is_web else plain  # or a web client could bypass validation
         value = self.validate(plain)
@@ -63,9 +72,23 @@ class PydanticRoot(Wrapper):
         return value
 
     def validate(self, plain: Any) -> Any:
-        given = self.inner.reader(plain)
+        if self._validates_json:
+            with suppress(ValueError):  # after a `before` validator, a strict model rejects a string for a date
+                return self.cls.model_validate_json(as_json(self._for_validators(plain), self.mode.dump))
+        try:
+            return self._validate_python(self.inner, plain)
+        except MismatchError as error:
+            if not (self.mode.is_lenient and (keys := api.forbidden_keys(error.origin))):
+                raise
+        return self._validate_python(self.mode.node(self.annotation, model=object, rejected_keys=keys), plain)
+
+    def _for_validators(self, plain: Any) -> Any:
+        return _without_metadata(plain) if self._sees_metadata else plain
+
+    def _validate_python(self, node: Node, plain: Any) -> Any:
+        given = node.reader(plain)
         try:  # never strict, because dates are sent as strings
-            return self._validate(_without_metadata(given) if self._sees_metadata else given, strict=False)
+            return self._validate(self._for_validators(given), strict=False)
         except ValueError as error:
             failure = MismatchError(api.error_text(error))
             failure.origin = error

@@ -271,17 +271,26 @@ class Model(Node):
     def read(self, plain: Any) -> Any:
         """In lenient mode, drop what stored data may contain but the class rejects.
 
-        That is a field that a later version added to a class with `extra="forbid"`, and the default of an unset field,
-        which pydantic never validated.
+        That is the default of an unset field, which pydantic never validated, and a field that a later version added
+        to a class with `extra="forbid"`. Pydantic must have rejected such a key, because a validator may rename it.
         """
         if self.is_root:
             return self.fields[0].node.reader(plain)
         if self.mode.is_lenient and isinstance(plain, dict):
-            known = {field.keys[0] for field in self.fields} | METADATA if self.extra == "forbid" else plain.keys()
             unset = (field for field in self.fields if field.name in plain.get(NOT_SET, ()))
-            defaults = {f.keys[0] for f in unset if is_identical(plain.get(f.keys[0]), _default_of(f.info))}
-            plain = {key: part for key, part in plain.items() if key in known and key not in defaults}
+            dropped = {field.keys[0] for field in unset if self._is_default(field, plain.get(field.keys[0]))}
+            if self.extra == "forbid":
+                known = {key for f in self.fields for key in (f.name, f.keys[0], *api.alias_choices(f.info))}
+                dropped |= self.mode.rejected_keys - known
+            plain = {key: part for key, part in plain.items() if key not in dropped}
         return read_fields(self.fields, plain)
+
+    def _is_default(self, field: Field, plain: Any) -> bool:
+        """True if `plain` is the stored form of the field's default."""
+        with suppress(Exception):  # the field has no fixed default, or one that cannot be encoded
+            node = field.node.mode.node(field.node.annotation, writes_defaults=True)
+            return packed(node.written(_default_of(field.info)), self.mode.dump) == packed(plain, self.mode.dump)
+        return False
 
     def matches(self, value: Any) -> bool:
         return isinstance(value, api.generic_origin(self.cls))

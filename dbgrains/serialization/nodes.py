@@ -14,8 +14,8 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from dbgrains.serialization import annotations as hints
-from dbgrains.serialization.plain import packed, plain_of
-from dbgrains.serialization.pydantic_api import is_model
+from dbgrains.serialization.plain import TwoForms, packed, plain_of
+from dbgrains.serialization.pydantic_api import is_model, is_secret
 
 NODES_MAX: Final = 10_000
 """Stops the walk of an infinite tree, such as that of `Nest[T]` with a field `Nest[list[T]]`."""
@@ -39,6 +39,8 @@ class Mode(NamedTuple):
     """The bytes only detect and undo mutations of a state. They should be deterministic, and nothing is logged."""
     is_lenient: bool = False
     """Read stored data that the classes reject: see `Model.read`. Constraints outside models are not checked."""
+    rejected_keys: frozenset[str | int] = frozenset()
+    """In lenient mode: the keys that pydantic has reported as unknown."""
     writes_defaults: bool = False
     """Also write the unset fields of models, because the reader may have other defaults."""
     is_message: bool = False
@@ -268,7 +270,12 @@ class Union(Node):
         return next(closest, matching[0] if matching else None)
 
     def write(self, value: Any) -> Any:
-        return value if (member := self.member_of(value)) is None else member.written(value)
+        plain = value if (member := self.member_of(value)) is None else member.written(value)
+        if self.mode.hides and len(self.members) > 1 and is_secret(value):
+            stars = str(value)
+            if self.matches(stars) or self.matches(stars.encode()):  # the gateway may read the secret as that member
+                return TwoForms(plain, stars)
+        return plain
 
     def read(self, plain: Any) -> Any:
         if plain is None and self.is_optional:
@@ -285,7 +292,7 @@ class Union(Node):
             raise min(errors, key=lambda error: str(error).startswith("Expected") and " - at " not in str(error))
         if not found or any(one.is_native and one.matches(plain) for one in self.members):
             return plain
-        if self.mode.is_lenient:  # each member drops the keys that it rejects, and the right one drops the least
+        if self.mode.rejected_keys:  # each member drops the keys that it rejects, and the right one drops the least
             return max(found, key=lambda one: len(repr(one)))
         return next((one for one in found if one is not plain and one != plain), found[0])
 
@@ -323,7 +330,8 @@ class Items(Container):
         self.items = [mode.node(one) for one in (arguments if self.is_fixed else arguments[:1])]
         is_abstract = self.cls.__module__ == "collections.abc"
         self._create = self.cls if not is_abstract else set if issubclass(self.cls, abc.Set) else list
-        self.needs_read = self._create not in (list, tuple, set, frozenset) and not self.in_model
+        is_known_to_msgspec = self._create in (list, tuple, set, frozenset) and self.cls is not abc.Iterable
+        self.needs_read = not is_known_to_msgspec and not self.in_model
 
     @property
     def children(self) -> Iterable[Node]:

@@ -98,6 +98,16 @@ def keys_of(name: str, info: Any, owner: Any) -> tuple[str | int, ...]:
     return (name,) if is_by_name else tuple(getattr(alias, "path", (alias,)))
 
 
+def alias_choices(info: Any) -> list[str | int]:
+    """The first key of each alternative in a field's `AliasChoices`."""
+    return [getattr(one, "path", (one,))[0] for one in getattr(info.validation_alias, "choices", ())]
+
+
+def forbidden_keys(error: Any) -> frozenset[str | int]:
+    """The keys that a validation error rejects because of `extra="forbid"`."""
+    return frozenset(one["loc"][-1] for one in getattr(error, "errors", list)() if one["type"] == "extra_forbidden")
+
+
 def bytes_as_text(owner: Any, value: Any) -> Any:
     """Encode bytes as the class `owner` reads them from JSON."""
     if not isinstance(value, bytes | bytearray):

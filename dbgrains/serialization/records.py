@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import datetime
 import typing
 from collections.abc import Iterable
 from contextlib import suppress
@@ -18,8 +19,12 @@ from dbgrains.serialization import annotations as hints
 from dbgrains.serialization import pydantic_api as api
 from dbgrains.serialization.changes import round_trips, warn_of_skipped_serializer
 from dbgrains.serialization.nodes import MismatchError, Mode, Node
+from dbgrains.serialization.plain import TwoForms
 
 ABSENT: Final[Any] = msgspec.UNSET
+
+_UNCHANGED: Final = FIXED - {datetime.datetime}
+"""The classes that `write_dict` passes on. A datetime must be written to keep its offset."""
 
 
 class Field(NamedTuple):
@@ -48,6 +53,7 @@ class Record(Node):
         self.wire_type = "" if self.tag_field else "array" if self.is_array else "map"
         self._declared: dict[str, Any] = getattr(self.cls, "__dataclass_fields__", {})
         self._owner = self.cls if self.in_model and api.has_own_config(self.cls) else mode.model
+        self._allows_extra = self.is_dict and api.config_of(self._owner).get("extra") == "allow"
 
     @cached_property
     def fields(self) -> list[Field]:
@@ -77,7 +83,7 @@ class Record(Node):
 
     @property
     def children(self) -> Iterable[Node]:
-        return [field.node for field in self.fields]
+        return [field.node for field in self.fields] + ([self.mode.node(Any)] if self._allows_extra else [])
 
     @cached_property
     def _serialized(self) -> frozenset[str]:
@@ -94,6 +100,8 @@ class Record(Node):
     @property
     def needs_write(self) -> bool:  # type: ignore[override]
         if self._serialized or api.is_pydantic_dataclass(self.cls):  # `web` treats a remaining one as untyped
+            return True
+        if self.mode.is_web and self.mode.is_message:  # a local message may hold a subclass, or undeclared keys
             return True
         if self.in_model:
             return any(field.keys != (field.name,) for field in self.fields)
@@ -114,7 +122,7 @@ class Record(Node):
     def matches(self, value: Any) -> bool:
         if not self.is_dict:
             return isinstance(value, self.cls)
-        if not (isinstance(value, dict) and value.keys() <= set(self.names)):
+        if not (isinstance(value, dict) and (self._allows_extra or value.keys() <= set(self.names))):
             return False
         return all(node.matches(part) for _, node, part in self.parts(value) if node.cls is typing.Literal)
 
@@ -125,15 +133,37 @@ class Record(Node):
 
     def write(self, value: Any) -> Any:
         if not isinstance(value, dict if self.is_dict else self.cls):
-            return write_dict(self.fields, value)
+            return self._write_substitute(value)
         is_web = self.mode.is_web
         plain = {self.tag_field: self.get(value, "__struct_config__").tag} if self.tag_field else {}
+        if self._allows_extra:
+            plain |= {key: part for key, part in value.items() if key not in self.names}
         for name, keys, node, info in self.fields:
             if (part := self.get(value, name)) is not ABSENT and not (is_web and info and info.exclude):
                 put(plain, keys, part if node.writer is None else node.writer(part))
         if self._serialized and not self.is_array:
             return self._for_web(value, plain) if is_web else self._with_serializers(value, plain)
         return tuple(plain.values()) if self.is_array else plain
+
+    def _write_substitute(self, value: Any) -> Any:
+        """Write a tuple, a dict or an object of an unrelated class that was passed in place of this class."""
+        cls = type(value)
+        if self.is_array and not self.tag_field and isinstance(value, tuple | list):
+            declared = (field.node.written(part) for field, part in zip(self.fields, value, strict=False))
+            return (*declared, *value[len(self.fields) :])
+        may_hide = api.is_model(cls) or api.is_pydantic_dataclass(cls)
+        names = hints.field_names(cls)
+        if names is None or (may_hide and (self.mode.is_message or self.mode.is_web)):
+            return write_dict(self.fields, value)
+        with suppress(TypeError, NameError, ValueError):  # the tree or pydantic cannot write it; the encoder may
+            plain = self.mode.dump(value) if api.is_model(cls) else self.mode.node(cls).write(value)
+            if isinstance(plain, dict):
+                own = {f.name: getattr(value, f.name) for f in self.fields if f.name in names and f.name in plain}
+                plain |= write_dict(self.fields, own)
+                if may_hide and self.mode.hides:
+                    return TwoForms(plain, api.class_adapter(cls).dump_python(value, **api.AS_RESPONSE))
+                return plain
+        return value
 
     def _for_web(self, value: Any, plain: dict[Any, Any]) -> Any:
         if api.WHOLE in self._serialized:
@@ -231,7 +261,7 @@ def write_dict(fields: Iterable[Field], value: Any) -> Any:
     if not isinstance(value, dict):
         return value
     given = ((keys[0], node) for _, keys, node, _ in fields if len(keys) == 1 and keys[0] in value)
-    return value | {key: node.written(value[key]) for key, node in given if value[key].__class__ not in FIXED}
+    return value | {key: node.written(value[key]) for key, node in given if value[key].__class__ not in _UNCHANGED}
 
 
 def read_fields(fields: Iterable[Field], plain: Any) -> Any:

@@ -171,7 +171,8 @@ def _collection(annotation: Any, cls: Any, mode: Mode) -> Node | None:
         return _arbitrary_type(annotation, mode)
     if (issubclass(cls, dict) and (in_model or not issubclass(cls, defaultdict))) or cls in _MAPPINGS:
         return Entries(annotation, mode)
-    if issubclass(cls, COLLECTIONS) or cls in _SEQUENCES or (in_model and cls in (abc.Iterable, abc.Generator)):
+    is_iterable = cls in (abc.Iterable, abc.Generator) if in_model else cls is abc.Iterable and mode.is_stored
+    if issubclass(cls, COLLECTIONS) or cls in _SEQUENCES or is_iterable:
         return Items(annotation, mode)
     return None
 

@@ -10,6 +10,7 @@ import json
 import operator
 import sys
 import typing
+from base64 import b64encode
 from collections.abc import Callable
 from contextlib import suppress
 from copy import copy
@@ -23,6 +24,7 @@ from dbgrains.actor.message_copy import FIXED
 from dbgrains.serialization import pydantic_api as api
 from dbgrains.serialization.after_decode import UncheckedConstraintError, constraint_check, with_field
 from dbgrains.serialization.annotations import field_names, meaning, name_of, with_parts
+from dbgrains.serialization.changes import warn_once
 from dbgrains.serialization.nodes import COLLECTIONS, Node, Untyped
 from dbgrains.serialization.plain import HIDDEN, TwoForms, packed
 from dbgrains.serialization.tree import dump, node_of
@@ -34,10 +36,24 @@ def dump_shown(value: Any) -> Any:
     """`dump` for web clients: the form of an object in a FastAPI response."""
     cls: Any = type(value)
     if api.is_model(cls):
-        return value.model_dump(**api.AS_RESPONSE)
+        try:
+            return value.model_dump(**api.AS_RESPONSE)
+        except ValueError:  # it may contain bytes that are not UTF-8
+            return _with_base64(value).model_dump(**api.AS_RESPONSE)
     if api.is_pydantic_dataclass(cls):
         return api.class_adapter(cls).dump_python(value, **api.AS_RESPONSE)
     return str(value) if api.is_secret(value) else dump(value)
+
+
+def _with_base64(value: Any) -> Any:
+    """A copy of `value` in which bytes are base64, as they are outside models."""
+    if api.is_model(type(value)):
+        return value.model_copy(update=_with_base64(dict(value)))
+    if isinstance(value, dict):
+        return {key: _with_base64(item) for key, item in value.items()}
+    if type(value) in COLLECTIONS:
+        return type(value)(map(_with_base64, value))
+    return b64encode(value) if isinstance(value, bytes | bytearray) else value
 
 
 def dump_hiding(value: Any) -> Any:
@@ -78,6 +94,7 @@ def _shown(value: Any) -> Any:
     try:
         return dump_shown(value)
     except Exception:  # noqa: BLE001 - a value without JSON must not fail the calls between grains
+        warn_once("web clients see null in place of a value, because pydantic cannot convert it to JSON", type(value))
         return None
 
 

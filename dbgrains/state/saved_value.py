@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Any, NamedTuple, TypeVar
 
-from dbgrains.errors import StateError, StorageCorruptError
+from dbgrains.errors import StateError
 from dbgrains.grains.atomic_step import ATOMIC_STEP
 from dbgrains.grains.turns import CURRENT_TURN, Turn, method_turn
 from dbgrains.state.changes import Changes
@@ -227,7 +227,7 @@ class SavedValue(ValueInMemory[T]):
         """Replace the value with a copy from `snapshot`. An unsaved invalid value has none: use the stored one then."""
         try:
             value = self._decoded(self._stored if snapshot is None else snapshot)
-        except StorageCorruptError:
+        except Exception:  # noqa: BLE001 - a validator may raise anything
             value = self._decoded(self._stored)
         self._value = self._known_object = value  # not `_replace`: the copy has the mutations of waiting saves
         self.note_replaced()

@@ -2,6 +2,7 @@
 
 import dataclasses
 from collections.abc import AsyncIterator
+from datetime import datetime
 from typing import Annotated, Any, Generic, NamedTuple, TypeVar
 
 import httpx
@@ -15,6 +16,7 @@ from dbgrains import Cluster, Grain, SerializationError
 from dbgrains.asgi import gateway
 from dbgrains.grains.json_method import to_json
 from dbgrains.remote.serializer import Serializers
+from dbgrains.serialization.codec import AnnotationCodec
 from dbgrains.serialization.plain import as_shown
 
 T = TypeVar("T")
@@ -76,6 +78,20 @@ class DictByExclude(TypedDict):
     word: Annotated[str, Field(exclude=True)]
 
 
+@dataclasses.dataclass
+class Author:
+    name: str
+
+
+@dataclasses.dataclass
+class StoredAuthor(Author):
+    word: str
+
+
+class AuthorDict(TypedDict):
+    name: str
+
+
 def user_with(annotation, default=..., base=User):
     return create_model("UserWithWord", __base__=base, word=(annotation, default))
 
@@ -88,6 +104,7 @@ Stored = user_with(str)
 
 WAYS = {
     "secret": way(user_with(SecretStr)),
+    "secret in a union with str": (either := user_with(str | SecretStr), either(name=PUBLIC, word=SecretStr(SECRET))),
     "exclude": way(user_with(str, Field(exclude=True))),
     "exclude_if": way(user_with(str, Field(exclude_if=bool))),
     "annotated serializer": way(user_with(Masked)),
@@ -96,6 +113,7 @@ WAYS = {
     "serializer with a validator": way(ByPairedSerializer),
     "field of a subclass": way(Stored, User),
     "field of a subclass of an open model": way(user_with(str, base=OpenUser), OpenUser),
+    "field of a dataclass subclass": way(StoredAuthor, Author),
     "subclass in a field": (holder := create_model("Post", author=(User, ...)), holder(author=way(Stored)[1])),
     "pydantic dataclass, exclude": way(DataclassByExclude),
     "pydantic dataclass, serializer": way(DataclassBySerializer),
@@ -218,6 +236,40 @@ def test_a_grain_receives_the_fields_of_a_message_that_web_clients_do_not_see(ho
     wire, payload = serializers.encode(message)
 
     assert serializers.decoder(wire)(payload).item == {"name": PUBLIC, "word": SECRET}
+
+
+def test_a_message_does_not_show_the_undeclared_keys_of_a_typed_dict():
+    _, message = in_dataclass(AuthorDict, {"name": PUBLIC, "word": SECRET})
+
+    assert set(as_topic_message(message, "msgpack")) == {'{"item":{"name":"ada"}}'}
+
+
+@pytest.mark.parametrize("codec", ["msgpack", "json"])
+@pytest.mark.parametrize(
+    ("annotation", "value"),
+    [(str, SecretStr(SECRET)), (dict[str, str], {"token": SecretStr(SECRET)}), (dict[str, str], WAYS["exclude"][1])],
+)
+def test_a_message_is_rejected_if_its_annotations_would_reveal_a_secret(annotation, value, codec):
+    with pytest.raises(SerializationError, match="web clients would see"):
+        as_topic_message(in_dataclass(annotation, value)[1], codec)
+
+
+def test_a_model_that_is_returned_for_a_dataclass_hides_its_secret():
+    codec = AnnotationCodec(
+        dataclasses.make_dataclass("Login", [("word", str), ("at", datetime | None, None)]), hides=True
+    )
+
+    payload = codec.pack(WAYS["secret"][1])
+
+    assert (codec.decode(payload).word, as_shown(codec.decode, payload).word) == (SECRET, "**********")
+
+
+def test_an_untyped_model_with_binary_data_shows_base64_and_still_hides():
+    file = create_model("File", parts=(list[bytes], ...), word=(SecretStr, ...))(parts=[b"\xff"], word=SECRET)
+
+    shown = as_topic_message(in_dataclass(Any, file)[1], "msgpack")
+
+    assert set(shown) == {'{"item":{"parts":["/w=="],"word":"**********"}}'}
 
 
 def test_a_message_that_is_an_array_is_rejected_if_it_would_show_a_secret():

@@ -3,7 +3,11 @@
 import collections
 import dataclasses
 import datetime
-from typing import Annotated, Any, Generic, Literal, TypeVar
+import uuid
+from collections.abc import Iterable
+from decimal import Decimal
+from pathlib import Path
+from typing import Annotated, Any, Generic, Literal, NamedTuple, TypeVar
 
 import msgspec
 import pydantic
@@ -12,6 +16,9 @@ from pydantic import BaseModel, Field, PositiveInt, create_model
 from structlog.testing import capture_logs
 from typing_extensions import TypedDict
 
+from dbgrains import Cluster, Grain, GrainError, State, transaction
+from dbgrains.errors import StorageCorruptError
+from dbgrains.remote.serializer import Serializers
 from dbgrains.serialization.codec import AnnotationCodec
 from dbgrains.storage.state_codec import StateCodec
 from tests.integration import value_zoo as zoo
@@ -37,6 +44,8 @@ class Loose(BaseModel, extra="allow"):
 class Contact(BaseModel):
     phone: str | None = None
     nick: str = Field("", min_length=3)
+    price: Decimal = Field(Decimal(0), gt=0)
+    sizes: tuple[int, ...] = Field((), min_length=1)
     tags: list[str] = []
 
     @pydantic.field_validator("phone")
@@ -102,6 +111,132 @@ def test_a_model_with_invalid_defaults_and_a_mutated_default_is_stored_sent_and_
     copies = [codec.decode(encode(contact)) for encode in (codec.encode, codec.encode_unchecked)]
 
     assert [dict(one) for one in (*copies, call.decode(call.pack(contact)))] == [dict(contact)] * 3
+
+
+class Profile(Grain):
+    contact = State(Contact, default_factory=Contact)
+
+    async def rename(self, nick: str, phone: str | None) -> None:
+        self.contact.value.nick = nick
+        await self.contact.save()
+        self.contact.value.phone = phone
+
+    @transaction
+    async def fail(self) -> None:
+        self.contact.value.nick = "failed"
+        raise GrainError("no")
+
+    async def nick(self) -> str:
+        return self.contact.value.nick
+
+
+@pytest.mark.parametrize("unsaved_phone", ["1", None], ids=["valid", "validator raises AttributeError"])
+async def test_a_failed_transaction_rolls_back_a_model_with_invalid_defaults(unsaved_phone):
+    async with Cluster("profiles", kinds=[Profile]) as cluster:
+        profile = cluster.grain(Profile, "a")
+        await profile.rename("ada", unsaved_phone)
+
+        with pytest.raises(GrainError, match="no"):
+            await profile.fail()
+
+        assert await profile.nick() == "ada"
+
+
+class AliasedAccount(BaseModel, extra="forbid"):
+    cents: int = Field(0, validation_alias=pydantic.AliasChoices("cents", "balance"))
+
+
+class MigratedAccount(BaseModel, extra="forbid"):
+    cents: int = Field(0, le=1000)
+
+    @pydantic.model_validator(mode="before")
+    @classmethod
+    def rename(cls, data):
+        return {"cents" if key == "balance" else key: value for key, value in data.items()}
+
+
+@pytest.mark.parametrize("cls", [AliasedAccount, MigratedAccount])
+def test_a_strict_model_drops_only_the_stored_keys_that_it_does_not_read(cls):
+    assert state(cls).decode(msgspec.msgpack.encode({"balance": 500, "removed": 1})).cents == 500
+
+
+@pytest.mark.parametrize("others", [{}, {"removed": 1}])
+def test_a_stored_value_that_is_invalid_after_its_migration_is_not_replaced_by_the_default(others):
+    with pytest.raises(StorageCorruptError, match="less than or equal to 1000"):
+        state(MigratedAccount).decode(msgspec.msgpack.encode({"balance": 5000} | others))
+
+
+TOKYO_NOON = datetime.datetime.fromisoformat("2026-01-02T12:00:00+09:00")
+
+
+class EventDict(TypedDict):
+    at: datetime.datetime
+
+
+@pydantic.with_config(pydantic.ConfigDict(extra="allow"))
+class OpenEventDict(TypedDict):
+    at: datetime.datetime
+
+
+@pytest.mark.parametrize(("annotation", "extra"), [(OpenEventDict, "ignore"), (EventDict, "allow")])
+def test_a_typed_dict_keeps_the_extra_keys_that_it_allows(annotation, extra):
+    cls = create_model("Log", __config__={"extra": extra}, event=(annotation, ...))
+    event = {"at": TOKYO_NOON, "note": 1}
+
+    assert state(cls).decode(state(cls).encode(cls(event=event))).event == event
+
+
+@dataclasses.dataclass
+class Event:
+    at: datetime.datetime
+
+
+class EventTuple(NamedTuple):
+    at: datetime.datetime
+
+
+@pytest.mark.parametrize(
+    ("annotation", "value"),
+    [
+        (Event, {"at": TOKYO_NOON}),
+        (Event, dataclasses.make_dataclass("Other", [("at", datetime.datetime)])(TOKYO_NOON)),
+        (Event, create_model("Other", at=(datetime.datetime, ...))(at=TOKYO_NOON)),
+        (EventTuple, (TOKYO_NOON,)),
+    ],
+)
+@pytest.mark.parametrize("options", [{"is_stored": True}, {"hides": True}])
+def test_a_substitute_for_the_annotated_class_keeps_its_utc_offset(annotation, value, options):
+    codec = AnnotationCodec(annotation, **options)
+
+    assert codec.decode(codec.pack(value)).at.isoformat() == TOKYO_NOON.isoformat()
+
+
+def test_a_state_may_be_annotated_as_an_iterable():
+    codec = state(Iterable[Event])
+
+    assert codec.decode(codec.encode([Event(TOKYO_NOON)])) == [Event(TOKYO_NOON)]
+
+
+@pytest.mark.parametrize(
+    ("annotation", "value"),
+    [
+        (uuid.UUID | str, uuid.UUID(int=1)),
+        (Decimal | str, Decimal(1)),
+        (datetime.datetime | str, TOKYO_NOON),
+        (datetime.date | str, TOKYO_NOON.date()),
+        (Path | str, Path("a")),
+        (datetime.datetime | datetime.date, TOKYO_NOON.date()),
+    ],
+)
+def test_a_union_in_a_model_message_keeps_its_member(annotation, value):
+    message, serializers = create_model("Message", item=(annotation, ...))(item=value), Serializers()
+    serializers.register(type(message))
+
+    wire, payload = serializers.encode(message)
+
+    assert (
+        serializers.decoder(wire)(payload) == serializers.decoder(wire)(message.model_dump_json().encode()) == message
+    )
 
 
 def test_strict_models_in_a_union_load_after_a_rollback_and_keep_the_new_field():
