@@ -15,6 +15,7 @@ import structlog
 from hypothesis import HealthCheck, settings
 
 from dbgrains import ClusterConfig, LeaseConfig
+from dbgrains.testing import cluster_fixture
 
 # Failures of shipped suites are explained as those of our own tests. Here, because several folders import them.
 pytest.register_assert_rewrite("dbgrains.testing.conformance")
@@ -79,17 +80,29 @@ def _seeded_and_tidy(request: pytest.FixtureRequest) -> None:
         request.getfixturevalue("no_leftover_tasks")
 
 
+LONG_LEASE = LeaseConfig.failover()
+
+
 class LongLease(ClusterConfig):
     @classmethod
     def for_tests(cls) -> ClusterConfig:
-        return replace(ClusterConfig.for_tests(), lease=LeaseConfig.failover())
+        return replace(ClusterConfig.for_tests(), lease=LONG_LEASE)
 
 
 @pytest.fixture(autouse=True)
 def _long_lease(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
     """Let the clusters of `cluster_of` survive a pause of the test process. Their default lease lasts one second."""
-    if not any(request.node.get_closest_marker(name) for name in ("thorough", "short_lease")):
-        monkeypatch.setattr("dbgrains.testing.cluster_fixture.ClusterConfig", LongLease)
+    if any(request.node.get_closest_marker(name) for name in ("thorough", "short_lease")):
+        return
+    kill = cluster_fixture.ClusterFixture.kill
+
+    async def checked_kill(self, member, **options):
+        # Without this check, the test would fail only in the runs in which the killed member hosts a grain.
+        assert member.config.lease is not LONG_LEASE, "this test kills a member: mark it `short_lease`"
+        await kill(self, member, **options)
+
+    monkeypatch.setattr(cluster_fixture, "ClusterConfig", LongLease)
+    monkeypatch.setattr(cluster_fixture.ClusterFixture, "kill", checked_kill)
 
 
 @pytest_asyncio.fixture

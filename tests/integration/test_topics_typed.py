@@ -112,6 +112,7 @@ async def test_what_on_receive_raises_is_reported_or_sent_again_as_the_guarantee
         assert (letter.message, letter.sequence, letter.attempts) == (Chat("bad"), 2, QUICK.deliveries_max)
 
 
+@pytest.mark.short_lease
 async def test_a_typed_grain_subscribes_itself_and_comes_back_on_another_member():
     inbox: Inbox = {}
     async with several(2, kinds=(kind_of(Joiner, inbox),), client=True) as cluster:
