@@ -23,6 +23,7 @@ def name_of(page: Path) -> str:
 
 @pytest.mark.timeout(TIMEOUT_S)
 @pytest.mark.parametrize("page", [page for page in PAGES if examples(page)], ids=name_of)
+@pytest.mark.short_lease
 def test_the_examples_of_a_page_run_in_order(page: Path, request: pytest.FixtureRequest):
     run_examples(page, request)
 
