@@ -147,7 +147,7 @@ async def test_grains_that_a_released_version_has_stored_move_to_another_redis(r
     assert written[0] == 0, written
     assert json.loads(moved[1])["grains"] == len(names), moved
     assert moved[2].count("Redis is new") == 1, moved
-    assert "`dbgrains index KIND`" in " ".join(again[1].split()), again
+    assert "The first search rebuilds an index" in " ".join(again[1].split()), again
     assert sorted(found) == sorted(names)
 
 
