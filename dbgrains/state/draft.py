@@ -51,6 +51,8 @@ class Draft(Generic[T]):
         """Plain saves that wait for the write lock, and whose mutations are already part of `value`."""
         self._save: ValueSave[T] | None = None
         """The save that commits the draft."""
+        self._is_applied = False
+        """True once the write is acknowledged. A cancellation can still follow, and must not roll the value back."""
         of.draft = self
 
     def assign(self, value: T) -> None:
@@ -93,6 +95,7 @@ class Draft(Generic[T]):
 
     def _committed(self) -> None:
         """Reject the plain saves that were computed from the old value: they would undo the commit."""
+        self._is_applied = True
         self._of.note_replaced()
         for save in self._waiting_saves():
             if save not in self._included and save is not self._save:
@@ -106,7 +109,7 @@ class Draft(Generic[T]):
         """End the transaction's use of the value."""
         of = self._of
         of.draft = None
-        if is_committed:
+        if is_committed or self._is_applied:
             if self._save is None and of._value is self._original and not of.is_shown_elsewhere(self.value):
                 of._value = self.value  # an equal object may have been assigned
             if of._value is self.value:

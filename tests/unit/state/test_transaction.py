@@ -9,6 +9,7 @@ import itertools
 from collections.abc import AsyncIterator
 from contextlib import suppress
 from dataclasses import dataclass, field
+from datetime import timedelta
 
 import pytest
 from structlog.testing import capture_logs
@@ -682,6 +683,31 @@ async def test_a_late_delivery_that_changes_nothing_creates_no_record(bank, deli
 
     assert seen == [0]
     assert not await bank.has_record()
+
+
+def test_a_cancellation_after_the_commit_rolls_nothing_back():
+    """With `forget_after`, a grain's first commit is followed by the write of its expiry reminder."""
+
+    async def debit(self):
+        with pytest.raises(TimeoutError):
+            async with asyncio.timeout(0.02), transaction(self):
+                self.book.value.balance -= 30
+
+    async def scenario():
+        site = MemorySite(MemoryDatabase(virtual_clock.VirtualClock().wall))
+
+        async def slow_down():
+            site.database.on_request = lambda _: asyncio.sleep(0.05)
+
+        async with cluster_of(1, kinds=[Wallet.kind(forget_after=timedelta(days=1))], site=site) as cluster:
+            bank = Bank(cluster.members[0], site.database)
+            bank.on_next_write(slow_down, is_applied=True)
+
+            await bank.run(debit)
+
+            assert await bank.stored() == (0, 70)
+
+    virtual_clock.run(scenario())
 
 
 # --- warnings ---------------------------------------------------------------------------------------------
