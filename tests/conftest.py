@@ -24,8 +24,9 @@ SEED_VARIABLE = "DBGRAINS_TEST_SEED"
 LEFTOVER_GRACE_S = 1.0
 """Tasks that were cancelled at the end of a test may need some turns of the loop to finish."""
 
-# How long one example takes says how busy the machine is, and nothing about the law.
-settings.register_profile("dbgrains", deadline=None, suppress_health_check=[HealthCheck.too_slow])
+# No deadline: an example's duration depends on the machine's load. Where CI is set, Hypothesis derandomizes by
+# default, which would ignore the run's seed.
+settings.register_profile("dbgrains", deadline=None, derandomize=False, suppress_health_check=[HealthCheck.too_slow])
 settings.register_profile("quick", settings.get_profile("dbgrains"), max_examples=25, derandomize=True)
 settings.load_profile("dbgrains")
 
