@@ -43,13 +43,15 @@ class Gate:
     is valid. `origin` is the strict gate of both: it tells on which lease an actor depends.
     """
 
-    __slots__ = ("_parked", "boottime", "lenient", "origin", "refusal", "valid_until")
+    __slots__ = ("_parked", "boottime", "lenient", "opened_at", "origin", "refusal", "valid_until")
 
     def __init__(
         self, boottime: Callable[[], float], valid_until: float = NEVER, *, origin: Gate | None = None
     ) -> None:
         self.boottime = boottime
         self.valid_until = valid_until
+        self.opened_at = NEVER
+        """The last time at which `extend` opened the gate after it had been shut."""
         self.origin: Gate = self if origin is None else origin
         self.lenient: Gate | None = None
         self.refusal: Callable[[], DbgrainsError] | None = None
@@ -62,6 +64,8 @@ class Gate:
 
     def extend(self, valid_until: float) -> None:
         """Set a new end. If that opens the gate, the cells that wait go on."""
+        if self.valid_until <= (now := self.boottime()) < valid_until:
+            self.opened_at = now
         self.valid_until = valid_until
         if self.refusal is not None and self.is_open:
             self.refusal = None

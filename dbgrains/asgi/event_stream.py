@@ -8,7 +8,7 @@ server from ending.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import suppress
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Any, Final
@@ -32,7 +32,7 @@ KEEP_ALIVE_S: Final = 15.0
 UNREAD_S: Final = 60.0
 """Time for which a client may read nothing although there is something to read."""
 
-_HEADERS: Final = (
+HEADERS: Final = (
     (b"content-type", b"text/event-stream; charset=utf-8"),
     (b"cache-control", b"no-store"),
     (b"x-accel-buffering", b"no"),
@@ -46,30 +46,42 @@ class EventStream:
     """Sends the items of a stream that is open already."""
 
     def __init__(
-        self, items: AsyncIterator[Any], event_of: Callable[[Any], Awaitable[bytes]], closing: OneTimeEvent
+        self,
+        items: AsyncIterator[Any],
+        event_of: Callable[[Any], Awaitable[bytes]],
+        closing: OneTimeEvent,
+        *,
+        opens_with_item: bool = False,
     ) -> None:
-        """`event_of` makes the lines of an event from an item. `closing` is reached when the server is about to end."""
+        """`event_of` makes the lines of an event from an item. `closing` is reached when the server is about to end.
+
+        `opens_with_item`: the response starts only with the first item or an error. The items must limit that time.
+        """
         self._items = items
         self._event_of = event_of
+        self._opens_with_item = opens_with_item
         self._coming = self._next()
         self._closing = asyncio.ensure_future(closing)
 
-    async def begin(self) -> None:
-        """Wait a moment for the first item. An error that comes before it is raised: it can still be the answer."""
-        await asyncio.wait((self._coming,), timeout=FIRST_ITEM_S)
-        if self._coming.done():
-            self._coming.result()
+    async def respond(self, receive: Receive, send: Send, headers: Sequence[tuple[bytes, bytes]] = HEADERS) -> None:
+        """Send events until the stream ends, the client disconnects or the server shuts down. Then close the stream.
 
-    async def send(self, receive: Receive, send: Send, *, opens_with_item: bool = False) -> None:
-        """Send events until the stream has ended or the client has gone.
-
-        `opens_with_item`: the answer begins only with the first item or an error. The items must limit that time.
+        An error that precedes the first item is raised, because it can still be the status of the response.
         """
+        try:
+            await asyncio.wait((self._coming,), timeout=FIRST_ITEM_S)
+            if self._coming.done():
+                self._coming.result()
+            await self._send(receive, send, headers)
+        finally:
+            await self._close()
+
+    async def _send(self, receive: Receive, send: Send, headers: Sequence[tuple[bytes, bytes]]) -> None:
         gone = asyncio.ensure_future(client_gone(receive))
         try:
-            if opens_with_item:
+            if self._opens_with_item:
                 await asyncio.wait((self._coming, self._closing, gone), return_when=asyncio.FIRST_COMPLETED)
-            await send({"type": "http.response.start", "status": int(HTTPStatus.OK), "headers": list(_HEADERS)})
+            await send({"type": "http.response.start", "status": int(HTTPStatus.OK), "headers": list(headers)})
             goes_on = True
             while goes_on:
                 await asyncio.wait(
@@ -80,7 +92,7 @@ class EventStream:
                 event, goes_on = await self._event()
                 await send_part(send, event, more=goes_on)
         except TimeoutError:  # middleware may end the answer in good order, so it must say that it is not whole
-            await self.close()
+            await self._close()
             error = GrainError("the client has read nothing for too long; open the stream again", code="not_read")
             error.outcome = Outcome.MAY_HAVE_RUN
             with suppress(OSError):
@@ -90,14 +102,15 @@ class EventStream:
         finally:
             gone.cancel()
 
-    async def close(self) -> None:
+    async def _close(self) -> None:
         """End the stream, also while it waits for an item."""
         self._closing.cancel()
         self._coming.cancel()
         await asyncio.wait((self._coming,))
         if not self._coming.cancelled():
             self._coming.exception()  # the client was told of the error, or is gone
-        await self._items.aclose()  # type: ignore[attr-defined]  # it is a generator
+        if (aclose := getattr(self._items, "aclose", None)) is not None:
+            await aclose()
 
     async def _event(self) -> tuple[bytes, bool]:
         """The next event, and whether more can follow."""
@@ -121,18 +134,13 @@ class EventStream:
         async def next_item() -> Any:
             return await anext(self._items, _END)
 
-        return new_task(next_item(), name="dbgrains gateway stream")
+        return new_task(next_item(), name="dbgrains event stream")
 
 
 async def send_part(send: Send, part: bytes, *, more: bool) -> None:
     """Send a part of an answer. TimeoutError if its client reads nothing for `UNREAD_S`."""
     async with asyncio.timeout(UNREAD_S):
         await send({"type": "http.response.body", "body": part, "more_body": more})
-
-
-def data_line(json: bytes) -> bytes:
-    """The line of an event that holds `json`. A `msgspec.Raw` in it may have line breaks, which would end that line."""
-    return b"data: " + json.translate(None, b"\r\n")
 
 
 def _failed(error: DbgrainsError) -> bytes:

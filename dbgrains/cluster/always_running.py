@@ -4,6 +4,10 @@ The newest member that hosts a kind looks after these grains, wherever they run:
 and the lists of older members don't. It calls each of them now and then, which starts those that run nowhere. When that
 member leaves, the next one goes on.
 
+Such a grain works in a background task, and can stay active after that task has stopped: the task crashed, or it saw
+`may_act` turn false during a database outage. Each member deactivates those of its own grains, so that they are
+restarted like any that runs nowhere.
+
 The strategy of such a kind is `LeastActivationsStrategy` by default, so the grains are spread. `balancer` spreads them
 again when members have joined.
 """
@@ -21,6 +25,7 @@ from dbgrains.sansio.topology import by_age
 if TYPE_CHECKING:
     from dbgrains.cluster.node import Node
     from dbgrains.cluster.request import RequestPath
+    from dbgrains.grains.cell import GrainCell
 
 SETTLED_S: Final = 3.0
 """Members that start together wait until none has come for this long. Otherwise the first one would get all grains."""
@@ -56,9 +61,27 @@ class AlwaysRunning:
         await node.members.settled(SETTLED_S, SETTLED_MAX_S)
         while True:
             changed = node.members.on_next_change()
+            self._deactivate_stalled()
             await self._look()
             await asyncio.wait((changed,), timeout=LOOK_S)
             changed.cancel()
+
+    def _deactivate_stalled(self) -> None:
+        """Deactivate this member's grains whose background task has crashed, or whose lease has lapsed."""
+        node = self._node
+        for kind, hosted in node.activator.kinds.items():
+            for identity, started_at in list(hosted.always_started_at.items()):
+                cell = hosted.active.get(identity)
+                if cell is None or not cell.may_act:
+                    continue
+                if (error := _task_failure(cell)) is not None:
+                    event = "background task of an always-running grain failed, restarting the grain"
+                elif cell.gate is not None and cell.gate.opened_at > started_at:
+                    event = "lease of an always-running grain had lapsed, restarting the grain"
+                else:
+                    continue
+                node.system.summary.warning(event, {"identity": identity}, error, member=node.member.id, kind=kind)
+                node.activator.passivate(cell)
 
     async def _look(self) -> None:
         """Call the grains of those kinds of which this is the newest member."""
@@ -96,6 +119,19 @@ class AlwaysRunning:
                 node.notify("grain did not start", f"{kind}/{identity}, which always runs: {error}")
         else:
             self._failures.pop(name, None)
+
+
+def _task_failure(cell: GrainCell) -> BaseException | None:
+    """The unhandled exception of a task in one of the grain's attributes.
+
+    asyncio logs such an exception only when the task is garbage collected, which the attribute prevents.
+    """
+    owner = getattr(cell.actor, "grain", cell.actor)
+    for value in getattr(owner, "__dict__", {}).values():
+        # `_log_traceback` is true from the failure until someone retrieves the exception.
+        if isinstance(value, asyncio.Task) and getattr(value, "_log_traceback", False):
+            return value.exception()
+    return None
 
 
 class _Failures(NamedTuple):

@@ -87,6 +87,8 @@ class HostedKind:
         self.active: dict[str, GrainCell] = OrderedDict() if self.has_max_active else {}
         self.pending: dict[str, PendingActivation] = {}
         self.failures: dict[str, RecentFailure] = {}
+        self.always_started_at: dict[str, float] = {}
+        """The time at which each always-running grain was last activated here, in `Clock.boottime` seconds."""
         self.starts_without_turn: dict[str, StartsWithoutTurn] = {}
         """Identities that were started again at once for requests that the last activation had left."""
         self.idempotency_caches: dict[str, IdempotencyCache] = {}

@@ -232,6 +232,8 @@ class ActivationStarter:
             hosted.failures.pop(identity, None)
         hosted.active[identity] = cell
         hosted.started_count += 1
+        if identity in hosted.kind.always:
+            hosted.always_started_at[identity] = self._system.clock.boottime()
         if not pending.inline:
             self._deliver_parked(pending, cell)
         if self._activator.closed is not None:
@@ -248,7 +250,7 @@ class ActivationStarter:
                 least_used = hosted.least_used(cell)
                 if least_used is None:
                     break
-                self._activator.passivate(least_used)
+                self._activator.stopping.evict(least_used)
 
     def cell_failed(self, cell: GrainCell, reason: BaseException) -> None:
         """Called by the cell before it stops because it could not start."""

@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING, Final
 from dbgrains.actor.can_wait import Handling, handling_of
 from dbgrains.actor.gate import Gate
 from dbgrains.actor.log_summary import LogSummary
-from dbgrains.actor.messages import PoisonPill, Stopped, Stopping
+from dbgrains.actor.messages import POISON_PILL, PoisonPill, Stopped, Stopping
 from dbgrains.actor.process import ReplyTo
 from dbgrains.actor.slices import Slices
 from dbgrains.actor.turn import step_to_end
@@ -146,6 +146,17 @@ class ActivationStopper:
         elif pending is not None and pending.answers_until is not None and answers_until is not None:
             pending.answers_until = min(pending.answers_until, answers_until)  # the lookup may allow less than a leave
         cell.stop_cell()
+
+    def evict(self, cell: GrainCell) -> None:
+        """Deactivate a grain for `max_active`, after the calls in its mailbox. Later calls go to the next activation.
+
+        If the queued calls were handed over too, they would reactivate the grain and evict another one. The grains of a
+        burst would then evict each other without running a call.
+        """
+        if not cell.box:
+            self.passivate(cell)
+        elif self._begin(cell) is not None:
+            cell.post_user(POISON_PILL)
 
     def lets_answer(self, cell: GrainCell) -> bool:
         """Called by the cell before it stops. True if it goes on for now.

@@ -59,10 +59,10 @@ def _ending_early(handler: MethodHandler, turn_timeout_s: float | None) -> Calla
         try:
             async with limit:
                 return await invoke(grain, call)
-        except TimeoutError:
+        except TimeoutError as cause:
             if watch.has_gone:
                 error = GrainError if has_effects(turn) else CallAbandonedError
-                raise error(f"{name} was cancelled: its caller doesn't wait any more") from None
+                raise error(f"{name} was cancelled: its caller doesn't wait any more") from cause
             if limit.expired():
                 raise _took_too_long(turn_timeout_s) from None
             raise

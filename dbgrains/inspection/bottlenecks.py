@@ -2,6 +2,7 @@
 
 Of the hundred orders that hang, the operator needs the one bank that they wait for. So each turn is followed from grain
 to grain to the one that waits for no other, and those that end at the same grain are one bottleneck.
+A reentrant turn blocks no other call, so it appears only if a blocking turn waits for it.
 """
 
 from __future__ import annotations
@@ -56,6 +57,8 @@ def find_bottlenecks(turns: Iterable[TurnRow], median_s: Mapping[tuple[str, str]
     causes: dict[tuple[str, str], tuple[TurnRow | None, list[str]]] = {}
     for same in by_grain.values():
         for turn in same:
+            if turn.is_reentrant:
+                continue
             grain, cause, ring = _followed(turn, by_grain)
             known = causes.get(grain, (None, []))[0]
             if known is None or (cause is not None and cause.runs_for_s > known.runs_for_s):
@@ -85,7 +88,8 @@ def _followed(
         if there is None:
             return grain, None, []
         # A grain may have several turns: the awaited one, or that which it has to wait for.
-        after = next((one for one in there if one.method == awaited.method), there[0])
+        method = awaited.method
+        after = min(there, key=lambda one: (one.method != method, one.is_reentrant))
         if after in path:
             ring = path[path.index(after) :]
             worst = max(ring, key=lambda one: (one.runs_for_s, one.kind, one.identity))

@@ -170,7 +170,9 @@ def is_stuck(view: GrainView) -> bool:
         return bool(view.error)
     if report.state == "not here":
         return bool(report.failure or report.storage or view.record.live)
-    return report.state != "idle" and (report.state != "running" or any(t.runs_for_s > LONG_S for t in report.turns))
+    if report.state == "running":
+        return any(turn.runs_for_s > LONG_S and not turn.is_reentrant for turn in report.turns)
+    return report.state != "idle"
 
 
 def findings(views: list[GrainView], cycle: list[str]) -> list[str]:
@@ -213,7 +215,8 @@ def _about(view: GrainView) -> list[str]:
         return [f"{name} is {report.state} {place}. {_waiting(report)}"]
     waiting = _waiting(report) and f"{_waiting(report)} "
     return [
-        f"{name} {_doing(turn)} {place}. {waiting if turn is report.turns[0] else ''}{_reason(turn)}"
+        f"{name} {_doing(turn)} {place}{', without blocking other calls' if turn.is_reentrant else ''}. "
+        f"{waiting if turn is report.turns[0] else ''}{_reason(turn)}"
         for turn in report.turns
     ]
 

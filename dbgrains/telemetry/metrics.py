@@ -150,7 +150,7 @@ def _longest(cluster: Cluster) -> Sequence[TurnRow]:
 
 
 def _longest_turn(cluster: Cluster) -> Iterable[Sample]:
-    return [({}, max((turn.runs_for_s for turn in _longest(cluster)), default=0.0))]
+    return [({}, max((turn.runs_for_s for turn in _longest(cluster) if not turn.is_reentrant), default=0.0))]
 
 
 def _mailboxes(cluster: Cluster) -> Iterable[Sample]:
@@ -307,7 +307,7 @@ METRICS: Final = (
     Metric(
         "dbgrains_turn_longest_seconds",
         Type.GAUGE,
-        "Time for which the longest of them has been running. Messages behind it wait as long",
+        "Age of the oldest turn that is not reentrant. Messages behind it wait as long",
         _longest_turn,
         unit="s",
         alert="above your longest timeout: `dbgrains top` names the grain, `dbgrains why` the reason",

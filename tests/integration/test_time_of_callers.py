@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import suppress
 from typing import Any
 
 import pytest
 
-from dbgrains import ClusterConfig, Grain, GrainError, Outcome, RequestTimeoutError, oneway
+from dbgrains import ClusterConfig, Grain, GrainError, RequestTimeoutError, oneway
 from dbgrains.testing.cluster_fixture import ClusterFixture, cluster_of
 from tests.integration.worlds import LEASE
 from tests.waiting import until
@@ -44,12 +43,6 @@ class Order(Grain):
         await go_on.wait()
         await self.context.grain(Warehouse, "w").note(f"{what} was late")
         await self.place(what)
-
-    async def insist(self) -> None:
-        await go_on.wait()
-        while "enough" not in done:
-            with suppress(RequestTimeoutError):
-                await self.place("tea")
 
 
 class Shop(Grain):
@@ -112,7 +105,7 @@ async def test_a_shorter_time_of_the_program_itself_stays(fixture: ClusterFixtur
 
 
 @pytest.mark.parametrize("gives_up", ["in time", "by cancelling"])
-async def test_a_call_after_the_caller_gave_up_fails_at_once_as_not_started(fixture: ClusterFixture, gives_up: str):
+async def test_a_method_finishes_its_calls_after_its_caller_gave_up(fixture: ClusterFixture, gives_up: str):
     order = fixture.members[-1].grain(Order, "1", timeout=0.5 if gives_up == "in time" else 20.0)
 
     call = asyncio.create_task(order.place_late("tea"))
@@ -121,11 +114,9 @@ async def test_a_call_after_the_caller_gave_up_fails_at_once_as_not_started(fixt
     await asyncio.wait((call,))
     await asyncio.sleep(0.1)  # the cancellation travels
     go_on.set()
-    await until(lambda: len(errors) == 1)
 
-    assert errors[0].outcome is Outcome.NOT_STARTED
-    assert "has given up" in str(errors[0])
-    await until(lambda: done == ["tea was late"])
+    await until(lambda: done == ["tea was late", "tea"])
+    assert not errors
 
 
 async def test_a_start_that_ran_short_of_time_is_made_again_for_the_next_caller(fixture: ClusterFixture):
@@ -140,17 +131,3 @@ async def test_a_start_that_ran_short_of_time_is_made_again_for_the_next_caller(
 
     assert await patient == "stock"
     assert done == ["busy", "stock"]
-
-
-async def test_a_turn_that_tries_again_and_again_without_a_caller_does_not_stop_the_event_loop(fixture: ClusterFixture):
-    call = asyncio.create_task(fixture.members[0].grain(Order, "1", timeout=0.5).insist())
-    await asyncio.wait((call,))
-    assert isinstance(call.exception(), RequestTimeoutError)
-
-    go_on.set()
-    await until(lambda: len(errors) > 3)
-    done.append("enough")
-    answer = await fixture.members[0].grain(Order, "1").place("milk")
-
-    assert answer == "milk"
-    assert {error.outcome for error in errors} == {Outcome.NOT_STARTED}

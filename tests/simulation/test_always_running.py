@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Iterable
 from itertools import chain
 from typing import Any
+
+from structlog.testing import capture_logs
 
 from dbgrains import Grain
 from dbgrains.testing.simulation.simulation import Simulation, Stage
@@ -108,3 +111,67 @@ def test_one_that_fails_to_start_is_tried_again_after_longer_and_longer_pauses()
         assert 4 <= Broken.starts <= 8
 
     run(story, ["0"], cls=Broken)
+
+
+class Poller(Grain, kind="reader"):
+    """Polls in a background task, and raises the errors in `failures`."""
+
+    starts = polls = 0
+    failures: list[Exception] = []  # noqa: RUF012
+
+    async def on_started(self) -> None:
+        Poller.starts += 1
+        self.polling = asyncio.create_task(self._poll())
+
+    async def on_stopped(self) -> None:
+        self.polling.cancel()
+
+    async def _poll(self) -> None:
+        while self.context.may_act:
+            if self.failures:
+                raise self.failures.pop()
+            Poller.polls += 1
+            await asyncio.sleep(0.5)
+
+
+async def _resumes_after_one_restart(sim: Simulation) -> None:
+    polls = Poller.polls
+    await sim.until(lambda: Poller.polls > polls + 3, timeout_s=30.0)
+    await sim.sleep(30.0)
+    assert Poller.starts == 2
+
+
+def test_polling_resumes_after_a_database_outage():
+    Poller.starts = Poller.polls = 0
+
+    async def story(sim: Simulation) -> None:
+        await sim.open_database()
+        await sim.add_member("a")
+        await sim.until(lambda: Poller.polls > 40, timeout_s=60.0)
+        assert Poller.starts == 1
+
+        sim.primary.stall()
+        await sim.sleep(8.0)
+        sim.primary.resume()
+        await _resumes_after_one_restart(sim)
+
+    run(story, ["0"], cls=Poller)
+
+
+def test_a_crashed_background_task_is_logged_and_its_grain_restarted():
+    Poller.starts = Poller.polls = 0
+
+    async def story(sim: Simulation) -> None:
+        await sim.open_database()
+        await sim.add_member("a")
+        await sim.until(lambda: Poller.polls > 0)
+
+        Poller.failures.append(OSError("the log is corrupt"))
+        await _resumes_after_one_restart(sim)
+
+    with capture_logs() as logs:
+        Simulation(Stage(kinds=lambda _: [Poller.kind(always=["0"])])).run(story)
+
+    [entry] = [one for one in logs if "background task" in one["event"]]
+    assert entry["identity"] == "0"
+    assert "the log is corrupt" in str(entry)

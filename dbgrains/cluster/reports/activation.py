@@ -9,6 +9,7 @@ from __future__ import annotations
 import linecache
 import sysconfig
 from collections.abc import Iterator
+from heapq import nsmallest
 from itertools import chain, islice
 from pathlib import Path
 from types import FrameType
@@ -29,6 +30,7 @@ from dbgrains.cluster.reports.messages import (
 )
 from dbgrains.errors import MovedError
 from dbgrains.grains.client import GENERATED_FILE
+from dbgrains.grains.interleaving import TurnMode
 from dbgrains.grains.method import CallMessage
 from dbgrains.grains.turns import InterleavedTurn, TurnHeaders, calls_in
 from dbgrains.sansio.identity import from_key_form
@@ -154,7 +156,7 @@ def _turns_of(cell: GrainCell, now: float) -> list[TurnReport]:
         )
     if turns is not None:
         methods = {method.turn: method for method in turns.interleaved_methods}
-        for turn in islice(turns.interleaved, TURNS_MAX):
+        for turn in nsmallest(TURNS_MAX, turns.interleaved, key=lambda one: (one.mode is TurnMode.FREE, one.began_at)):
             method: InterleavedTurn | None = methods.get(turn)
             found.append(
                 TurnReport(
@@ -163,6 +165,7 @@ def _turns_of(cell: GrainCell, now: float) -> list[TurnReport]:
                     callers=list(calls_in(turn.headers)),
                     awaits=_awaited(turn.calls),
                     stack=[] if method is None else _stack_of(workers.awaited_by(method)),
+                    is_reentrant=turn.mode is TurnMode.FREE,
                 )
             )
     return found

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 from dbgrains.cluster.reports.activation import awaited_by, last_awaited, turn_name, waiting_count
 from dbgrains.cluster.reports.messages import KINDS_MAX, ROWS_MAX, ActivityReport, KindRow, TopicRow, TurnRow
 from dbgrains.grains.cell import GrainCell
+from dbgrains.grains.interleaving import TurnMode
 from dbgrains.grains.turns import InterleavedTurn
 from dbgrains.version import __version__
 
@@ -84,7 +85,7 @@ def notable_turns(system: ActorSystem) -> list[TurnRow]:
     The longest turns alone may all belong to victims: the grain that they wait for can begin a new turn each second.
     """
     longest = longest_turns(system)
-    causes = [row for row in longest if row.awaits is None]
+    causes = [row for row in longest if row.awaits is None and not row.is_reentrant]
     lines = _rows_of(longest_lines(system), system.clock.now())
     found = {(row.kind, row.identity, row.method): row for row in (*longest[:ROWS_MAX], *causes[:ROWS_MAX], *lines)}
     return sorted(found.values(), key=_age, reverse=True)
@@ -101,14 +102,18 @@ def _rows_of(running: Iterable[object], now: float) -> list[TurnRow]:
 
 
 def _turn_row(running: object, now: float) -> TurnRow | None:
+    is_reentrant = False
     if isinstance(running, GrainCell):
         cell, method, began_at, awaits = running, turn_name(running), running.last_used, awaited_by(running)
     elif isinstance(running, InterleavedTurn):
         turn = running.turn
         cell, method, began_at, awaits = turn.cell, turn.method, turn.began_at, last_awaited(turn.calls)
+        is_reentrant = turn.mode is TurnMode.FREE
     else:
         return None
-    return TurnRow(cell.kind, cell.identity, method, max(0.0, now - began_at), waiting_count(cell), awaits)
+    return TurnRow(
+        cell.kind, cell.identity, method, max(0.0, now - began_at), waiting_count(cell), awaits, is_reentrant
+    )
 
 
 _age: Final = attrgetter("runs_for_s")

@@ -79,6 +79,9 @@ class TurnRow(msgspec.Struct, frozen=True):
     awaits: AwaitedRow | None = None
     """Latest call of another grain for which it waits."""
 
+    is_reentrant: bool = False
+    """True if it blocks no other call of its grain."""
+
 
 class TopicRow(msgspec.Struct, frozen=True):
     name: str
@@ -187,6 +190,9 @@ class TurnReport(msgspec.Struct, frozen=True):
     awaits: list[AwaitedRow] = []
     stack: list[FrameRow] = []
     """The place where it waits, the innermost frame last."""
+
+    is_reentrant: bool = False
+    """True for a `@reentrant` method or a stream: it blocks no other call of its grain."""
 
 
 class WaitingRow(msgspec.Struct, frozen=True):

@@ -1,0 +1,70 @@
+"""The lines of the server-sent event for an item of a stream, a message of a topic, or any other value."""
+
+from __future__ import annotations
+
+import string
+from typing import TYPE_CHECKING, Any, Final
+from urllib.parse import quote, unquote
+
+from dbgrains.asgi.event_stream import EventStream
+from dbgrains.asgi.grains import http_body
+from dbgrains.errors import SerializationError
+from dbgrains.grains.json_method import JsonMethod, to_json
+from dbgrains.grains.json_thread import write_answer
+from dbgrains.logger import get_logger
+from dbgrains.pubsub.messages import Unreadable
+from dbgrains.pubsub.rules import Position, TopicGap
+
+if TYPE_CHECKING:
+    from dbgrains.cluster.cluster import OneTimeEvent
+    from dbgrains.pubsub.replay import KeptMessage, MessageReader
+
+_UNESCAPED: Final = string.punctuation.replace("%", "")
+
+log = get_logger(__name__)
+
+
+async def stream_event(method: JsonMethod, item: Any) -> bytes:
+    """The event for an item of a grain's stream. The method's annotation determines which fields are hidden."""
+    return _data_line(await write_answer(method, item))
+
+
+async def value_event(value: Any) -> bytes:
+    return _data_line(to_json(value))
+
+
+def field_line(name: str, value: object) -> bytes:
+    """An `id` or `event` line, percent-encoded: a line break would start another field, and ids return in a header."""
+    return f"{name}: {quote(str(value), safe=_UNESCAPED, errors='surrogatepass')}\n".encode()
+
+
+def field_value(encoded: str) -> str:
+    """Decode what `field_line` has encoded. Raises ValueError if it is not UTF-8."""
+    return unquote(encoded, errors="surrogatepass")
+
+
+def topic_events(messages: MessageReader, closing: OneTimeEvent, *, is_resumed: bool) -> EventStream:
+    """The messages of a topic, with their positions as ids."""
+    messages.is_raw = True  # after an error a browser would reconnect, and fail at the same message
+    # A new reader waits for its start position. A page that is open before that would miss messages.
+    return EventStream(messages, _topic_event, closing, opens_with_item=not is_resumed)
+
+
+async def _topic_event(message: KeptMessage | TopicGap | Position) -> bytes:
+    if isinstance(message, Position):  # a page that has no message yet needs an id, too, to go on after it
+        return f"id: {message}".encode()
+    if isinstance(message, TopicGap):
+        return b"event: gap\ndata: " + to_json({"missing": message.missing})
+    event, value = f"id: {message.position}\n".encode(), message.value
+    if isinstance(value, Unreadable):
+        return event + b"event: unreadable\ndata: " + to_json(http_body(value.error))
+    try:
+        return event + _data_line(to_json(value))
+    except Exception as error:  # noqa: BLE001  code of its class may raise anything, and the next messages must follow
+        log.warning("message of a topic has no JSON", type=type(value).__qualname__, error=type(error).__name__)
+        return event + b"event: unreadable\ndata: " + to_json(http_body(SerializationError("it has no form in JSON")))
+
+
+def _data_line(json: bytes) -> bytes:
+    """The line of an event that holds `json`. A `msgspec.Raw` in it may have line breaks, which would end that line."""
+    return b"data: " + json.translate(None, b"\r\n")

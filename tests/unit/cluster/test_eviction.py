@@ -1,0 +1,30 @@
+"""`max_active` under a burst of calls."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from dbgrains import Cluster, Grain
+from tests.waiting import until
+
+
+@pytest.mark.parametrize(("max_active", "grains", "calls_each"), [(100, 120, 1), (1, 300, 1), (5, 50, 3)])
+async def test_a_grain_runs_its_queued_calls_before_it_is_evicted(max_active, grains, calls_each):
+    activations = []
+
+    class Price(Grain):
+        def __init__(self) -> None:
+            activations.append(self)
+
+        async def get(self) -> str:
+            await asyncio.sleep(0)
+            return self.context.identity
+
+    names = [str(number) for number in range(grains) for _ in range(calls_each)]
+    async with Cluster("shop", kinds=[Price.kind(max_active=max_active)]) as cluster:
+        assert await asyncio.gather(*(cluster.grain(Price, name).get() for name in names)) == names
+        await until(lambda: len([one for one in cluster.activations() if one.kind == "price"]) <= max_active)
+
+    assert len(activations) == grains
