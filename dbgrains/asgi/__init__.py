@@ -12,6 +12,7 @@
     health           `health_app`: probes for load balancers and process managers
     grains           `grain`: a grain as a parameter of an endpoint; status and body of the answer for each error
     disconnect       `while_connected`: a client that hangs up cancels what its request waits for
+    sse              `sse_response`: a stream or a topic as server-sent events, sent by `event_stream`
     gateway_app      `gateway`: `POST /KIND/ID/METHOD` with JSON, described by `openapi`. `callers` limits what each
                      caller uses, and `event_stream` sends what methods yield
     dashboard_app    `dashboard`: pages with what `dbgrains.inspection` finds out, protected by `dashboard_guard`;
@@ -29,6 +30,7 @@ from dbgrains.asgi.gateway_app import Gateway, gateway
 from dbgrains.asgi.grains import grain, http_body, http_headers, http_status
 from dbgrains.asgi.health import HealthApp, health_app
 from dbgrains.asgi.lifespan import cluster_lifespan
+from dbgrains.asgi.sse import sse_response
 
 __all__ = [
     "DashboardApp",
@@ -42,5 +44,6 @@ __all__ = [
     "http_body",
     "http_headers",
     "http_status",
+    "sse_response",
     "while_connected",
 ]
