@@ -72,6 +72,7 @@ from dbgrains.errors import MessageTooLargeError as MessageTooLargeError
 from dbgrains.errors import MovedError as MovedError
 from dbgrains.errors import NameTakenError as NameTakenError
 from dbgrains.errors import NoMemberForKindError as NoMemberForKindError
+from dbgrains.errors import NonRetryableError as NonRetryableError
 from dbgrains.errors import NoReplyError as NoReplyError
 from dbgrains.errors import NotHereError as NotHereError
 from dbgrains.errors import Outcome as Outcome
@@ -156,11 +157,13 @@ from dbgrains.pubsub.subscriber_store import MemorySubscriberStore as MemorySubs
 from dbgrains.pubsub.subscriber_store import SubscriberStore as SubscriberStore
 from dbgrains.pubsub.topics import Topics as Topics
 from dbgrains.reminders.extension import Reminders as Reminders
+from dbgrains.reminders.grain_outbox import GrainOutbox as GrainOutbox
 from dbgrains.reminders.grain_reminders import GrainReminders as GrainReminders
 from dbgrains.reminders.grain_reminders import Reminder as Reminder
 from dbgrains.reminders.memory import MemoryReminderStore as MemoryReminderStore
-from dbgrains.reminders.outbox import GrainOutbox as GrainOutbox
 from dbgrains.reminders.outbox import Outbox as Outbox
+from dbgrains.reminders.outbox import OutboxWithOptions as OutboxWithOptions
+from dbgrains.reminders.rules import JobStatus as JobStatus
 from dbgrains.reminders.store import ReminderStore as ReminderStore
 from dbgrains.remote.handshake import BlockedMember as BlockedMember
 from dbgrains.run import run as run

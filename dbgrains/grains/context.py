@@ -25,8 +25,8 @@ if TYPE_CHECKING:
     from dbgrains.cluster.context_cluster import GrainRequests
     from dbgrains.grains.grain import Grain
     from dbgrains.grains.state_index import FindGrains, FoundGrains, IndexProgress
+    from dbgrains.reminders.grain_outbox import GrainOutbox
     from dbgrains.reminders.grain_reminders import GrainReminders
-    from dbgrains.reminders.outbox import GrainOutbox
     from dbgrains.sansio.identity import ClusterIdentity
 
 
@@ -124,8 +124,11 @@ class StateLoader(Protocol):
     def deactivated(self, grain: Any) -> None:
         """Warn of state that the grain changed and never saved."""
 
-    def calls_of(self, grain: Any) -> Any:
-        """The `CallNotes` of a grain whose states are loaded."""
+    def journal_of(self, grain: Any) -> Any:
+        """The `Journal` of a grain whose state is loaded."""
+
+    def new_replay(self, grain: Any, job: Any, turn: Any) -> Any:
+        """A `Replay` for the attempt of `job` that runs in `turn`."""
 
     async def look(self, cls: type, grain: Any, identity: ClusterIdentity, system: ActorSystem) -> StatesSeen:
         """Read the states of a grain for an operator, and change nothing. `grain` is None when it is not active."""

@@ -12,13 +12,17 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Collection
-from typing import Protocol
+from typing import TYPE_CHECKING, Protocol
 
 from dbgrains.actor.process import has_changed_nothing
+
+if TYPE_CHECKING:
+    from dbgrains.grains.job_attempt import JobAttempt
 
 
 class CountsEffects(Protocol):
     effects: int
+    job: JobAttempt | None
     failed_in: object
     """The task in which the last operation of the turn has failed; None before."""
 
@@ -33,6 +37,7 @@ class SharedEffects:
     mailbox may wait for such a task. The count only grows, so such a turn just notes it at its beginning."""
 
     effects = 0
+    job: JobAttempt | None = None
 
 
 def has_effects(turn: CountsEffects | None) -> bool:
@@ -74,6 +79,9 @@ class Operation:
 
     def __enter__(self) -> None:
         if not self._is_repeatable:
+            for turn in self._turns:
+                if turn.job is not None:
+                    turn.job.check_not_suspended()
             note_effect(self._turns)
 
     def __exit__(self, _: object, error: BaseException | None, __: object) -> None:

@@ -163,6 +163,7 @@ class GrainKind(ClusterKind):
         call_chain_reentrancy: bool = False,
         turn_timeout_s: float | None = None,
         forget_after: timedelta | None = None,
+        jobs_max: int | None = None,
         **options: Any,
     ) -> None:
         """`base` is the class whose instances `factory` returns; `options` are ClusterKind's."""
@@ -188,6 +189,7 @@ class GrainKind(ClusterKind):
                 "timedelta(days=30)"
             )
         self.forget_after = forget_after
+        self.jobs_max = None if jobs_max is None else check_count(f"kind {contract.kind!r}: jobs_max", jobs_max)
         self._base: type[GrainBase] = factory if isinstance(factory, type) else base
         self._make = maker(contract.kind, factory, base, provider)
         self._interceptors: Sequence[Interceptor] = ()

@@ -26,6 +26,8 @@ class Feature(StrEnum):
 
     FIND_PAGES = "find-pages"
     """Descending searches and counts."""
+    JOBS = "jobs"
+    """Job options, waits and signals."""
 
 
 def feature_labels() -> dict[str, str]:

@@ -10,6 +10,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime
+from functools import partial
 from hashlib import sha256
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from urllib.parse import unquote
@@ -22,6 +23,7 @@ from dbgrains.errors import (
     ActorFailedError,
     ConfigError,
     DbgrainsError,
+    FeatureUnavailableError,
     MessageError,
     NoMemberForKindError,
     Outcome,
@@ -32,6 +34,7 @@ from dbgrains.grains.codec import TypedArguments
 from dbgrains.grains.context import ForgetGrain
 from dbgrains.grains.idempotency_key import with_key
 from dbgrains.grains.interleaving import TurnMode
+from dbgrains.grains.job_attempt import TIMEOUT_HEADER
 from dbgrains.grains.turns import Turn
 from dbgrains.reminders.messages import REMINDERS_ID, CallReminded
 from dbgrains.reminders.schedule import from_us
@@ -65,6 +68,26 @@ class CallId(NamedTuple):
     grain: str
     """The grain with which it is stored, as `key_form` writes it."""
     number: str
+    """A ULID. For a job with a key: the name of its entry, a dot and a ULID."""
+
+    @property
+    def name(self) -> str:
+        """The name of its entry."""
+        return self.number.partition(".")[0]
+
+    @property
+    def has_key(self) -> bool:
+        return "." in self.number
+
+    def __str__(self) -> str:
+        """The job id that applications see."""
+        return f"{self.grain}/{self.number}"
+
+
+def id_of(grain: str, name: str, call: StoredCall | None) -> CallId:
+    """The id of the job that is stored as the entry `name` of `grain`."""
+    number = "" if call is None or call.options is None else call.options.number
+    return CallId(grain, f"{name}.{number}" if number else name)
 
 
 class MethodMissingError(DbgrainsError):
@@ -120,15 +143,30 @@ async def call_from_here(
     timeout_s: float,
     headers: dict[str, str],
     call: StoredCall | None = None,
+    *,
+    is_placed: bool = False,
 ) -> None:
-    """Do the same with the class that this member has, and ask no other one."""
+    """Like `call_grain`, but only with this member's version of the class.
+
+    A job of a kind with `jobs_max` is forwarded to the member that hosts its grain, which sets `is_placed`.
+    """
     message = (
         ForgetGrain(identity.kind, identity.identity, if_unused=True)
         if method == FORGET
         else call_of(cluster, identity.kind, method, due_us, call)
     )
     keyed = with_key(headers, key_of(headers))
-    await cluster.send_request(identity.identity, identity.kind, message, timeout_s, keyed)
+    send = partial(cluster.send_request, identity.identity, identity.kind, message, timeout_s, keyed)
+    job, jobs_max = job_of(headers), jobs_max_of(cluster, identity.kind)
+    if job is None or jobs_max is None:
+        await send()
+        return
+    host = None if is_placed else await cluster.get(identity.identity, identity.kind, timeout_s)
+    if host is None or host.address == cluster.system.address:
+        await cluster.reminders.job_slots.run(cluster.reminders.store, identity.kind, jobs_max, job, send)
+    else:
+        request = CallReminded(identity.kind, identity.identity, method, due_us, timeout_s, dict(headers), call, True)
+        await cluster.system.root.request_async(PID(host.address, REMINDERS_ID), request, timeout_s)
 
 
 def is_unread(error: BaseException) -> bool:
@@ -169,9 +207,13 @@ def names_of_parameters(method: GrainMethod) -> tuple[str, ...]:
 
 
 def headers_for(reminder: StoredReminder, progress: Progress, call: StoredCall | None = None) -> dict[str, str]:
-    if call is not None:
-        return {**progress.headers, OUTBOX_HEADER: f"{reminder.grain} {encoded(reminder.name)}"}
-    return {**progress.headers, REMINDER_HEADER: f"{reminder.version} {encoded(reminder.name)}"}
+    if call is None:
+        return {**progress.headers, REMINDER_HEADER: f"{reminder.version} {encoded(reminder.name)}"}
+    job = id_of(reminder.grain, reminder.name, call)
+    headers = {**progress.headers, OUTBOX_HEADER: f"{job.grain} {encoded(job.number)}"}
+    if call.options is not None and call.options.timeout_s:
+        headers[TIMEOUT_HEADER] = repr(call.options.timeout_s)
+    return headers
 
 
 def key_of(headers: Mapping[str, str]) -> str:
@@ -198,7 +240,12 @@ def calling_reminder(context: Any) -> tuple[str, int] | None:
 def calling_outbox(context: Any) -> CallId | None:
     """The call of an outbox that has begun the running method; None if something else has."""
     turn = context.current_turn()
-    value = None if turn is None or turn.headers is None else turn.headers.get(OUTBOX_HEADER)
+    return None if turn is None else job_of(turn.headers)
+
+
+def job_of(headers: Mapping[str, str] | None) -> CallId | None:
+    """The job that a call with these headers executes."""
+    value = None if headers is None else headers.get(OUTBOX_HEADER)
     if value is None:
         return None
     grain, _, number = value.partition(" ")
@@ -241,10 +288,22 @@ def counts_as_attempt(error: BaseException) -> bool:
     """True if the grain has failed or took too long; False if it was not reached, or its member was lost."""
     if not isinstance(error, DbgrainsError):
         return False
+    if isinstance(error, ActorFailedError) and error.raised is FeatureUnavailableError:
+        return False  # a rolling upgrade is in progress
     if isinstance(error, RequestTimeoutError):
         return error.outcome is Outcome.MAY_HAVE_RUN
     has_failed = isinstance(error, ActorFailedError | ActivationFailedError | MessageError)
     return has_failed or error.outcome in (Outcome.RAN, Outcome.REJECTED)
+
+
+def may_still_run(error: BaseException) -> bool:
+    """True if the request timed out, but its turn may be running. The same request then joins that turn: `key_of`."""
+    return isinstance(error, RequestTimeoutError) and error.outcome is Outcome.MAY_HAVE_RUN
+
+
+def jobs_max_of(cluster: Cluster, kind: str) -> int | None:
+    """The `jobs_max` of a kind, if this member hosts it."""
+    return getattr(cluster.kinds.get(kind), "jobs_max", None)
 
 
 def check_method(contract: GrainContract, name: str, text: str) -> None:

@@ -10,15 +10,17 @@ and a new member gets its share.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
+from collections.abc import AsyncIterator, Iterable
+from contextlib import asynccontextmanager
 from datetime import timedelta
-from typing import TYPE_CHECKING, Final, cast
+from typing import TYPE_CHECKING, Any, Final, cast
 
 from msgspec.structs import replace
 
 from dbgrains.actor.failure_text import failure_fields
 from dbgrains.actor.pid import PID
 from dbgrains.actor.process import Headers, Process, ReplyTo, Sender
+from dbgrains.actor.propagation import headers_for_later
 from dbgrains.actor.props import Props
 from dbgrains.actor.slices import Slices
 from dbgrains.actor.task_set import TaskSet, new_task
@@ -36,8 +38,12 @@ from dbgrains.errors import (
 )
 from dbgrains.grains.kind import ClusterKind
 from dbgrains.logger import get_logger
-from dbgrains.reminders.calls import call_from_here
+from dbgrains.membership.features import Feature, require
+from dbgrains.reminders.calls import CallId, call_from_here, id_of
+from dbgrains.reminders.grain_outbox import GrainOutbox
 from dbgrains.reminders.grain_reminders import GrainReminders
+from dbgrains.reminders.job_slots import JobSlots
+from dbgrains.reminders.jobs import cancel_job, new_job, parse_job_id, status_of
 from dbgrains.reminders.memory import MemoryReminderStore
 from dbgrains.reminders.messages import (
     QUEUE_KIND,
@@ -45,7 +51,10 @@ from dbgrains.reminders.messages import (
     Called,
     CallReminded,
     CallStored,
+    CancelJob,
+    GetJobStatus,
     GiveUpReminder,
+    JobFound,
     ListReminders,
     QueueTended,
     ReminderGivenUp,
@@ -57,10 +66,10 @@ from dbgrains.reminders.messages import (
     TendQueue,
     register_messages,
 )
-from dbgrains.reminders.outbox import GrainOutbox, Outbox, plan_of, progress_of
+from dbgrains.reminders.outbox import Outbox
 from dbgrains.reminders.queue import QueueActor
-from dbgrains.reminders.rules import Progress
-from dbgrains.reminders.store import ReminderChange
+from dbgrains.reminders.rules import JobStatus, Progress
+from dbgrains.reminders.store import AddsEntries, ReminderChange
 from dbgrains.sansio.identity import ClusterIdentity, from_key_form, key_form, shard_of, ulid
 
 if TYPE_CHECKING:
@@ -99,6 +108,9 @@ GIVE_UP_LOOK_S: Final = 0.05
 CALLS_PER_COUNT: Final = 500
 """One of so many calls counts those that are stored already. So there may be some more than `CALLS_MAX`."""
 
+REQUESTS_MAX: Final = 128
+"""Requests of one process to store, read or cancel a job that are in flight together."""
+
 CALL_ENDS_S: Final = 0.05
 """Interval at which `pass_time` looks whether a call has ended, unless the store tells it."""
 
@@ -125,6 +137,8 @@ class Reminders:
         self.calls_max = check_count("Reminders: calls_max", calls_max)
         self.slices: Slices
         """The share of the event loop in which the queues of this member begin their calls."""
+        self.job_slots = JobSlots()
+        self._requests = asyncio.Semaphore(REQUESTS_MAX)
         self._store = store
         self._cluster: Cluster | None = None
         self._is_open = False
@@ -163,30 +177,91 @@ class Reminders:
         """The outbox of the grain with this context."""
         return GrainOutbox(self, context)
 
-    async def store_call(
-        self, call: StoredCall, due_us: int | None, delay_us: int, *, holder: str = "", headers: Headers | None = None
-    ) -> None:
-        """Store a call with the grain `holder`, or else with its receiver. A client lets a member do it."""
-        if self.cluster.stopped.is_reached:
-            raise ClusterNotRunningError(f"outbox: cluster {self.cluster.name!r} has stopped; the call was not stored")
-        self.cluster.system.check_loop()
-        progress = progress_of(self) if headers is None else Progress(headers=dict(headers))
-        if self.cluster.is_client:
-            await self._ask_to_store(StoreCall(call, due_us, delay_us, progress.headers))
-            return
-        if not self._is_open:
-            raise ClusterNotRunningError(f"outbox: cluster {self.cluster.name!r} is not running; no call was stored")
-        grain, plan = holder or call.grain, plan_of(call).as_text()
-        await self.check_room(grain)
-        number = self.new_number()
-        try:
-            await self.store.set(grain, number, plan, progress.as_text(), due_us=due_us, delay_us=delay_us, keep=False)
-        except StorageUnavailableError as error:
-            error.mark_as_write()
-            raise
-        self.was_set(grain)
+    def require_jobs(self, what: str) -> None:
+        """Raise FeatureUnavailableError while a member would ignore job options, or delete a waiting job."""
+        require(self.cluster.members, Feature.JOBS, what)
 
-    async def _ask_to_store(self, question: StoreCall) -> None:
+    def new_progress(self) -> Progress:
+        """The progress of a new job, with the trace context of the running code."""
+        propagation = self.cluster.system.propagation
+        return Progress(headers={} if propagation is None else headers_for_later(propagation.carried()))
+
+    async def store_call(
+        self, call: StoredCall, due_us: int | None, delay_us: int, *, sender: str = "", headers: Headers | None = None
+    ) -> CallId | None:
+        """Store a job with the grain `sender`, or else with its receiver. A client lets a member do it."""
+        progress = self.new_progress() if headers is None else Progress(headers=dict(headers))
+        async with self._request():
+            if self.cluster.is_client:
+                reply: CallStored = await self._ask_member(StoreCall(call, due_us, delay_us, progress.headers))
+                return parse_job_id(reply.job) if reply.job else None
+            grain = sender or call.grain
+            await self.check_capacity(grain)
+            job, plan = new_job(grain, sender, call, self.new_number())
+            entry = grain, job.name, plan.as_text(), progress.as_text()
+            try:
+                if job.has_key:
+                    stored = await self._keyed_store().add(*entry, due_us=due_us, delay_us=delay_us)
+                    job = id_of(grain, job.name, stored.read()[0].call)
+                else:
+                    await self.store.set(*entry, due_us=due_us, delay_us=delay_us, keep=False)
+            except StorageUnavailableError as error:
+                error.mark_as_write()
+                raise
+        self.was_set(grain)
+        return job
+
+    async def job_status(self, job: CallId) -> JobStatus | None:
+        async with self._request():
+            if not self.cluster.is_client:
+                return await status_of(self.store, job)
+            self.require_jobs("outbox.status")
+            reply: JobFound = await self._ask_member(GetJobStatus(str(job)))
+            return reply.status
+
+    async def cancel_job(self, job: CallId) -> bool:
+        async with self._request():
+            if not self.cluster.is_client:
+                return await cancel_job(self.store, job)
+            self.require_jobs("outbox.cancel")
+            reply: ReminderGivenUp = await self._ask_member(CancelJob(str(job)))
+            return reply.found
+
+    @asynccontextmanager
+    async def _request(self) -> AsyncIterator[None]:
+        """Apply backpressure: a burst of requests waits here, in order, instead of overflowing the store's client."""
+        self._check_running()
+        self.cluster.system.check_loop()
+        if self._requests.locked():
+            try:
+                async with asyncio.timeout(self.call_timeout_s):
+                    await self._requests.acquire()
+            except TimeoutError:
+                raise OverloadedError(
+                    f"outbox: this request waited {self.call_timeout_s:g} s behind others, and was not sent"
+                ) from None
+        else:
+            await self._requests.acquire()
+        try:
+            self._check_running()
+            yield
+        finally:
+            self._requests.release()
+
+    def _check_running(self) -> None:
+        cluster = self.cluster
+        if cluster.stopped.is_reached or not (self._is_open or cluster.is_client):
+            raise ClusterNotRunningError(f"outbox: cluster {cluster.name!r} is not running; no call was stored")
+
+    def _keyed_store(self) -> AddsEntries:
+        if not isinstance(store := self.store, AddsEntries):
+            raise ConfigError(
+                f"outbox.options(key=...): {type(store).__name__} cannot deduplicate jobs; give it the method `add` of "
+                "`dbgrains.reminders.store.AddsEntries`"
+            )
+        return store
+
+    async def _ask_member(self, request: StoreCall | GetJobStatus | CancelJob) -> Any:
         cluster = self.cluster
         error: DbgrainsError = ConfigError(
             f"cluster {cluster.name!r}: no member keeps an outbox; let them: Cluster(extensions=[Reminders()])"
@@ -196,19 +271,17 @@ class Reminders:
         members = cluster.member_list.select(QUEUE_KIND)
         for member in cluster.system.random.sample(members, len(members)):
             try:
-                await cluster.system.root.request_async(PID(member.address, REMINDERS_ID, member.id), question)
+                return await cluster.system.root.request_async(PID(member.address, REMINDERS_ID, member.id), request)
             except DbgrainsError as failure:
                 error = failure
                 if failure.outcome is not Outcome.NOT_STARTED and not isinstance(failure, UnknownMessageTypeError):
                     break
-            else:
-                return
         raise error
 
-    async def check_room(self, grain: str) -> None:
-        """Raise OverloadedError when too many calls are stored with a grain.
+    async def check_capacity(self, grain: str) -> None:
+        """Raise OverloadedError if too many jobs are stored with a grain.
 
-        To count them takes time, so only some calls do it, and all that follow one that found too many.
+        Counting them takes time. So only a sample of calls counts, and every call after one that found too many.
         """
         if grain not in self._full and self.cluster.system.random.random() * CALLS_PER_COUNT >= 1:
             return
@@ -237,6 +310,7 @@ class Reminders:
             raise ConfigError(f"these reminders belong to cluster {self._cluster.name!r} already; make others")
         self._cluster = cluster
         self._active_until.clear()
+        self._requests = asyncio.Semaphore(REQUESTS_MAX)  # the new cluster may have another event loop
         self.slices = Slices(cluster.system)
         cluster.reminders = self
         if cluster.remote is not None:
@@ -270,6 +344,7 @@ class Reminders:
         if self._is_open:
             self._is_open = False
             self.slices.close()
+            await self.job_slots.close()
             self.cluster.system.registry.remove(REMINDERS_ID)
             await self.store.stop()
 
@@ -404,6 +479,8 @@ class ReminderService(Process):
         match message:
             case StoreCall(call):
                 return Right(Action.CALL, from_key_form(call.grain).kind)
+            case GetJobStatus(job) | CancelJob(job):
+                return Right(Action.CALL, from_key_form(job).kind)
             case ListReminders():
                 return Right(Action.LOOK, "reminders")
             case RetryReminder():
@@ -420,13 +497,17 @@ class ReminderService(Process):
         cluster, store = self._reminders.cluster, self._reminders.store
         try:
             match message:
-                case CallReminded(kind, identity, method, due_us, timeout_s, headers, call):
+                case CallReminded(kind, identity, method, due_us, timeout_s, headers, call, is_placed):
                     name = ClusterIdentity(kind, identity)
-                    await call_from_here(cluster, name, method, due_us, timeout_s, headers, call)
+                    await call_from_here(cluster, name, method, due_us, timeout_s, headers, call, is_placed=is_placed)
                     sender.reply(Called())
                 case StoreCall(call, at_us, delay_us, headers):
-                    await self._reminders.store_call(call, at_us, delay_us, headers=headers)
-                    sender.reply(CallStored())
+                    job = await self._reminders.store_call(call, at_us, delay_us, headers=headers)
+                    sender.reply(CallStored(str(job)))
+                case GetJobStatus(job_id):
+                    sender.reply(JobFound(await self._reminders.job_status(parse_job_id(job_id))))
+                case CancelJob(job_id):
+                    sender.reply(ReminderGivenUp(await self._reminders.cancel_job(parse_job_id(job_id))))
                 case ListReminders(queue, begin, failed):
                     page = await store.page(queue % store.queues, begin, failed=failed)
                     rows = [_row(one) for one in page.reminders if not one.read()[1].over]
@@ -487,11 +568,12 @@ def _row(stored: StoredReminder) -> ReminderRow:
         identity.identity,
         stored.name,
         plan.method,
-        stored.due_us,
+        stored.due_us if progress.waiting is None else progress.waiting.until_us,
         plan.every_us,
         plan.cron,
         plan.zone,
         progress.failures,
         progress.error,
         progress.failed,
+        None if progress.waiting is None else progress.waiting.signal,
     )

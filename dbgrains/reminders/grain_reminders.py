@@ -30,7 +30,8 @@ from dbgrains.grains.effects import Operation
 from dbgrains.grains.state_store import ReminderWrite
 from dbgrains.grains.turns import responsible_turns
 from dbgrains.reminders.calls import FORGET, CallId, calling_outbox, calling_reminder, check_method
-from dbgrains.reminders.rules import ATTEMPTS, Missed, Next, Plan, Progress, after_success, goes_on
+from dbgrains.reminders.jobs import find_job, remove_job
+from dbgrains.reminders.rules import ATTEMPTS, ATTEMPTS_MAX, Missed, Next, Plan, Progress, after_success, goes_on
 from dbgrains.reminders.schedule import LATEST, Cron, from_us, name_of_zone
 from dbgrains.reminders.store import ReminderStore, StoredReminder
 from dbgrains.reminders.times import checked_delay, checked_moment, checked_period
@@ -40,8 +41,6 @@ if TYPE_CHECKING:
     from dbgrains.grains.context import GrainContext
 
 NAME_BYTES_MAX: Final = 255
-
-ATTEMPTS_MAX: Final = 1000
 
 
 @dataclass(frozen=True, slots=True)
@@ -245,32 +244,32 @@ class GrainReminders:
         step.acknowledges = True
 
     async def _acknowledge_call(self, step: AtomicStep, call: CallId) -> None:
-        """Remove the call of an outbox in this step. If it is stored elsewhere, note beside the states that it is done.
+        """Remove the job in this block. If it is stored with another grain, record in the journal that it is done.
 
-        The notes are looked at first: one that is missing was never made, or removed after the call itself was.
+        The journal is read first: a missing record was never written, or was pruned after the job was removed.
         """
         is_here = call.grain == self._grain and step.keeps(self._store)
-        notes = self._context.actor.grain.__dbgrains_states__.calls_of(self._context.actor.grain)
-        if await notes.is_done(call):
-            await self._store.cancel(*call)
+        journal = self._context.actor.grain.__dbgrains_states__.journal_of(self._context.actor.grain)
+        if await journal.is_done(call):
+            await remove_job(self._store, call)
             stored = None
         else:
-            stored = await self._store.get(*call)
+            stored = await find_job(self._store, call)
         if stored is None:
             raise ReminderOutdatedError(
                 f"call {call.number} of {call.grain} to {self._context.cluster_identity}: it was made before; nothing "
                 "written"
             )
         if is_here:
-            step.change_reminder(call.number, ReminderWrite(before=stored.version), _nothing)
+            step.change_reminder(call.name, ReminderWrite(before=stored.version), _nothing)
         else:
-            await notes.note_done(call)
+            await journal.record_done(call)
         step.acknowledges = True
 
     async def list(self) -> _Reminders:
         """All reminders of this grain, the next one first."""
         plans = [(one, one.read()[0]) for one in await self._store.of_grain(self._grain)]
-        found = [one for one, plan in plans if plan.call is None and plan.method != FORGET]
+        found = [one for one, plan in plans if plan.call is None and plan.wakes is None and plan.method != FORGET]
         return sorted((one for one in map(reminder_of, found) if not one.over), key=lambda one: (one.due, one.name))
 
     @contextmanager

@@ -251,6 +251,17 @@ class MemoryReminderStore:
         self._wake()
         return entry
 
+    async def add(
+        self, grain: str, name: str, plan: str, progress: str = "{}", *, due_us: int | None, delay_us: int
+    ) -> StoredReminder:
+        def add(table: ReminderTable, now_us: int) -> StoredReminder:
+            key = grain, name
+            return table.entries.get(key) or table.set(now_us, key, plan, progress, due_us, delay_us, keep=False)
+
+        entry = await self._perform("set reminder", add)
+        self._wake()
+        return entry
+
     async def cancel(self, grain: str, name: str) -> bool:
         return await self._perform("cancel reminder", lambda table, now: table.cancel(grain, name))
 

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from dbgrains.reminders.rules import StoredCall
+from dbgrains.reminders.rules import JobStatus, StoredCall
 
 if TYPE_CHECKING:
     from dbgrains.remote.serializer import Serializers
@@ -41,6 +41,8 @@ class CallReminded(msgspec.Struct, frozen=True):
     headers: dict[str, str] = {}
     call: StoredCall | None = None
     """The call of the outbox to make instead. A member that doesn't know this field has no method named `method`."""
+    is_placed: bool = False
+    """True if the sender has found the grain on the receiving member, which then does not forward the request."""
 
 
 class Called(msgspec.Struct, frozen=True):
@@ -57,7 +59,25 @@ class StoreCall(msgspec.Struct, frozen=True):
 
 
 class CallStored(msgspec.Struct, frozen=True):
-    """The call is stored, and will be made."""
+    """The job is stored. A member of 0.2.0 returns no id."""
+
+    job: str = ""
+
+
+class GetJobStatus(msgspec.Struct, frozen=True):
+    """A client's `outbox.status`. The response is a JobFound."""
+
+    job: str
+
+
+class JobFound(msgspec.Struct, frozen=True):
+    status: JobStatus | None
+
+
+class CancelJob(msgspec.Struct, frozen=True):
+    """A client's `outbox.cancel`. The response is a ReminderGivenUp."""
+
+    job: str
 
 
 class ListReminders(msgspec.Struct, frozen=True):
@@ -82,6 +102,8 @@ class ReminderRow(msgspec.Struct, frozen=True):
     failures: int
     error: str
     failed: bool
+    waits_for: str | None = None
+    """For a parked job, the name of the signal; empty if it sleeps. `due_us` is then its deadline."""
 
 
 class ReminderRows(msgspec.Struct, frozen=True):
@@ -130,6 +152,9 @@ MESSAGES: Final = (
     Called,
     StoreCall,
     CallStored,
+    GetJobStatus,
+    JobFound,
+    CancelJob,
     ListReminders,
     ReminderRow,
     ReminderRows,

@@ -1,50 +1,48 @@
-"""Outbox: calls that are stored, and then made until they have succeeded.
+"""The outbox: stores calls as jobs, which are retried until they succeed.
 
     await self.outbox.call(order.ship, "express")                                  # in a grain: `GrainOutbox`
     await cluster.outbox.call_later(timedelta(hours=6), order.ship, "express")     # elsewhere: `Outbox`
 
-A stored call is a reminder that names another grain in its plan (`rules.StoredCall`): the same queues make it, with the
-same attempts. A call of a grain lies with the reminders of that grain, so that it can be written in one step with its
-states. One from elsewhere lies with its receiver.
+A job is a reminder whose plan has a call (`rules.StoredCall`), so the same queues run it. A grain's jobs are stored
+with that grain, so that they can commit with its state. Other jobs are stored with their receivers.
 """
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from datetime import datetime, timedelta
-from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeVar
+from functools import partial
+from importlib import import_module
+from typing import TYPE_CHECKING, Any, Final, ParamSpec
 
-from dbgrains.actor.propagation import headers_for_later
-from dbgrains.config import described
+from msgspec.structs import replace
+
+from dbgrains.config import check_count, described
 from dbgrains.errors import ConfigError
-from dbgrains.grains.atomic_step import step_of
-from dbgrains.grains.client import GrainClient, GrainReference, attribute_of, own_reference, recorded_call
-from dbgrains.grains.codec import TypedArguments
-from dbgrains.grains.context import GrainBase
-from dbgrains.grains.effects import Operation
+from dbgrains.grains.client import GrainClient, GrainReference, recorded_call
 from dbgrains.grains.method import CallMessage
-from dbgrains.grains.state_store import ReminderWrite
-from dbgrains.grains.turns import responsible_turns
-from dbgrains.reminders.calls import CallId, calling_outbox, names_of_parameters
-from dbgrains.reminders.rules import Plan, Progress, StoredCall
+from dbgrains.reminders.calls import CallId, names_of_parameters
+from dbgrains.reminders.jobs import parse_job_id
+from dbgrains.reminders.rules import ATTEMPTS, ATTEMPTS_MAX, JobOptions, JobStatus, StoredCall
 from dbgrains.reminders.times import checked_delay, checked_moment
-from dbgrains.sansio.identity import key_form
+from dbgrains.sansio.identity import check_name, key_form
 
 if TYPE_CHECKING:
-    from dbgrains.grains.context import GrainContext
     from dbgrains.reminders.extension import Reminders
 
 P = ParamSpec("P")
-R = TypeVar("R")
 
 ARGUMENTS_BYTES_MAX: Final = 256 * 1024
-"""Largest size of a call's arguments. Hundreds of calls are read from a queue at once."""
+"""Largest size of a job's arguments. A queue reads hundreds of jobs together."""
+
+KEY_BYTES_MAX: Final = 1024
 
 
 class Outbox:
-    """Stores calls for code that is no grain: `cluster.outbox`. Await each method: the call is stored then.
+    """Stores jobs for code outside grains: `cluster.outbox`. A job is stored once its call has been awaited.
 
-    A call has its arguments as they are now, also when a task awaits it later.
+    Arguments are serialized when the method is called, even if a task awaits it later.
     """
 
     __slots__ = ("_reminders",)
@@ -55,29 +53,73 @@ class Outbox:
     def call(
         self, method: Callable[P, Awaitable[Any]], /, *args: P.args, **kwargs: P.kwargs
     ) -> Coroutine[Any, Any, None]:
-        """Have `method` of a grain called with these arguments, until it has succeeded.
+        """Store a job that calls `method` of a grain with these arguments, and is retried until it succeeds.
 
-        ConfigError or SerializationError when it could never be called.
+        Raises ConfigError or SerializationError if the call could never be executed.
         """
-        return self._store(self._stored_call(method, args, kwargs), None, 0)
+        return self._store_only(self._stored_call(method, args, kwargs), None, 0)
 
     def call_later(
         self, delay: timedelta, method: Callable[P, Awaitable[Any]], /, *args: P.args, **kwargs: P.kwargs
     ) -> Coroutine[Any, Any, None]:
-        """Have `method` called after `delay`, until it has succeeded."""
-        return self._store(self._stored_call(method, args, kwargs), None, checked_delay(delay, "outbox", "delay"))
+        """Like `call`, but the job starts after `delay`."""
+        return self._store_only(self._stored_call(method, args, kwargs), None, checked_delay(delay, "outbox", "delay"))
 
     def call_at(
         self, moment: datetime, method: Callable[P, Awaitable[Any]], /, *args: P.args, **kwargs: P.kwargs
     ) -> Coroutine[Any, Any, None]:
-        """Have `method` called at `moment`, which has a time zone, until it has succeeded."""
-        return self._store(self._stored_call(method, args, kwargs), checked_moment("moment", moment, None, "outbox"), 0)
+        """Like `call`, but the job starts at `moment`, which needs a time zone."""
+        call = self._stored_call(method, args, kwargs)
+        return self._store_only(call, checked_moment("moment", moment, None, "outbox"), 0)
 
-    async def _store(self, call: StoredCall, due_us: int | None, delay_us: int) -> None:
-        await self._reminders.store_call(call, due_us, delay_us)
+    def options(
+        self,
+        *,
+        key: str | None = None,
+        attempts: int = ATTEMPTS,
+        timeout: timedelta | None = None,
+        on_failure: Callable[[], Awaitable[Any]] | None = None,
+    ) -> OutboxWithOptions:
+        """Return an outbox whose calls have these options, and return the id of their job.
+
+        * `key`: while a job with this key is stored for the same sender and receiver, storing another one only returns
+          the id of that job.
+        * `attempts`: the job fails permanently after this many failed attempts.
+        * `timeout`: an attempt that runs longer is cancelled, and counts as failed.
+        * `on_failure`: a grain method that is stored as a job when this one fails permanently. Bind its arguments with
+          `functools.partial`.
+        """
+        timeout_s = 0.0 if timeout is None else checked_delay(timeout, "outbox.options", "timeout") / 1e6
+        if timeout is not None and not timeout_s:
+            raise ConfigError(f"outbox.options: timeout is {timeout}; expected more than 0, or None for no limit")
+        if on_failure is not None and not callable(on_failure):
+            raise ConfigError(f"outbox.options: on_failure is {described(on_failure)}; expected a method of a grain")
+        handler = None if on_failure is None else partial(on_failure)
+        options = JobOptions(
+            key="" if key is None else check_name("outbox.options: key", key, KEY_BYTES_MAX),
+            attempts=check_count("outbox.options: attempts", attempts, maximum=ATTEMPTS_MAX),
+            timeout_s=timeout_s,
+            on_failure=None if handler is None else self._stored_call(handler.func, handler.args, handler.keywords),
+        )
+        return OutboxWithOptions(self, options)
+
+    async def status(self, job: str) -> JobStatus | None:
+        """`"pending"` (also while it runs), `"waiting"` or `"failed"`. None once it has succeeded or was cancelled."""
+        return await self._reminders.job_status(parse_job_id(job))
+
+    async def cancel(self, job: str) -> bool:
+        """Remove a job, and return whether it was stored. A running attempt may finish, but it is not retried."""
+        return await self._reminders.cancel_job(parse_job_id(job))
+
+    async def _store_only(self, call: StoredCall, due_us: int | None, delay_us: int) -> None:
+        await self._store(call, due_us, delay_us)
+
+    async def _store(self, call: StoredCall, due_us: int | None, delay_us: int) -> CallId | None:
+        """Returns the job's id. A member of 0.2.0 returns none to a client."""
+        return await self._reminders.store_call(call, due_us, delay_us)
 
     def _stored_call(self, method: Any, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> StoredCall:
-        """`method` with its arguments. Raises an error when they don't fit."""
+        """Serialize a call of `method`. Raises an error if the arguments are not valid for it."""
         reference = getattr(method, "__self__", None)
         if not isinstance(reference, GrainReference):
             raise ConfigError(
@@ -86,109 +128,49 @@ class Outbox:
             )
         if isinstance(reference, GrainClient) and reference._has_key:
             raise ConfigError(
-                f"outbox: {reference!r} has an idempotency_key, but each stored call is a new one; expected a "
-                "reference without it. Pass the key as an argument, and let the method save that it has seen it"
+                f"outbox: {reference!r} has an idempotency_key, which jobs do not use; expected a reference without "
+                "it. To deduplicate jobs, use `outbox.options(key=...)`"
             )
         identity = reference.cluster_identity
         return stored_call(key_form(identity.kind, identity.identity), recorded_call(method, args, kwargs), method)
 
 
-class GrainOutbox(Outbox):
-    """Stores the calls of one grain: `self.outbox`. In a transaction they commit with it.
+class OutboxWithOptions:
+    """The result of `outbox.options(...)`. Its calls return the job's id, for `outbox.status` and `outbox.cancel`."""
 
-    Raises FencedError while the activation may not act.
-    """
+    __slots__ = ("_options", "_outbox")
 
-    __slots__ = ("_context",)
+    def __init__(self, outbox: Outbox, options: JobOptions) -> None:
+        self._outbox = outbox
+        self._options = options
 
-    def __init__(self, reminders: Reminders, context: GrainContext) -> None:
-        super().__init__(reminders)
-        self._context: Any = context
+    def call(
+        self, method: Callable[P, Awaitable[Any]], /, *args: P.args, **kwargs: P.kwargs
+    ) -> Coroutine[Any, Any, str]:
+        """See `Outbox.call`."""
+        return self._store(self._outbox._stored_call(method, args, kwargs), None, 0)
 
-    @property
-    def call_id(self) -> str:
-        """Number of the call by which an outbox has begun the running method: the same in each attempt.
+    def call_later(
+        self, delay: timedelta, method: Callable[P, Awaitable[Any]], /, *args: P.args, **kwargs: P.kwargs
+    ) -> Coroutine[Any, Any, str]:
+        """See `Outbox.call_later`."""
+        call = self._outbox._stored_call(method, args, kwargs)
+        return self._store(call, None, checked_delay(delay, "outbox", "delay"))
 
-        For services that take an idempotency key. ConfigError in other calls.
-        """
-        return self._calling("call_id").number
+    def call_at(
+        self, moment: datetime, method: Callable[P, Awaitable[Any]], /, *args: P.args, **kwargs: P.kwargs
+    ) -> Coroutine[Any, Any, str]:
+        """See `Outbox.call_at`."""
+        call = self._outbox._stored_call(method, args, kwargs)
+        return self._store(call, checked_moment("moment", moment, None, "outbox"), 0)
 
-    async def step(self, name: str, function: Callable[P, Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs) -> R:
-        """Return `await function(*args, **kwargs)`, and keep the result until this call has succeeded.
-
-        In a repeated attempt the kept result is returned, and `function` doesn't run. `name` is another one for each
-        step of a call. The annotation of `function` says the type of its result.
-        """
-        self._context.check_gate()
-        call = self._calling(f"step({name!r:.80})")
-        grain = self._context.actor.grain
-        text = f"outbox of {self._context.cluster_identity}: no result of step {name!r:.80} could be kept"
-        if step_of(self._context) is not None:
-            raise ConfigError(
-                f"{text} inside a transaction or an atomic step, which commits later. Remove the decorator, and put "
-                "`async with transaction(self):` after the step"
-            )
-        if grain.__dbgrains_states__ is None:
-            raise ConfigError(f"{text}: {type(grain).__qualname__} declares no state, beside which results are kept")
-        result: R = await grain.__dbgrains_states__.calls_of(grain).run_step(call, name, function, args, kwargs)
-        return result
-
-    def _calling(self, what: str) -> CallId:
-        call = calling_outbox(self._context)
-        if call is None:
-            raise ConfigError(
-                f"outbox of {self._context.cluster_identity}: {what} is for methods that an outbox has called; begin "
-                "this one by `await self.outbox.call(self.method)`"
-            )
-        return call
-
-    async def _store(self, call: StoredCall, due_us: int | None, delay_us: int) -> None:
-        context, reminders = self._context, self._reminders
-        context.check_gate()
-        grain = key_form(context.kind, context.identity)
-        step = step_of(context)
-        if step is None:
-            with Operation(responsible_turns(context)):
-                await reminders.store_call(call, due_us, delay_us, holder=grain)
-            return
-        if not step.keeps(reminders.store):
-            raise ConfigError(
-                f"outbox of {context.cluster_identity}: its calls are kept in {reminders.store!r}, and the states of "
-                "this atomic step elsewhere. Keep both in one place, with PostgresStateStore by "
-                "Reminders(states.reminder_store()); or call after the block"
-            )
-        await reminders.check_room(grain)
-        plan = plan_of(call).as_text()
-        asked = plan, delay_us if due_us is None else due_us
-        due_us = reminders.store.now_us + delay_us if due_us is None else due_us
-        write = ReminderWrite(due_us, due_us, plan, progress_of(reminders).as_text(), asked=asked)
-        step.change_reminder(reminders.new_number(), write, lambda: reminders.was_set(grain))
-
-    def _stored_call(self, method: Any, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> StoredCall:
-        grain = getattr(method, "__self__", None)
-        if not isinstance(grain, GrainBase) or isinstance(grain, GrainReference):
-            return super()._stored_call(method, args, kwargs)
-        context: Any = self._context
-        name = attribute_of(type(grain), method, context.hosted.kind.contract)
-        if grain.context is not self._context:
-            raise ConfigError(f"outbox: got {described(method)}; expected a method of this grain, or of a reference")
-        known = context.hosted.kind.contract.methods
-        if (found := known.get(name)) is None:
-            raise ConfigError(
-                f"outbox: {name!r} can't be called; expected a method that other members can call, too: "
-                f"{', '.join(known) or 'there is none'}"
-            )
-        if isinstance(found.arguments, TypedArguments):
-            message = recorded_call(getattr(own_reference(grain), name), args, kwargs)
-        elif (count := len(args) + len(kwargs)) != found.arguments.required_count:
-            raise TypeError(f"outbox: {found.full_name} takes {found.arguments.required_count} arguments; got {count}")
-        else:
-            message = found.call((*args, *kwargs.values()))
-        return stored_call(key_form(context.kind, context.identity), message, method)
+    async def _store(self, call: StoredCall, due_us: int | None, delay_us: int) -> str:
+        self._outbox._reminders.require_jobs("outbox.options")
+        return str(await self._outbox._store(replace(call, options=self._options), due_us, delay_us))
 
 
 def stored_call(grain: str, message: CallMessage | None, method: object) -> StoredCall:
-    """The call of a method of `grain`, for the database. `message` is None for a stream."""
+    """The stored form of a call to `grain`. `message` is None for a stream."""
     if message is None or message.method.is_stream or message.method.oneway:
         raise ConfigError(
             f"outbox: {described(method)} is a stream or @oneway, so nobody would know whether it has succeeded; "
@@ -205,12 +187,8 @@ def stored_call(grain: str, message: CallMessage | None, method: object) -> Stor
     return StoredCall(grain, found.attribute, payload, names_of_parameters(found))
 
 
-def plan_of(call: StoredCall) -> Plan:
-    """The plan by which a call is stored."""
-    return Plan(f"{call.grain}.{call.method}", call=call)
-
-
-def progress_of(reminders: Reminders) -> Progress:
-    """The progress of a new call, with the context of the running code."""
-    propagation = reminders.cluster.system.propagation
-    return Progress(headers={} if propagation is None else headers_for_later(propagation.carried()))
+def __getattr__(name: str) -> object:
+    if name != "GrainOutbox":
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    warnings.warn(f"{__name__}.GrainOutbox is dbgrains.GrainOutbox now", DeprecationWarning, stacklevel=2)
+    return import_module("dbgrains.reminders.grain_outbox").GrainOutbox

@@ -33,9 +33,18 @@ from dbgrains.actor.failure_text import text_of
 from dbgrains.actor.gate import GatedHeaders
 from dbgrains.actor.messages import Restarting, Started, Stopped, Stopping
 from dbgrains.actor.task_set import TaskSet
-from dbgrains.errors import DbgrainsError, NoMemberForKindError, Outcome, OverloadedError, RequestTimeoutError
+from dbgrains.errors import (
+    DbgrainsError,
+    GrainError,
+    NoMemberForKindError,
+    NonRetryableError,
+    Outcome,
+    OverloadedError,
+    RequestTimeoutError,
+)
 from dbgrains.grains.idempotency_key import IDEMPOTENCY_HEADER
 from dbgrains.grains.interleaving import TurnMode
+from dbgrains.grains.job_attempt import SUSPENDED
 from dbgrains.grains.method import CallMessage
 from dbgrains.logger import get_logger
 from dbgrains.reminders.calls import (
@@ -46,9 +55,12 @@ from dbgrains.reminders.calls import (
     counts_as_attempt,
     headers_for,
     is_unread,
+    jobs_max_of,
     key_of,
+    may_still_run,
     receiver_of,
 )
+from dbgrains.reminders.jobs import store_failure_handler, wake_job
 from dbgrains.reminders.messages import QUEUE_KIND, QueueTended, TendQueue
 from dbgrains.reminders.rules import (
     KeepAsFailed,
@@ -109,6 +121,8 @@ OF_RECEIVER_MAX: Final = 64
 """Calls of one grain that are under way at once. They run one after the other, and each may wait for only so long."""
 
 CHANGES_MAX: Final = 256
+
+BOOKKEEPING_RETRY_US: Final = SECOND_US // 4
 
 log = get_logger(__name__)
 
@@ -402,6 +416,9 @@ class QueueActor:
                 log.warning("reminder not readable", grain=reminder.grain, reminder=reminder.name, error=progress.error)
             self._write_later(ReminderChange(reminder, reminder, now_us + UNREADABLE_S * SECOND_US))
             return
+        if plan.wakes is not None or (progress.failed and plan.on_failure is not None):
+            self._begin(self._do_bookkeeping(reminder))
+            return
         if progress.called:
             self._add_change(reminder, after_success(plan, progress, reminder.due_us, now_us))
             return
@@ -411,7 +428,8 @@ class QueueActor:
         identity = receiver_of(reminder, plan)
         cluster, timeout_s = self._reminders.cluster, self._reminders.call_timeout_s
         headers = headers_for(reminder, progress, plan.call)
-        if identity.kind not in cluster.kinds or plan.method == FORGET:
+        is_limited = plan.call is not None and jobs_max_of(cluster, identity.kind) is not None
+        if identity.kind not in cluster.kinds or plan.method == FORGET or is_limited:
             self._begin(self._call_in_task(reminder, identity, plan, headers))
             return
         begun = self._calls[reminder.grain, reminder.name]
@@ -467,6 +485,20 @@ class QueueActor:
         else:
             self._succeeded(reminder)
 
+    async def _do_bookkeeping(self, reminder: StoredReminder) -> None:
+        """Deliver a wake-up, or store the handler of a failed job. Both are retried until they succeed."""
+        plan, progress = reminder.read()
+        is_done = False
+        with suppress(DbgrainsError):
+            self._cell.check_gate()
+            if plan.wakes is not None:
+                is_done = await wake_job(self._store, plan.wakes)
+            elif plan.on_failure is not None:
+                await store_failure_handler(self._store, reminder, plan.on_failure)  # voids the retry below
+        retry_us = self._store.now_us + BOOKKEEPING_RETRY_US * 2 ** min(progress.pauses, 8)
+        retry = Next(reminder.due_us, retry_us, replace(progress, pauses=progress.pauses + 1))
+        self._add_change(reminder, Over() if is_done else retry)
+
     def _succeeded(self, reminder: StoredReminder) -> None:
         self._calls[reminder.grain, reminder.name].withdraw = None
         self._add_change(reminder, after_success(*reminder.read(), reminder.due_us, self._store.now_us))
@@ -474,11 +506,22 @@ class QueueActor:
     async def _failed(self, reminder: StoredReminder, error: BaseException) -> None:
         self._calls[reminder.grain, reminder.name].withdraw = None
         plan, progress = reminder.read()
+        code = error.code if isinstance(error, GrainError) else ""
+        if code == SUSPENDED:  # void if the grain has parked the job; otherwise the job is replayed
+            self._write_later(ReminderChange(reminder, reminder, self._store.now_us))
+            return
+        if plan.call is not None and may_still_run(error) and await self._is_current(reminder):
+            if self._is_ending:
+                self._forget((reminder.grain, reminder.name))
+            else:
+                self._begin_call(reminder)  # joins the running turn, so that a long job is not restarted
+            return
         step = after_failure(
             plan, progress, reminder.due_us, self._store.now_us, text_of(error),
             has_run=counts_as_attempt(error), random=self._reminders.cluster.system.random.random(),
+            is_final=code == NonRetryableError.code,
         )  # fmt: skip
-        is_last = isinstance(step, KeepAsFailed) and await self._is_current(reminder)
+        is_last = step.progress.failed and await self._is_current(reminder)
         self._add_change(reminder, step)
         identity = from_key_form(reminder.grain)
         fields = {
@@ -486,7 +529,7 @@ class QueueActor:
             "error": step.progress.error,
         }  # fmt: skip
         if is_last:
-            log.error("reminder failed for good", **fields, attempts=plan.attempts)
+            log.error("reminder failed for good", **fields, attempts=step.progress.failures)
         elif isinstance(error, MethodMissingError) and not progress.pauses:
             log.warning("reminder without a method", **fields)
         elif isinstance(error, NoMemberForKindError):

@@ -28,11 +28,15 @@ from dbgrains.errors import ConfigError
 from dbgrains.reminders.schedule import NEVER_US, SECOND_US, Cron, Every, Schedule
 from dbgrains.sansio.limits import backoff_s
 
+JobStatus: TypeAlias = Literal["pending", "waiting", "failed"]
+
 Missed: TypeAlias = Literal["once", "all", "skip"]
 """Treatment of due times that passed while no member could call."""
 
 ATTEMPTS: Final = 20
 """Default number of attempts: they take about eleven hours, so that a fault may be mended in the morning."""
+
+ATTEMPTS_MAX: Final = 1000
 
 LATE_MAX: Final = 100
 """Late due times in a row that missed="all" calls for. After them the reminder goes on with the present."""
@@ -47,6 +51,36 @@ PAUSE_MAX_S: Final = 3600.0
 ERROR_LENGTH_MAX: Final = 500
 
 
+class JobOptions(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The arguments of `outbox.options`."""
+
+    key: str = ""
+    attempts: int = ATTEMPTS
+    timeout_s: float = 0.0
+    """0 for no limit."""
+    on_failure: StoredCall | None = None
+    number: str = ""
+    """Set when a job with a key is stored. It distinguishes the jobs that have used that key."""
+
+
+class Waiting(msgspec.Struct, frozen=True):
+    """The signal and the deadline of a parked job."""
+
+    signal: str
+    """Empty for a sleep."""
+    until_us: int
+    job_version: int
+    """The version of the entry that parking replaced. It identifies this suspension."""
+
+
+class Wakeup(msgspec.Struct, frozen=True):
+    """Names a job, and the suspension that a signal has ended."""
+
+    grain: str
+    number: str
+    job_version: int
+
+
 class StoredCall(msgspec.Struct, frozen=True, omit_defaults=True):
     """A call of the outbox: a method of any grain, with its arguments."""
 
@@ -57,6 +91,7 @@ class StoredCall(msgspec.Struct, frozen=True, omit_defaults=True):
     """The bytes that a call has on the wire."""
     parameters: tuple[str, ...] = ()
     """Names of the method's parameters when the call was stored."""
+    options: JobOptions | None = None
 
 
 class Plan(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -76,6 +111,12 @@ class Plan(msgspec.Struct, frozen=True, omit_defaults=True):
     attempts: int = ATTEMPTS
     call: StoredCall | None = None
     """The call of the outbox that this is; None for a reminder."""
+    wakes: Wakeup | None = None
+    """Set if this entry is a wake-up: see `jobs`."""
+
+    @property
+    def on_failure(self) -> StoredCall | None:
+        return None if self.call is None or self.call.options is None else self.call.options.on_failure
 
     def as_text(self) -> str:
         """JSON, as it is stored. Equal plans give equal texts."""
@@ -111,6 +152,11 @@ class Progress(msgspec.Struct, frozen=True, omit_defaults=True):
     """True if no due time is left."""
     headers: dict[str, str] = {}
     """Headers of each call: the context of the code that has set the reminder, such as its trace."""
+    waiting: Waiting | None = None
+
+    def is_waiting(self, now_us: int) -> bool:
+        """True for a parked job whose deadline has not passed."""
+        return self.waiting is not None and now_us < self.waiting.until_us
 
     def at_next(self, done: int, *, late: int = 0) -> Progress:
         """Return the progress with which another due time begins."""
@@ -178,12 +224,24 @@ def after_skip(plan: Plan, progress: Progress, due_us: int, now_us: int) -> Step
 
 
 def after_failure(
-    plan: Plan, progress: Progress, due_us: int, now_us: int, error: str, *, has_run: bool, random: float
+    plan: Plan,
+    progress: Progress,
+    due_us: int,
+    now_us: int,
+    error: str,
+    *,
+    has_run: bool,
+    random: float,
+    is_final: bool = False,
 ) -> Next | KeepAsFailed:
-    """Return the next step after an error. `has_run`: the method failed, or may have; else it was never called."""
+    """Return what follows an error. `has_run`: the method failed, or may have. `is_final`: it must not be retried."""
     failures = progress.failures + has_run
-    failed = has_run and failures >= plan.attempts
-    following = replace(progress, failures=failures, pauses=progress.pauses + 1, error=_storable(error), failed=failed)
+    failed = has_run and (is_final or failures >= plan.attempts)
+    following = replace(
+        progress, failures=failures, pauses=progress.pauses + 1, error=_storable(error), failed=failed, waiting=None
+    )
+    if failed and plan.on_failure is not None:
+        return Next(now_us, now_us, following)  # it stays queued until its handler, named after this time, is stored
     if failed:
         return KeepAsFailed(following)
     pause_s = backoff_s(progress.pauses, first_s=PAUSE_MIN_S, max_s=PAUSE_MAX_S, jitter=0.25, random=random)

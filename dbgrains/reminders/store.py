@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Final, Protocol
+from typing import Final, Protocol, runtime_checkable
 
 import msgspec
 
@@ -157,6 +157,17 @@ class ReminderStore(Protocol):
 
     async def wait(self, queue: int, seconds: float) -> None:
         """Wait until `due` should be asked again: at the latest after `seconds`, sooner when there may be news."""
+
+
+@runtime_checkable
+class AddsEntries(Protocol):
+    """Optional for a ReminderStore. Only `outbox.options(key=...)` needs it."""
+
+    async def add(
+        self, grain: str, name: str, plan: str, progress: str = "{}", *, due_us: int | None, delay_us: int
+    ) -> StoredReminder:
+        """Like `set`, but an existing entry stays unchanged, even a failed one. The check and the write are atomic."""
+        ...
 
 
 class PassesTime(ReminderStore, Protocol):

@@ -29,6 +29,7 @@ from dbgrains.reminders.calls import is_method, was_called_later
 from dbgrains.state.changes import Changes
 from dbgrains.state.message_notes import MessageCall
 from dbgrains.state.session import session_of
+from dbgrains.state.step_function import TRANSACTION_TYPE
 from dbgrains.storage.value_in_memory import ValueSave
 
 if TYPE_CHECKING:
@@ -298,6 +299,9 @@ class Block:
         if len(changes.handled) > 1:
             session.messages.complete(changes)
         try:
+            if self._turn is not None and (attempt := self._turn.job) is not None and changes.size:
+                attempt.check_not_suspended()
+                attempt.record_effect(f"committed `{self.keyword}`")
             await changes.change_elsewhere()
         except BaseException:
             self._state = BlockState.FAILED
@@ -339,4 +343,6 @@ def in_block(function: Callable[..., Any], block_type: type[Block]) -> Any:
             return await function(self, *args, **kwargs)
 
     setattr(method, PASSES_ARGUMENTS_ON, method)
+    if block_type.is_isolated:
+        setattr(method, TRANSACTION_TYPE, block_type)
     return method

@@ -17,17 +17,17 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from dbgrains.actor.process import OUTBOX_HEADER
 from dbgrains.errors import ConfigError, StateFencedError
 from dbgrains.grains.state_store import ForgetsGrains, MapWrite, ReminderWrite
-from dbgrains.reminders.calls import CallId, calling_outbox
+from dbgrains.reminders.calls import CallId, calling_outbox, id_of, job_of
+from dbgrains.reminders.jobs import remove_job
 from dbgrains.reminders.store import Place
 from dbgrains.sansio.identity import key_form, shard_of
-from dbgrains.state.call_notes import FORGOTTEN_MAX
 from dbgrains.state.changes import Changes, is_call
 from dbgrains.state.declaration import declarations_of, new_session
+from dbgrains.state.journal import PAGE_MAX
 from dbgrains.state.session import StateSession, session_of
-from dbgrains.state.unused import confirm_expiry
+from dbgrains.state.unused import confirm_expiry, postpone_expiry
 
 if TYPE_CHECKING:
     from dbgrains.state.block import Block
@@ -39,7 +39,8 @@ async def forget(grain: Any) -> None:
     def mark_forgotten() -> None:
         grain.__dbgrains_is_forgotten__ = True
 
-    await _delete(grain.context, type(grain), session_of(grain), mark_forgotten)
+    session = session_of(grain) or await _open_session(grain.context, type(grain))
+    await _delete(grain.context, type(grain), session, mark_forgotten)
 
 
 async def forget_inactive(context: Any, cls: type | None, headers: Any, *, if_unused: bool) -> None:
@@ -47,17 +48,27 @@ async def forget_inactive(context: Any, cls: type | None, headers: Any, *, if_un
 
     With `if_unused` the request comes from the retention reminder, which `headers` identify.
     """
-    if not if_unused or await confirm_expiry(context, headers):
-        await _delete(context, cls, None, lambda: None)
+    if if_unused and not await confirm_expiry(context, headers):
+        return
+    session = await _open_session(context, cls)
+    if if_unused and session is not None and await session.journal.waiting_jobs():
+        await postpone_expiry(context)
+    else:
+        await _delete(context, cls, session, lambda: None)
+
+
+async def _open_session(context: Any, cls: Any) -> StateSession | None:
+    context.check_gate()
+    session = None
+    with suppress(ConfigError):  # the cluster has no state store
+        session = new_session(context, cls)
+        await session.open()
+    return session
 
 
 async def _delete(context: Any, cls: Any, session: StateSession | None, on_deleted: Callable[[], None]) -> None:
     context.check_gate()
     cluster = context.system.cluster
-    if session is None:
-        with suppress(ConfigError):  # the cluster has no state store
-            session = new_session(context, cls)
-            await session.open()
     if session is not None and not (isinstance(session.store, ForgetsGrains) and session.store.forgets_grains):
         raise ConfigError(
             f"states of {session.what}: {session.store!r} can't forget a grain; expected `forgets_grains`, and a "
@@ -87,14 +98,16 @@ async def _delete(context: Any, cls: Any, session: StateSession | None, on_delet
     maps = {one.name: MapWrite(clears=True) for one in declarations if not one.is_value}
     changes = Changes(maps=maps, forgets=True, saved=forgotten)
     # Completed calls must leave their outboxes, or they would run again once their deduplication records are gone.
-    done_calls = await session.calls.done_calls()
+    done_calls = await session.journal.done_jobs()
     own_calls, other_calls = await _unfinished_calls(session)
     keeps_calls = bool(done_calls or own_calls or other_calls) and session.keeps(cluster.reminders.store)
     if keeps_calls:
         changes.reminders |= dict.fromkeys(own_calls, ReminderWrite())
     if keeps_calls and session.step is not None and session.step.transaction is not None:
         # Transactions that each wait for a second connection would exhaust the pool.
-        changes.done_calls, other_calls = [*done_calls, *other_calls], []
+        # That write deletes by name, which could hit a new job with a reused key.
+        changes.done_calls = [call for call in (*done_calls, *other_calls) if not call.has_key]
+        other_calls = [call for call in (*done_calls, *other_calls) if call.has_key]
     else:
         await _cancel_calls(context, done_calls)
     if session.step is None:
@@ -106,36 +119,36 @@ async def _delete(context: Any, cls: Any, session: StateSession | None, on_delet
 
 
 async def _cancel_calls(context: Any, calls: list[CallId]) -> None:
-    for start in range(0, len(calls), FORGOTTEN_MAX):
+    for start in range(0, len(calls), PAGE_MAX):
         store = context.system.cluster.reminders.store
-        await asyncio.gather(*(store.cancel(*call) for call in calls[start : start + FORGOTTEN_MAX]))
+        await asyncio.gather(*(remove_job(store, call) for call in calls[start : start + PAGE_MAX]))
 
 
 async def _unfinished_calls(session: StateSession) -> tuple[set[str], list[CallId]]:
     """Return the outbox calls that must not be retried on the new grain, and warn that they are dropped.
 
-    These are the calls that run concurrently with `forget`, and the grain's own calls that have run a step. The result
-    has the numbers of those in the grain's own outbox, and the ids of those in other outboxes.
+    These are the calls that run concurrently with `forget` or wait, and the grain's own calls that have run a step. The
+    result has the entry names of those in the grain's own outbox, and the ids of those in other outboxes.
     """
     context = session.context
     grain, caller = key_form(context.kind, context.identity), calling_outbox(context)
-    calls = (_running_calls(context) - {caller}) | {
-        one for one in session.calls.calls_with_steps() if one.grain == grain
-    }
-    own = {call.number for call in calls if call.grain == grain}
+    calls = (_running_calls(context) | await session.journal.waiting_jobs()) - {caller}
+    calls |= {one for one in session.journal.started_jobs() if one.grain == grain}
     others = sorted(call for call in calls if call.grain != grain)
+    own = calls.difference(others)
     if own:
-        own &= {one.name for one in await context.system.cluster.reminders.store.of_grain(grain)}
-    if count := len(others) + sum((grain, number) != caller for number in own):
+        stored = await context.system.cluster.reminders.store.of_grain(grain)
+        own &= {id_of(grain, one.name, one.read()[0].call) for one in stored}
+    if count := len(others) + len(own - {caller}):
         about = {"identity": context.identity, "calls": count}
         context.system.summary.warning("forget drops unfinished outbox calls", about, kind=context.kind)
-    return own, others
+    return {call.name for call in own}, others
 
 
 def _running_calls(context: Any) -> set[CallId]:
     turns = context.running_turns
-    headers = [turn.headers or {} for turn in (turns.mailbox_turn, *turns.interleaved) if turn is not None]
-    return {CallId(*one[OUTBOX_HEADER].split(" ", 1)) for one in headers if OUTBOX_HEADER in one}
+    jobs = (job_of(turn.headers) for turn in (turns.mailbox_turn, *turns.interleaved) if turn is not None)
+    return {job for job in jobs if job is not None}
 
 
 def _warn_if_it_may_count_twice(context: Any, step: Block) -> None:

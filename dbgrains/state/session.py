@@ -64,10 +64,11 @@ from dbgrains.grains.state_store import (
 from dbgrains.grains.turns import MessageTurn, Turn, mailbox_turn, method_turn, responsible_turns, running_turn
 from dbgrains.logger import get_logger
 from dbgrains.sansio.identity import encoded
-from dbgrains.state.call_notes import CallNotes
 from dbgrains.state.changes import Changes, is_repeated, leaves_a_half
+from dbgrains.state.journal import Journal
 from dbgrains.state.message_notes import MessageNotes
 from dbgrains.state.pending_commit import PendingCommit
+from dbgrains.state.signal_inbox import SignalInbox
 from dbgrains.state.write_lock import WriteLock
 from dbgrains.storage.value_in_memory import ValueSave
 
@@ -153,8 +154,8 @@ class StateSession:
         """The reason why nothing can be saved any more."""
         self._is_asking = False
         """True while the store is asked between other turns what it has."""
-        self.calls = CallNotes(self, {})
-        """Notes about calls that an outbox makes to this grain."""
+        self.journal = Journal(self, {})
+        self.signals = SignalInbox(self, {})
         self.messages = MessageNotes(self, {})
         """Notes about messages of topics."""
         self.topics_of_steps: frozenset[str] = frozenset()
@@ -191,7 +192,8 @@ class StateSession:
             stored = await self.store.open(self.context)
         check_whole(self.what, stored)
         self.version = stored.version
-        self.calls = CallNotes(self, stored.values)
+        self.journal = Journal(self, stored.values)
+        self.signals = SignalInbox(self, stored.values)
         self.messages = MessageNotes(self, stored.values)
         self.topics = frozenset(
             unquote(name.removeprefix(SUBSCRIBED)) for name in stored.values if name.startswith(SUBSCRIBED)

@@ -51,6 +51,11 @@ async def confirm_expiry(context: Any, headers: Any) -> bool:
     return extension_us <= 0
 
 
+async def postpone_expiry(context: Any) -> None:
+    """Restart the retention period of an inactive grain, because a job waits there."""
+    await _set_expiry(context, context.hosted.kind.forget_after)
+
+
 async def expect_use(context: Any, forget_after: timedelta, *, is_starting: bool = False) -> None:
     """Restart the grain's retention period, now and periodically until it is deactivated.
 

@@ -175,6 +175,17 @@ class PostgresReminderStore:
             version = await _put(connection, self._cluster, grain, name, change, now_us)
         return StoredReminder(grain, name, version, due_us, plan, progress)
 
+    async def add(
+        self, grain: str, name: str, plan: str, progress: str = "{}", *, due_us: int | None, delay_us: int
+    ) -> StoredReminder:
+        async with self._queue(shard_of(grain, QUEUES)) as (connection, now_us):
+            if (known := await connection.fetchrow(_ONE, self._cluster, grain, name)) is not None:
+                return _entry(known)
+            due_us = now_us + delay_us if due_us is None else due_us
+            change = ReminderWrite(due_us, due_us, plan, progress)
+            version = await _put(connection, self._cluster, grain, name, change, now_us)
+        return StoredReminder(grain, name, version, due_us, plan, progress)
+
     async def cancel(self, grain: str, name: str) -> bool:
         async with self.states.pool.transaction() as connection:  # if the request is late, no COMMIT follows it
             return str(await connection.execute(_REMOVE, self._cluster, grain, name)) != "DELETE 0"

@@ -197,6 +197,14 @@ class RedisReminderStore:
         note_answer(int(now))
         return _entry(grain, field, entry)
 
+    async def add(
+        self, grain: str, name: str, plan: str, progress: str = "{}", *, due_us: int | None, delay_us: int
+    ) -> StoredReminder:
+        field = encoded(name)
+        arguments: list[str | int] = [field, f"{grain}|{field}", plan, "" if due_us is None else due_us, delay_us]
+        entry = await self._run("add", self._keys.of(grain), [*arguments, progress])
+        return _entry(grain, field, entry)
+
     async def cancel(self, grain: str, name: str) -> bool:
         field = encoded(name)
         return bool(await self._run("cancel", self._keys.of(grain), [field, f"{grain}|{field}"]))

@@ -17,6 +17,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final, Literal, TypeAlias
 
 from dbgrains.cluster.reports.call_meter import Measured
+from dbgrains.grains.job_attempt import JobSuspended
 from dbgrains.grains.method import InvalidValue
 
 if TYPE_CHECKING:
@@ -24,7 +25,8 @@ if TYPE_CHECKING:
     from dbgrains.cluster.cluster import Cluster
     from dbgrains.grains.cell import TypedCell
     from dbgrains.grains.interceptor import Around, Request
-    from dbgrains.grains.method import GrainMethod
+    from dbgrains.grains.job_attempt import JobSuspended
+from dbgrains.grains.method import GrainMethod
 
 Outcome: TypeAlias = Literal["ok", "error", "cancelled"]
 
@@ -103,7 +105,7 @@ class CallMetrics:
         ]
 
     def _ended(self, outcomes: _Outcomes, name: str, duration_s: float, error: BaseException | None) -> None:
-        if isinstance(error, GeneratorExit):  # the reader of a stream has enough
+        if isinstance(error, GeneratorExit | JobSuspended):  # a stream was closed, or a job waits
             error = None
         outcome: Outcome = (
             "ok" if error is None else "cancelled" if isinstance(error, asyncio.CancelledError) else "error"

@@ -34,6 +34,7 @@ from dbgrains.actor.failure_text import text_of
 from dbgrains.actor.gate import with_headers
 from dbgrains.actor.propagation import CAUSE_HEADER, QUEUED_HEADER, UNTRACED_HEADER
 from dbgrains.config import check_flag
+from dbgrains.grains.job_attempt import JobSuspended
 from dbgrains.grains.method import CallMessage
 from dbgrains.grains.turns import CURRENT_TURN, Turn
 from dbgrains.pubsub.messages import TOPIC_HEADER, Publish
@@ -297,6 +298,6 @@ class _Current:
 
     def __exit__(self, _: object, error: BaseException | None, __: object) -> None:
         otel_context.detach(self._token)
-        if error is not None and not isinstance(error, GeneratorExit) and self._span.is_recording():
+        if error is not None and not isinstance(error, GeneratorExit | JobSuspended) and self._span.is_recording():
             self._tracing.failed(self._span, error)
         self._span.end()

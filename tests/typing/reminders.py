@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from datetime import datetime, timedelta
-from typing import assert_type
+from functools import partial
+from typing import Any, assert_type
 
 from dbgrains import (
     Cluster,
@@ -11,8 +12,10 @@ from dbgrains import (
     Grain,
     GrainOutbox,
     GrainReminders,
+    JobStatus,
     MemoryReminderStore,
     Outbox,
+    OutboxWithOptions,
     RedisReminderStore,
     Reminder,
     Reminders,
@@ -45,6 +48,10 @@ async def charge(card: str, amount: int) -> str:
     return f"receipt of {card} for {amount}"
 
 
+def weigh(parcel: str) -> float:
+    return len(parcel)
+
+
 class Order(Grain):
     parcel = State(str, default="")
 
@@ -60,6 +67,16 @@ class Order(Grain):
     async def fulfil(self, card: str, amount: int) -> None:
         assert_type(await self.outbox.step("charge", charge, card, amount), str)
         assert_type(self.outbox.call_id, str)
+        assert_type(await self.outbox.step("weigh", weigh, "parcel"), float)
+        assert_type(await self.outbox.step("again", lambda: charge(card, amount)), str)
+        await self.outbox.step("weigh", weigh, 5)  # type: ignore[call-overload]  # pyright: ignore
+        day = timedelta(days=1)
+        assert_type(await self.outbox.wait("approval", bool, timeout=day), bool)
+        assert_type(await self.outbox.wait("items", list[str], timeout=day), list[str])
+        assert_type(await self.outbox.wait("ready", timeout=day), None)
+        _: Any = await self.outbox.wait("note", str | None, timeout=day)
+        await self.outbox.sleep(day)
+        await self.outbox.signal("approval", True)
 
     @atomic
     async def cancel(self, why: str) -> int:
@@ -73,6 +90,14 @@ class Order(Grain):
 async def store_calls(cluster: Cluster, order: Order) -> None:
     assert_type(cluster.outbox, Outbox)
     await cluster.outbox.call(order.cancel, why="too late")
+    options = cluster.outbox.options(key="17", attempts=5, on_failure=partial(order.cancel, "unpaid"))
+    assert_type(options, OutboxWithOptions)
+    job = assert_type(await options.call(order.fulfil, "visa", 5), str)
+    assert_type(await options.call_later(timedelta(hours=6), order.fulfil, "visa", 5), str)
+    await options.call(order.fulfil, 5)  # type: ignore[call-arg]  # pyright: ignore
+    cluster.outbox.options(on_failure=order.cancel)  # type: ignore[arg-type]  # pyright: ignore
+    assert_type(await cluster.outbox.status(job), JobStatus | None)
+    assert_type(await cluster.outbox.cancel(job), bool)
 
 
 async def stores(url: str) -> None:

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from dbgrains.cluster.reports.messages import METHODS_MAX, ROWS_MAX, GrainRow, MethodRow
 from dbgrains.errors import GrainError
 from dbgrains.grains.interceptor import begin_around, end_around
+from dbgrains.grains.job_attempt import JobSuspended
 from dbgrains.grains.kind import ClusterKind, GrainKind
 
 if TYPE_CHECKING:
@@ -149,7 +150,7 @@ class CallMeter:
         second = self._second
         if second is None or second.measured_s:
             return
-        if isinstance(error, asyncio.CancelledError | GeneratorExit):
+        if isinstance(error, asyncio.CancelledError | GeneratorExit | JobSuspended):
             error = None
         was_refused = isinstance(error, GrainError) and error.code != GrainError.code
         has_failed = error is not None and not was_refused

@@ -14,7 +14,7 @@ import pytest
 import pytest_asyncio
 from msgspec.structs import replace
 
-from dbgrains.reminders.store import PAGE_MAX, DuePage, Place, ReminderChange, ReminderStore
+from dbgrains.reminders.store import PAGE_MAX, AddsEntries, DuePage, Place, ReminderChange, ReminderStore
 from dbgrains.sansio.identity import key_form, shard_of
 
 MakeStore = Callable[[], ReminderStore]
@@ -74,6 +74,25 @@ class ReminderStoreSuite:
         other = await store.set(CART, "renew", '{"method":"other"}', due_us=None, delay_us=HOUR_US, keep=True)
         assert other.plan != PLAN
         assert list(await store.of_grain(CART)) == [other]
+
+    async def test_add_writes_only_if_the_name_is_unused(self, store: ReminderStore) -> None:
+        if not isinstance(store, AddsEntries):
+            pytest.skip("`add` is optional")
+        plans = [f'{{"method":"m{number}"}}' for number in range(5)]
+
+        first, *others = await asyncio.gather(
+            *(store.add(ODD, "key", plan, PROGRESS, due_us=1, delay_us=0) for plan in plans)
+        )
+
+        assert others == [first] * 4
+        assert (first.plan in plans, first.progress) == (True, PROGRESS)
+        assert [one for _, one in (await _due(store, ODD)).due] == [first]
+        await store.change(shard_of(ODD, store.queues), [ReminderChange(first, first)])
+        assert (await store.add(ODD, "key", PLAN, due_us=1, delay_us=0)).plan == first.plan, "a failed entry stays"
+        await store.cancel(ODD, "key")
+        again = await store.add(ODD, "key", PLAN, due_us=None, delay_us=HOUR_US)
+        assert (again.plan, await store.get(ODD, "key")) == (PLAN, again)
+        assert abs(again.due_us - store.now_us - HOUR_US) < HOUR_US / 60
 
     async def test_a_cancelled_reminder_is_nowhere(self, store: ReminderStore) -> None:
         queue = shard_of(CART, store.queues)

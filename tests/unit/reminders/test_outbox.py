@@ -30,7 +30,7 @@ from dbgrains.reminders.calls import headers_for
 from dbgrains.reminders.extension import ReminderService
 from dbgrains.reminders.messages import REMINDERS_ID, CallReminded, GiveUpReminder
 from dbgrains.reminders.rules import Progress
-from dbgrains.state import call_notes
+from dbgrains.state import journal
 from dbgrains.state.atomic import atomic
 from dbgrains.state.value import State
 from tests.waiting import until
@@ -340,10 +340,6 @@ async def double(number: int) -> int:
     return 2 * number
 
 
-async def untyped(number):
-    RUNS.append(number)
-
-
 async def large() -> bytes:
     RUNS.append("large")
     return bytes(2_000_000)
@@ -404,8 +400,6 @@ class Worker(Grain):
             case "same name":
                 await self.outbox.step("one", double, 2)
                 await self.outbox.step("one", double, 3)
-            case "untyped":
-                await self.outbox.step("one", untyped, 2)
             case "large":
                 await self.outbox.step("one", large)
             case "wrong type":
@@ -459,21 +453,21 @@ async def test_a_call_to_a_kind_that_no_member_has_waits_with_a_warning(workers:
 
 
 async def test_results_are_forgotten_after_their_call(workers: Cluster, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(call_notes, "FORGET_S", 0.01)
+    monkeypatch.setattr(journal, "PRUNE_S", 0.01)
     worker = workers.grain(Worker, "x")
     await worker.begin("twice")
     await workers.reminders.pass_time(SECOND)
 
     [record] = workers.own_states._records.values()
-    await until(lambda: not any(name.startswith(call_notes.PREFIX) for name in record.values))
+    await until(lambda: not any(name.startswith(journal.PREFIX) for name in record.values))
     assert await worker.found() == [4, 4]
 
 
 async def test_results_are_forgotten_although_those_of_older_calls_that_have_failed_are_kept(
     workers: Cluster, monkeypatch: pytest.MonkeyPatch
 ):
-    monkeypatch.setattr(call_notes, "FORGET_S", 0.01)
-    monkeypatch.setattr(call_notes, "FORGOTTEN_MAX", 1)
+    monkeypatch.setattr(journal, "PRUNE_S", 0.01)
+    monkeypatch.setattr(journal, "PAGE_MAX", 1)
     worker = workers.grain(Worker, "x")
     await worker.begin("large")
     await workers.reminders.pass_time(timedelta(days=1))
@@ -481,7 +475,7 @@ async def test_results_are_forgotten_although_those_of_older_calls_that_have_fai
     await workers.reminders.pass_time(SECOND)
 
     [record] = workers.own_states._records.values()
-    await until(lambda: len([name for name in record.values if name.startswith(call_notes.PREFIX)]) == 1)
+    await until(lambda: len([name for name in record.values if name.startswith(journal.PREFIX)]) == 1)
     assert await worker.found() == [4, 4]
 
 
@@ -489,7 +483,6 @@ async def test_results_are_forgotten_although_those_of_older_calls_that_have_fai
     ("asked", "text", "runs"),
     [
         ("same name", "a step of that name already", [2]),
-        ("untyped", "no type for its result", []),
         ("large", "2,000,0.. bytes; expected at most 1,000,000. The step has run, and is not repeated", ["large"]),
         ("wrong type", "must be int, got 'text'.* is not repeated", ["wrong type"]),
         ("unreadable", "can't be made twice.* is not repeated", ["receipt"]),
@@ -509,7 +502,7 @@ async def test_a_step_whose_result_can_not_be_kept_fails_its_call_and_is_not_rep
 
 
 async def test_a_step_needs_a_call_of_an_outbox(workers: Cluster):
-    with pytest.raises(GrainError, match="begin this one by"):
+    with pytest.raises(GrainError, match="only available in a job"):
         await workers.grain(Worker, "x").work_alone()
 
 
@@ -586,7 +579,7 @@ async def test_the_outbox_of_a_cluster_that_has_stopped_takes_no_call():
     async with Cluster("bank", kinds=[Account]) as cluster:
         outbox, account = cluster.outbox, cluster.grain(Account, "ada")
 
-    with pytest.raises(ClusterNotRunningError, match="not stored"):
+    with pytest.raises(ClusterNotRunningError, match="no call was stored"):
         await outbox.call(account.receive_money, 1)
 
 

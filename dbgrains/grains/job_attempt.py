@@ -1,0 +1,82 @@
+"""JobAttempt: a turn that runs a job of the outbox. It enforces the job's timeout, and ends when the job suspends."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable
+from contextvars import ContextVar
+from typing import Any, Final
+
+from dbgrains.errors import GrainError
+from dbgrains.grains.turns import CURRENT_TURN, Turn
+
+TIMEOUT_HEADER: Final = "dbgrains-job-timeout"
+"""The job's `timeout` option, in seconds."""
+
+SUSPENDED: Final = "job_suspended"
+"""The code of the GrainError that reports a suspension to the job's queue."""
+
+IN_STEP: Final = ContextVar("dbgrains_in_step", default=False)
+"""True in the function of an `outbox.step`."""
+
+
+class JobSuspended(BaseException):
+    """Ends the turn of a job that waits or was cancelled. It is no Exception, so `except Exception` lets it pass."""
+
+
+class JobAttempt:
+    __slots__ = ("is_suspended", "replay", "unrecorded_effect")
+
+    def __init__(self) -> None:
+        self.is_suspended = False
+        self.unrecorded_effect = ""
+        """An effect outside a step, which a replay would repeat."""
+        self.replay: Any = None
+        """The attempt's `state.replay.Replay`, from its first step or wait on."""
+
+    def check_not_suspended(self) -> None:
+        """Keep `finally` blocks from compensating a job that only waits. A step that is running may finish."""
+        turn = CURRENT_TURN.get() if self.is_suspended and not IN_STEP.get() else None
+        if turn is not None and turn.job is self and not turn.is_over:
+            raise JobSuspended
+
+    def record_effect(self, effect: str) -> None:
+        if not IN_STEP.get():
+            self.unrecorded_effect = effect
+
+
+def current_attempt(context: object) -> JobAttempt | None:
+    """The attempt that the running code belongs to, if that is a job of this activation."""
+    turn = CURRENT_TURN.get()
+    return turn.job if turn is not None and turn.cell is context and not turn.is_over else None
+
+
+async def run_attempt(grain: Any, turn: Turn, method: Awaitable[Any]) -> Any:
+    """Await the job's `method`. A suspended attempt is reported as such, whatever the method then returns or raises."""
+    attempt = turn.job = JobAttempt()
+    journal = None if grain.__dbgrains_states__ is None else grain.__dbgrains_states__.journal_of(grain)
+    timeout = (turn.headers or {}).get(TIMEOUT_HEADER)
+    try:
+        result = await (_within(float(timeout), method) if timeout else method)
+    except (JobSuspended, Exception, BaseExceptionGroup) as error:
+        if not attempt.is_suspended:
+            if attempt.replay is not None:
+                await attempt.replay.failed(error)
+            raise
+    else:
+        if not attempt.is_suspended:
+            if journal is not None:
+                journal.warn_of_skipped_waits(turn)
+            return result
+    raise GrainError("the job is suspended", code=SUSPENDED)
+
+
+async def _within(timeout_s: float, method: Awaitable[Any]) -> Any:
+    limit = asyncio.timeout(timeout_s)
+    try:
+        async with limit:
+            return await method
+    except TimeoutError:
+        if limit.expired():
+            raise TimeoutError(f"the attempt was cancelled after {timeout_s:g} s, the timeout of its job") from None
+        raise

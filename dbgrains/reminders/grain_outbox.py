@@ -1,0 +1,271 @@
+"""GrainOutbox: `self.outbox` in a grain. It stores jobs with the grain's state, and offers steps, waits and signals.
+
+This module checks how they are used. `dbgrains/state/replay` and `dbgrains/state/signal_inbox` implement them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import nullcontext
+from datetime import timedelta
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeVar, overload
+
+import msgspec
+
+from dbgrains.config import described
+from dbgrains.errors import ConfigError, NonRetryableError
+from dbgrains.grains.atomic_step import AtomicStep, step_of
+from dbgrains.grains.client import GrainReference, attribute_of, own_reference, recorded_call
+from dbgrains.grains.codec import TypedArguments
+from dbgrains.grains.context import GrainBase
+from dbgrains.grains.effects import Operation
+from dbgrains.grains.job_attempt import IN_STEP, JobAttempt, current_attempt
+from dbgrains.grains.state_store import ReminderWrite
+from dbgrains.grains.turns import responsible_turns
+from dbgrains.reminders.calls import CallId, calling_outbox, id_of
+from dbgrains.reminders.jobs import new_job, parse_job_id, status_of
+from dbgrains.reminders.outbox import Outbox, stored_call
+from dbgrains.reminders.rules import Plan, StoredCall
+from dbgrains.reminders.times import checked_delay
+from dbgrains.sansio.identity import check_name, key_form
+
+if TYPE_CHECKING:
+    from dbgrains.grains.context import GrainContext
+    from dbgrains.reminders.extension import Reminders
+
+P = ParamSpec("P")
+R = TypeVar("R")
+
+SIGNAL_BYTES_MAX: Final = 255
+
+
+class GrainOutbox(Outbox):
+    """The outbox of one grain: `self.outbox`. In a transaction, its jobs and signals commit with the state.
+
+    Raises FencedError while the activation has no valid lease.
+    """
+
+    __slots__ = ("_context",)
+
+    def __init__(self, reminders: Reminders, context: GrainContext) -> None:
+        super().__init__(reminders)
+        self._context: Any = context
+
+    # --- in a job -----------------------------------------------------------------------------------------
+
+    @property
+    def call_id(self) -> str:
+        """A unique string for the running job, the same in each attempt: an idempotency key for other services.
+
+        Raises ConfigError outside jobs.
+        """
+        return self._job("call_id").number.rpartition(".")[2]
+
+    @overload
+    async def step(self, name: str, function: Callable[P, Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs) -> R: ...
+
+    @overload
+    async def step(self, name: str, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R: ...
+
+    async def step(self, name: str, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        """Call `function`, and record its result. A later attempt of this job gets that result without the call.
+
+        `name` must be unique within the job. The return annotation of `function` gives the result's type; without one
+        the result must be plain data. A synchronous function runs in a thread. A `@transaction` method of this grain
+        commits together with its result, so it is applied exactly once.
+        """
+        what = f"step({name!r:.80})"
+        replay = self._replay(what)
+        if step_of(self._context) is not None:
+            raise ConfigError(
+                f"outbox of {self._context.cluster_identity}: {what} cannot record its result inside a transaction or "
+                "an atomic step, which commits later. Remove the decorator from the job's method, and pass a "
+                "`@transaction` method to `step`"
+            )
+        return await replay.step(name, partial(function, *args, **kwargs))
+
+    @overload
+    async def wait(self, name: str, /, *, timeout: timedelta) -> None: ...
+
+    @overload
+    async def wait(self, name: str, value_type: type[R], /, *, timeout: timedelta) -> R: ...
+
+    @overload
+    async def wait(self, name: str, value_type: object, /, *, timeout: timedelta) -> Any: ...
+
+    async def wait(self, name: str, value_type: object = None, /, *, timeout: timedelta) -> Any:
+        """Return the value of the next `signal` with this name, as a `value_type`. TimeoutError after `timeout`.
+
+        Until then the job is suspended: its turn ends, and the grain may be deactivated. It resumes by running its
+        method again from the top, so the code between its steps must be deterministic.
+        """
+        name = check_name("outbox.wait: name", name, SIGNAL_BYTES_MAX)
+        timeout_us = checked_delay(timeout, "outbox.wait", "timeout")
+        replay = self._suspendable(f"wait({name!r:.80})")
+        self._check_same_database(self._journal("wait").session, "wait")
+        return await replay.wait(name, type(None) if value_type is None else value_type, timeout_us)
+
+    async def sleep(self, duration: timedelta, /) -> None:
+        """Suspend the job for `duration`, as `wait` does."""
+        duration_us = checked_delay(duration, "outbox.sleep", "duration")
+        await self._suspendable("sleep").sleep(duration_us)
+
+    async def signal(self, name: str, value: object = None, /) -> None:
+        """Store a signal for one `wait` of a job that this grain runs. It is kept for seven days if none waits yet."""
+        name = check_name("outbox.signal: name", name, SIGNAL_BYTES_MAX)
+        attempt = self._check_may_act()
+        session = self._journal("signal").session
+        self._check_same_database(session, "signal")
+        self._reminders.require_jobs("outbox.signal")
+        await session.signals.send(name, value)
+        if attempt is not None:
+            attempt.record_effect("sent a signal")
+
+    def _job(self, what: str) -> CallId:
+        job = calling_outbox(self._context)
+        if job is None:
+            raise ConfigError(
+                f"outbox of {self._context.cluster_identity}: {what} is only available in a job. Start this method "
+                "with `await self.outbox.call(self.method)`"
+            )
+        return job
+
+    def _journal(self, what: str) -> Any:
+        grain = self._context.actor.grain
+        if grain.__dbgrains_states__ is None:
+            raise ConfigError(
+                f"outbox of {self._context.cluster_identity}: {what} is recorded with the grain's state, but "
+                f"{type(grain).__qualname__} declares no state. Add a `State` to the class"
+            )
+        return grain.__dbgrains_states__.journal_of(grain)
+
+    def _replay(self, what: str) -> Any:
+        self._check_may_act()
+        job, turn = self._job(what), self._context.current_turn()
+        attempt = turn.job = turn.job or JobAttempt()  # a method with a `_reenter` form has none yet
+        if attempt.replay is None:
+            self._journal(what)
+            grain = self._context.actor.grain
+            attempt.replay = grain.__dbgrains_states__.new_replay(grain, job, turn)
+        return attempt.replay
+
+    def _suspendable(self, what: str) -> Any:
+        """The attempt's replay. NonRetryableError if the job could not resume correctly from here."""
+        replay, turn = self._replay(what), self._context.current_turn()
+        if step_of(self._context) is not None:
+            why = "is inside a transaction. Remove the decorator, and pass `@transaction` methods to `outbox.step`"
+        elif IN_STEP.get():
+            why = "is inside a step. Call it from the job's method"
+        elif turn.later is not None:
+            why = "is in a method with a `_reenter` form. Use an ordinary method"
+        elif effect := turn.job.unrecorded_effect:
+            why = f"comes after the job {effect} outside a step, which each resume would repeat. Use `outbox.step`"
+        else:
+            return replay
+        raise NonRetryableError(f"outbox of {self._context.cluster_identity}: {what} {why}")
+
+    def _check_may_act(self) -> JobAttempt | None:
+        self._context.check_gate()
+        if (attempt := current_attempt(self._context)) is not None:
+            attempt.check_not_suspended()
+        return attempt
+
+    def _check_same_database(self, writer: Any, what: str) -> None:
+        if not writer.keeps(self._reminders.store):
+            raise ConfigError(
+                f"outbox of {self._context.cluster_identity}: {what} needs state and jobs in one database, but the "
+                f"state is not in that of {self._reminders.store!r}. With PostgreSQL, store both there: "
+                "`extensions=[states, Reminders(states.reminder_store())]`"
+            )
+
+    # --- storing and cancelling jobs ----------------------------------------------------------------------
+
+    async def cancel(self, job: str) -> bool:
+        """See `Outbox.cancel`. A transaction can cancel the jobs that are stored with this grain."""
+        self._check_may_act()
+        if (block := step_of(self._context)) is None:
+            with Operation(responsible_turns(self._context)):
+                return await super().cancel(job)
+        found = parse_job_id(job)
+        self._check_same_database(block, "`cancel` in a transaction")
+        if found.grain != self._grain:
+            raise ConfigError(
+                f"outbox of {self._context.cluster_identity}: job {job!r:.160} is stored with another grain, so this "
+                "transaction cannot cancel it. Cancel it before or after the transaction"
+            )
+        if found.name in block.reminders:
+            is_stored = await self._job_named(block, found.name) == found
+        else:
+            is_stored = await status_of(self._reminders.store, found) is not None
+        if is_stored:
+            block.change_reminder(found.name, ReminderWrite(), lambda: None)
+        return is_stored
+
+    async def _store(self, call: StoredCall, due_us: int | None, delay_us: int) -> CallId | None:
+        attempt, block = self._check_may_act(), step_of(self._context)
+        if block is not None:
+            return await self._store_in(block, call, due_us, delay_us)
+        grain = getattr(self._context.actor, "grain", None)
+        # A transaction checks a key first and writes it at its commit. The write lock keeps this job from slipping in
+        # between, and from being overwritten by a commit whose outcome is still unknown.
+        may_race = call.options is not None and call.options.key and getattr(grain, "__dbgrains_states__", None)
+        async with self._journal("key").locked() if may_race else nullcontext():
+            with Operation(responsible_turns(self._context)):
+                job = await self._reminders.store_call(call, due_us, delay_us, sender=self._grain)
+        if attempt is not None:
+            attempt.record_effect("stored a job")
+        return job
+
+    async def _store_in(self, block: AtomicStep, call: StoredCall, due_us: int | None, delay_us: int) -> CallId:
+        reminders, grain = self._reminders, self._grain
+        if not block.keeps(reminders.store):
+            raise ConfigError(
+                f"outbox of {self._context.cluster_identity}: its jobs are stored in {reminders.store!r}, and the "
+                "state of this transaction elsewhere. Keep both in one place, with PostgresStateStore by "
+                "Reminders(states.reminder_store()); or call after the block"
+            )
+        await reminders.check_capacity(grain)
+        job, plan = new_job(grain, grain, call, reminders.new_number())
+        if job.has_key and (existing := await self._job_named(block, job.name)) is not None:
+            return existing
+        asked = call, delay_us if due_us is None else due_us
+        due_us = reminders.store.now_us + delay_us if due_us is None else due_us
+        write = ReminderWrite(due_us, due_us, plan.as_text(), reminders.new_progress().as_text(), asked=asked)
+        block.change_reminder(job.name, write, lambda: reminders.was_set(grain))
+        return job
+
+    async def _job_named(self, block: AtomicStep, name: str) -> CallId | None:
+        """The job that has this entry name, as `block` sees it."""
+        stored = await self._reminders.store.get(self._grain, name)
+        if (write := block.reminders.get(name)) is not None:  # after the read: another task may have added it
+            plan = None if write.at_us is None else msgspec.json.decode(write.plan, type=Plan)
+        else:
+            plan = None if stored is None else stored.read()[0]
+        return None if plan is None or plan.call is None else id_of(self._grain, name, plan.call)
+
+    @property
+    def _grain(self) -> str:
+        return key_form(self._context.kind, self._context.identity)
+
+    def _stored_call(self, method: Any, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> StoredCall:
+        grain = getattr(method, "__self__", None)
+        if not isinstance(grain, GrainBase) or isinstance(grain, GrainReference):
+            return super()._stored_call(method, args, kwargs)
+        context: Any = self._context
+        name = attribute_of(type(grain), method, context.hosted.kind.contract)
+        if grain.context is not self._context:
+            raise ConfigError(f"outbox: got {described(method)}; expected a method of this grain, or of a reference")
+        known = context.hosted.kind.contract.methods
+        if (found := known.get(name)) is None:
+            raise ConfigError(
+                f"outbox: {name!r} can't be called; expected a method that other members can call, too: "
+                f"{', '.join(known) or 'there is none'}"
+            )
+        if isinstance(found.arguments, TypedArguments):
+            message = recorded_call(getattr(own_reference(grain), name), args, kwargs)
+        elif (count := len(args) + len(kwargs)) != found.arguments.required_count:
+            raise TypeError(f"outbox: {found.full_name} takes {found.arguments.required_count} arguments; got {count}")
+        else:
+            message = found.call((*args, *kwargs.values()))
+        return stored_call(self._grain, message, method)

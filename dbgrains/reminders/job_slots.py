@@ -1,0 +1,65 @@
+"""JobSlots: enforces the `jobs_max` of kinds, on the member that hosts the receiving grains.
+
+A job waits for its slot before it enters the mailbox. Waiting in a turn would block the grain's other calls, and so
+deadlock a running job that calls this grain.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextvars import Context
+
+from dbgrains.actor.task_set import new_task
+from dbgrains.errors import Outcome, RequestCancelledError
+from dbgrains.reminders.calls import CallId, may_still_run
+from dbgrains.reminders.jobs import status_of
+from dbgrains.reminders.store import ReminderStore
+
+
+class JobSlots:
+    def __init__(self) -> None:
+        self._slots: dict[str, asyncio.Semaphore] = {}
+        self._jobs: dict[CallId, asyncio.Task[None]] = {}
+        """The jobs that have or wait for a slot. The queues limit their number."""
+
+    async def run(
+        self, store: ReminderStore, kind: str, jobs_max: int, job: CallId, call: Callable[[], Awaitable[object]]
+    ) -> None:
+        """Await `call` in a slot. A second request for the same job, from a queue that has moved, joins the first."""
+        if (task := self._jobs.get(job)) is None:
+            slots = self._slots.setdefault(kind, asyncio.Semaphore(jobs_max))
+            task = new_task(self._run(store, slots, job, call), name="dbgrains job slot", context=Context())
+            task.add_done_callback(lambda done: done.cancelled() or done.exception())
+            self._jobs[job] = task
+        await asyncio.wait((task,))  # the slot stays taken if the queue stops waiting, because the turn continues
+        if task.cancelled():
+            raise RequestCancelledError(f"job {job}: its member is stopping", outcome=Outcome.MAY_HAVE_RUN)
+        task.result()
+
+    async def _run(
+        self, store: ReminderStore, slots: asyncio.Semaphore, job: CallId, call: Callable[[], Awaitable[object]]
+    ) -> None:
+        try:
+            is_stale = slots.locked()
+            async with slots:
+                while not is_stale or await status_of(store, job) == "pending":  # it may have been cancelled
+                    try:
+                        await call()
+                    except Exception as error:
+                        if not may_still_run(error):
+                            raise
+                        is_stale = True
+                    else:
+                        return
+                raise RequestCancelledError(f"job {job} is no longer pending")
+        finally:
+            del self._jobs[job]
+
+    async def close(self) -> None:
+        tasks = list(self._jobs.values())
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+        self._jobs.clear()
+        self._slots.clear()

@@ -1,0 +1,140 @@
+"""Operations on a stored job: find, remove, park and wake it.
+
+A job stays with the grain that stored it for its whole life, also while it waits. So its id, its key and a cancellation
+always refer to one entry, and every change is a compare-and-set on that entry's version.
+
+A waiting job is *parked*: its queue reads it next at the deadline, so it costs nothing until then. Its due time stays
+in the past, which keeps the sender's `forget` from deleting it. A signal is written by the receiver, which may be in
+another shard. So that write stores a *wake-up* with the receiver, and the receiver's queue delivers it.
+"""
+
+from __future__ import annotations
+
+from hashlib import sha256
+from typing import TYPE_CHECKING, Final
+
+from msgspec.structs import replace
+
+from dbgrains.errors import ConfigError
+from dbgrains.grains.state_store import ReminderWrite
+from dbgrains.reminders.calls import CallId, id_of
+from dbgrains.reminders.rules import ATTEMPTS, JobStatus, Plan, Progress, StoredCall, Waiting, Wakeup
+from dbgrains.reminders.schedule import SECOND_US
+from dbgrains.reminders.store import ReminderChange
+from dbgrains.sansio.identity import shard_of
+
+if TYPE_CHECKING:
+    from dbgrains.reminders.store import ReminderStore, StoredReminder
+
+WAKE: Final = "dbgrains.wake"
+"""The method in the plan of a wake-up. No grain has it, so a member of 0.2.0 leaves the entry to others."""
+
+HANDLER_DELAY_US: Final = 3600 * SECOND_US
+"""Delay after which a failure handler runs even if `store_failure_handler` was interrupted and never retried."""
+
+
+def new_job(holder: str, sender: str, call: StoredCall, number: str) -> tuple[CallId, Plan]:
+    """The id and plan of a job that `holder` stores. `sender` is empty for code outside grains."""
+    options = call.options
+    if options is not None and options.key:
+        digest = sha256(f"{sender} {call.grain} {options.key}".encode()).hexdigest()[:32]
+        call = replace(call, options=replace(options, number=number))
+        number = f"key-{digest}.{number}"
+    attempts = ATTEMPTS if options is None else options.attempts
+    return CallId(holder, number), Plan(f"{call.grain}.{call.method}", attempts=attempts, call=call)
+
+
+def parse_job_id(text: object) -> CallId:
+    """The inverse of `str(CallId)`."""
+    parts = text.split("/") if isinstance(text, str) and text.isascii() and text.isprintable() else []
+    if len(parts) != 3 or not all(parts) or not {" ", "{", "}"}.isdisjoint(str(text)):
+        raise ConfigError(f"outbox: got {text!r:.80}; expected a job id, as `outbox.options().call(...)` returns it")
+    return CallId(f"{parts[0]}/{parts[1]}", parts[2])
+
+
+async def find_job(store: ReminderStore, job: CallId) -> StoredReminder | None:
+    """The entry of a job. None also if a later job has reused its key."""
+    stored = await store.get(job.grain, job.name)
+    if stored is None or not job.has_key:
+        return stored
+    plan = stored.read()[0]
+    return stored if not plan.method or id_of(stored.grain, stored.name, plan.call) == job else None
+
+
+async def status_of(store: ReminderStore, job: CallId) -> JobStatus | None:
+    if (stored := await find_job(store, job)) is None:
+        return None
+    plan, progress = stored.read()
+    if plan.method and plan.call is None:
+        return None
+    if progress.failed:
+        return "failed"
+    return "waiting" if progress.is_waiting(store.now_us) else "pending"
+
+
+async def cancel_job(store: ReminderStore, job: CallId) -> bool:
+    """Remove a job whose id comes from the application, and so might name a reminder."""
+    return await status_of(store, job) is not None and await remove_job(store, job)
+
+
+async def remove_job(store: ReminderStore, job: CallId) -> bool:
+    """Remove a job. Returns whether it was stored."""
+    if not job.has_key:
+        return await store.cancel(job.grain, job.name)
+    was_stored = False
+    while (stored := await find_job(store, job)) is not None:  # by version, to spare a new job with the same key
+        was_stored = True
+        await _change(store, ReminderChange(stored, None))
+    return was_stored
+
+
+async def park_job(store: ReminderStore, stored: StoredReminder, waiting: Waiting) -> None:
+    """Park a job until its deadline, and reset its attempts.
+
+    This cannot bring a cancelled job back. The new version also voids what the queue writes about the current attempt.
+    """
+    progress = Progress(headers=stored.read()[1].headers, waiting=waiting)
+    parked = replace(stored, due_us=store.now_us, progress=progress.as_text())
+    await _change(store, ReminderChange(stored, parked, waiting.until_us))
+
+
+def wakeup_for(job: CallId, job_version: int, now_us: int) -> tuple[str, ReminderWrite]:
+    """The name and content of the entry that wakes a job, which is or will be parked from `job_version`."""
+    plan = Plan(WAKE, wakes=Wakeup(job.grain, job.number, job_version))
+    return f"{WAKE} {job.number}", ReminderWrite(now_us, now_us, plan.as_text())
+
+
+async def wake_job(store: ReminderStore, wakeup: Wakeup) -> bool:
+    """Make a parked job due. Returns False if the wake-up must be retried later.
+
+    While the job has the version that its suspension read, the write that parks it may still arrive. With any other
+    version, it is either parked by that write, or a later attempt runs, which checks the signals itself. Then the
+    entry is left unchanged: a new version would void that attempt's result, and so run it twice.
+    """
+    while (stored := await find_job(store, CallId(wakeup.grain, wakeup.number))) is not None:
+        if stored.version == wakeup.job_version:
+            return False
+        progress, now_us = stored.read()[1], store.now_us
+        waiting = progress.waiting
+        if waiting is None or waiting.job_version != wakeup.job_version or not progress.is_waiting(now_us):
+            break
+        woken = replace(stored, due_us=now_us, progress=replace(progress, waiting=None).as_text())
+        await _change(store, ReminderChange(stored, woken, now_us))
+    return True
+
+
+async def store_failure_handler(store: ReminderStore, failed: StoredReminder, handler: StoredCall) -> None:
+    """Store the `on_failure` job of a job that has no attempts left, and move that job to the failed entries.
+
+    The handler is first stored for later, under a name that a retry after a crash uses too. One write then makes it due
+    and takes the failed job out of the queue. So the handler is neither lost, nor stored again after it has run.
+    """
+    progress = Progress(headers=failed.read()[1].headers).as_text()
+    job, plan = new_job(failed.grain, "", handler, f"{failed.name}-{failed.due_us}")
+    stored = await store.set(*job, plan.as_text(), progress, due_us=None, delay_us=HANDLER_DELAY_US, keep=True)
+    due = replace(stored, due_us=store.now_us)
+    await _change(store, ReminderChange(stored, due, due.due_us), ReminderChange(failed, failed))
+
+
+async def _change(store: ReminderStore, *changes: ReminderChange) -> None:
+    await store.change(shard_of(changes[0].before.grain, store.queues), changes)
