@@ -25,8 +25,7 @@ if TYPE_CHECKING:
     from dbgrains.cluster.cluster import Cluster
     from dbgrains.grains.cell import TypedCell
     from dbgrains.grains.interceptor import Around, Request
-    from dbgrains.grains.job_attempt import JobSuspended
-from dbgrains.grains.method import GrainMethod
+    from dbgrains.grains.method import GrainMethod
 
 Outcome: TypeAlias = Literal["ok", "error", "cancelled"]
 
