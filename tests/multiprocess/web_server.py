@@ -18,10 +18,10 @@ START_TIMEOUT_S = 60.0
 class WebServer:
     """One uvicorn process with the app of a folder. `environment` is added to its own."""
 
-    def __init__(self, folder: Path, app: str, **environment: str) -> None:
+    def __init__(self, folder: Path, app: str, port: int = 0, **environment: str) -> None:
         self._log = tempfile.TemporaryFile("w+b")  # noqa: SIM115  closed in `end`
         self.process = subprocess.Popen(
-            [sys.executable, "-m", "uvicorn", app, "--app-dir", str(folder), "--port", "0"],
+            [sys.executable, "-m", "uvicorn", app, "--app-dir", str(folder), "--port", str(port)],
             stdin=subprocess.DEVNULL, stdout=self._log, stderr=self._log, cwd=Path(__file__).parents[2],
             env={**os.environ, **environment},
         )  # fmt: skip
