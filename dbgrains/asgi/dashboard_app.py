@@ -219,7 +219,8 @@ class DashboardApp:
                 view = await survey.look()
                 known = reminders.latest
                 failed = 0 if known is None else len(known.failed)
-                return {**msgspec.structs.asdict(view), "has_actions": has_actions, "failed_reminders": failed}
+                jobs = {"failed_reminders": failed, "job_problems": {} if known is None else known.problems.counts}
+                return {**msgspec.structs.asdict(view), "has_actions": has_actions, **jobs}
             case "reminders":
                 found = await self._views_of(cluster)[1].get()
                 again = shlex.join(("dbgrains", "reminders", "--retry-failed", "--cluster", cluster.name))

@@ -41,7 +41,7 @@ STATUS_STYLES: Final = {"ok": "green", "warning": "yellow", "problem": "red"}
 
 @looks_at_cluster(needs_name=False, uses_every_redis=True)
 def doctor(address: Address, as_json: AsJson = False) -> None:
-    """Examine Redis (version, role, latency, persistence, eviction), the clocks, and with --cluster the members' ports.
+    """Examine Redis (version, role, latency, persistence, eviction), the clocks, and with --cluster members and jobs.
 
     With --consul or --kubernetes the list of members there, and Redis only if --redis names one. With --program all
     that the program uses, its address and its certificate. Run it where a member runs, and it looks at the container.

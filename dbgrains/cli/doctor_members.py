@@ -9,6 +9,7 @@ import asyncio
 import math
 from typing import Final
 
+from dbgrains.cli.doctor_jobs import examine_jobs
 from dbgrains.cli.finding import Finding
 from dbgrains.cli.observer import Address, Observer, observing
 from dbgrains.cluster.operator import DescribeMember, MemberDescription
@@ -24,7 +25,7 @@ WATCHED_MAX_S: Final = 10.0
 
 
 async def examine_members(address: Address) -> list[Finding]:
-    """Ask each member for its kinds, and find out what is wrong with those that don't answer."""
+    """Ask each member for its kinds, and find out what is wrong with those that don't answer, and with jobs."""
     async with observing(address) as observer:
         if not observer.members:
             advice = "start a member, or correct --cluster"
@@ -46,7 +47,9 @@ async def examine_members(address: Address) -> list[Finding]:
                     )
                     for text in told.differences
                 ]
-        return [*findings, *await asyncio.gather(*(_explain(observer, *one) for one in silent))]
+        explained = asyncio.gather(*(_explain(observer, *one) for one in silent))
+        unreachable, jobs = await asyncio.gather(explained, examine_jobs(observer.cluster))
+        return [*findings, *unreachable, *jobs]
 
 
 def _check(member: Member) -> str:

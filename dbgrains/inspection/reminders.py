@@ -11,23 +11,30 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
+from dbgrains.actor.pid import PID
+from dbgrains.errors import DbgrainsError
 from dbgrains.inspection.any_member import ask_any_member
 from dbgrains.reminders.messages import (
     QUEUE_KIND,
     REMINDERS_ID,
+    JobProblems,
     ListReminders,
     ReminderRow,
     ReminderRows,
+    ReportJobProblems,
     register_messages,
 )
 
 if TYPE_CHECKING:
     from dbgrains.cluster.cluster import Cluster
     from dbgrains.reminders.messages import GiveUpReminder, RetryReminder
+    from dbgrains.sansio.topology import Member
 
 ROWS_MAX: Final = 100
 
 ASKED_AT_ONCE: Final = 100
+
+REPORT_TIMEOUT_S: Final = 3.0
 
 
 async def read_reminders(cluster: Cluster, kind: str, limit: int, *, failed: bool) -> list[ReminderRow]:
@@ -76,6 +83,28 @@ async def ask_about_failed(
     return done
 
 
+async def read_job_problems(cluster: Cluster) -> tuple[JobProblems, list[str]]:
+    """The sum of the members' reports, and the ids of the members that sent none, such as those of 0.2.0."""
+    if cluster.remote is not None:
+        register_messages(cluster.remote.serializers)
+    total, silent = JobProblems(), []
+
+    async def add_report(member: Member) -> None:
+        pid = PID(member.address, REMINDERS_ID, member.id)
+        try:
+            report: JobProblems = await cluster.system.root.request_async(pid, ReportJobProblems(), REPORT_TIMEOUT_S)
+        except DbgrainsError:
+            silent.append(member.id)
+            return
+        for problem, count in report.counts.items():
+            total.counts[problem] = total.counts.get(problem, 0) + count
+            rows = [*total.examples.get(problem, ()), *report.examples[problem]]
+            total.examples[problem] = sorted(rows, key=lambda row: row.due_us)[:ROWS_MAX]
+
+    await asyncio.gather(*(add_report(member) for member in cluster.member_list.members if QUEUE_KIND in member.kinds))
+    return total, sorted(silent)
+
+
 class RemindersView(msgspec.Struct, frozen=True):
     """The reminders to show: at most `ROWS_MAX` of each."""
 
@@ -85,8 +114,11 @@ class RemindersView(msgspec.Struct, frozen=True):
     next: list[ReminderRow]
     """The others by their due times, with the error of the last attempt if there is one."""
 
+    problems: JobProblems = msgspec.field(default_factory=JobProblems)
+
 
 async def look_at_reminders(cluster: Cluster) -> RemindersView:
     failed = await read_reminders(cluster, "", ROWS_MAX, failed=True)
     coming = await read_reminders(cluster, "", ROWS_MAX, failed=False)
-    return RemindersView(failed[:ROWS_MAX], coming[:ROWS_MAX])
+    problems, _ = await read_job_problems(cluster)  # the page of the cluster lists members that do not respond
+    return RemindersView(failed[:ROWS_MAX], coming[:ROWS_MAX], problems)

@@ -42,6 +42,7 @@ from dbgrains.membership.features import Feature, require
 from dbgrains.reminders.calls import CallId, call_from_here, id_of
 from dbgrains.reminders.grain_outbox import GrainOutbox
 from dbgrains.reminders.grain_reminders import GrainReminders
+from dbgrains.reminders.health import JobHealth
 from dbgrains.reminders.job_slots import JobSlots
 from dbgrains.reminders.jobs import cancel_job, new_job, parse_job_id, status_of
 from dbgrains.reminders.memory import MemoryReminderStore
@@ -61,6 +62,7 @@ from dbgrains.reminders.messages import (
     ReminderRetried,
     ReminderRow,
     ReminderRows,
+    ReportJobProblems,
     RetryReminder,
     StoreCall,
     TendQueue,
@@ -139,6 +141,7 @@ class Reminders:
         """The share of the event loop in which the queues of this member begin their calls."""
         self.job_slots = JobSlots()
         self._requests = asyncio.Semaphore(REQUESTS_MAX)
+        self.health: JobHealth
         self._store = store
         self._cluster: Cluster | None = None
         self._is_open = False
@@ -312,6 +315,7 @@ class Reminders:
         self._active_until.clear()
         self._requests = asyncio.Semaphore(REQUESTS_MAX)  # the new cluster may have another event loop
         self.slices = Slices(cluster.system)
+        self.health = JobHealth(self, self._tasks, _row)
         cluster.reminders = self
         if cluster.remote is not None:
             register_messages(cluster.remote.serializers)
@@ -481,7 +485,7 @@ class ReminderService(Process):
                 return Right(Action.CALL, from_key_form(call.grain).kind)
             case GetJobStatus(job) | CancelJob(job):
                 return Right(Action.CALL, from_key_form(job).kind)
-            case ListReminders():
+            case ListReminders() | ReportJobProblems():
                 return Right(Action.LOOK, "reminders")
             case RetryReminder():
                 return Right(Action.OPERATE, "retry a reminder")
@@ -512,6 +516,8 @@ class ReminderService(Process):
                     page = await store.page(queue % store.queues, begin, failed=failed)
                     rows = [_row(one) for one in page.reminders if not one.read()[1].over]
                     sender.reply(ReminderRows(rows, page.next, store.queues))
+                case ReportJobProblems():
+                    sender.reply(await self._reminders.health.report())
                 case RetryReminder():
                     sender.reply(ReminderRetried(await self._retry(message)))
                 case GiveUpReminder(kind, identity, name):

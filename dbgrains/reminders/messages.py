@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from enum import StrEnum
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -114,6 +115,25 @@ class ReminderRows(msgspec.Struct, frozen=True):
     queues: int
 
 
+class JobProblem(StrEnum):
+    """Reason why a job or reminder needs an operator."""
+
+    FAILED = "failed"
+    NO_METHOD = "no_method"
+    OVERDUE = "overdue"
+
+
+class ReportJobProblems(msgspec.Struct, frozen=True):
+    """Ask a member for the JobProblems of its queues."""
+
+
+class JobProblems(msgspec.Struct, frozen=True):
+    """The number of jobs and reminders that have each `JobProblem`, and the first of them."""
+
+    counts: dict[str, int] = {}
+    examples: dict[str, list[ReminderRow]] = {}
+
+
 class RetryReminder(msgspec.Struct, frozen=True):
     """Repeat a failed call now, and give the reminder all its attempts again. The answer is a ReminderRetried."""
 
@@ -158,6 +178,8 @@ MESSAGES: Final = (
     ListReminders,
     ReminderRow,
     ReminderRows,
+    ReportJobProblems,
+    JobProblems,
     RetryReminder,
     ReminderRetried,
     GiveUpReminder,

@@ -198,6 +198,11 @@ class QueueActor:
                         call.request.withdraw()
         return None
 
+    def is_running(self, reminder: StoredReminder) -> bool:
+        """True if the reminder's call is in flight, and is not known to wait in a mailbox."""
+        call = self._calls.get((reminder.grain, reminder.name))
+        return call is not None and (call.request is None or call.request.has_begun is not False)
+
     async def _tend(self, context: GrainCell, message: TendQueue) -> QueueTended:
         """Give the queue to the member that asks, if this one agrees that it should have it."""
         self._asked_at = asyncio.get_running_loop().time()

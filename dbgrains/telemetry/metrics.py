@@ -21,6 +21,8 @@ from dbgrains.cluster.reports.messages import TurnRow
 from dbgrains.membership.heartbeat import GossipKeys, MemberHeartbeat
 from dbgrains.pubsub.topics import Topics
 from dbgrains.redisio.operations import OperationCounts
+from dbgrains.reminders.extension import Reminders
+from dbgrains.reminders.messages import JobProblem
 from dbgrains.telemetry.call_metrics import CallMetrics, DurationHistogram
 
 READ_S: Final = 2.0
@@ -233,6 +235,19 @@ def _topics(field: str) -> Callable[[Cluster], Iterable[Sample]]:
     return read
 
 
+def _jobs(problem: JobProblem) -> Callable[[Cluster], Iterable[Sample]]:
+    """Read a count from the cached report on this member's queues."""
+
+    def read(cluster: Cluster) -> Iterable[Sample]:
+        if cluster.is_client or cluster.state is not ClusterState.RUNNING:
+            return
+        for extension in cluster.extensions:
+            if isinstance(extension, Reminders) and (report := extension.health.latest()) is not None:
+                yield {}, report.counts[problem]
+
+    return read
+
+
 def _calls(cluster: Cluster) -> Iterable[Sample]:
     return [
         sample for extension in cluster.extensions if isinstance(extension, CallMetrics) for sample in extension.read()
@@ -434,6 +449,27 @@ METRICS: Final = (
         "Processes of other clusters, settings or versions",
         _remote("handshakes_refused"),
         alert="any",
+    ),
+    Metric(
+        "dbgrains_jobs_failed",
+        Type.GAUGE,
+        "Jobs and reminders in this member's queues that have no attempts left",
+        _jobs(JobProblem.FAILED),
+        alert="any: `dbgrains reminders --failed` shows their errors",
+    ),
+    Metric(
+        "dbgrains_jobs_without_method",
+        Type.GAUGE,
+        "Due jobs and reminders in this member's queues whose method or kind no member has",
+        _jobs(JobProblem.NO_METHOD),
+        alert="any, after a deployment has finished: `dbgrains doctor` names them",
+    ),
+    Metric(
+        "dbgrains_jobs_overdue",
+        Type.GAUGE,
+        "Jobs and reminders in this member's queues that were due over a minute ago, and are queued or in backoff",
+        _jobs(JobProblem.OVERDUE),
+        alert="any for ten minutes: `dbgrains doctor` names them",
     ),
     Metric("dbgrains_topics", Type.GAUGE, "Topics that are active in this process", _topics("topics")),
     Metric("dbgrains_topic_published", Type.COUNTER, "Messages that topics here accepted", _topics("published")),

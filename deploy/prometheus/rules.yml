@@ -67,6 +67,23 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} refuses processes of another cluster, version or with other settings"
+      - alert: DbgrainsJobsFailed
+        expr: sum by (cluster, namespace) (dbgrains_jobs_failed) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} jobs of {{ $labels.cluster }} have no attempts left: see dbgrains reminders --failed"
+      - alert: DbgrainsJobsWithoutMethod
+        expr: sum by (cluster, namespace) (dbgrains_jobs_without_method) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} jobs of {{ $labels.cluster }} name a method that no member has: see dbgrains doctor"
+      - alert: DbgrainsJobsOverdue
+        expr: sum by (cluster, namespace) (dbgrains_jobs_overdue) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} jobs of {{ $labels.cluster }} are overdue: see dbgrains doctor"
       - alert: DbgrainsDeadLetters
         expr: increase(dbgrains_topic_dead_lettered_total[5m]) > 0
         labels: {severity: warning}

@@ -18,7 +18,7 @@ from dbgrains.asgi import dashboard
 from dbgrains.cluster.reports.messages import ActivityReport, AwaitedRow, EventRow, KindRow, MethodRow, TurnRow
 from dbgrains.inspection.reminders import RemindersView
 from dbgrains.inspection.survey import merged, shared_events
-from dbgrains.reminders.messages import ReminderRow
+from dbgrains.reminders.messages import JobProblems, ReminderRow
 from dbgrains.sansio.topology import Member
 from dbgrains.testing.redis_server import free_port
 from tests.browser import CHROMIUM, Page, a_page
@@ -193,6 +193,29 @@ async def test_the_focus_follows_its_row_and_an_action_says_what_became_of_it():
         assert await page.evaluate("document.getElementById('done').role") == "status"
 
     assert found == ["Call renew of order/2 again", "Call renew of order/3 again", "heading"]
+
+
+async def test_jobs_are_listed_with_their_method_and_their_problem():
+    def job(method: str, error: str = "", waits_for: str | None = None) -> ReminderRow:
+        return ReminderRow("order", "7", "01JG5Z3NDEKTSV4RRFFQ69G5FA", method, 0, 0, "", "", 0, error, False, waits_for)
+
+    renamed, late = job("order/7.ship", "kind 'order' has no method 'ship'"), job("mail/<b>ada</b>.send", "timeout")
+    problems = JobProblems({"no_method": 1, "overdue": 30}, {"no_method": [renamed], "overdue": [late]})
+    view = msgspec.structs.asdict(RemindersView([], [job("order/7.fulfil", waits_for="approval")], problems))
+    answers = {
+        "cluster": view_of(report_of("a.1"), job_problems=problems.counts),
+        "reminders": {**view, "cluster": "shop", "has_actions": False, "retry_command": ""},
+    }
+    async with served(answers) as url, a_page() as page:
+        await page.open(url)
+        await page.shows("Overdue jobs: 30")
+        await page.evaluate("document.querySelector('.news a').click()")
+        await page.shows("waits for approval")
+        text = await page.text()
+
+    for expected in ("Jobs whose method no member has: 1", "order/7.ship", "mail/<b>ada</b>.send", "order/7.fulfil"):
+        assert expected in text
+    assert not page.errors
 
 
 async def test_a_page_without_an_answer_says_since_when_and_says_it_once():

@@ -120,6 +120,8 @@ const heading = (text, attributes) => h("h2", { id: "heading", tabindex: "-1", .
 
 // --- the cluster -------------------------------------------------------------------------------------------
 
+const JOB_PROBLEMS = { no_method: "Jobs whose method no member has", overdue: "Overdue jobs" };
+
 const someOf = (names, count) => (names.length > count ? `${names.slice(0, count).join(", ")} and ${names.length - count} more` : names.join(", "));
 
 // The members that don't reach one member, without those that reach few others: these are cut off themselves.
@@ -190,6 +192,9 @@ function attention(view) {
     found.push(h("li", {}, `${row.kind}.${row.method} fails in ${number((100 * row.errors_per_s) / row.calls_per_s)}\u00a0% of its calls`));
   }
   if (view.failed_reminders) found.push(h("li", {}, h("a", { href: "#/reminders" }, view.failed_reminders === 1 ? "1 reminder has" : `${number(view.failed_reminders)} reminders have`, " failed for good")));
+  for (const [problem, title] of Object.entries(JOB_PROBLEMS)) {
+    if (view.job_problems?.[problem]) found.push(h("li", {}, h("a", { href: "#/reminders" }, `${title}: ${number(view.job_problems[problem])}`)));
+  }
   if (!view.members.length) found.push(h("li", {}, "The cluster has no members."));
   return found.length ? h("ul", { class: "news", "aria-label": "What needs attention" }, found)
     : h("ul", { class: "news good" }, h("li", {}, "All members answer, none was lost lately, and no grain keeps others waiting."));
@@ -360,16 +365,17 @@ function when(us) {
 }
 
 function remindersPage(view) {
-  const now = Date.now() * 1000;
-  const late = (row) => (row.due_us < now - 60e6 ? h("div", { class: "bad" }, `late by ${duration((now - row.due_us) / 1e6)}`) : null);
+  // The method of a job includes its receiver, and its name is an id. A reminder's name is chosen by the application.
+  const method = (row) => [h("span", { class: "name" }, row.method), row.name === row.method ? null : h("div", { class: "name quiet" }, row.name)];
+  const waits = (row) => (row.waits_for === null ? null : h("div", { class: "name quiet" }, row.waits_for ? `waits for ${row.waits_for}` : "sleeps"));
   const repeats = (row) => row.cron || (row.every_us ? `every ${duration(row.every_us / 1e6)}` : "once");
   const again = (row) => h("button", { "aria-label": `Call ${row.name} of ${row.kind}/${row.identity} again`, onclick: () => act("retry", { name: nameOf(row.kind, row.identity), reminder: row.name }, `Call ${row.method} of ${row.kind}/${row.identity.slice(0, 100)} now?`,
     `${row.name} of ${row.kind}/${row.identity.slice(0, 100)} is called now. If all attempts fail, it comes back to this list.`) }, "Call again");
   const list = (key, rows, buttons) => some(key, rows, (part) => table([
     ["grain", (row) => grain(row.kind, row.identity)],
-    ["reminder", (row) => h("span", { class: "name" }, row.name)],
+    ["method", (row) => [method(row), waits(row)]],
     ["repeats", repeats, { extra: true }],
-    ["due", (row) => [when(row.due_us), row.failed ? null : late(row)], { number: true }],
+    ["due", (row) => when(row.due_us), { number: true }],
   ], part, (row) => (row.error ? [buttons ? again(row) : null, h("span", { class: "bad" }, row.error)] : null)));
   return [
     heading("Reminders that have failed for good"),
@@ -377,6 +383,9 @@ function remindersPage(view) {
       h("p", { class: "quiet" }, "They are not called any more. This command calls all of them again. Add --redis URL if DBGRAINS_REDIS is not set:"),
       block("Command", view.retry_command),
       list("failed", view.failed, view.has_actions)] : h("p", { class: "quiet" }, "None."),
+    Object.entries(JOB_PROBLEMS).filter(([problem]) => view.problems.counts[problem]).map(([problem, title]) => [
+      h("h2", {}, `${title}: ${number(view.problems.counts[problem])}`),
+      list(problem, view.problems.examples[problem], view.has_actions)]),
     h("h2", {}, "Next reminders"),
     view.next.length ? list("next", view.next, false) : h("p", { class: "quiet" }, "No reminder is set."),
   ];

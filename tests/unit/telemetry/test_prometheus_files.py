@@ -73,6 +73,11 @@ def test_the_alerts_tell_what_they_are_meant_to_tell(tmp_path: Path):
         series('dbgrains_event_loop_lag_seconds{cluster="shop", instance="a"}', "0.1x10"),
         series('dbgrains_event_loop_lag_seconds{cluster="shop", instance="b"}', "0.4x10"),
         series('dbgrains_storage_available{cluster="shop", instance="a"}', "1 0x9"),
+        *(
+            series(f'dbgrains_jobs_{problem}{{cluster="shop", instance="{instance}"}}', "0 2x15")
+            for problem in ("failed", "without_method", "overdue")
+            for instance in "ab"
+        ),
     ]
     running = series('dbgrains_cluster_state{cluster="shop", instance="a", state="running"}', "1x4 _x20")
     expected = [
@@ -86,6 +91,21 @@ def test_the_alerts_tell_what_they_are_meant_to_tell(tmp_path: Path):
                 }
             ],
         },
+        alert(
+            "DbgrainsJobsFailed",
+            1,
+            "4 jobs of shop have no attempts left: see dbgrains reminders --failed",
+            severity="warning",
+        ),
+        alert("DbgrainsJobsWithoutMethod", 9),
+        alert(
+            "DbgrainsJobsWithoutMethod",
+            12,
+            "4 jobs of shop name a method that no member has: see dbgrains doctor",
+            severity="warning",
+        ),
+        alert("DbgrainsJobsOverdue", 9),
+        alert("DbgrainsJobsOverdue", 12, "4 jobs of shop are overdue: see dbgrains doctor", severity="warning"),
         alert("DbgrainsMembersDisagree", 4),
         alert("DbgrainsMembersDisagree", 9, "Processes of shop see different numbers of members", severity="warning"),
         alert(

@@ -1,0 +1,133 @@
+"""JobHealth: the jobs and reminders that need an operator, for metrics, `dbgrains doctor` and the dashboard.
+
+Each member reports on its own queues, so the reports of all members add up. A report is made only on demand, is cached,
+and reads a bounded number of pages however many jobs are stored. A queue is ordered by the next attempt, so everything
+that is late or being retried is near its head. Counts are lower bounds if the pages do not cover that part.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections import Counter
+from collections.abc import AsyncIterator, Callable
+from contextlib import suppress
+from math import inf
+from typing import TYPE_CHECKING, Final
+
+from dbgrains.actor.task_set import TaskSet
+from dbgrains.errors import DbgrainsError
+from dbgrains.reminders.calls import jobs_max_of, receiver_of
+from dbgrains.reminders.messages import QUEUE_KIND, JobProblem, JobProblems, ReminderRow
+from dbgrains.reminders.queue import QueueActor
+from dbgrains.reminders.rules import PAUSE_MAX_S
+from dbgrains.reminders.schedule import SECOND_US
+from dbgrains.sansio.identity import ClusterIdentity
+
+if TYPE_CHECKING:
+    from dbgrains.reminders.extension import Reminders
+    from dbgrains.reminders.store import StoredReminder
+
+OVERDUE_S: Final = 60
+"""Delay after which a job that is not running is overdue. It is longer than the failover of a member."""
+
+CACHE_S: Final = 15.0
+
+PAGES_MAX: Final = 4
+"""Pages of pending entries that a report reads from one queue. It reads one page of failed entries."""
+
+EXAMPLES_MAX: Final = 20
+
+_BACKOFF_MAX_US: Final = round(1.25 * PAUSE_MAX_S * SECOND_US)
+"""The longest backoff with its jitter. No entry that is being retried comes after one that is due later than this."""
+
+_NO_METHOD: Final = re.compile(r"kind '.*' has no method|no member hosts kind")
+"""Matches the stored error of such a job. Released versions store no error type, only this text."""
+
+
+class JobHealth:
+    def __init__(self, reminders: Reminders, tasks: TaskSet, row_of: Callable[[StoredReminder], ReminderRow]) -> None:
+        self._reminders, self._tasks, self._row_of = reminders, tasks, row_of
+        self._report: JobProblems | None = None
+        self._expires_at = -inf
+        self._lock = asyncio.Lock()
+
+    def latest(self) -> JobProblems | None:
+        """The last report, without waiting. Starts a refresh if it has expired. None if there is none yet."""
+        if self._has_expired and not self._lock.locked():
+            self._tasks.spawn(self._refresh(), "dbgrains job health")
+        return self._report
+
+    async def report(self) -> JobProblems:
+        """A report that is at most `CACHE_S` old."""
+        async with self._lock:
+            if self._report is None or self._has_expired:
+                self._report = await self._collect()
+                self._expires_at = self._reminders.cluster.system.now() + CACHE_S
+            return self._report
+
+    @property
+    def _has_expired(self) -> bool:
+        return self._reminders.cluster.system.now() >= self._expires_at
+
+    async def _refresh(self) -> None:
+        with suppress(DbgrainsError):  # the database is unavailable, which other metrics show
+            await self.report()
+
+    async def _collect(self) -> JobProblems:
+        report = JobProblems({one.value: 0 for one in JobProblem}, {one.value: [] for one in JobProblem})
+        running = Counter[str]()
+        for queue in range(self._reminders.store.queues):
+            if not await self._owns(queue):
+                continue
+            async for stored, row in self._entries(queue):
+                problem = self._problem_of(row)
+                if problem is None or (problem is JobProblem.OVERDUE and self._is_running(queue, stored, running)):
+                    continue
+                report.counts[problem] += 1
+                if report.counts[problem] <= EXAMPLES_MAX:
+                    report.examples[problem].append(row)
+        return report
+
+    async def _owns(self, queue: int) -> bool:
+        """True if the queue is active on this member, or is inactive and would be activated here."""
+        cluster, identity = self._reminders.cluster, ClusterIdentity(QUEUE_KIND, str(queue))
+        if self._actor_of(queue) is not None:
+            return True
+        preferred = await cluster.lookup.locate(identity, frozenset())
+        return preferred is not None and preferred.id == cluster.member_id and not await cluster.lookup.find(identity)
+
+    async def _entries(self, queue: int) -> AsyncIterator[tuple[StoredReminder, ReminderRow]]:
+        store, begin = self._reminders.store, 0
+        for stored in (await store.page(queue, 0, failed=True)).reminders:
+            yield stored, self._row_of(stored)
+        for _ in range(PAGES_MAX):
+            page = await store.page(queue, begin, failed=False)
+            for stored in page.reminders:
+                if stored.read()[1].over or (row := self._row_of(stored)).due_us > store.now_us + _BACKOFF_MAX_US:
+                    return
+                yield stored, row
+            if not (begin := page.next):
+                return
+
+    def _problem_of(self, row: ReminderRow) -> JobProblem | None:
+        if row.failed:
+            return JobProblem.FAILED
+        if _NO_METHOD.match(row.error):
+            return JobProblem.NO_METHOD
+        # The due time of a job that waits or sleeps is its deadline.
+        return JobProblem.OVERDUE if row.due_us < self._reminders.store.now_us - OVERDUE_S * SECOND_US else None
+
+    def _is_running(self, queue: int, stored: StoredReminder, running: Counter[str]) -> bool:
+        """True for a long job. `running` counts them by kind: those beyond the kind's limit wait for a slot."""
+        actor, cluster = self._actor_of(queue), self._reminders.cluster
+        if actor is None or not actor.is_running(stored):
+            return False
+        kind = receiver_of(stored, stored.read()[0]).kind
+        running[kind] += 1
+        limit = jobs_max_of(cluster, kind)
+        return limit is None or running[kind] <= limit * len(cluster.member_list.select(kind))
+
+    def _actor_of(self, queue: int) -> QueueActor | None:
+        cell = self._reminders.cluster.hosted_kinds[QUEUE_KIND].active.get(str(queue))
+        return cell.actor if cell is not None and isinstance(cell.actor, QueueActor) else None

@@ -1,0 +1,134 @@
+"""Metrics and `doctor` report jobs that have failed, are overdue or name a missing method."""
+
+from __future__ import annotations
+
+import asyncio
+from datetime import timedelta
+
+from dbgrains import Cluster, Grain, GrainError, MemoryReminderStore, Reminders, State
+from dbgrains.cli.doctor_jobs import examine_jobs
+from dbgrains.reminders.health import CACHE_S, PAGES_MAX
+from dbgrains.telemetry import metrics
+from dbgrains.testing import virtual_clock
+from dbgrains.testing.simulation.simulation import Simulation, Stage
+
+NONE = {"failed": 0, "without_method": 0, "overdue": 0}
+
+
+class Order(Grain):
+    total = State(int, default=0)
+
+    async def fail(self) -> None:
+        raise GrainError("declined")
+
+    async def work(self) -> None:
+        await asyncio.sleep(1000)
+
+    async def wait(self) -> None:
+        await self.outbox.wait("approval", timeout=timedelta(minutes=30))
+
+    async def sleep(self) -> None:
+        await self.outbox.sleep(timedelta(days=1))
+
+
+class OldOrder(Grain, kind="order"):
+    async def renamed(self) -> None: ...
+
+
+def job_metrics(cluster):
+    found = {metric.name: samples for metric, samples in metrics.read(cluster)}
+    return {name: sum(value for _, value in found.get(f"dbgrains_jobs_{name}", ())) for name in NONE}
+
+
+async def scraped(cluster):
+    job_metrics(cluster)
+    await asyncio.sleep(1)
+    return job_metrics(cluster)
+
+
+def test_each_problem_is_counted_and_named():
+    async def scenario():
+        store = MemoryReminderStore()
+        async with Cluster("shop", kinds=[OldOrder], extensions=[Reminders(store)]) as cluster:
+            await cluster.outbox.call_later(timedelta(seconds=30), cluster.grain(OldOrder, "old").renamed)
+        async with Cluster("shop", kinds=[Order], extensions=[Reminders(store)]) as cluster:
+            await cluster.outbox.options(attempts=1).call(cluster.grain(Order, "failed").fail)
+            await cluster.outbox.call(cluster.grain(Order, "retried").fail)
+            await asyncio.sleep(10)
+            assert await scraped(cluster) == NONE | {"failed": 1}
+
+            await asyncio.sleep(100)
+            assert await scraped(cluster) == {"failed": 1, "without_method": 1, "overdue": 1}
+            assert [(one.status, one.found) for one in await examine_jobs(cluster)] == [
+                ("warning", "1 failed permanently: order/failed.fail"),
+                ("warning", "1 waiting for a method that no member has: order/old.renamed"),
+                ("warning", "1 overdue: order/retried.fail"),
+            ]
+
+    virtual_clock.run(scenario())
+
+
+def test_jobs_that_run_wait_or_sleep_are_not_overdue_but_queued_ones_are():
+    async def scenario():
+        async with Cluster("shop", kinds=[Order]) as cluster:
+            for method in ("wait", "sleep", "work"):
+                await cluster.outbox.call(getattr(cluster.grain(Order, method), method))
+            await asyncio.sleep(400)
+            assert await scraped(cluster) == NONE
+            assert [one.status for one in await examine_jobs(cluster)] == ["ok"]
+
+            await cluster.outbox.call(cluster.grain(Order, "work").work)
+            await asyncio.sleep(100)
+            assert await scraped(cluster) == NONE | {"overdue": 1}
+
+    virtual_clock.run(scenario())
+
+
+def test_jobs_that_wait_for_a_slot_are_overdue():
+    async def scenario():
+        async with Cluster("shop", kinds=[Order.kind(jobs_max=2)]) as cluster:
+            for number in range(5):
+                await cluster.outbox.call(cluster.grain(Order, str(number)).work)
+            await asyncio.sleep(100)
+            assert await scraped(cluster) == NONE | {"overdue": 3}
+
+    virtual_clock.run(scenario())
+
+
+def test_scrapes_read_a_bounded_number_of_pages():
+    class CountingStore(MemoryReminderStore):
+        pages = 0
+
+        async def page(self, queue, begin, *, failed):
+            self.pages += 1
+            return await super().page(queue, begin, failed=failed)
+
+    async def scenario():
+        store = CountingStore()
+        async with Cluster("shop", kinds=[Order], extensions=[Reminders(store)]) as cluster:
+            for _ in range(2000):  # of one grain, so in one queue
+                await cluster.outbox.call_later(timedelta(minutes=10), cluster.grain(Order, "1").work)
+            assert store.pages == 0
+            for _ in range(int(CACHE_S) - 1):
+                await scraped(cluster)
+            assert store.pages == 2 * store.queues + PAGES_MAX - 1
+
+    virtual_clock.run(scenario())
+
+
+def test_the_reports_of_members_add_up():
+    async def scenario(sim):
+        await sim.open_database()
+        members = [await sim.add_member(name) for name in "abc"]
+        client = await sim.add_client("doctor")
+        for number in range(40):
+            order = client.cluster.grain(Order, str(number))
+            await client.process.run(client.cluster.outbox.options(attempts=1).call(order.fail))
+        await sim.sleep(20)
+
+        counts = [(await one.process.run(one.cluster.reminders.health.report())).counts["failed"] for one in members]
+        [finding] = await client.process.run(examine_jobs(client.cluster))
+        assert sum(counts) == 40 > max(counts)
+        assert finding.found.startswith("40 failed permanently: order/")
+
+    Simulation(Stage(kinds=lambda _: [Order])).run(scenario)
