@@ -1,4 +1,4 @@
-"""`dbgrains topics`: the active topics, how far the subscribers of one are, and what it keeps."""
+"""`dbgrains topics`: active topics, their subscribers, retained messages and dead letters."""
 
 from __future__ import annotations
 
@@ -14,7 +14,13 @@ from dbgrains.cli.options import AsJson, looks_at_cluster
 from dbgrains.cli.output import EXIT_BAD_NEWS, EXIT_GOOD, carry_out, console, counted, say, short_id, show_json, table
 from dbgrains.errors import ConfigError
 from dbgrains.inspection.survey import Placed, Survey
-from dbgrains.inspection.topics import look_at_topic, read_topic
+from dbgrains.inspection.topics import (
+    DeadLetterRow,
+    look_at_topic,
+    read_dead_letters,
+    read_topic,
+    redeliver_dead_letter,
+)
 from dbgrains.pubsub.messages import FIRST, TopicView
 from dbgrains.pubsub.replay import start_text
 
@@ -34,12 +40,31 @@ def topics(
     limit: Annotated[
         int, typer.Option("--limit", min=0, help="End after so many messages; 0 to go on with new ones.")
     ] = 0,
+    dead_letters: Annotated[
+        bool, typer.Option("--dead-letters", help="List the dead letters of TOPIC, or of all topics.")
+    ] = False,
+    redeliver: Annotated[
+        str,
+        typer.Option(
+            "--redeliver",
+            metavar="POSITION",
+            help="Give a dead letter to the subscriber that failed; 'all' for all that --dead-letters lists.",
+        ),
+    ] = "",
     as_json: AsJson = False,
 ) -> None:
-    """List the topics that are active, with their subscribers and the messages that they keep.
+    """List the active topics, with their subscribers and retained messages; or list and redeliver dead letters.
 
-    Exits with 1 when there are none.
+    Exits with 1 when there are no active topics, or when a redelivery fails.
     """
+    if dead_letters or redeliver:
+        after = _place(start or FIRST)
+        if not redeliver:
+            letters = carry_out(lambda: _dead_letters(address, topic, after, limit), as_json=as_json)
+            _show_dead_letters(letters, as_json=as_json)
+            return
+        succeeded = carry_out(lambda: _redeliver(address, topic, after, limit, redeliver, as_json), as_json=as_json)
+        sys.exit(EXIT_GOOD if succeeded else EXIT_BAD_NEWS)
     if start and not topic:
         raise typer.BadParameter("--from: expected the name of a topic as well")
     if start:
@@ -91,6 +116,46 @@ def _show(view: TopicView) -> None:
     for row in view.subscribers:
         shown.add_row(row.name, f"{row.behind:,}", f"{row.attempts:,}", row.guarantee)
     console().print(shown)
+
+
+def _show_dead_letters(letters: list[DeadLetterRow], *, as_json: bool) -> None:
+    if as_json:
+        show_json(msgspec.to_builtins(letters))
+        return
+    shown = table(counted(len(letters), "dead letter"), "position", "?time", "topic", "subscriber", "error", "?message")
+    for one in letters:
+        message = f"{one.type} {msgspec.json.encode(one.message).decode():.200}"
+        shown.add_row(one.position, f"{one.at:%Y-%m-%d %H:%M:%S}", one.topic, one.subscriber, one.error, message)
+    console().print(shown)
+
+
+async def _dead_letters(address: Address, topic: str, start: str, limit: int) -> list[DeadLetterRow]:
+    letters = []
+    async with observing(address) as observer:
+        async for letter in read_dead_letters(observer.cluster, topic, start):
+            letters.append(letter)
+            if len(letters) == limit:
+                break
+    return letters
+
+
+async def _redeliver(address: Address, topic: str, start: str, limit: int, which: str, as_json: bool) -> bool:
+    """Redeliver in order, and print each result immediately: an interrupted run can be resumed with `--from`."""
+    positions = (
+        [one.position for one in await _dead_letters(address, topic, start, limit)] if which == "all" else [which]
+    )
+    failed = 0
+    async with observing(address) as observer:
+        for position in positions:
+            error = await redeliver_dead_letter(observer.cluster, position)
+            failed += bool(error)
+            if as_json:
+                show_json({"position": position, "handled": not error, "error": error or None}, indent=None)
+            else:
+                say(f"{position}  {f'failed: {error}' if error else 'handled'}")
+    if not as_json:
+        say(f"{len(positions) - failed:,} of {counted(len(positions), 'dead letter')} handled")
+    return not failed
 
 
 async def _topics(address: Address) -> list[Placed]:

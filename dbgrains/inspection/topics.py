@@ -1,6 +1,6 @@
-"""Topics for operators: how one is with its subscribers, and what it keeps, without the classes of its messages.
+"""Topics for operators: subscribers, retained messages and dead letters, without the application's classes.
 
-Any member that hosts topics asks the topic.
+Any member that hosts topics forwards the requests.
 """
 
 from __future__ import annotations
@@ -13,7 +13,19 @@ import msgspec
 
 from dbgrains.inspection.any_member import ask_any_member
 from dbgrains.pubsub.codec import register_messages
-from dbgrains.pubsub.messages import SUBSCRIBERS_ID, TOPIC_KIND, KeptMessages, LookAtTopic, ReadTopic, TopicView
+from dbgrains.pubsub.messages import (
+    FIRST,
+    SUBSCRIBERS_ID,
+    TOPIC_KIND,
+    KeptMessages,
+    LookAtTopic,
+    ReadDeadLetters,
+    ReadTopic,
+    RedeliverDeadLetter,
+    Redelivered,
+    TopicDeadLetter,
+    TopicView,
+)
 from dbgrains.pubsub.replay import KeptMessage
 from dbgrains.pubsub.rules import Position
 from dbgrains.remote.serializer import JSON, MSGPACK, split_wire_type
@@ -22,6 +34,23 @@ if TYPE_CHECKING:
     from dbgrains.cluster.cluster import Cluster
 
 WAIT_S: Final = 5.0
+
+REDELIVERY_TIMEOUT_S: Final = 120.0
+"""Longer than the member's own timeouts, so that its result arrives."""
+
+
+class DeadLetterRow(msgspec.Struct, frozen=True):
+    position: str
+    """In the dead-letter topic."""
+    at: datetime
+    topic: str
+    message_position: str
+    subscriber: str
+    attempts: int
+    outcome: str
+    error: str
+    type: str
+    message: Any
 
 
 async def look_at_topic(cluster: Cluster, topic: str) -> TopicView:
@@ -40,6 +69,31 @@ async def read_topic(cluster: Cluster, topic: str, start: str) -> AsyncIterator[
                 serializer, name = split_wire_type(wire)
                 yield name, KeptMessage(_plain(serializer, payload), str(Position(batch.last.epoch, number)), at)
         start = found.position
+
+
+async def read_dead_letters(cluster: Cluster, topic: str = "", start: str = FIRST) -> AsyncIterator[DeadLetterRow]:
+    """The retained dead letters of one topic, or of all, oldest first."""
+    while (found := await _ask(cluster, ReadDeadLetters(start), None)).batches:
+        assert cluster.remote is not None
+        serializers = cluster.remote.serializers
+        for batch in found.batches:
+            at = datetime.fromtimestamp(batch.at_ms / 1000, UTC)
+            for number, letter in enumerate(batch.content.messages(serializers), batch.first):
+                if isinstance(letter, TopicDeadLetter) and topic in ("", letter.topic):
+                    wire, payload = letter.content.payloads(serializers)[0]
+                    serializer, name = split_wire_type(wire)
+                    yield DeadLetterRow(
+                        str(Position(batch.last.epoch, number)), at, letter.topic,
+                        str(Position(letter.epoch, letter.sequence)), letter.subscriber, letter.attempts,
+                        letter.outcome.name, f"{letter.error_type}: {letter.text}", name, _plain(serializer, payload),
+                    )  # fmt: skip
+        start = found.position
+
+
+async def redeliver_dead_letter(cluster: Cluster, position: str) -> str:
+    """Give a dead letter to the subscriber that failed. Returns the error, or "" if the subscriber has handled it."""
+    result: Redelivered = await _ask(cluster, RedeliverDeadLetter(position), REDELIVERY_TIMEOUT_S)
+    return result.error
 
 
 def _plain(serializer: int, payload: bytes) -> Any:

@@ -1,110 +1,70 @@
-"""SubscriberLiveness: decides which subscribers of a topic are gone for good, and unsubscribes them.
+"""Liveness: unsubscribes actors whose process is gone. Grains stay subscribed, and are located again.
 
-A subscriber is gone when
-
-    its process says that it is not there      at once (`redelivery` gets that report)
-    its member has left the list of members    `TopicsConfig.member_gone_after_s` later
-    its client can't be reached                `TopicsConfig.client_gone_after_s` later, unless it answers then
-    it is a grain                              never: the grain is searched for again
+An actor is removed when it has stopped, when its member has been out of the cluster for `member_gone_after_s`, or when
+its client has been unreachable for `client_gone_after_s` and fails a last ping.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import TYPE_CHECKING
 
-from dbgrains.actor.pid import PID
-from dbgrains.pubsub.subscribers import LOCAL, PIECE
+from dbgrains.pubsub.messages import LOCAL, Location, SubscriberRemoved
+from dbgrains.remote.handshake import CLIENT_PREFIX
 
 if TYPE_CHECKING:
-    from dbgrains.pubsub.fan_out import FanOut
+    from dbgrains.pubsub.cursors import Cursor
+    from dbgrains.pubsub.log import Log
     from dbgrains.pubsub.runtime import TopicRuntime
-    from dbgrains.pubsub.subscribers import Subscriber
 
 
-class SubscriberLiveness:
-    """The subscribers of one topic that may be gone. Those are in `Subscribers.in_doubt`."""
+class Liveness:
+    def __init__(self, log: Log, runtime: TopicRuntime, unsubscribe: Callable[[Cursor], None]) -> None:
+        self.suspects: dict[Cursor, Location] = {}
+        """Actors that were unreachable at their last delivery, or whose member has left."""
+        self._log, self._runtime, self._unsubscribe = log, runtime, unsubscribe
 
-    def __init__(self, fan_out: FanOut, runtime: TopicRuntime) -> None:
-        self.may_lose_some = False
-        """A subscriber may be gone; that is known after `member_gone_after_s` or `client_gone_after_s`."""
-        self._fan_out = fan_out
-        self._subscribers = fan_out.subscribers
-        self._runtime = runtime
-        self._config = runtime.config
-        self._now = runtime.system.now
+    def unreachable(self, cursor: Cursor) -> None:
+        if not cursor.is_actor:
+            cursor.location = None
+        elif cursor.is_subscribed and cursor.location is not None and cursor.location != LOCAL:
+            cursor.unreachable_since = cursor.unreachable_since or self._runtime.system.now()
+            self.suspects[cursor] = cursor.location
 
-    def subscribed(self, subscriber: Subscriber, place: tuple[str, str]) -> None:
-        """Doubt an actor that is subscribed while its member is not in the list of members."""
-        if place != LOCAL and not subscriber.is_client and place[1] not in self._runtime.member_ids():
-            subscriber.gone_since = self._now()
-            self._subscribers.in_doubt[subscriber] = None
+    def members_left(self, cursors: Iterable[Cursor], left: frozenset[str]) -> Iterator[None]:
+        for cursor in list(cursors) if left else ():
+            if cursor.location is not None and cursor.location[1] in left:
+                self.unreachable(cursor)
+            yield
 
-    def unreachable(self, subscriber: Subscriber) -> None:
-        subscriber.unreachable_since = self._now()
-        self._subscribers.in_doubt[subscriber] = None
+    def check(self, members: frozenset[str]) -> Iterator[None]:
+        """Clear the suspects that are back, and remove those whose grace period has expired."""
+        config, now = self._runtime.config, self._runtime.system.now()
+        for cursor, location in list(self.suspects.items()):
+            since, is_client = cursor.unreachable_since, location[0].startswith(CLIENT_PREFIX)
+            if since is None or not (is_client or self._runtime.has_left(location, members)):
+                cursor.unreachable_since = None
+                self.suspects.pop(cursor, None)
+            elif is_client and now - since > config.client_gone_after_s:
+                self.suspects.pop(cursor, None)
+                self._runtime.run(self._ping(cursor, location), "client")
+            elif not is_client and now - since > config.member_gone_after_s and cursor.is_subscribed:
+                self.remove(cursor, "its member has left the cluster")
+            yield
 
-    def remove_gone(self) -> Iterator[None]:
-        """Unsubscribe subscribers that have been gone for too long. Yields now and then."""
-        config, now = self._config, self._now()
-        may_lose_some = False
-        for number, subscriber in enumerate(list(self._subscribers.in_doubt), 1):
-            if number % PIECE == 0:
-                yield
-            if subscriber.removed:
-                continue
-            if subscriber.gone_since is not None:
-                may_lose_some = True
-                if now - subscriber.gone_since > config.member_gone_after_s:
-                    self._fan_out.remove_gone(subscriber, "its member has left the cluster")
-            elif subscriber.unreachable_since is None or not subscriber.is_client:
-                self._subscribers.in_doubt.pop(subscriber, None)
-            else:
-                may_lose_some = True
-                if now - subscriber.unreachable_since > config.client_gone_after_s and not subscriber.is_searching:
-                    subscriber.is_searching = True
-                    self._runtime.run(self._ping_client(subscriber), f"{self._fan_out.topic} client")
-        self.may_lose_some = may_lose_some
+    async def _ping(self, cursor: Cursor, location: Location) -> None:
+        since, runtime = cursor.unreachable_since, self._runtime
+        responds = await runtime.reaches(location, self._log.topic, self._log.activation)
+        # An ack or a new subscribe during the ping resets `unreachable_since`, and also proves the client alive.
+        if not responds and cursor.unreachable_since == since and cursor.is_subscribed and not self._log.is_closed:
+            self.remove(cursor, f"its client was not reached for {runtime.config.client_gone_after_s:g} s")
+        cursor.unreachable_since = None
 
-    async def _ping_client(self, subscriber: Subscriber) -> None:
-        """Ask a client that was not reached earlier whether it answers now. Nothing may have been sent to it since."""
-        fan_out = self._fan_out
-        assert subscriber.place is not None
-        since = subscriber.unreachable_since
-        is_there = await self._runtime.reaches(subscriber.place, fan_out.topic, fan_out.epoch)
-        subscriber.is_searching = False
-        if fan_out.is_closed or subscriber.removed:
-            return
-        if is_there or subscriber.unreachable_since != since:  # it may have come back meanwhile
-            subscriber.unreachable_since = None
-            fan_out.redelivery.advance_soon(subscriber)
-        else:
-            fan_out.remove_gone(subscriber, f"its client was not reached for {self._config.client_gone_after_s:g} s")
-
-    def members_changed(self, left: frozenset[str], present: frozenset[str]) -> Iterator[None]:
-        """Note which subscribers were on members that left: their actors may be gone, their grains are elsewhere.
-
-        Yields now and then.
-        """
-        now = self._now()
-        subscribers = self._subscribers
-        for subscriber in subscribers.in_doubt:
-            if subscriber.place is not None and subscriber.place[1] in present:
-                subscriber.gone_since = None
-        for number, subscriber in enumerate(subscribers.at(left), 1):
-            if number % PIECE == 0:
-                yield
-            place = subscriber.place
-            if subscriber.removed or subscriber.is_client or place is None or place[1] not in left:
-                continue
-            if isinstance(subscriber.subscription.subscriber, PID):
-                subscriber.gone_since = now
-                subscribers.in_doubt[subscriber] = None
-            else:
-                subscriber.place = None
-                subscribers.hold_back(subscriber)
-                if subscriber.held:
-                    self._fan_out.redelivery.advance_soon(subscriber)
-
-    def __repr__(self) -> str:
-        return f"SubscriberLiveness({self._fan_out.topic!r}, in_doubt={len(self._subscribers.in_doubt)})"
+    def remove(self, cursor: Cursor, reason: str, *, has_stopped: bool = False) -> None:
+        runtime, topic = self._runtime, self._log.topic
+        self._unsubscribe(cursor)
+        runtime.statistics.removed += 1
+        write = runtime.summary.info if has_stopped else runtime.summary.warning
+        about = {"topic": topic, "epoch": self._log.activation, "subscriber": cursor.key}
+        write("subscriber removed", about, member=runtime.system.id, reason=reason)
+        runtime.system.event_stream.publish(SubscriberRemoved(topic, cursor.key, reason))

@@ -1,14 +1,13 @@
-"""MessageLog: what a database does for the messages that topics keep, and a log in memory.
+"""MessageLog: the storage interface of persistent topics, and an in-memory implementation.
 
-A topic writes its messages in batches, each under the position of its last message. The numbers have no holes, and go
-on from one activation of the topic to the next, each of which writes under a larger epoch. So a position is never
-given to two messages, even if the log was lost, or its end.
+A topic writes its messages in batches, each under the position of its last message. Sequence numbers have no holes and
+continue across activations, each of which writes under a larger epoch. So a position is never reused, even if the
+database loses the log or its end.
 
-Only the present activation of a topic may change its log: every change names the epoch under which the topic has opened
-its list of subscribers (`subscriber_store`), and is refused after the topic was opened again.
+Writes are fenced: each names the epoch under which the topic opened its list of subscribers (`subscriber_store`), and
+is rejected if the topic was opened again since.
 
-The log also has the positions of the subscribers, so that the next activation of the topic goes on from there.
-`dbgrains.testing.conformance.message_log` checks a log of your own.
+The log also stores the subscribers' cursors. `dbgrains.testing.conformance.message_log` tests a custom log.
 """
 
 from __future__ import annotations
@@ -26,14 +25,14 @@ from dbgrains.pubsub.rules import Position
 
 
 class Changed(Enum):
-    """Outcome of a change of what a topic has stored."""
+    """Outcome of a fenced write."""
 
     DONE = "done"
     FENCED = "fenced"
     """The topic was opened again since: nothing was written."""
 
     LOST = "lost"
-    """The store does not know the topic any more: nothing was written."""
+    """The store has lost the topic: nothing was written."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,73 +44,73 @@ class StoredBatch:
 
     count: int
     at_ms: int
-    """The moment at which the topic has accepted them, in ms since 1970. It never falls from one batch to the next."""
+    """Unix timestamp in ms at which the topic accepted them. It never decreases from one batch to the next."""
 
     data: Any
-    """The messages, encoded: bytes. A process that opens no port encodes nothing, and has its own form of them."""
+    """The encoded messages as bytes. A process without connections encodes nothing, and passes an opaque object."""
 
     keys: Sequence[PublishKey] = ()
     """The idempotency keys of messages that are not encoded. Those of others are a part of `data`."""
 
 
 class LogSummary(NamedTuple):
-    """The messages of a topic that are kept, as figures."""
+    """The extent of a topic's retained messages."""
 
     first: int
     """The number of the oldest message."""
 
     last: Position
     at_ms: int
-    """The moment of the last batch."""
+    """Timestamp of the last batch."""
 
     size_bytes: int
     """Of a long log it may be an estimate."""
 
 
 class MessageLog(Protocol):
-    """The kept messages of all topics of a cluster. All methods raise StorageErrors."""
+    """The retained messages of all topics of a cluster. All methods raise StorageErrors."""
 
     async def append(self, topic: str, epoch: int, batch: StoredBatch, keep_s: float) -> Changed:
-        """Add a batch, if `epoch` is the current one. To do it twice is to do it once.
+        """Add a batch if `epoch` is current. Idempotent.
 
-        All batches of a log to which nothing is added for `keep_s` may be forgotten. While it has positions of
-        subscribers, these and its end must stay: they tell what each subscriber has lost.
+        All batches may expire if nothing is added for `keep_s`. While the log has cursors, these and its last position
+        must remain, so that each subscriber's loss can be reported.
         """
 
     async def trim(self, topic: str, epoch: int, before_ms: int, bytes_max: int) -> bool:
-        """Remove batches from before that moment, and the oldest ones of a log that is too large, if `epoch` is the
-        current one. The last batch stays. Returns whether there may be more to remove."""
+        """If `epoch` is current, remove the batches before that timestamp, and the oldest ones beyond `bytes_max`. The
+        last batch remains. Returns whether there may be more to remove."""
 
     async def read(self, topic: str, after: Position, bytes_max: int) -> Sequence[StoredBatch]:
         """The batches that follow a position, oldest first: one if there is any, and more as long as all are within
         `bytes_max`. Of the first one some messages may be older."""
 
     async def find(self, topic: str, at_ms: int) -> Position:
-        """The position that the batches from this moment on follow; `Position(0, 0)` if that is the whole log."""
+        """The position before the first batch at or after this timestamp; `Position(0, 0)` for the whole log."""
 
     async def look(self, topic: str) -> LogSummary | None:
-        """None: nothing is known of the log. If all batches were forgotten, `first` is the number after `last`."""
+        """None if the log does not exist. If all batches have expired, `first` is the number after `last`."""
 
     async def note_active(self, topic: str, is_active: bool) -> None:
-        """Note that a topic has begun, or that it has ended and left nothing to do. One whose member was lost in
-        between must begin again."""
+        """Record that a topic was activated, or deactivated with nothing left to deliver. If its member crashes in
+        between, it is reactivated."""
 
     async def active(self) -> Sequence[str]:
-        """The topics that have begun and not ended in this way."""
+        """The topics that are recorded as active."""
 
     async def positions(self, topic: str) -> Mapping[str, Position]:
         """The last message that each subscriber has handled, by the key of its subscription."""
 
     async def move(self, topic: str, epoch: int, positions: Mapping[str, Position | None], keep_s: float) -> Changed:
-        """Write some of these positions, if `epoch` is the current one. None: forget it. `keep_s` as for `append`.
+        """Store cursors if `epoch` is current. None deletes one. `keep_s` as for `append`.
 
-        Without any positions it says that the batches must stay for `keep_s` from now on.
+        Without any positions, it extends the expiry of the batches to `keep_s` from now.
         """
 
 
 @runtime_checkable
 class KeepsMessages(Protocol):
-    """A SubscriberStore with a log beside its lists."""
+    """A SubscriberStore that supports persistent topics."""
 
     @property
     def log(self) -> MessageLog: ...
@@ -131,7 +130,7 @@ class _Log:
 
 
 class MemoryMessageLog:
-    """Logs in this process, which end with it. `check` tells whether a topic is open under an epoch."""
+    """Logs in the memory of this process. `check` returns whether a topic is open under an epoch."""
 
     def __init__(self, check: Callable[[str, int], Changed]) -> None:
         self._check = check

@@ -1,14 +1,13 @@
 """BatchingProducer: a stream of messages to one topic, published in batches.
 
-    produce      takes a message into a bounded queue and returns what resolves when its batch was published
-    the sender   a task while messages wait: gathers them into batches and publishes these, `max_in_flight` at a time
-    a slow topic is waited for, also by a producer that closes: one that is full, or still delivers the batch
-    an error     is shown to the error handler, which decides (see `rules`)
-    close        sends what waits, for as long as the topic takes batches; what is left fails
+    produce      puts a message into a bounded queue, and returns a future for its sequence number
+    the sender   a task that runs while messages are queued: it publishes batches, `max_in_flight` at a time
+    backpressure the producer waits, even while it closes, for a topic that is full or still delivers the batch
+    an error     goes to the error handler, which decides what follows (see `rules`)
+    close        publishes the queue as long as the topic accepts batches; the rest fails
 
-Every message that was taken ends in exactly one way: published, failed, or cancelled by the caller. Each batch
-has a key, and the topic's activation takes each key once: publishing it again after a lost answer does not
-duplicate it.
+Every queued message ends in exactly one way: published, failed, or cancelled by the caller. Each batch has an
+idempotency key, so an activation of the topic deduplicates a retry after a lost response.
 """
 
 from __future__ import annotations
@@ -59,13 +58,13 @@ if TYPE_CHECKING:
 
 
 class ProducerBatch:
-    """A batch that a producer publishes, until each of its messages has ended.
+    """A batch, from its first attempt until each of its messages has a result.
 
-    Publishing may take several attempts. Messages that were withdrawn meanwhile are left out of the next one. When an
-    answer gets lost, the topic repeats it to the next attempt, and the answer is about the messages of the first one.
-    Each attempt holds a part of the one before, so the number of messages tells which attempt an answer belongs to.
+    A retry omits the messages that were cancelled since the last attempt. If that attempt's response was lost, the
+    topic repeats it, so a response may describe an earlier attempt. Each attempt is a subset of the one before, so the
+    number of messages identifies it.
 
-    `draw_key` makes keys; a topic takes each key once.
+    `draw_key` generates idempotency keys.
     """
 
     __slots__ = ("_attempts", "_draw_key", "_is_under_way", "_unsure", "items", "key", "last_error")
@@ -83,7 +82,7 @@ class ProducerBatch:
         self.last_error: Exception | None = None
 
     def sent(self) -> None:
-        """An attempt begins."""
+        """Record the start of an attempt."""
         self._attempts[len(self.items)] = self.items
         self._is_under_way = True
 
@@ -94,7 +93,7 @@ class ProducerBatch:
                 item.set_result(number)
 
     def not_published(self, error: Exception) -> None:
-        """Note that an attempt ended with an error."""
+        """Record a failed attempt."""
         self._is_under_way = False
         self.last_error = error
         if isinstance(error, DbgrainsError):
@@ -106,7 +105,7 @@ class ProducerBatch:
         self.forget_cancelled()
 
     def forget_cancelled(self) -> None:
-        """Leave out messages that were cancelled."""
+        """Remove the cancelled messages."""
         self.items = [item for item in self.items if not item.done()]
 
     @property
@@ -115,7 +114,7 @@ class ProducerBatch:
         return Outcome.MAY_HAVE_RUN if self._is_under_way or self._unsure is not None else Outcome.NOT_STARTED
 
     def fail(self, error: Exception) -> None:
-        """End what is left with an error; with an earlier one, where that leaves open what this one denies."""
+        """Fail the remaining messages. An earlier error with an unknown outcome takes precedence."""
         if self._unsure is not None and isinstance(error, DbgrainsError) and error.outcome is Outcome.NOT_STARTED:
             last, error = error, self._unsure.again()
             error.add_note(f"It was published again, and that did not start: {last}")
@@ -127,43 +126,43 @@ class ProducerBatch:
 
 
 LINE_MAX: Final = 1_000_000
-"""Callers that may wait for room; more are refused. `asyncio.gather` over 50,000 messages is an ordinary program."""
+"""Callers that may wait for queue space; more are rejected. An `asyncio.gather` of 50,000 messages must work."""
 
 LINE_BYTES_MAX: Final = 2 * 1024**3
 
 
 class Produced(asyncio.Future[int]):
-    """One message, and the future of its number in the topic: a single object, because one is made per message."""
+    """A message and the future of its sequence number. They are one object, to save an allocation per message."""
 
     __slots__ = ("context", "message", "payload", "queue")
 
     queue: ProducerQueue
     context: Headers | None
-    """Context of the code which gave the message: the producer publishes it from a task of its own."""
+    """Context of the caller, because the producer publishes from its own task."""
     message: Any
     payload: Payload | None
-    """None in a process that is alone."""
+    """None in a process without connections."""
 
     @property
     def size_bytes(self) -> int:
-        """Bytes of the message in a batch; 0 in a process that is alone."""
+        """Size of the message in a batch; 0 in a process without connections."""
         if self.payload is None:
             return 0
         size = len(self.payload[1]) + MESSAGE_OVERHEAD_BYTES
         return size if self.context is None else size + size_of_headers(self.context)
 
     def cancel(self, msg: Any | None = None) -> bool:
-        """Withdraw the message. Its queue may have room then."""
+        """Cancel the message, which may free queue space."""
         is_cancelled = super().cancel(msg)
         if is_cancelled:
             self.queue.has_cancelled = True
         return is_cancelled
 
     def publish_failed(self, error: BaseException) -> None:
-        """End the future with an error, and count it in the log: few callers await each future."""
+        """Fail the future, and log that, because few callers await each future."""
         if not self.done():
             self.set_exception(error)
-            self.exception()  # or asyncio would log each one by itself
+            self.exception()  # or asyncio would log each one
             self.queue.log_failure(self.message, error)
 
 
@@ -182,7 +181,7 @@ class ProducerQueue:
         self._bytes_max = config.queue_bytes_max
         self._bytes = 0
         self._line: OrderedDict[Produced, asyncio.Future[None]] = OrderedDict()
-        """Messages of callers that wait for room, each with the future that its caller awaits."""
+        """Messages of the callers that wait for queue space, each with the future that its caller awaits."""
         self._line_bytes = 0
 
     def put(self, produced: Produced) -> None:
@@ -192,7 +191,7 @@ class ProducerQueue:
         self.messages.append(produced)
 
     async def put_in_line(self, produced: Produced) -> None:
-        """Take a message when there is room, after `check_room` found none. Raises what `fail_waiting` was given."""
+        """Queue a message when there is space, after `check_room` found none. Raises the error of `fail_waiting`."""
         if len(self._line) >= LINE_MAX or self._line_bytes >= LINE_BYTES_MAX:
             raise ProducerQueueFullError(
                 f"producer for {self._topic!r}: {len(self._line)} callers with {self._line_bytes} bytes wait for room "
@@ -227,7 +226,7 @@ class ProducerQueue:
         return len(self.messages) >= config.batch_size or self._bytes >= config.batch_bytes_max or not self._has_room
 
     def take_batch(self) -> list[Produced]:
-        """The next batch, without what was cancelled meanwhile."""
+        """The next batch, without cancelled messages."""
         messages = self.messages
         config = self._config
         if self._bytes <= config.batch_bytes_max:
@@ -242,7 +241,7 @@ class ProducerQueue:
         return [produced for produced in batch if not produced.done()]
 
     def fail(self, error: DbgrainsError) -> None:
-        """Fail what waits: nothing is sent any more."""
+        """Fail all queued messages."""
         messages, self.messages = self.messages, []
         self._bytes = 0
         for produced in messages:
@@ -256,7 +255,7 @@ class ProducerQueue:
         )
 
     def fail_waiting(self, error: DbgrainsError) -> None:
-        """Take no more messages: callers that wait for room get the error."""
+        """Fail the callers that wait for queue space."""
         self._line_bytes = 0
         while self._line:
             _, place = self._line.popitem(last=False)
@@ -277,7 +276,7 @@ class ProducerQueue:
                 place.set_result(None)
 
     def _forget_cancelled(self) -> None:
-        """Make room by removing messages that were cancelled."""
+        """Free queue space by removing the cancelled messages."""
         self.has_cancelled = False
         self.messages[:] = [produced for produced in self.messages if not produced.done()]
         self._bytes = sum(produced.size_bytes for produced in self.messages)
@@ -287,27 +286,25 @@ class ProducerQueue:
 
 
 POLL_S: Final = 0.005
-"""Interval at which a producer looks whether it has published everything, when its process leaves."""
+"""Interval at which a producer checks whether its queue is empty during a shutdown."""
 
 LINGER_POLL_S: Final = 0.001
-"""Interval at which a producer that lingers looks whether its batch is full."""
+"""Interval at which a lingering producer checks whether its batch is full."""
 
 FULL_TIMEOUT_S: Final = 300.0
-"""Time that a batch waits for a topic that is full, unless the configuration says otherwise. Room for 1,000 messages
-takes so long with a subscriber that needs 0.3 s for each."""
+"""Default timeout of a batch under backpressure: enough for 1,000 messages at 0.3 s each."""
 
 DELIVERED_TIMEOUT_S: Final = 3600.0
-"""Time that a batch waits for room and for its deliveries together, unless the configuration says otherwise. So long
-take 1,000 messages with a subscriber that needs 3.6 s for each."""
+"""Default timeout of a batch for backpressure and delivery together: enough for 1,000 messages at 3.6 s each."""
 
 ANSWER_S: Final = 1.0
-"""Time that must be left to ask once more for the deliveries of a batch."""
+"""Minimum time that must remain to request the delivery results of a batch once more."""
 
 log = get_logger(__name__)
 
 
 class BatchingProducer:
-    """Made by `cluster.batching_producer(topic)`. Use it with `async with`, or `await aclose()` in the end."""
+    """Created by `cluster.batching_producer(topic)`. Use it with `async with`, or call `await aclose()`."""
 
     def __init__(
         self, system: ActorSystem, publisher: Publisher, topic: str, config: BatchingProducerConfig | None
@@ -315,7 +312,7 @@ class BatchingProducer:
         self.topic = check_topic(topic)
         self.config = publisher.within_limits(config or BatchingProducerConfig())
         self.id = system.draw_ulid()
-        """Names its batches towards the topic."""
+        """Prefix of its idempotency keys."""
         self._system = system
         self._publisher = publisher
         self._waits_for_deliveries = self.config.wait_for == "delivered"
@@ -335,7 +332,7 @@ class BatchingProducer:
         self._closes_at = inf
         """Deadline of a close with a timeout."""
         self._stalls_at = inf
-        """Deadline of a close without a timeout. Each progress moves it on."""
+        """Deadline of a close without a timeout. Progress extends it."""
         self._stops = asyncio.Event()
         """Set when nothing is sent any more."""
         self._error: BaseException | None = None
@@ -353,11 +350,11 @@ class BatchingProducer:
     # --- for users ----------------------------------------------------------------------------------------
 
     def produce(self, message: object) -> asyncio.Future[int]:
-        """Take a message. The future resolves to its number in the topic when its batch was published.
+        """Queue a message. The future resolves to its sequence number when its batch is published.
 
-        Cancel the future to withdraw the message: one that waits here, also for a retry, is then not published.
-        Raises ProducerQueueFullError when too many wait, ProducerStoppedError after the end. A message that
-        cannot travel fails alone, by its future. Each message that fails is counted in the log, too.
+        Cancel the future to withdraw a message that is queued or waits for a retry. Raises ProducerQueueFullError if
+        the queue is full, and ProducerStoppedError after the producer has stopped. A message that is not serializable
+        fails its own future only. Every failed message is also logged.
         """
         self._check_room()
         produced = self._made(message if message.__class__ in FIXED else self._publisher.taken(message))
@@ -376,7 +373,7 @@ class BatchingProducer:
             self._sender.add_done_callback(self._sender_ended)
 
     def _check_room(self) -> None:
-        """Raise what keeps the producer from taking a message now."""
+        """Raise if the producer cannot accept a message now."""
         if not self._system.home._is_owned() and asyncio._get_running_loop() is not self._loop:
             raise WrongLoopError(
                 f"the producer for {self.topic!r} was called outside of its event loop; nothing was taken. From other "
@@ -387,7 +384,7 @@ class BatchingProducer:
         self._queue.check_room()
 
     def produce_wait(self, message: object) -> Coroutine[Any, Any, asyncio.Future[int]]:
-        """Take a message as `produce` does, but wait for room while the queue is full, in the order of the callers."""
+        """Like `produce`, but wait while the queue is full. Callers are served in order."""
         return self._produce_wait(self._publisher.taken(message))
 
     async def _produce_wait(self, message: object) -> asyncio.Future[int]:
@@ -408,7 +405,7 @@ class BatchingProducer:
         return produced
 
     def _made(self, message: object) -> Produced:
-        """The message as it is queued; it has failed already if it cannot travel."""
+        """The queue entry of a message. It has already failed if the message is not serializable."""
         produced = Produced(loop=self._loop)
         produced.queue = self._queue
         produced.message = message if message.__class__ in FIXED else object_of(message)
@@ -436,9 +433,9 @@ class BatchingProducer:
         return self._ends.is_set()
 
     async def publish_waiting(self, timeout: float) -> int:
-        """Wait until nothing waits, at most `timeout` seconds. Returns the number of messages that are left.
+        """Wait up to `timeout` seconds until all messages are published. Returns the number that are not.
 
-        No batch waits for further messages from now on.
+        From now on, batches do not linger.
         """
         self._lingers = False
         until = self._loop.time() + timeout
@@ -447,11 +444,10 @@ class BatchingProducer:
         return self.unpublished_count
 
     async def aclose(self, timeout: float | None = None) -> None:
-        """Publish what waits, within `timeout` seconds; what is left then fails. None: as `close_timeout_s` says.
+        """Publish the queued messages within `timeout` seconds; the rest fails. None: use `close_timeout_s`.
 
-        A batch that waits to be published again is tried at once; if that fails, `on_error` is asked as before. When
-        this is cancelled the time is over. Closing twice is once. If `on_error` awaits this, without a task in
-        between, the producer stops at once.
+        A batch in backoff is retried immediately; if that fails, `on_error` decides as usual. Cancelling this call
+        acts as a timeout. Closing is idempotent. If `on_error` awaits this directly, the producer stops immediately.
         """
         if asyncio.current_task() in self._running_tasks():  # it would wait for itself
             self._stop(None)
@@ -468,7 +464,7 @@ class BatchingProducer:
             while (tasks := self._running_tasks()) and until < self._gives_up_at:
                 until = self._gives_up_at
                 _, pending = await asyncio.wait(tasks, timeout=until - self._loop.time())
-                if not pending:  # the sender may have started more batches meanwhile
+                if not pending:  # the sender may have started more batches during the wait
                     until = -inf
         finally:
             self._stop(None)
@@ -486,7 +482,7 @@ class BatchingProducer:
         return min(self._closes_at, self._stalls_at)
 
     def _note_progress(self) -> None:
-        """Give a close more time: the topic has taken a batch, or holds it back as it should."""
+        """Extend the deadline of a close: the topic has accepted a batch, or applies backpressure."""
         if self._stalls_at < inf:
             self._stalls_at = self._loop.time() + self._stall_s
 
@@ -530,16 +526,16 @@ class BatchingProducer:
                 return
 
     async def _publish(self, batch: ProducerBatch) -> None:
-        """Publish one batch, as often as the error handler wants."""
+        """Publish one batch, with the retries that the error handler requests."""
         retries = 0
         only_asks = False  # the topic may have forgotten the key, so only the handler may have it published again
         until = self._loop.time() + self._slow_timeout_s
-        holds_close_until = inf  # a handler may retry for ever, and a close must end
+        holds_close_until = inf  # a handler may retry forever, and a close must end
         self._publishing.add(batch)
         try:
             while batch.items and not self._stops.is_set():
                 left_s = until - self._loop.time()
-                # None is left if the process has stood still in a pause.
+                # None is left if the process was paused during a backoff.
                 timeout_s = left_s if 0 < left_s < self._timeout_s else self._timeout_s
                 try:
                     result = await self._publish_once(batch, timeout_s, only_asks=only_asks)
@@ -607,30 +603,30 @@ class BatchingProducer:
         return f"{self.id}.{self._batches}"
 
     def _backpressure_s(self, error: Exception, until: float) -> float | None:
-        """Time to wait for a topic that is behind. None: that is not the matter, or it has lasted for too long."""
+        """Backoff for a topic that applies backpressure. None for other errors, and after the timeout."""
         if self._stops.is_set():
             return None
         # The next attempt needs some time for its answer.
         left_s = until - self._loop.time()
         if isinstance(error, TopicOverloadedError) and left_s > 2 * error.retry_after_s:
             return error.retry_after_s
-        # The next attempt has the same key, so it waits for the same deliveries. It also shows if the topic is away.
+        # The next attempt has the same key, so it waits for the same deliveries. It also shows if the topic is down.
         is_unanswered = isinstance(error, RequestTimeoutError) and error.outcome is Outcome.MAY_HAVE_RUN
         return 0.0 if self._waits_for_deliveries and is_unanswered and left_s > ANSWER_S else None
 
     async def _pause(self, pause_s: float) -> None:
-        """Wait so long, or until the producer begins to close, or stops."""
+        """Sleep, but wake up when the producer starts to close or stops."""
         with suppress(TimeoutError):
             async with asyncio.timeout(pause_s):
                 await (self._stops if self._ends.is_set() else self._ends).wait()
 
     async def _after(self, error: Exception, retries: int, batch: ProducerBatch) -> float | None:
-        """Seconds to wait before the batch is published again after an error; None when it is not."""
+        """The delay before a failed batch is retried; None if it is not."""
         decision = await self._decide(error, retries, batch.items)
         step = after_error(decision, left=len(batch.items), left_s=self._gives_up_at - self._loop.time())
         if isinstance(step, RetryBatch):
             return step.after_s
-        # What was to be published again has not failed for good: the producer closes before.
+        # A batch that was to be retried has not failed permanently: the producer closes first.
         batch.fail(self._ended(batch) if decision.action is BatchAction.RETRY else error)
         if step.stops:
             log.warning("producer stopped", topic=self.topic, error=str(error), failed=len(batch.items))
@@ -647,7 +643,7 @@ class BatchingProducer:
             decision: object = handler(retries, error, PubSubBatch(self.topic, messages))
             if inspect.isawaitable(decision):
                 decision = await decision
-        except BaseException as failure:  # a handler is foreign code, and may await a task that was cancelled
+        except BaseException as failure:  # a handler is the application's code, and may await a task that was cancelled
             if ends_task(failure):
                 raise
             log.error("on_error failed, the producer stops", topic=self.topic, **failure_fields(failure))
@@ -660,7 +656,7 @@ class BatchingProducer:
     # --- the end ------------------------------------------------------------------------------------------
 
     def _stop(self, error: BaseException | None) -> None:
-        """Send nothing more: what waits fails."""
+        """Stop sending, and fail the queued messages."""
         if self._error is None:
             self._error = error
         self._stops.set()

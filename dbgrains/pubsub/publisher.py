@@ -1,4 +1,4 @@
-"""Publisher: asks topics to take messages, and says what became of them."""
+"""Publisher: sends messages to topics, and reports the result."""
 
 from __future__ import annotations
 
@@ -50,11 +50,10 @@ if TYPE_CHECKING:
 WaitFor: TypeAlias = Literal["accepted", "delivered"]
 
 MESSAGE_OVERHEAD_BYTES: Final = 16
-"""Bytes of a message in a batch beside its own, at most."""
+"""Maximum overhead per message in a batch."""
 
 BATCH_SHARE: Final = 0.5
-"""Largest size of a batch, as a share of the largest message: what goes on from the topic also names the subscribers.
-"""
+"""Maximum batch size as a fraction of the largest message. A delivery also needs space for subscriber ids."""
 
 DELIVERY_GRACE_S: Final = 5.0
 """Time that a publisher waits for deliveries beyond that of all attempts."""
@@ -71,7 +70,7 @@ _unreadable: Final[WeakSet[type]] = WeakSet()
 
 
 class _Encoded(NamedTuple):
-    """A message that was encoded at once: `copied` shares objects of plain classes, which a codec may write."""
+    """A message that was encoded immediately, because `copied` shares objects of plain classes."""
 
     message: object
     payload: Payload | None
@@ -84,7 +83,7 @@ def object_of(taken: object) -> object:
 
 
 def _is_one_message(given: object) -> bool:
-    """True for what would fall apart as a batch: into letters, keys, or the fields of a model or a NamedTuple."""
+    """True for a value that is iterable but not meant as a batch: a string, mapping, model or NamedTuple."""
     iterate = getattr(type(given), "__iter__", None)
     is_model = getattr(iterate, "__qualname__", "") == "BaseModel.__iter__"
     is_named_tuple = isinstance(given, tuple) and hasattr(given, "_fields")
@@ -102,10 +101,11 @@ def _warn_of_unreadable(cls: type, error: UnreadableMessageError) -> None:
 
 
 class Publisher:
-    """Publishes to any topic. Made by `cluster.publisher()`; keep it.
+    """Publishes to any topic. Created by `cluster.publisher()`, and reusable.
 
-    `wait_for="accepted"` returns when the topic has taken the messages: each is delivered, or its failure reported,
-    as long as the topic lives. `wait_for="delivered"` returns when each subscriber has handled them or failed.
+    `wait_for="accepted"` returns when the topic has accepted the messages. Each is then delivered or reported as
+    failed, unless a non-persistent topic crashes. `wait_for="delivered"` returns when each subscriber has handled them
+    or failed.
     """
 
     def __init__(self, requests: Any, runtime: TopicRuntime) -> None:
@@ -131,7 +131,7 @@ class Publisher:
 
     @property
     def accept_timeout_s(self) -> float:
-        """Time until a topic has accepted a message, also if its member was killed just before."""
+        """Time until a topic accepts a message, even if its member has just crashed."""
         return self._runtime.cluster.config.lease.ttl_s + ACCEPT_GRACE_S
 
     def publish(
@@ -143,13 +143,14 @@ class Publisher:
         timeout: float | None = None,
         idempotency_key: str | None = None,
     ) -> Coroutine[Any, Any, PublishResult]:
-        """Publish one message, as it is now. Raises what keeps it from being accepted: a RequestError with its
-        `outcome`. A grain that publishes with `wait_for="accepted"` doesn't wait for a topic that is away: see
+        """Publish a snapshot of one message. If it is not accepted, this raises a RequestError with an `outcome`.
+
+        A grain that publishes with `wait_for="accepted"` does not wait for an unavailable topic: see
         `PublishResult.accepted`.
 
-        With an `idempotency_key` it is also sent again when it may have been accepted; the topic takes each key
-        once, as long as it remembers it. Another message with that key fails with the code `idempotency_key_reused`,
-        and so does `"delivered"` with the key of a publish that did not wait for that.
+        With an `idempotency_key` the publish is retried even if it may have been accepted, and the topic deduplicates
+        it while it remembers the key. A different message with that key fails with the code `idempotency_key_reused`,
+        as does `"delivered"` with the key of a publish that did not wait for delivery.
         """
         taken = self.taken(message)
         digest = None if idempotency_key is None else self._early_digest([taken])
@@ -191,9 +192,9 @@ class Publisher:
         timeout: float | None = None,
         idempotency_key: str | None = None,
     ) -> Coroutine[Any, Any, PublishResult]:
-        """Publish several messages of any types in order, all in one piece, as they are now.
+        """Publish snapshots of several messages of any types, in order and as one batch.
 
-        Those that cannot travel are named in the result's `refused`, and the others go.
+        Messages that are not serializable are listed in the result's `refused`; the others are published.
         """
         if _is_one_message(messages):
             raise ConfigError(
@@ -262,7 +263,7 @@ class Publisher:
         return copied(message)
 
     def encoded(self, message: object) -> Payload | None:
-        """A message as bytes; None in a process that is alone. Raises MessageError."""
+        """Encode a message, or return None in a process without connections. Raises MessageError."""
         if type(message) is _Encoded:
             if message.error is not None:
                 raise message.error
@@ -328,15 +329,15 @@ class Publisher:
         only_asks: bool = False,
         digest: str | None = None,
     ) -> PublishResult:
-        """Let the topic take a batch. `directly`: it comes from no producer, which has to wait for the answer, and may
-        publish a part of the batch again with the same key. `only_asks`: see `ONLY_ASKS_HEADER`."""
+        """Send a batch to the topic. `directly`: it is not from a producer, which needs the response and may retry a
+        part of the batch with the same key. `only_asks`: see `ONLY_ASKS_HEADER`."""
         wait_delivered = wait_for == "delivered"
         if timeout is not None:
             timeout = check_positive("timeout", timeout, maximum=REQUEST_TIMEOUT_S_MAX)
         elif wait_delivered:
             timeout = self.delivery_timeout_s
         request, headers = self._requests.send_request, with_key(None, idempotency_key)
-        if not wait_delivered:  # a grain need not wait for a topic that is away, and its caller may have given up
+        if not wait_delivered:  # a grain need not wait for an unavailable topic, and its caller may have timed out
             request = getattr(self._requests, "tell" if directly else "request_apart", request)
         elif not directly and self.grain_context is not None:  # a producer outlives the caller of the turn that made it
             request = partial(request, has_own_time=True)

@@ -1,7 +1,7 @@
-"""Replay: reads what a topic has kept, and then what is new, without a subscription.
+"""Replay: reads the retained and then the new messages of a persistent topic, without a subscription.
 
-The reader asks the topic for what follows its position. The topic waits with its answer while there is nothing. So
-the topic need not know which readers there are, and one that is slow holds nothing up.
+The reader long-polls the topic for what follows its position. So the topic has no state for it, and a slow reader
+causes no backpressure.
 """
 
 from __future__ import annotations
@@ -23,35 +23,35 @@ if TYPE_CHECKING:
     from dbgrains.remote.serializer import Serializers
 
 WAIT_S: Final = 20.0
-"""Time for which a topic waits with its answer."""
+"""Duration of a long poll."""
 
 ANSWER_S: Final = 10.0
-"""Time that it may take to answer, beyond that."""
+"""Additional time for its response."""
 
-AWAY_S: Final = 60.0
-"""A topic that can't be asked for this long ends the reading with its error."""
+UNAVAILABLE_S: Final = 60.0
+"""If a topic is unavailable for this long, the reader raises its error."""
 
 PAUSE_S: Final = 0.5
 
 READER_NAME: Final = "cluster.messages"
-"""Stands for the subscriber in the gaps of a reader."""
+"""The `subscriber` in the gaps of a reader."""
 
 
 @dataclass(frozen=True, slots=True)
 class KeptMessage:
-    """A message of a topic that keeps its messages."""
+    """A message of a persistent topic."""
 
     value: Any
     position: str
-    """The place in the topic. Go on after it later, in any process, for as long as the topic keeps its messages."""
+    """Pass it as `after` to resume, in any process, within the topic's retention."""
 
     at: datetime
-    """The moment at which the topic has accepted it."""
+    """The time at which the topic accepted it."""
 
 
 class MessageReader(PageReader[Any]):
-    """Iterator over the messages of a topic. Raises the error of one that this process can't decode, and goes on behind
-    it with the next `anext`."""
+    """Iterator over the messages of a topic. It raises for a message that this process can't decode, and the next
+    `anext` continues after that message."""
 
     is_raw = False
     """True: it also gives gaps and the first position. A message that can't be decoded has an `Unreadable` value."""
@@ -97,7 +97,7 @@ class MessageReader(PageReader[Any]):
 
 
 def start_text(start: str | datetime | None, argument: str = "start") -> str:
-    """A place in a topic as topics read it. ConfigError, which names the `argument`, if `start` is none."""
+    """Convert `start` to its wire form. If it is invalid, the ConfigError names `argument`."""
     if start is None:
         return ""
     if isinstance(start, datetime) and start.tzinfo is not None:
@@ -121,26 +121,26 @@ async def replay(
     *,
     for_web: bool = False,
 ) -> AsyncGenerator[Sequence[KeptMessage | TopicGap | Position], None]:
-    """Yield the messages from a place on, batch by batch and for ever. `start` as `start_text` returns it.
+    """Yield batches of messages from `start` on, indefinitely. `start` as `start_text` returns it.
 
-    Also yields the gaps between them, and first the position at which a reader of new messages begins.
+    It also yields the gaps between them and, for a reader of only new messages, first its start position.
     `for_web` decodes the messages as web clients may see them.
     """
     loop = asyncio.get_running_loop()
-    away_since: float | None = None
+    failing_since: float | None = None
     while True:
         try:
-            # One that begins now or at a moment learns its place first, so it misses nothing if the topic is lost then.
-            # After an error it learns first that the topic is back: a topic without news may end during each wait.
-            wait_s = WAIT_S if start and not start.startswith("@") and away_since is None else 0.0
+            # A reader without a position gets one first, so that it misses nothing if the topic crashes in a poll.
+            # After an error the first request does not wait either: an idle topic may stop during every long poll.
+            wait_s = WAIT_S if start and not start.startswith("@") and failing_since is None else 0.0
             found: KeptMessages = await requests.request(topic, TOPIC_KIND, ReadKept(start, wait_s), wait_s + ANSWER_S)
         except DbgrainsError as error:
-            away_since = away_since or loop.time()
-            if not error.retryable or loop.time() - away_since > AWAY_S:
+            failing_since = failing_since or loop.time()
+            if not error.retryable or loop.time() - failing_since > UNAVAILABLE_S:
                 raise
             await asyncio.sleep(PAUSE_S)
             continue
-        away_since = None
+        failing_since = None
         if (gap := _gap_between(topic, start, found)) is not None:
             on_gap(gap)
             yield [gap]
@@ -157,8 +157,7 @@ async def replay(
 
 
 def _gap_between(topic: str, start: str, found: KeptMessages) -> TopicGap | None:
-    """The messages after the position `start` that are kept no longer. If the numbers have begun anew, their count
-    is unknown."""
+    """The expired messages after the position `start`. Their number is unknown if the sequence has restarted."""
     if start in ("", FIRST) or start.startswith("@"):
         return None
     end = Position.of(found.position)

@@ -1,13 +1,12 @@
-"""Searches: the line in which topics search for the grains that are subscribed to them.
+"""Searches: limits how many subscribed grains the topics of one process locate concurrently.
 
-A search also starts a grain that sleeps. When a message comes for 100,000 of them, starting all at once would only let
-each take so long that none is ready in time. So there are about `SEARCHES_MAX` at a time in a process, and each has its
-whole time from its beginning on. One that takes longer waits for something else than this process, perhaps for a member
-that hosts the kind, and so makes room for the next.
+A search also activates its grain. If a message for 100,000 inactive grains activated them all at the same time, every
+search would time out. So about `SEARCHES_MAX` run at a time, and a timeout starts with its search. A slow search is
+waiting for something outside this process, so it frees its slot early.
 
-A kind that has reached its `max_active` is *full*, and gets a line of its own: each start there ends another grain,
-perhaps one that was just started and has not got its messages yet. So a grain that was found keeps a slot of this line
-until it has them, and there are only half as many slots as the kind may have activations.
+A kind that has reached `max_active` is *full* and gets its own queue. Each activation of it evicts another grain,
+possibly one that has not received its messages yet. So a located grain holds a slot until it has them, and the queue
+has only half as many slots as `max_active`.
 """
 
 from __future__ import annotations
@@ -15,26 +14,24 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable, Coroutine
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 if TYPE_CHECKING:
     from dbgrains.actor.slices import Slices
     from dbgrains.actor.system import ActorSystem
     from dbgrains.actor.task_set import TaskSet
 
-Found = TypeVar("Found")
-
 SEARCHES_MAX: Final = 500
 
 LONG_S: Final = 0.25
-"""Longest time for which a search counts, or a subscriber that gets old messages."""
+"""Maximum time that a search or a slow subscriber holds a slot."""
 
 LONG_MIN_S: Final = 0.01
-"""Lower limit of that time for a line with few slots."""
+"""Lower bound of that time for a queue with few slots."""
 
 
 class Slot:
-    """Room for one search or grain in a line. It is freed once, by a call or when its time is over."""
+    """Capacity for one search or grain. It is freed once, explicitly or by its timer."""
 
     __slots__ = ("_long_s", "_loop", "_on_free", "_timer")
 
@@ -45,13 +42,13 @@ class Slot:
         self._timer: asyncio.TimerHandle | None = None
 
     def free_after(self, time_s: float) -> None:
-        """Set the time that is left, in the place of an earlier one."""
+        """Set or reset the timer."""
         if self._timer is not None:
             self._timer.cancel()
         self._timer = None if self._on_free is None else self._loop.call_later(time_s, self.free)
 
     def free_soon(self) -> None:
-        """Free the slot after `long_s`, so that slow work does not hold up the line."""
+        """Free the slot after `long_s`, so that slow work does not block the queue."""
         self.free_after(self._long_s)
 
     def free(self) -> None:
@@ -63,7 +60,7 @@ class Slot:
 
 
 class Searches:
-    """A line of searches for all topics of one process, in the order in which they were asked for."""
+    """A FIFO queue of searches, shared by all topics of one process."""
 
     def __init__(self, system: ActorSystem, slices: Slices, tasks: TaskSet, count_max: int = SEARCHES_MAX) -> None:
         self._system = system
@@ -73,28 +70,11 @@ class Searches:
         self._count = 0
         self._count_max = min(count_max, SEARCHES_MAX)
         self._long_s = max(LONG_MIN_S, LONG_S * self._count_max / SEARCHES_MAX)
-        """Longest time for which a search counts: the fewer slots, the sooner a slow one makes room."""
+        """The fewer slots, the sooner a slow search frees its own."""
 
     def add(self, search: Callable[[], Coroutine[Any, Any, None]]) -> None:
         self._waiting.append(search)
         self._begin()
-
-    async def run(self, search: Callable[[], Coroutine[Any, Any, Found]]) -> Found:
-        """Return what `search` returns, when its turn has come."""
-        found: asyncio.Future[Found] = self._system.loop.create_future()
-
-        async def fill() -> None:
-            try:
-                result = await search()
-            except Exception as error:  # noqa: BLE001  the caller decides about it
-                if not found.done():
-                    found.set_exception(error)
-            else:
-                if not found.done():
-                    found.set_result(result)
-
-        self.add(fill)
-        return await found
 
     def keep_slot(self, time_s: float) -> Slot:
         """Return a slot for a grain that was just found. Call it in the search, before that frees its own."""

@@ -1,16 +1,11 @@
-"""SubscriberStore: what a database does for the lists of subscribers, and a store in memory for tests and single
-processes.
+"""SubscriberStore: the storage interface for subscriptions, and an in-memory implementation.
 
-`storage/subscribers` keeps the lists in Redis. An active topic has a copy of its list in `pubsub/subscribers`.
+A topic *opens* its list when it is activated. It gets the subscribers and a new, larger epoch, which fences all changes
+under older ones. So a stale activation can neither restore nor remove a subscriber. A list is changed entry by entry,
+and only written as a whole by `restore`, after the store has lost it (`Changed.LOST`).
 
-A topic that starts *opens* its list. It gets the subscribers and an epoch that is larger than every epoch before, and
-from then on changes under an older epoch are refused. So a topic that was replaced without knowing it can neither bring
-back a subscriber nor remove one. A list is changed subscriber by subscriber, never written as a whole.
-
-A store may keep messages as well: `message_log`.
-
-When a store has lost a list (`Changed.LOST`), the topic writes it again by `restore`.
-`dbgrains.testing.conformance.subscriber_store` checks a store of your own.
+A store may also have a `message_log`. `storage/subscribers` implements both for Redis, and
+`dbgrains.testing.conformance.subscriber_store` tests a custom store.
 """
 
 from __future__ import annotations
@@ -36,7 +31,7 @@ class OpenedTopic:
     epoch: int
     subscriptions: tuple[TopicSubscription, ...]
     sequence: int = 0
-    """Number at which the messages go on; 0 when the topic did not end in good order, or is new."""
+    """The last sequence number of the previous activation; 0 if that did not stop gracefully, or the topic is new."""
 
 
 class SubscriberStore(Protocol):
@@ -51,7 +46,7 @@ class SubscriberStore(Protocol):
     async def stop(self) -> None: ...
 
     async def open(self, topic: str) -> OpenedTopic:
-        """Read the list and begin a new epoch, in one step."""
+        """Read the list and start a new epoch, atomically."""
 
     async def change(
         self, topic: str, epoch: int, added: Sequence[TopicSubscription], removed: Sequence[TopicSubscription]
@@ -68,12 +63,12 @@ class SubscriberStore(Protocol):
         """
 
     async def restore(self, topic: str, epoch: int, subscriptions: Sequence[TopicSubscription]) -> Changed:
-        """Write a lost list as it was under `epoch`. FENCED when another activation has opened it meanwhile."""
+        """Write a lost list as it was under `epoch`. FENCED if another activation has opened it since."""
 
     async def close(self, topic: str, epoch: int, sequence: int) -> None:
-        """Note that the topic has ended in good order after message `sequence`. Does nothing under an older epoch.
+        """Record that the topic stopped gracefully after message `sequence`. Does nothing under an older epoch.
 
-        A list without subscribers may be forgotten then, as long as the next epoch is larger.
+        An empty list may be deleted then, as long as the next epoch is larger.
         """
 
 
@@ -91,7 +86,7 @@ class MemorySubscriberStore:
     functions and actors are subscribed again within `TopicsConfig.refresh_interval_s`, and grains must do so
     themselves.
 
-    `wall` tells the seconds since 1970.
+    `wall` returns the Unix time.
     """
 
     can_open_early: Final = True
@@ -150,7 +145,7 @@ class MemorySubscriberStore:
 
     async def find_missing(self, topic: str, subscriptions: Sequence[TopicSubscription]) -> Sequence[int]:
         known = self._lists.get(topic, _List()).subscriptions
-        return [place for place, one in enumerate(subscriptions) if known.get(one.key) != one]
+        return [index for index, one in enumerate(subscriptions) if known.get(one.key) != one]
 
     async def restore(self, topic: str, epoch: int, subscriptions: Sequence[TopicSubscription]) -> Changed:
         found = self._lists.get(topic)

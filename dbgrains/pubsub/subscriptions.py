@@ -1,25 +1,24 @@
-"""Subscriptions of this process's actors, and the actors that are made for handler functions.
+"""The subscriptions of this process's actors, and the actors that are spawned for handler functions.
 
-An actor and a topic share one `OwnSubscription`, from the first attempt to subscribe until the actor is not subscribed
-and no change is under way. Changes of it run one after the other, each with its request to the topic. Otherwise the
-topic could receive two changes in another order than this process remembers.
+An `OwnSubscription` exists from the first attempt to subscribe until the actor is unsubscribed. `subscription_client`
+makes the changes.
 """
 
 from __future__ import annotations
 
 import asyncio
 import inspect
-from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
-from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Final, TypeAlias, TypeGuard
+from collections.abc import Callable, Hashable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, TypeAlias, TypeGuard
 
 from dbgrains.actor.callback import Callback
 from dbgrains.actor.can_wait import Handling, function_behind, handling_of
 from dbgrains.actor.cell import Cell
 from dbgrains.actor.pid import PID
 from dbgrains.actor.props import Props
-from dbgrains.errors import ConfigError, NoMemberForKindError, Outcome, RequestTimeoutError
+from dbgrains.errors import ConfigError, NoMemberForKindError
 from dbgrains.grains.cell import OWN_KINDS, GrainCell
 from dbgrains.pubsub.subscription import TopicSubscription
 from dbgrains.sansio.identity import ClusterIdentity, check_name
@@ -31,34 +30,27 @@ if TYPE_CHECKING:
     from dbgrains.pubsub.rules import TopicGap
     from dbgrains.pubsub.subscription import TopicHandler
 
-LEFT_MIN_S: Final = 0.001
-"""Least time that a request gets after it waited for an earlier change."""
-
 
 @dataclass(slots=True, eq=False)
 class OwnSubscription:
-    """The subscription of one actor to one topic. Change it within `OwnSubscriptions.change` only."""
+    """The subscription of one actor to one topic. Change it only within `OwnSubscriptions.edit`."""
 
     subscription: TopicSubscription | None = None
-    """The subscription as the topic knows it: for a moment under the actor's former name, after the process has joined
-    again."""
+    """The topic's view of it. Briefly that has the actor's former PID, after the process has rejoined."""
 
     former_id: str = ""
-    """The member id in the actor's former name, until the topic has answered that it knows the new one."""
+    """The member id in the actor's former PID, until the topic has confirmed the new one."""
 
     position: str = ""
-    """The position after which it was subscribed, if the topic keeps its messages."""
+    """For a persistent topic: the position after which it was subscribed."""
 
-    goes_on: bool = False
-    """True if the actor was subscribed again where it was. The topic may take that for a new subscription."""
+    resumes: bool = False
+    """True if the actor was resubscribed at its position. The topic may treat that as a new subscription."""
 
     cell: Cell | None = None
     """The actor that was subscribed, if another one may get its name."""
 
     on_gap: Callback[TopicGap] | None = None
-    turn: asyncio.Lock = field(default_factory=asyncio.Lock)
-    changes: int = 0
-    """Changes that are under way or wait."""
 
     @property
     def has_stopped(self) -> bool:
@@ -69,7 +61,7 @@ class OwnSubscription:
 
 
 class OwnSubscriptions:
-    """`on_ended` gets topic and local id of an actor that is not subscribed any more, and is not about to be."""
+    """`on_ended` gets the topic and the local id of an actor that is no longer subscribed."""
 
     def __init__(self, system: ActorSystem, on_ended: Callable[[str, str], None]) -> None:
         self._system = system
@@ -78,7 +70,7 @@ class OwnSubscriptions:
         """Subscriptions by local id, and then by topic."""
 
     async def by_topic(self, slices: Slices) -> dict[str, list[TopicSubscription]]:
-        """All subscriptions by topic, under the present names of their actors."""
+        """All subscriptions by topic, under the current PIDs of their actors."""
         found: dict[str, list[TopicSubscription]] = {}
         for local_id, topics in list(self._actors.items()):
             if not slices.has_room():
@@ -102,34 +94,28 @@ class OwnSubscriptions:
         own = self._actors.get(local_id, {}).get(topic)
         return own is not None and own.has_stopped
 
-    def goes_on(self, topic: str, local_id: str) -> bool:
-        """True if this actor must not be given again what it got under its last subscription."""
+    def resumes(self, topic: str, local_id: str) -> bool:
+        """True if this actor must not get the messages of its previous subscription a second time."""
         own = self._actors.get(local_id, {}).get(topic)
-        return own is not None and own.goes_on
+        return own is not None and own.resumes
 
     def on_gap(self, topic: str, local_id: str) -> Callback[TopicGap] | None:
         own = self._actors.get(local_id, {}).get(topic)
         return None if own is None else own.on_gap
 
-    @asynccontextmanager
-    async def change(self, topic: str, local_id: str, timeout_s: float) -> AsyncIterator[tuple[OwnSubscription, float]]:
-        """Wait until it may be changed; what is left of `timeout_s` comes with it. An error undoes what was changed."""
-        topics = self._actors.setdefault(local_id, {})
-        own = topics.setdefault(topic, OwnSubscription())
-        own.changes += 1
+    @contextmanager
+    def edit(self, topic: str, local_id: str) -> Iterator[OwnSubscription]:
+        """Change a subscription, with its `Ticket` held. An error rolls the change back."""
+        own = self._actors.setdefault(local_id, {}).setdefault(topic, OwnSubscription())
+        before = own.subscription, own.on_gap
         try:
-            left_s = await _turn_of(own, f"subscription of {local_id} to topic {topic!r}", timeout_s)
-            before = own.subscription, own.on_gap
-            try:
-                yield own, left_s
-            except BaseException:
-                own.subscription, own.on_gap = before
-                raise
-            finally:
-                own.turn.release()
+            yield own
+        except BaseException:
+            own.subscription, own.on_gap = before
+            raise
         finally:
-            own.changes -= 1
-            if not own.changes and own.subscription is None:
+            if own.subscription is None and self.has(topic, local_id):
+                topics = self._actors[local_id]
                 del topics[topic]
                 if not topics:
                     del self._actors[local_id]
@@ -148,76 +134,59 @@ def plain_actor(system: ActorSystem, local_id: str) -> Cell | None:
     return actor if isinstance(actor, Cell) and not isinstance(actor, GrainCell) else None
 
 
-async def _turn_of(own: OwnSubscription, name: str, timeout_s: float) -> float:
-    loop = asyncio.get_running_loop()
-    until = loop.time() + timeout_s
-    try:
-        async with asyncio.timeout_at(until):
-            await own.turn.acquire()
-    except TimeoutError:
-        raise RequestTimeoutError(
-            f"{name}: an earlier change of it took longer than {timeout_s:g} s; this one was not begun",
-            outcome=Outcome.NOT_STARTED,
-        ) from None
-    return max(until - loop.time(), LEFT_MIN_S)
-
-
-_Name: TypeAlias = tuple[str, object]
+_Name: TypeAlias = tuple[str, Hashable]
 
 
 class HandlerActors:
-    """Actors that receive for handler functions: one per topic and handler, from `make` to `end`.
+    """The actors that run handler functions: one per topic and handler, from `spawn` to `stop`.
 
-    A handler that is a method of a grain belongs to that activation: its actor is a child, which ends with it, and may
-    act for as long as it may.
+    If the handler is a method of a grain, its actor is a child of that activation, and shares its lifetime and lease.
     """
 
     def __init__(self, system: ActorSystem) -> None:
         self._system = system
         self._local_ids: dict[_Name, str] = {}
         self._names: dict[str, tuple[_Name, TopicHandler, bool]] = {}
-        """Name, handler and whether that is a grain's method, by local id. The handler is kept, so that no other object
-        gets its id."""
+        """Name, handler and whether that is a grain's method, by local id. Holding the handler prevents the reuse of
+        its `id`."""
 
     def find(self, topic: str, handler: TopicHandler) -> PID | None:
-        """The actor of a handler, be it about to stop, or gone; None when it has none."""
-        local_id = self._local_ids.get(handler_name(topic, handler))
+        """The actor of a handler, even if it has stopped."""
+        local_id = self._local_ids.get((topic, handler_key(handler)))
         return None if local_id is None else self._system.pid_of(local_id)
 
-    def name_of(self, local_id: str) -> _Name | None:
-        """The `handler_name` for which an actor was made; None if it was not made here."""
-        return self._names[local_id][0] if local_id in self._names else None
+    def key_of(self, topic: str, local_id: str) -> Hashable:
+        """The `handler_key` for which an actor was spawned, if that was for this topic. Otherwise its id."""
+        name = self._names[local_id][0] if local_id in self._names else None
+        return name[1] if name is not None and name[0] == topic else local_id
 
-    def is_ending(self, pid: PID) -> bool:
+    def is_stopping(self, pid: PID) -> bool:
         """True if the actor has stopped, or is about to."""
         actor = self._system.registry.get(pid.id)
         return not isinstance(actor, Cell) or actor.will_stop
 
-    def make(self, topic: str, handler: TopicHandler, grain: GrainCell | None) -> PID:
-        """An actor for a handler that has none, or one that ends. ConfigError if it is no coroutine function.
-
-        `grain` is the activation that subscribes it.
-        """
+    def spawn(self, topic: str, handler: TopicHandler, grain: GrainCell | None) -> PID:
+        """Spawn an actor for a handler, replacing a stopped one. `grain` is the activation that subscribes it."""
         parent = self._system.root if grain is None or not _is_method_of(grain, handler) else grain
         props = _props_of(handler)
         if self._system.propagation is not None:
             props = props.with_receive_middleware(self._system.propagation.middleware(_label(handler)))
         pid = parent.spawn_prefix(props, "topic-handler-")
-        name = handler_name(topic, handler)
+        name = topic, handler_key(handler)
         if name in self._local_ids:
             del self._names[self._local_ids[name]]
         self._local_ids[name] = pid.id
         self._names[pid.id] = name, handler, parent is grain
         return pid
 
-    def end(self, local_id: str) -> None:
-        """Stop an actor after what it has already. Does nothing to actors that were not made here."""
+    def stop(self, local_id: str) -> None:
+        """Stop an actor after its queued messages. Ignores actors that were not spawned here."""
         if local_id not in self._names:
             return
         name, _, _ = self._names.pop(local_id)
         del self._local_ids[name]
         pid = self._system.pid_of(local_id)
-        if not self.is_ending(pid):
+        if not self.is_stopping(pid):
             self._system.root.poison(pid)
 
     def topics_of_functions(self) -> list[str]:
@@ -234,16 +203,13 @@ def _is_method_of(grain: GrainCell, handler: TopicHandler) -> bool:
     return owner is not None and (owner is actor or owner is getattr(actor, "grain", None))
 
 
-def handler_name(topic: str, handler: TopicHandler) -> _Name:
-    """A handler is the same if it is the same object, whatever it says of being equal to others.
-
-    But a method is another object each time it is named, and equal if it is the same method of the same object.
-    """
-    return topic, handler if inspect.ismethod(handler) else id(handler)
+def handler_key(handler: TopicHandler) -> Hashable:
+    """Handlers are compared by identity. Bound methods are compared by equality, because each access creates one."""
+    return handler if inspect.ismethod(handler) else id(handler)
 
 
 def _props_of(handler: TopicHandler) -> Props:
-    """A handler that raises goes on with the next message: it has no state that a restart could mend."""
+    """After an error the handler continues with the next message: it has no state that a restart would reset."""
     name = _label(handler)
     try:
         handling = handling_of(handler)
@@ -251,7 +217,7 @@ def _props_of(handler: TopicHandler) -> Props:
         raise ConfigError(f"topic handler {name}: {error}") from None
     if handling is Handling.PLAIN or function_behind(handler) is None:
         raise ConfigError(
-            f"topic handler {name} is no coroutine function; write it as `async def` with one parameter, the context"
+            f"topic handler {name} is not a coroutine function; write it as `async def` with one parameter, the context"
         )
     return replace(Props.from_function(handler, messages_only=True), _always_resumes=True)
 
@@ -261,7 +227,7 @@ def _label(handler: TopicHandler) -> str:
 
 
 def is_handler(given: object) -> bool:
-    """True if the object is meant as a handler: a function of some kind, and nothing that has a place of its own."""
+    """True for a callable that is neither a PID nor a reference to a grain."""
     return callable(given) and _named_by(given) is None
 
 
@@ -299,14 +265,13 @@ def check_reachable(subscriber: PID | ClusterIdentity, cluster: Cluster) -> None
         )
 
 
-async def wait_for_host(subscriber: PID | ClusterIdentity, cluster: Cluster, timeout_s: float) -> float:
-    """Wait until a member hosts the kind of a grain, and return what is left of the time.
+async def wait_for_host(subscriber: PID | ClusterIdentity, cluster: Cluster, timeout_s: float) -> None:
+    """Wait until a member hosts the kind of a grain, as a call does: that member may still be starting.
 
-    A call waits for such a member, too: it may still be starting. NoMemberForKindError when none comes in time, or none
-    can come. While no member hosts any grains, nothing is known of kinds, and each one is accepted.
+    Raises NoMemberForKindError on timeout. While no member hosts any grains, every kind is accepted.
     """
     if isinstance(subscriber, PID) or (not cluster.is_client and subscriber.kind in cluster.kinds):
-        return timeout_s
+        return
     loop, members = asyncio.get_running_loop(), cluster.member_list
     until = loop.time() + timeout_s
     while not members.select(subscriber.kind) and any(
@@ -321,11 +286,10 @@ async def wait_for_host(subscriber: PID | ClusterIdentity, cluster: Cluster, tim
                 f"subscriber: no member hosts the kind {subscriber.kind!r} of {subscriber!r} "
                 f"({members.describe()}){members.guess(subscriber)}"
             )
-    return max(until - loop.time(), LEFT_MIN_S)
 
 
 def _named_by(given: object) -> PID | ClusterIdentity | None:
     if isinstance(given, PID | ClusterIdentity):
         return given
-    identity = getattr(given, "cluster_identity", None)  # mocks have everything, so look at what it is
+    identity = getattr(given, "cluster_identity", None)  # a mock has every attribute, so check the type
     return identity if isinstance(identity, ClusterIdentity) else None

@@ -135,7 +135,7 @@ async def test_the_next_activation_of_a_topic_knows_a_key_for_the_same_messages_
         same = await publish("kept", Number(2), idempotency_key="order 2")
         with pytest.raises(GrainError, match="belongs to other messages"):
             await publish("kept", Number(4), idempotency_key="order 1")
-        monkeypatch.setattr(cluster.owner_of("kept", TOPIC_KIND).pubsub._runtime.fan_outs["kept"], "_key_ttl_ms", 0)
+        monkeypatch.setattr("dbgrains.pubsub.persistent_log.PersistentLog._keys_since_ms", 2**62)
         late = await publish("kept", Number(3), idempotency_key="order 3")
 
         assert (same.sequence, late.sequence) == (2, 4)
@@ -148,9 +148,9 @@ async def test_a_topic_that_was_killed_begins_again_by_itself_and_brings_the_res
         ledger = cluster.client.grain(Ledger, "all", timeout=20)
         await ledger.begin()
         owner = cluster.owner_of("kept", TOPIC_KIND)
-        fan_out = owner.pubsub._runtime.fan_outs["kept"]
-        fan_out.old_readers = asyncio.Semaphore(0)
-        fan_out.is_recent = lambda after: False  # its readers stand still
+        dispatcher = owner.pubsub._runtime.dispatchers["kept"]
+        dispatcher.old_readers = asyncio.Semaphore(0)
+        dispatcher.is_recent = lambda after: False  # its readers stand still
         for number in range(10):
             await accepted(cluster.client, number)
 
@@ -166,9 +166,9 @@ async def test_a_message_that_comes_again_counts_once_in_an_atomic_method():
         ledger = cluster.client.grain(Ledger, "all", timeout=20)
         await ledger.begin()
         await cluster.client.publisher().publish_batch("kept", [Number(0), Number(1)], wait_for="delivered")
-        fan_out = cluster.members[0].pubsub._runtime.fan_outs["kept"]
-        cluster.members[0].pubsub._runtime.delivery._topics.clear()  # as in another process
-        (reader,) = fan_out.by_key.values()
+        dispatcher = cluster.members[0].pubsub._runtime.dispatchers["kept"]
+        cluster.members[0].pubsub._runtime.delivery._inboxes.clear()  # as in another process
+        (reader,) = dispatcher.subscribers.values()
         reader.position = 0
 
         await cluster.client.publisher().publish("kept", Number(2), wait_for="delivered")
@@ -214,7 +214,7 @@ async def test_messages_of_many_activations_that_come_again_count_once():
             await client.publisher().publish("kept", Number(number), wait_for="delivered")
             await end_topic(cluster.members[0])
         store.log._logs["kept"].positions.clear()
-        cluster.members[0].pubsub._runtime.delivery._topics.clear()  # as in another process
+        cluster.members[0].pubsub._runtime.delivery._inboxes.clear()  # as in another process
 
         await client.publisher().publish("kept", Number(7), wait_for="delivered")
 
@@ -269,12 +269,12 @@ async def test_an_actor_whose_member_is_lost_is_unsubscribed_when_there_is_somet
         owner = cluster.owner_of("kept", TOPIC_KIND)
         other = next(one for one in cluster.members if one is not owner)
         await other.subscribe("kept", Collector(), guarantee="at_least_once")
-        fan_out = owner.pubsub._runtime.fan_outs["kept"]
+        dispatcher = owner.pubsub._runtime.dispatchers["kept"]
         await cluster.kill(other)
 
         await cluster.client.publisher().publish("kept", Number(1))
 
-        await until(lambda: not fan_out.by_key, timeout=20)
+        await until(lambda: not dispatcher.subscribers, timeout=20)
         assert owner.pubsub.statistics().removed == 1
 
 
@@ -371,9 +371,9 @@ async def test_an_at_most_once_subscriber_misses_nothing_when_the_member_of_the_
         await publisher.publish("kept", Number(1))
         await until(lambda: moved)  # the position is stored, and the message not sent yet
 
-        fan_out = owner.pubsub._runtime.fan_outs["kept"]
+        dispatcher = owner.pubsub._runtime.dispatchers["kept"]
         leaving = asyncio.create_task(cluster.leave(owner))
-        await until(lambda: fan_out.is_ending)
+        await until(lambda: dispatcher.log.is_stopping)
         answer.set()
         await leaving
         await publisher.publish("kept", Number(2), wait_for="delivered")
@@ -391,21 +391,20 @@ async def test_an_at_most_once_subscriber_that_is_away_keeps_its_place_when_the_
         await cluster.client.subscribe("kept", collector)
         await publisher.publish("kept", Number(0), wait_for="delivered")
         owner = cluster.owner_of("kept", TOPIC_KIND)
-        fan_out, is_sought = owner.pubsub._runtime.fan_outs["kept"], asyncio.Event()
-        (reader,) = fan_out.by_key.values()
+        runtime, attempts = owner.pubsub._runtime, list[object]()
+        (cursor,) = runtime.dispatchers["kept"].subscribers.values()
 
-        async def refuse(*_: Any) -> None:
-            monkeypatch.setattr(reader, "_find", search)
-            raise UnreachableError("no connection")
+        def refuse(_: object, deliver: object, flight: Any, __: object) -> float:
+            attempts.append(deliver)
+            monkeypatch.setattr("dbgrains.pubsub.outcomes.pause_s", lambda *_: 3600.0)
+            flight.fail(UnreachableError("no connection"))
+            return 0.0
 
-        async def search() -> None:
-            is_sought.set()
-            await asyncio.Event().wait()
-
-        monkeypatch.setattr(fan_out, "deliver", refuse)
+        monkeypatch.setattr(runtime, "post", refuse)
         await publisher.publish("kept", Number(1))
-        await is_sought.wait()
-        await fan_out.moved()
+        await until(lambda: attempts and not cursor.sent)
+        monkeypatch.undo()
+        await runtime.dispatchers["kept"].log.committed()
         await cluster.kill(owner)
         await accepted(cluster.client, 2)
 

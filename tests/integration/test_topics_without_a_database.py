@@ -42,7 +42,7 @@ async def test_a_function_follows_the_topics_that_move_to_a_new_member_until_it_
         return set(got)
 
     async def have_moved():
-        return await reached() == TOPICS and bool(second.pubsub._runtime.fan_outs)
+        return await reached() == TOPICS and bool(second.pubsub._runtime.dispatchers)
 
     async with member(agent) as first:
         pids = {topic: await first.subscribe(topic, receive) for topic in TOPICS}

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from dbgrains import Cluster, Grain, GrainError, RequestCancelledError, Topics
+from dbgrains import Cluster, Grain, GrainError, RequestCancelledError, Topics, TopicsConfig
 from dbgrains.demo.counter import KIND, ReadCounter
 from dbgrains.demo.members import client_cluster
 from dbgrains.testing.member_process import MemberProcess
@@ -179,6 +179,33 @@ async def test_topics_are_listed_with_their_subscribers_and_what_they_keep():
     messages = [json.loads(line) for line in read[1].splitlines()]
     assert [one["message"] for one in messages] == [{"number": number} for number in range(3)]
     assert view["last"] == messages[-1]["position"]
+
+
+async def test_dead_letters_are_listed_and_redelivered():
+    topics = Topics(config=TopicsConfig(deliveries_max=1), keep={"orders": timedelta(hours=1)})
+    broken, handled = {0, 2}, []
+
+    async def forward(context) -> None:
+        if context.message["number"] in broken:
+            raise ConnectionError("the warehouse is down")
+        handled.append(context.message["number"])
+
+    async with EmbeddedRedis() as redis, Cluster("shop", extensions=[topics], redis=redis.url) as cluster:
+        where = ("--redis", redis.url, "--cluster", "shop", "--timeout", "30")
+        await cluster.subscribe("orders", forward, guarantee="at_least_once", timeout=30)
+        await cluster.publisher().publish_batch("orders", [{"number": n} for n in range(3)], wait_for="delivered")
+        broken.remove(0)
+
+        listed = await run("topics", "orders", "--dead-letters", "--json", *where)
+        partly = await run("topics", "orders", "--redeliver", "all", *where)
+        broken.clear()
+        letters = json.loads(listed[1])
+        last = await run("topics", "--redeliver", letters[1]["position"], *where)
+
+    assert [one["message"] for one in letters] == [{"number": 0}, {"number": 2}]
+    assert (listed[0], partly[0], last[0]) == (0, 1, 0), (listed, partly, last)
+    assert "failed: ConnectionError: the warehouse is down" in partly[1]
+    assert handled == [1, 0, 2]
 
 
 async def test_all_reminders_of_a_kind_that_have_failed_are_called_again_at_once():

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import gc
 from collections.abc import Callable, Coroutine
 from datetime import timedelta
 from typing import Any
@@ -12,10 +11,9 @@ import pytest
 from structlog.testing import capture_logs
 
 from dbgrains import ClusterConfig, Grain, TopicGap, Topics, TopicsConfig
-from dbgrains.pubsub.delivery import LocalDelivery
 from dbgrains.testing.simulation.simulation import Simulation, Stage
 from tests.daily import daily
-from tests.unit.pubsub.scene import Collector, SlowCollector
+from tests.unit.pubsub.scene import SlowCollector
 
 TOPICS = pytest.mark.parametrize("topic", ["news", "kept"])
 
@@ -232,17 +230,3 @@ def test_messages_that_still_wait_for_a_hanging_subscriber_are_counted_as_lost_a
 
     assert (slow.began, failed) == (1, 300)
     assert "topic messages not delivered" in {log["event"] for log in logs}
-
-
-def test_messages_that_wait_for_a_hanging_subscriber_hold_no_timer_and_no_list_of_the_others(seed: int):
-    slow = SlowCollector()
-
-    async def work(cluster: Any) -> None:
-        for handler in (slow, Collector(), Collector()):
-            await cluster.subscribe("crowded", handler)
-        await publish_hundreds(cluster, "crowded", 3)
-        held = [one for one in gc.get_objects() if type(one) is LocalDelivery and one.topic == "crowded"]
-        assert [(one.timer, one.queues, one.local_ids) for one in held] == [(None, [], ())] * 3
-        slow.go.set()
-
-    assert play(seed, work) == (900, 0, 0)

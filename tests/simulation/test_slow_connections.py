@@ -45,10 +45,10 @@ def play(
             await member.process.run(member.cluster.publisher().publish(topic, str(number).ljust(size)))
         runtime = member.cluster.pubsub._runtime
         if leaves:
-            await simulation.until(lambda: sum(runtime._bytes_on_the_way.values()) > sizes[0])
+            await simulation.until(lambda: sum(runtime._bytes_in_flight.values()) > sizes[0])
             await member.leave()
         await simulation.sleep(sum(sizes) / BYTES_PER_S + 5)
-        assert not runtime._bytes_on_the_way
+        assert not runtime._bytes_in_flight
         return runtime.statistics.failed
 
     stage = Stage(
@@ -66,10 +66,14 @@ def test_a_slow_connection_loses_no_message(topic: str, guarantee: str, sizes: l
     assert play(topic, guarantee, sizes, TopicsConfig()) == (list(range(len(sizes))), 0)
 
 
-def test_no_more_waits_for_a_slow_connection_than_for_a_subscriber_that_is_behind():
-    got, failed = play("news", "at_most_once", [100_000] * 100, TopicsConfig(redelivery_bytes_max=6_050_000))
+def test_a_slow_connection_applies_backpressure_instead_of_overflowing_the_backlog():
+    config = TopicsConfig(
+        redelivery_bytes_max=2_000_000, subscriber_queue_bytes_max=2_000_000, backlog_bytes_max=300_000
+    )
 
-    assert (got, failed) == (list(range(60)), 40)
+    got, failed = play("news", "at_most_once", [100_000] * 100, config)
+
+    assert (got, failed) == (list(range(100)), 0)
 
 
 def test_what_has_not_arrived_when_the_member_of_its_topic_has_left_is_reported(caplog: pytest.LogCaptureFixture):

@@ -14,6 +14,7 @@ from dbgrains import BatchingProducerConfig, ClusterConfig, ClusterIdentity, Gra
 from dbgrains.errors import DeliveryFailedError
 from dbgrains.pubsub.messages import TOPIC_KIND
 from dbgrains.pubsub.subscription import Guarantee
+from dbgrains.pubsub.subscription_client import SubscriptionClient
 from dbgrains.testing.simulation.simulation import Simulation, Stage
 from tests.daily import daily
 
@@ -66,9 +67,9 @@ class Scene:
         if how == "leaves":
             await self.home.leave()
         else:
-            fan_out = self.home.cluster.pubsub._runtime.fan_outs["news"]
+            dispatcher = self.home.cluster.pubsub._runtime.dispatchers["news"]
             self.home.process.loop.call_soon(self.home.active(TOPIC_KIND)["news"].deactivate)
-            await sim.until(lambda: fan_out.is_closed, 10)
+            await sim.until(lambda: dispatcher.log.is_closed, 10)
 
     async def fall_behind(self, sim: Simulation, how: str = "leaves") -> None:
         """Publish more than the grain can handle before the topic has ended, and end it."""
@@ -204,7 +205,7 @@ def test_a_loss_whose_report_crosses_the_end_of_its_topic_is_counted_once(seed: 
         raise ValueError("cannot bear it")
 
     async def story(sim: Simulation) -> None:
-        scene.home.cluster.pubsub._runtime.delivery._on_report = lambda report: None  # each comes too late
+        scene.home.cluster.pubsub._runtime.report = lambda report: None  # each comes too late
         await scene.client.process.run(scene.publisher.publish("news", 1))
         await sim.sleep(0.1)
         await scene.end_topic(sim, "deactivates")
@@ -274,14 +275,14 @@ def test_a_grain_that_subscribes_in_each_start_gets_the_messages_of_a_topic_that
 def test_a_late_subscribe_of_a_starting_grain_undoes_none_of_its_later_changes(
     first: Guarantee, then: Guarantee | None, monkeypatch: pytest.MonkeyPatch
 ):
-    change, delays_s, seen = Topics._change, [0.0, 1.0, 0.0], list[list[str]]()
+    change, delays_s, seen = SubscriptionClient.send, [0.0, 1.0, 0.0], list[list[str]]()
 
     async def change_late(*arguments: Any) -> Any:
         await asyncio.sleep(delays_s.pop(0))
         return await change(*arguments)
 
     def note_guarantees(cluster: Any) -> None:
-        seen.append([one.subscription.guarantee for one in cluster.pubsub.busiest(1)[0].by_key.values()])
+        seen.append([one.subscription.guarantee for one in cluster.pubsub.busiest(1)[0].subscribers.values()])
 
     class User(Grain):
         async def on_started(self) -> None:
@@ -300,7 +301,7 @@ def test_a_late_subscribe_of_a_starting_grain_undoes_none_of_its_later_changes(
         await sim.sleep(5)
         note_guarantees(member.cluster)
 
-    monkeypatch.setattr(Topics, "_change", change_late)
+    monkeypatch.setattr(SubscriptionClient, "send", change_late)
     Simulation(Stage(kinds=lambda _: [User], extensions=lambda _: [Topics()], config=ClusterConfig())).run(story)
 
     assert seen == [[first], [then] if then else []]

@@ -75,7 +75,7 @@ def test_a_function_that_is_subscribed_again_at_its_position_handles_each_messag
 
 
 def test_a_grain_that_resumes_at_its_position_needs_no_notice_of_its_topic(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(TopicRuntime, "tell_unsubscribed", lambda *_: None)
+    monkeypatch.setattr(TopicRuntime, "notify_unsubscribed", lambda *_: None)
     got = list[int]()
 
     class Resuming(Grain):

@@ -122,7 +122,7 @@ _age: Final = attrgetter("runs_for_s")
 def _topics(cluster: Cluster) -> list[TopicRow]:
     busiest = next((found for one in cluster.extensions if (found := getattr(one, "busiest", None))), None)
     topics: list[Any] = [] if busiest is None else busiest(ROWS_MAX)
-    return [TopicRow(one.topic, len(one.by_key), one.pending_count, one.kept_count) for one in topics]
+    return [TopicRow(one.topic, len(one.subscribers), one.pending_count, one.log.retained_count) for one in topics]
 
 
 def _figures(cluster: Cluster) -> dict[str, dict[str, float]]:

@@ -2,25 +2,20 @@
 
 from __future__ import annotations
 
-import asyncio
 from typing import Any
 
 import pytest
 
 from dbgrains import PID, Cluster, ClusterIdentity, TopicGap
-from dbgrains.actor.process import ReplyTo
 from dbgrains.config import TopicsConfig
-from dbgrains.errors import Outcome, RequestTimeoutError
 from dbgrains.pubsub import delivery
 from dbgrains.pubsub.messages import Content, Deliver, DeliveryReport
 from tests.unit.pubsub.scene import (
     Chat,
     Collector,
-    Number,
     SlowCollector,
     ThrowingCollector,
     alone,
-    several,
     spawn_inbox,
     user_kind,
 )
@@ -95,7 +90,7 @@ async def test_messages_between_two_subscriptions_are_no_gap(subscriber: str):
 
 
 async def test_a_grain_knows_how_far_it_has_come_as_long_as_it_lives(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(delivery, "QUEUE_IDLE_S", 0.0)
+    monkeypatch.setattr(delivery, "SWEEP_INTERVAL_S", 0.0)
     inbox: dict[str, list[Any]] = {}
     async with alone(kinds=(user_kind(inbox),)) as cluster:
         grain = ClusterIdentity("user", "1")
@@ -113,32 +108,7 @@ async def test_a_grain_knows_how_far_it_has_come_as_long_as_it_lives(monkeypatch
             list(deliverer.tick())
 
         assert gaps == 1
-        assert not deliverer._topics
-
-
-async def test_a_message_that_could_not_be_sent_until_a_later_one_had_come_is_reported_to_its_publisher(
-    monkeypatch: pytest.MonkeyPatch,
-):
-    inbox = dict[str, list[Any]]()
-    async with several(1) as cluster:
-        home = cluster.members[0]
-        publish, runtime = home.publisher().publish, home.pubsub._runtime
-        await publish("news", "starts the topic here")
-        await cluster.add_member([user_kind(inbox)])
-        await cluster.agreed()
-        await home.subscribe("news", ClusterIdentity("user", "ada"))
-        await publish("news", Number(0), wait_for="delivered")
-        unsent: list[ReplyTo] = []
-        with monkeypatch.context() as patch:
-            patch.setattr(runtime, "post", lambda place, deliver, answer, call_chain: unsent.append(answer) or 0.0)
-            overtaken = asyncio.create_task(publish("news", Number(1), wait_for="delivered"))
-            await until(lambda: bool(unsent))
-        await publish("news", Number(2), wait_for="delivered")
-
-        unsent[0].fail(RequestTimeoutError("it could not leave in time", outcome=Outcome.NOT_STARTED))
-
-        assert [failure.text for failure in (await overtaken).failures] == ["later messages came first"]
-        assert [message.value for message, _ in inbox["ada"]] == [0, 2]
+        assert not deliverer._inboxes
 
 
 async def test_messages_that_have_waited_for_a_hanging_subscriber_are_no_gap():

@@ -1,0 +1,94 @@
+"""PayloadCache: messages that other subscribers of this process have yet to get, so that each is received only once.
+
+The cache holds one contiguous range of messages per topic, and the topic specifies where it starts (see `flights`).
+Eviction is always safe: a miss only makes the topic resend a delivery.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections import OrderedDict
+from collections.abc import Callable
+from dataclasses import dataclass, field, replace
+from typing import TYPE_CHECKING, Final
+
+from dbgrains.pubsub.messages import Content, Deliver, KeptBatch
+from dbgrains.pubsub.rules import Position
+
+if TYPE_CHECKING:
+    from dbgrains.remote.serializer import Serializers
+
+IDLE_S: Final = 60.0
+"""The messages of a topic are evicted when no delivery has used them for this long."""
+
+MESSAGE_OVERHEAD_BYTES: Final = 200
+"""Estimated memory per message in addition to its payload. It also limits the number of tiny messages."""
+
+
+@dataclass(slots=True)
+class _Entry:
+    epochs: tuple[int, int]
+    """Of the activation that sent the messages, and of the one that accepted them."""
+    batches: list[KeptBatch] = field(default_factory=list)
+    used_at: float = 0.0
+
+    def index_of(self, sequence: int) -> int:
+        return bisect_left(self.batches, sequence, key=lambda batch: batch.last.sequence)
+
+    def read(self, first: int, last: int) -> Content | None:
+        if not self.batches or first < self.batches[0].first or last > self.batches[-1].last.sequence:
+            return None
+        batches = self.batches[self.index_of(first) : self.index_of(last) + 1]
+        return Content.joined([batch.cut(first, last).content for batch in batches])
+
+
+class PayloadCache:
+    def __init__(self, bytes_max: int, serializers: Serializers | None, now: Callable[[], float]) -> None:
+        self.size_bytes = 0
+        self._bytes_max, self._serializers, self._now = bytes_max, serializers, now
+        self._entries: OrderedDict[str, _Entry] = OrderedDict()
+        """By topic, least recently used first."""
+
+    def complete(self, deliver: Deliver) -> Deliver | None:
+        """Cache the payloads that `deliver` carries, and add those that it omits. None on a cache miss."""
+        if not deliver.cache_from:
+            return deliver
+        epochs, carried_from = (deliver.epoch, deliver.kept_epoch), deliver.sequence + deliver.cached_count
+        entry = self._entries.setdefault(deliver.topic, _Entry(epochs))
+        self._entries.move_to_end(deliver.topic)
+        entry.used_at = self._now()
+        omitted = entry.read(deliver.sequence, carried_from - 1) if deliver.cached_count else None
+        if deliver.cached_count and (omitted is None or entry.epochs != epochs):
+            return None
+        if content := deliver.content:
+            if entry.epochs != epochs or (entry.batches and entry.batches[-1].last.sequence + 1 != carried_from):
+                self._drop(entry, len(entry.batches))
+                entry.epochs = epochs
+            content.messages(self._serializers)  # decode once, for all slices
+            entry.batches.append(KeptBatch(Position(deliver.epoch, carried_from + len(content) - 1), 0, content))
+            self.size_bytes += _size_of(entry.batches[-1])
+        self._drop(entry, entry.index_of(deliver.cache_from))
+        self.evict()
+        if omitted is None:
+            return deliver
+        return replace(deliver, content=Content.joined([omitted, content]) if content else omitted)
+
+    def evict(self) -> None:
+        """Evict idle topics, and the oldest messages of the least recently used topics while the cache is too large."""
+        while self._entries:
+            topic, entry = next(iter(self._entries.items()))
+            if not entry.batches or entry.used_at < self._now() - IDLE_S:
+                self._drop(entry, len(entry.batches))
+                del self._entries[topic]
+            elif self.size_bytes > self._bytes_max:
+                self._drop(entry, 1)
+            else:
+                return
+
+    def _drop(self, entry: _Entry, count: int) -> None:
+        self.size_bytes -= sum(map(_size_of, entry.batches[:count]))
+        del entry.batches[:count]
+
+
+def _size_of(batch: KeptBatch) -> int:
+    return batch.content.size_bytes + MESSAGE_OVERHEAD_BYTES * len(batch.content)

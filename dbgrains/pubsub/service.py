@@ -1,0 +1,174 @@
+"""TopicService: the process `$topics-subscribers` of each member that hosts topics.
+
+It serves processes that have no store, and operators, whose processes cannot locate topics. Subscriptions are checked
+against the store, not the topic: a request to the topic would keep it from becoming idle.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any, Final
+
+from dbgrains.actor.pid import PID
+from dbgrains.actor.process import Headers, Process, ReplyTo, Sender
+from dbgrains.config import Action, Right
+from dbgrains.errors import ConfigError, DbgrainsError, NoMemberForKindError, OverloadedError
+from dbgrains.pubsub.messages import (
+    SUBSCRIBERS_ID,
+    TOPIC_KIND,
+    FindMissing,
+    KeptMessages,
+    LookAtTopic,
+    Missing,
+    ReadDeadLetters,
+    ReadKept,
+    ReadTopic,
+    RedeliverDeadLetter,
+    Redelivered,
+    Report,
+    TopicDeadLetter,
+)
+from dbgrains.pubsub.rules import Position
+from dbgrains.pubsub.subscriber_store import MemorySubscriberStore
+from dbgrains.pubsub.subscription import AT_LEAST_ONCE, AT_MOST_ONCE, subscription_of
+
+if TYPE_CHECKING:
+    from dbgrains.pubsub.runtime import TopicRuntime
+    from dbgrains.pubsub.subscriber_store import SubscriberStore
+    from dbgrains.pubsub.subscription import TopicSubscription
+
+QUERY_SIZE_MAX: Final = 500
+"""Subscriptions in one query."""
+
+REQUESTS_MAX: Final = 100
+"""Concurrent requests. More are rejected; a renewal retries later."""
+
+HOSTS_TRIED_MAX: Final = 3
+
+Request = FindMissing | LookAtTopic | ReadTopic | ReadDeadLetters | RedeliverDeadLetter
+
+
+class TopicService(Process):
+    def __init__(self, runtime: TopicRuntime, store: SubscriberStore) -> None:
+        self._runtime, self._store = runtime, store
+        self._running = 0
+
+    def post_user(
+        self, message: object, sender: Sender = None, headers: Headers | None = None, deadline: float | None = None
+    ) -> None:
+        if not isinstance(message, Request) or not isinstance(sender, ReplyTo):
+            system = self._runtime.system
+            system.dead_letters.add(system.pid_of(SUBSCRIBERS_ID), message, sender, headers)
+        elif self._running >= REQUESTS_MAX:
+            sender.fail(OverloadedError(f"{REQUESTS_MAX} requests about topics are in progress already"))
+        else:
+            self._running += 1
+            self._runtime.run(self._respond(message, sender), "subscribers")
+
+    def right_for(self, message: object) -> Right:
+        if isinstance(message, RedeliverDeadLetter):
+            return Right(Action.OPERATE, "redeliver a dead letter")
+        return Right(Action.CALL, TOPIC_KIND)
+
+    def post_system(self, message: object) -> None:
+        """Ignore system messages: this process is neither stopped nor watched."""
+
+    async def _respond(self, request: Request, sender: ReplyTo) -> None:
+        try:
+            match request:
+                case FindMissing(topic, subscriptions):
+                    sender.reply(Missing(await _missing_in(self._runtime, self._store, topic, subscriptions)))
+                case LookAtTopic(topic):
+                    sender.reply(await self._request(topic, request))
+                case ReadTopic(topic, start, wait_s):
+                    sender.reply(await self._request(topic, ReadKept(start, wait_s), wait_s))
+                case ReadDeadLetters(start):
+                    sender.reply(await self._read_dead_letters(start))
+                case RedeliverDeadLetter(position):
+                    sender.reply(await self._redeliver(await self._dead_letter_at(position)))
+        except DbgrainsError as error:
+            sender.fail(error)
+        finally:
+            self._running -= 1
+
+    async def _request(self, topic: str, message: object, wait_s: float = 0.0) -> Any:
+        cluster = self._runtime.cluster
+        return await cluster.request(topic, TOPIC_KIND, message, wait_s + cluster.config.request_timeout_s)
+
+    async def _read_dead_letters(self, start: str) -> KeptMessages:
+        found: KeptMessages = await self._request(self._runtime.config.dead_letter_topic, ReadKept(start, 0.0))
+        return found
+
+    async def _dead_letter_at(self, position: str) -> TopicDeadLetter:
+        """Read the letter here: taking it from the request would let a client forge messages for any grain."""
+        try:
+            at = Position.of(position)
+        except ValueError as error:
+            raise ConfigError(str(error)) from None
+        for batch in (await self._read_dead_letters(str(Position(at.epoch, max(0, at.sequence - 1))))).batches:
+            for letter in batch.cut(at.sequence, at.sequence).content.messages(self._runtime.serializers):
+                if batch.last.epoch == at.epoch and isinstance(letter, TopicDeadLetter):
+                    return letter
+        raise ConfigError(f"there is no dead letter at {position}. List them with: dbgrains topics --dead-letters")
+
+    async def _redeliver(self, letter: TopicDeadLetter) -> Redelivered:
+        runtime = self._runtime
+        try:
+            either = [subscription_of(letter.subscriber, guarantee) for guarantee in (AT_LEAST_ONCE, AT_MOST_ONCE)]
+        except ValueError as error:  # an application may publish to the dead-letter topic too
+            return Redelivered(str(error))
+        if len(await self._store.find_missing(letter.topic, either)) == len(either):
+            return Redelivered(f"{letter.subscriber} is no longer subscribed to {letter.topic!r}")
+        who, timeout_s = either[0].subscriber, runtime.cluster.config.request_timeout_s
+        try:
+            location = runtime.location_of(who) if isinstance(who, PID) else await runtime.find(who, timeout_s, None)
+            timeout_s += runtime.config.subscriber_timeout_s
+            report: Report = await runtime.system.root.request_async(runtime.deliverer_at(location), letter, timeout_s)
+        except DbgrainsError as error:
+            return Redelivered(f"{type(error).__name__}: {error}")
+        return Redelivered("".join(": ".join(result.error) for result in report.deliveries[0].partials))
+
+
+async def find_missing(
+    runtime: TopicRuntime, store: SubscriberStore | None, topic: str, subscriptions: Sequence[TopicSubscription]
+) -> list[TopicSubscription]:
+    """The subscriptions that the store lacks, or has with another guarantee. Without a `store`, a member is asked."""
+    missing: list[TopicSubscription] = []
+    for start in range(0, len(subscriptions), QUERY_SIZE_MAX):
+        if not runtime.slices.has_room():
+            await runtime.slices.room()
+        some = subscriptions[start : start + QUERY_SIZE_MAX]
+        if store is not None:
+            indexes = await _missing_in(runtime, store, topic, some)
+        else:
+            indexes = await _ask_any_host(runtime, FindMissing(topic, some))
+        missing += (some[index] for index in indexes if index < len(some))
+    return missing
+
+
+async def _missing_in(
+    runtime: TopicRuntime, store: SubscriberStore, topic: str, subscriptions: Sequence[TopicSubscription]
+) -> Sequence[int]:
+    """The indexes of the subscriptions that `store` lacks.
+
+    If each member has its own store, the list of a topic that is not active here may be stale. All are missing then.
+    """
+    if isinstance(store, MemorySubscriberStore) and topic not in runtime.dispatchers:
+        hosts = runtime.cluster.member_list.select(TOPIC_KIND)
+        if any(host.address not in store.addresses for host in hosts):
+            return list(range(len(subscriptions)))
+    return await store.find_missing(topic, subscriptions)
+
+
+async def _ask_any_host(runtime: TopicRuntime, request: FindMissing) -> Sequence[int]:
+    system, members = runtime.system, runtime.cluster.member_list
+    hosts = members.select(TOPIC_KIND)
+    error: DbgrainsError = NoMemberForKindError(f"no member hosts topics; {members.describe()}")
+    for host in system.random.sample(hosts, min(len(hosts), HOSTS_TRIED_MAX)):
+        try:
+            missing: Missing = await system.root.request_async(PID(host.address, SUBSCRIBERS_ID, host.id), request)
+        except DbgrainsError as failure:
+            error = failure
+        else:
+            return missing.places
+    raise error
