@@ -14,7 +14,7 @@ import typer
 from dbgrains.cli.observer import Address, observing
 from dbgrains.cli.options import AsJson, looks_at_cluster
 from dbgrains.cli.output import EXIT_BAD_NEWS, EXIT_GOOD, carry_out, console, counted, say, show_json, table
-from dbgrains.inspection.reminders import ask_about_failed, ask_about_reminders, read_reminders
+from dbgrains.inspection.reminders import ask_about_failed, ask_about_reminders, read_reminders, waiting_text
 from dbgrains.reminders.messages import GiveUpReminder, ReminderGivenUp, ReminderRetried, ReminderRow, RetryReminder
 from dbgrains.reminders.schedule import from_us
 
@@ -147,6 +147,8 @@ def _repeats(row: ReminderRow) -> str:
 def _state(row: ReminderRow) -> str:
     if row.failed:
         return f"failed: {row.error}"
+    if row.waits_for is not None:
+        return waiting_text(row)
     return f"is tried again: {row.error}" if row.error else ""
 
 
@@ -163,4 +165,6 @@ def _as_json(row: ReminderRow) -> dict[str, Any]:
         "attempts": row.failures,
         "error": row.error or None,
         "failed": row.failed,
+        "waiting": row.waits_for is not None,
+        "signal": row.waits_for or None,
     }

@@ -130,6 +130,9 @@ class StateLoader(Protocol):
     def new_replay(self, grain: Any, job: Any, turn: Any) -> Any:
         """A `Replay` for the attempt of `job` that runs in `turn`."""
 
+    async def jobs_with_open_waits(self, identity: ClusterIdentity, system: ActorSystem) -> list[Any]:
+        """Read the ids of such jobs from a grain's stored journal, without activating the grain."""
+
     async def look(self, cls: type, grain: Any, identity: ClusterIdentity, system: ActorSystem) -> StatesSeen:
         """Read the states of a grain for an operator, and change nothing. `grain` is None when it is not active."""
 

@@ -21,7 +21,7 @@ IN_STEP: Final = ContextVar("dbgrains_in_step", default=False)
 
 
 class JobSuspended(BaseException):
-    """Ends the turn of a job that waits or was cancelled. It is no Exception, so `except Exception` lets it pass."""
+    """Ends the turn of a job that waits or was cancelled. `except Exception` does not catch it."""
 
 
 class JobAttempt:
@@ -54,6 +54,7 @@ def current_attempt(context: object) -> JobAttempt | None:
 async def run_attempt(grain: Any, turn: Turn, method: Awaitable[Any]) -> Any:
     """Await the job's `method`. A suspended attempt is reported as such, whatever the method then returns or raises."""
     attempt = turn.job = JobAttempt()
+    IN_STEP.set(False)  # this turn may have inherited the context of a step that called the grain
     journal = None if grain.__dbgrains_states__ is None else grain.__dbgrains_states__.journal_of(grain)
     timeout = (turn.headers or {}).get(TIMEOUT_HEADER)
     try:

@@ -16,6 +16,7 @@ from dbgrains.cluster.operator import FindIdentity, IdentityFound
 from dbgrains.cluster.reports.messages import ActivationReport, AwaitedRow, ReportActivation, TurnReport
 from dbgrains.errors import ClusterStateError, DbgrainsError, UnknownMessageTypeError
 from dbgrains.grains.turns import call_name
+from dbgrains.inspection.reminders import describe_waiting_jobs
 
 if TYPE_CHECKING:
     from dbgrains.inspection.inspector import Inspector
@@ -85,7 +86,8 @@ async def explain(inspector: Inspector, kind: str, identity: str) -> Explanation
         waiting += [(call.kind, call.identity) for call in awaited_by(view) if call.kind in hosted]
     found = list(views.values())
     cycle = cycle_of(found)
-    return Explanation(found, findings(found, cycle), cycle, is_stuck=is_stuck(found[0]))
+    jobs = await describe_waiting_jobs(inspector.cluster, kind, identity)
+    return Explanation(found, findings(found, cycle) + jobs, cycle, is_stuck=is_stuck(found[0]))
 
 
 async def look_at(inspector: Inspector, kind: str, identity: str) -> GrainView:

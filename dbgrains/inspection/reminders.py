@@ -19,11 +19,13 @@ from dbgrains.reminders.messages import (
     REMINDERS_ID,
     JobProblems,
     ListReminders,
+    ListWaitingJobs,
     ReminderRow,
     ReminderRows,
     ReportJobProblems,
     register_messages,
 )
+from dbgrains.reminders.schedule import from_us
 
 if TYPE_CHECKING:
     from dbgrains.cluster.cluster import Cluster
@@ -67,6 +69,25 @@ async def ask_about_reminders(cluster: Cluster, message: Any) -> Any:
         cluster, QUEUE_KIND, REMINDERS_ID, message,
         without=f"no member of cluster {cluster.name!r} keeps reminders; let them: Cluster(extensions=[Reminders()])",
     )  # fmt: skip
+
+
+async def describe_waiting_jobs(cluster: Cluster, kind: str, identity: str) -> list[str]:
+    """One sentence for each job that waits in a grain. Empty if no member can report them."""
+    if cluster.remote is not None:
+        register_messages(cluster.remote.serializers)
+    request = ListWaitingJobs(kind, identity)
+    try:
+        found: ReminderRows = await ask_any_member(cluster, kind, REMINDERS_ID, request, without="", timeout_s=2.0)
+    except DbgrainsError:  # an older release, no reminders, or a database outage, which other findings report
+        return []
+    return [
+        f"Job {row.name} ({row.method}) {waiting_text(row)} until {from_us(row.due_us):%Y-%m-%d %H:%M:%S} UTC."
+        for row in found.rows
+    ]
+
+
+def waiting_text(row: ReminderRow) -> str:
+    return f"waits for signal {row.waits_for!r}" if row.waits_for else "sleeps"
 
 
 async def ask_about_failed(

@@ -1,8 +1,8 @@
-"""Calls of grains for their reminders, and for the outbox.
+"""The grain calls that execute reminders and jobs.
 
-A member calls a kind that it hosts by itself. For another kind it asks a member that hosts it, because only there the
-class is known. While versions run side by side its own class may lack the method, or an argument: then it asks a member
-with another version of the class.
+A member calls the kinds that it hosts directly. For other kinds it asks a member that hosts them, because only that one
+has the class. During a rolling upgrade its own class may lack the method or an argument. It then asks a member with
+another version of the class.
 """
 
 from __future__ import annotations
@@ -49,21 +49,21 @@ if TYPE_CHECKING:
     from dbgrains.sansio.topology import Member
 
 HOSTS_ASKED_MAX: Final = 3
-"""Members that are asked, one after the other, before a call is given up for now."""
+"""Members that are tried in turn before a call is rescheduled."""
 
 DUE: Final = "due"
 """Name of the parameter that gets the due time."""
 
 FORGET: Final = "dbgrains.forget"
-"""Name and method of the reminder by which an unused grain is forgotten. No method can have it, so members of earlier
-versions leave the call to others."""
+"""Name and method of the reminder by which an unused grain is forgotten. No method has this name, so members of older
+releases leave the call to others."""
 
 REMINDER_HEADER: Final = "dbgrains-reminder"
 """Header of a call with the name of the reminder that makes it, percent-encoded, and the version that was read."""
 
 
 class CallId(NamedTuple):
-    """A call of an outbox."""
+    """The id of a job."""
 
     grain: str
     """The grain with which it is stored, as `key_form` writes it."""
@@ -170,7 +170,7 @@ async def call_from_here(
 
 
 def is_unread(error: BaseException) -> bool:
-    """True if the class that this member has doesn't fit the call. That of a newer or older member may."""
+    """True if this member's class cannot take the call. That of a newer or older member may."""
     return isinstance(error, MethodMissingError | MessageError) and error.outcome is Outcome.NOT_STARTED
 
 
@@ -201,7 +201,7 @@ def call_of(cluster: Cluster, kind: str, method: str, due_us: int, call: StoredC
 
 
 def names_of_parameters(method: GrainMethod) -> tuple[str, ...]:
-    """The names of a method's parameters; none if it is one of a .proto, whose request says itself what it holds."""
+    """The names of a method's parameters; none if it is one of a .proto, whose request is self-describing."""
     arguments = method.arguments
     return tuple(one.name for one in arguments.parameters) if isinstance(arguments, TypedArguments) else ()
 
@@ -219,8 +219,8 @@ def headers_for(reminder: StoredReminder, progress: Progress, call: StoredCall |
 def key_of(headers: Mapping[str, str]) -> str:
     """The idempotency key of a call that a reminder makes.
 
-    When the queue has moved to another member while the method runs, that one calls again, and gets the answer of this
-    run. An answer is not remembered: if the database has lost the end of a call, it has lost what the call has saved.
+    A retry that arrives while the method runs, after a timeout or a move of the queue, joins that run. The result is
+    not cached afterwards: a database that has lost the end of a call has also lost what the call saved.
     """
     made_by = headers.get(OUTBOX_HEADER) or headers.get(REMINDER_HEADER, "")
     digest = sha256(made_by.encode())  # names may be longer than a key
@@ -238,7 +238,7 @@ def calling_reminder(context: Any) -> tuple[str, int] | None:
 
 
 def calling_outbox(context: Any) -> CallId | None:
-    """The call of an outbox that has begun the running method; None if something else has."""
+    """The job that has called the running method, if any."""
     turn = context.current_turn()
     return None if turn is None else job_of(turn.headers)
 
@@ -257,7 +257,7 @@ def was_called_later(grain: Any, function: Callable[..., Any]) -> bool:
     turn = grain.context.current_turn()
     if not isinstance(turn, Turn) or not is_of_later_call(turn):
         return False
-    if turn.is_acknowledged:  # an override or a decorator calls it once more: that is no repeated call
+    if turn.is_acknowledged:  # an override or a decorator calls it once more: that is not a duplicate
         return False
     cls, methods = type(grain), grain.context.hosted.kind.contract.methods
     called = (attribute for attribute, method in methods.items() if method.name == turn.method)

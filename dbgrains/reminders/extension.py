@@ -1,10 +1,9 @@
-"""Reminders: the extension that gives grains their reminders.
+"""Reminders: the extension that provides reminders and the outbox.
 
     Cluster(..., kinds=[Subscription], extensions=[Reminders()])
 
-Each member has one. For each queue of the store there is a grain (`queue`), which calls the reminders that are due. A
-member activates the grains of those queues that the identity lookup would place on it. So the members share the work,
-and a new member gets its share.
+Each member has one. A grain per queue of the store (`queue`) calls the entries that are due. A member activates the
+grains of the queues that the identity lookup would place on it, so the members share the work.
 """
 
 from __future__ import annotations
@@ -44,11 +43,12 @@ from dbgrains.reminders.grain_outbox import GrainOutbox
 from dbgrains.reminders.grain_reminders import GrainReminders
 from dbgrains.reminders.health import JobHealth
 from dbgrains.reminders.job_slots import JobSlots
-from dbgrains.reminders.jobs import cancel_job, new_job, parse_job_id, status_of
+from dbgrains.reminders.jobs import cancel_job, find_job, new_job, parse_job_id, status_of
 from dbgrains.reminders.memory import MemoryReminderStore
 from dbgrains.reminders.messages import (
     QUEUE_KIND,
     REMINDERS_ID,
+    ROWS_MAX,
     Called,
     CallReminded,
     CallStored,
@@ -57,6 +57,7 @@ from dbgrains.reminders.messages import (
     GiveUpReminder,
     JobFound,
     ListReminders,
+    ListWaitingJobs,
     QueueTended,
     ReminderGivenUp,
     ReminderRetried,
@@ -81,40 +82,40 @@ if TYPE_CHECKING:
     from dbgrains.reminders.store import PassesTime, ReminderStore, StoredReminder
 
 TEND_S: Final = 5.0
-"""Interval at which a member looks after its queues, besides each time that the members change."""
+"""Interval at which a member checks that its queues are active. It also checks when the membership changes."""
 
 SETTLED_S: Final = 1.0
-"""Members that start together wait until none has come for this long. Otherwise the first one would get all queues."""
+"""Members that start together wait until none has joined for this long. Otherwise the first would get all queues."""
 
 SETTLED_MAX_S: Final = 5.0
 
 MOVE_MAX_S: Final = 10.0
-"""Time that a queue may take to end on one member before it begins on another."""
+"""Timeout for the deactivation of a queue that moves to another member."""
 
 MOVE_POLL_S: Final = 0.1
 
 ACTIVE_S: Final = 30.0
-"""Time for which a queue stays active after it was asked for. Queues without reminders end later than that."""
+"""A queue stays active for at least this long after a request, even if it is empty."""
 
 QUESTIONS_MAX: Final = 10_000
-"""Questions of other members and operators that are answered at the same time."""
+"""Concurrent requests from other members, clients and operators."""
 
 CALLS_MAX: Final = 10_000
-"""Calls and reminders that are stored with one grain, so that one that is broken can't fill the database."""
+"""Jobs and reminders per grain, so that a faulty grain cannot fill the database."""
 
 GIVE_UP_LOOKS: Final = 40
-"""Looks for calls of a method that an operator gives up."""
+"""Searches for the jobs of a method that an operator removes."""
 
 GIVE_UP_LOOK_S: Final = 0.05
 
 CALLS_PER_COUNT: Final = 500
-"""One of so many calls counts those that are stored already. So there may be some more than `CALLS_MAX`."""
+"""One in this many new jobs counts the stored ones, so `CALLS_MAX` can be exceeded slightly."""
 
 REQUESTS_MAX: Final = 128
 """Requests of one process to store, read or cancel a job that are in flight together."""
 
 CALL_ENDS_S: Final = 0.05
-"""Interval at which `pass_time` looks whether a call has ended, unless the store tells it."""
+"""Interval at which `pass_time` checks whether a call has ended, unless the store notifies it."""
 
 log = get_logger(__name__)
 
@@ -122,12 +123,12 @@ log = get_logger(__name__)
 class Reminders:
     """Reminders for one cluster object.
 
-    Without a `store` they are kept where the grains' records are: in Redis with `RedisIdentityStorage`. A cluster of
-    one process without a database keeps them in memory, so they end with it.
+    Without a `store`, reminders and jobs are stored with the grains' records: in Redis with `RedisIdentityStorage`. A
+    single process without a database holds them in memory, and loses them when it exits.
 
-    `call_timeout_s` is how long the method of a reminder may take; after it the call counts as failed, and is repeated
-    when the method has ended. `calls_max` bounds the calls that run at the same time for one of the queues, of which
-    there are at least 16.
+    `call_timeout_s` limits how long a call waits for its turn, and how long a reminder's method runs. The attempt then
+    fails, and is retried after the method has ended. It does not limit a running job. `calls_max` limits the concurrent
+    calls of each queue. There are at least 16 queues.
     """
 
     def __init__(
@@ -138,7 +139,7 @@ class Reminders:
         self.call_timeout_s = check_positive("Reminders: call_timeout_s", call_timeout_s, maximum=REQUEST_TIMEOUT_S_MAX)
         self.calls_max = check_count("Reminders: calls_max", calls_max)
         self.slices: Slices
-        """The share of the event loop in which the queues of this member begin their calls."""
+        """The share of the event loop in which this member's queues start their calls."""
         self.job_slots = JobSlots()
         self._requests = asyncio.Semaphore(REQUESTS_MAX)
         self.health: JobHealth
@@ -151,7 +152,7 @@ class Reminders:
         """Grains with too many stored calls."""
         self._last_number = 0
         self._active_until: dict[int, float] = {}
-        """Queues that were active a moment ago, and until when they certainly are."""
+        """For recently activated queues, the time until which they stay active."""
 
     @property
     def cluster(self) -> Cluster:
@@ -173,7 +174,7 @@ class Reminders:
 
     @property
     def outbox(self) -> Outbox:
-        """The outbox for code that is no grain."""
+        """The outbox for code outside grains."""
         return Outbox(self)
 
     def outbox_of(self, context: GrainContext) -> GrainOutbox:
@@ -297,7 +298,7 @@ class Reminders:
         self._full.discard(grain)
 
     def new_number(self) -> str:
-        """Name for another call: unique, and later ones are larger. Calls of one moment are made in that order."""
+        """A unique, increasing name for a job. Jobs with the same due time start in the order of their names."""
         now_ms = self.store.now_us // 1000
         if now_ms <= self._last_number >> 80:
             self._last_number += 1
@@ -330,14 +331,14 @@ class Reminders:
             self._is_open = True
 
     async def start(self, cluster: Cluster) -> None:
-        """Begin to look after the queues. The cluster calls this when it has joined."""
+        """Start activating this member's queues. The cluster calls this when it has joined."""
         if cluster.is_client:
             return
         cluster.system.registry.add(REMINDERS_ID, ReminderService(self))
         self._tending = new_task(self._tend_for_ever(), name="dbgrains reminders")
 
     async def stop(self) -> None:
-        """Leave the queues to the others. The cluster calls this before it leaves; its grains end afterwards."""
+        """Leave the queues to the others. The cluster calls this before it leaves; its grains are deactivated later."""
         await self._tasks.close()
         if self._tending is not None:
             self._tending.cancel()
@@ -352,7 +353,7 @@ class Reminders:
             self.cluster.system.registry.remove(REMINDERS_ID)
             await self.store.stop()
 
-    # --- looking after the queues -------------------------------------------------------------------------
+    # --- activating the queues ----------------------------------------------------------------------------
 
     async def _tend_for_ever(self) -> None:
         cluster = self.cluster
@@ -369,7 +370,7 @@ class Reminders:
             await asyncio.wait((change,), timeout=TEND_S)
 
     async def _tend(self) -> None:
-        """See that the queues are active which this member should have."""
+        """Activate the queues that belong on this member."""
         cluster = self.cluster
         own = []
         for queue in range(self.store.queues):
@@ -390,7 +391,7 @@ class Reminders:
         answer: QueueTended = await cluster.request(str(queue), QUEUE_KIND, message)
         if not answer.moves:
             return
-        # A call that comes before the activation has ended would start it again on the old member.
+        # A call that arrives before the deactivation is complete would reactivate it on the old member.
         identity, until = ClusterIdentity(QUEUE_KIND, str(queue)), cluster.system.now() + MOVE_MAX_S
         while await cluster.lookup.find(identity) is not None and cluster.system.now() < until:
             await asyncio.sleep(MOVE_POLL_S)
@@ -398,7 +399,7 @@ class Reminders:
         await cluster.request(str(queue), QUEUE_KIND, message)
 
     def was_set(self, grain: str) -> None:
-        """See that a queue is active in which a reminder was just put. Queues without any are not."""
+        """Activate the queue of a grain that has just stored an entry. Empty queues are inactive."""
         if self._tending is not None and self._tending.done():
             return  # a grain has set it while this member leaves: the others will find it
         queue, now = shard_of(grain, self.store.queues), self.cluster.system.now()
@@ -409,7 +410,7 @@ class Reminders:
     async def _wake(self, queue: int) -> None:
         try:
             await self.cluster.request(str(queue), QUEUE_KIND, TendQueue(""))
-        except DbgrainsError as error:  # it will be looked after within TEND_S
+        except DbgrainsError as error:  # it is activated within TEND_S
             self._active_until.pop(queue, None)
             log.debug("reminder queue not woken", queue=queue, error=str(error))
 
@@ -445,7 +446,7 @@ class Reminders:
 
 
 def _store_for(cluster: Cluster) -> ReminderStore | None:
-    """The store beside the records of the grains, or in memory. None in a client, which needs none."""
+    """The store in the database of the grains' records, or in memory. None in a client, which needs none."""
     storage = getattr(cluster.lookup, "storage", None)
     make = getattr(storage, "reminder_store", None)
     if make is not None:
@@ -462,7 +463,7 @@ def _store_for(cluster: Cluster) -> ReminderStore | None:
 
 
 class ReminderService(Process):
-    """Answers other members and operators: calls of kinds that they don't host, and questions about reminders."""
+    """Serves other members, clients and operators: calls to kinds that they do not host, and queries."""
 
     def __init__(self, reminders: Reminders) -> None:
         self._reminders = reminders
@@ -485,7 +486,7 @@ class ReminderService(Process):
                 return Right(Action.CALL, from_key_form(call.grain).kind)
             case GetJobStatus(job) | CancelJob(job):
                 return Right(Action.CALL, from_key_form(job).kind)
-            case ListReminders() | ReportJobProblems():
+            case ListReminders() | ListWaitingJobs() | ReportJobProblems():
                 return Right(Action.LOOK, "reminders")
             case RetryReminder():
                 return Right(Action.OPERATE, "retry a reminder")
@@ -518,6 +519,9 @@ class ReminderService(Process):
                     sender.reply(ReminderRows(rows, page.next, store.queues))
                 case ReportJobProblems():
                     sender.reply(await self._reminders.health.report())
+                case ListWaitingJobs(kind, identity):
+                    rows = await self._waiting_jobs(ClusterIdentity(kind, identity))
+                    sender.reply(ReminderRows(rows, 0, store.queues))
                 case RetryReminder():
                     sender.reply(ReminderRetried(await self._retry(message)))
                 case GiveUpReminder(kind, identity, name):
@@ -525,14 +529,22 @@ class ReminderService(Process):
                     log.warning("reminder given up by an operator", kind=kind, identity=identity, reminder=name)
                     sender.reply(ReminderGivenUp(is_gone))
                 case other:
-                    raise SerializationError(f"{type(other).__name__} is no question about reminders")
+                    raise SerializationError(f"{type(other).__name__} is not a request about reminders")
         except DbgrainsError as error:
             sender.fail(error)
+
+    async def _waiting_jobs(self, grain: ClusterIdentity) -> list[ReminderRow]:
+        """They may be stored with any grain, so only the receiver's journal lists them."""
+        cluster, store = self._reminders.cluster, self._reminders.store
+        cls = getattr(cluster.kinds.get(grain.kind), "class_with_states", None)
+        jobs = [] if cls is None else await cls.__dbgrains_states__.jobs_with_open_waits(grain, cluster.system)
+        found = [await find_job(store, job) for job in jobs[:ROWS_MAX]]
+        return [_row(one) for one in found if one is not None and one.read()[1].is_waiting(store.now_us)]
 
     async def _give_up(self, asked: GiveUpReminder) -> bool:
         """Remove a reminder by its name, or calls by their method. Returns whether there was one.
 
-        A call that is under way may store the next one of the same method, so calls are looked for again for a while.
+        A running job may store the next one of the same method, so the search is repeated for a while.
         """
         store, grain = self._reminders.store, key_form(asked.kind, asked.identity)
         is_gone = False

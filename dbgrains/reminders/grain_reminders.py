@@ -50,13 +50,13 @@ class Reminder:
     name: str
     method: str
     due: datetime
-    """The next due time, in UTC. While a call is under way or repeated, the due time of that call."""
+    """The next due time, in UTC. While a call is in flight or being retried, the due time of that call."""
     attempts: int = 0
     """Failed attempts at this due time."""
     error: str = ""
     """Reason why the latest call did not succeed; empty when all is well."""
     failed: bool = False
-    """True if no attempt is left. Set it again to begin anew."""
+    """True if no attempt is left. Set it again to restart it."""
     over: bool = False
     """True if no due time is left. `GrainReminders.list` leaves these out."""
 
@@ -90,19 +90,19 @@ class GrainReminders:
         missed: Missed = "once",
         attempts: int = ATTEMPTS,
     ) -> Reminder:
-        """Have `method` of this grain called: once `at` a time or `after` a delay, or again and again.
+        """Have `method` of this grain called: once `at` a time or `after` a delay, or on a recurring schedule.
 
         * `every` counts from the first due time: `at`, `after`, or one period from now.
         * `cron` has five fields, read on the clock of `zone` (default UTC): `cron="0 8 * * MON", zone="Europe/Berlin"`.
         * `until` and `times` end it; `zone` is also for times without one.
         * `missed` is for due times that passed while no member was there, or during an earlier call: call `"once"` for
           all of them, for `"all"` in order, or `"skip"` them.
-        * `attempts` that fail, with growing pauses, are the last: then the reminder is kept as failed.
+        * After `attempts` failures, with exponential backoff, the reminder is kept as failed.
 
-        A reminder of the same name is replaced. One that repeats in the same way stays as it is, so it can be set each
-        time the grain starts, also when it is over. With `at` the same way means that this is one of its due times. A
-        parameter `due` of the method gets the due time, which a repeated call has again. It gets no other
-        arguments: `outbox.call_later` is for these. ConfigError when it could never work.
+        A reminder of the same name is replaced. A recurring one with the same schedule is unchanged, even if it is
+        over, so a grain can set it at each activation. With `at`, the schedule is the same if that is one of its due
+        times. A parameter `due` of the method gets the due time, which is the same in a retry. For other arguments, use
+        `outbox.call_later`. Raises ConfigError if the reminder could never work.
         """
         self._context.check_gate()
         text = f"reminder {name!r:.80} of {self._context.cluster_identity}"
@@ -182,7 +182,7 @@ class GrainReminders:
         return reminder_of(stored)
 
     async def cancel(self, name: str) -> bool:
-        """End a reminder. Returns whether there was one. A call that is under way goes on."""
+        """Cancel a reminder. Returns whether there was one. A call in flight continues."""
         self._context.check_gate()
         step = self._step(f"reminder {name!r:.80} of {self._context.cluster_identity}: it can't be cancelled")
         if step is None:
@@ -196,17 +196,17 @@ class GrainReminders:
         return is_known
 
     async def acknowledge(self) -> None:
-        """Note that the call of this reminder or outbox is done, in one step with the states that it changes.
+        """Record that this reminder call or job is done, atomically with the state that it changes.
 
             async def renew(self) -> None:
                 async with atomic(self):
                     await self.paid.save(self.paid.value + 1)
                     await self.reminders.acknowledge()
 
-        `@atomic` above a method does the same. Without it a call is done when the method has returned, and is repeated
-        if its member is lost before that is written down. With it the states change exactly once: in a repeated call
-        ReminderOutdatedError is raised, here or at the end of the block, and nothing is written. What follows the block
-        is not repeated.
+        `@atomic` above a method does the same. Without it a call is done when the method has returned, and is retried
+        if its member crashes before that is stored. With it the state changes exactly once: a duplicate call raises
+        ReminderOutdatedError, here or at the end of the block, and writes nothing. What follows the block is not
+        retried.
         """
         self._context.check_gate()
         text = f"reminders of {self._context.cluster_identity}: nothing to acknowledge"
@@ -274,7 +274,7 @@ class GrainReminders:
 
     @contextmanager
     def _as_effect(self) -> Iterator[None]:
-        """Count a write outside of a step as an effect of the turn, also if it gets no answer."""
+        """Count a write outside a block as an effect of the turn, even if its outcome is unknown."""
         with Operation(responsible_turns(self._context)):
             try:
                 yield
@@ -283,7 +283,7 @@ class GrainReminders:
                 raise
 
     async def _settle(self, name: str) -> None:
-        """Let no step without an answer change the reminder later."""
+        """Settle a write with an unknown outcome, so that it cannot change the reminder later."""
         grain = getattr(self._context.actor, "grain", None)
         loader = getattr(grain, "__dbgrains_states__", None)
         if loader is not None:
@@ -302,7 +302,7 @@ class GrainReminders:
         return step
 
     async def _known(self, step: AtomicStep | None, name: str) -> StoredReminder | None:
-        """The reminder as it is before this change. None also if that is unknown, so that it is set again."""
+        """The reminder as it is before this change. None if that is unknown too, so that it is set again."""
         change = None if step is None else step.reminders.get(name)
         if change is None:
             if step is not None and name in step.unanswered_reminders:
@@ -351,7 +351,7 @@ class GrainReminders:
 
 
 def _nothing() -> None:
-    """Do nothing: no queue must be told."""
+    """Do nothing: no queue needs activating."""
 
 
 def reminder_of(stored: StoredReminder) -> Reminder:

@@ -1,6 +1,6 @@
 """Operations on a stored job: find, remove, park and wake it.
 
-A job stays with the grain that stored it for its whole life, also while it waits. So its id, its key and a cancellation
+A job stays with the grain that stored it for its whole life, even while it waits. So its id, its key and a cancellation
 always refer to one entry, and every change is a compare-and-set on that entry's version.
 
 A waiting job is *parked*: its queue reads it next at the deadline, so it costs nothing until then. Its due time stays
@@ -53,7 +53,7 @@ def parse_job_id(text: object) -> CallId:
 
 
 async def find_job(store: ReminderStore, job: CallId) -> StoredReminder | None:
-    """The entry of a job. None also if a later job has reused its key."""
+    """The entry of a job. None if it is gone, even if a later job has reused its key."""
     stored = await store.get(job.grain, job.name)
     if stored is None or not job.has_key:
         return stored

@@ -168,10 +168,10 @@ class Database(Protocol):
 
 
 class MemoryReminderStore:
-    """Reminders in this process; they end with it. Members share one store object, or one `database`.
+    """Reminders in this process; they are lost when it exits. Members share one store object, or one `database`.
 
-    Its clock follows the event loop, also in virtual time. When the time of day is set, or goes on while the machine
-    sleeps, the clock goes with it.
+    Its clock follows the event loop, also in virtual time. When the time of day is set, or advances while the machine
+    sleeps, the clock follows it.
     """
 
     def __init__(self, database: Database | None = None, *, timeout_s: float = 1.0) -> None:

@@ -89,6 +89,13 @@ class ListReminders(msgspec.Struct, frozen=True):
     failed: bool = False
 
 
+class ListWaitingJobs(msgspec.Struct, frozen=True):
+    """Request the jobs that wait in a grain, from a member that hosts its kind. The response is a ReminderRows."""
+
+    kind: str
+    identity: str
+
+
 class ReminderRow(msgspec.Struct, frozen=True):
     """A reminder for the command line."""
 
@@ -156,7 +163,7 @@ class GiveUpReminder(msgspec.Struct, frozen=True):
     name: str
     """Name of the reminder; or a method as reminders are listed with it, for all calls of that method."""
     if_failed: bool = False
-    """Leave it if it has not failed for good."""
+    """Remove it only if it has failed permanently."""
 
 
 class ReminderGivenUp(msgspec.Struct, frozen=True):
@@ -176,6 +183,7 @@ MESSAGES: Final = (
     JobFound,
     CancelJob,
     ListReminders,
+    ListWaitingJobs,
     ReminderRow,
     ReminderRows,
     ReportJobProblems,

@@ -104,7 +104,7 @@ class Outbox:
         return OutboxWithOptions(self, options)
 
     async def status(self, job: str) -> JobStatus | None:
-        """`"pending"` (also while it runs), `"waiting"` or `"failed"`. None once it has succeeded or was cancelled."""
+        """`"pending"` (even while it runs), `"waiting"` or `"failed"`. None once it has succeeded or was cancelled."""
         return await self._reminders.job_status(parse_job_id(job))
 
     async def cancel(self, job: str) -> bool:

@@ -1,14 +1,14 @@
-"""Rules of a reminder: what follows a call that went well, one that failed, and one that is late.
+"""Rules of a reminder: what follows a successful, failed or late call.
 
     due time came                      next
     ---------------------------------  ----------------------------------------------------------------
     the method ran                     the next due time; the reminder ends after the last one
-    it failed, attempts are left       the same due time again, after a pause that doubles
-    it failed, no attempt is left      kept as failed, until it is set or tried again
+    it failed, attempts are left       the same due time again, with exponential backoff
+    it failed, no attempt is left      kept as failed, until it is set again or retried
     it could not be called             the same due time again, as often as needed: no attempt is counted
     later due times have passed too    missed="once" leaves them out; "all" calls for each, LATE_MAX in a row at most
     late, and missed="skip"            no call; the next due time that is still to come
-    the next due time can't be found   no call; another look for it after a pause, as often as needed
+    the next due time can't be found   no call; retried with backoff, as often as needed
 
 No I/O, clock or randomness: `now_us` and random numbers are arguments. Moments are microseconds since 1970 on the clock
 of the database. `Plan` and `Progress` are stored as JSON.
@@ -34,12 +34,12 @@ Missed: TypeAlias = Literal["once", "all", "skip"]
 """Treatment of due times that passed while no member could call."""
 
 ATTEMPTS: Final = 20
-"""Default number of attempts: they take about eleven hours, so that a fault may be mended in the morning."""
+"""Default number of attempts: they take about eleven hours, so that a fault can be fixed in the morning."""
 
 ATTEMPTS_MAX: Final = 1000
 
 LATE_MAX: Final = 100
-"""Late due times in a row that missed="all" calls for. After them the reminder goes on with the present."""
+"""Late due times in a row that missed="all" calls for. After them the reminder skips to the present."""
 
 SKIPPED_AFTER_S: Final = 60.0
 """Delay after which missed="skip" takes a due time for missed. Longer than a fail-over of a member."""
@@ -82,7 +82,7 @@ class Wakeup(msgspec.Struct, frozen=True):
 
 
 class StoredCall(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A call of the outbox: a method of any grain, with its arguments."""
+    """The call of a job: a method of any grain, with its arguments."""
 
     grain: str
     """The receiver, as `sansio.identity.key_form` writes it."""
@@ -95,7 +95,7 @@ class StoredCall(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Plan(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The order that a reminder was given. A changed order is another reminder of the same name."""
+    """The definition of a reminder or job. A reminder with another plan replaces the one of the same name."""
 
     method: str
     """For a call of the outbox receiver and method: a name that no method can have. So a member that knows no outbox
@@ -119,7 +119,7 @@ class Plan(msgspec.Struct, frozen=True, omit_defaults=True):
         return None if self.call is None or self.call.options is None else self.call.options.on_failure
 
     def as_text(self) -> str:
-        """JSON, as it is stored. Equal plans give equal texts."""
+        """JSON, as it is stored. Equal plans give equal strings."""
         return msgspec.json.encode(self).decode()
 
     @property
@@ -136,11 +136,11 @@ class Progress(msgspec.Struct, frozen=True, omit_defaults=True):
     failures: int = 0
     """Failed attempts at the present due time."""
     pauses: int = 0
-    """Pauses at the present due time, after failures and after calls that could not be made."""
+    """Backoffs at the present due time, after failures and after calls that could not be sent."""
     late: int = 0
     """Late due times that were called for in a row."""
     error: str = ""
-    """Reason of the latest pause."""
+    """The reason for the latest backoff."""
     failed: bool = False
     """True if no attempt is left."""
     called: bool = False
@@ -219,7 +219,7 @@ def after_success(plan: Plan, progress: Progress, due_us: int, now_us: int) -> S
 
 
 def after_skip(plan: Plan, progress: Progress, due_us: int, now_us: int) -> Step:
-    """Go on with the first due time that is not too late."""
+    """Continue with the first due time that is not too late."""
     return _following(plan, progress, progress.done, due_us, now_us - round(SKIPPED_AFTER_S * SECOND_US), now_us)
 
 
@@ -251,8 +251,8 @@ def after_failure(
 def due_after_step_back(plan: Plan, progress: Progress, due_us: int, now_us: int) -> int:
     """Return the due time of a reminder after the clock was set back, which may have made it far too late.
 
-    What repeats goes on within one of its periods. A due time that was called for just before is not repeated. One that
-    the program has named belongs to the clock.
+    A recurring reminder resumes within one period. A due time that was just called is not repeated. A timestamp that
+    the application gave is unchanged.
     """
     if progress.over:
         return due_us

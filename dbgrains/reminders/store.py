@@ -1,11 +1,11 @@
-"""ReminderStore: the place where reminders are kept.
+"""ReminderStore: the storage protocol for reminders and jobs.
 
 Each reminder is one entry, found by its grain and name. It also stands in one of the store's *queues*, in the order of
 the moments at which the reminders are to be looked at next. One member at a time works on a queue (see `queue`).
 
 An entry has a version, which grows with each write. A member that has called a reminder writes the result only over the
-version that it has read. So a reminder that was set again or cancelled meanwhile stays as it is, and a member that has
-lost its queue changes nothing.
+version that it has read. So a reminder that was replaced or cancelled during its call is unchanged, and a member that
+has lost its queue changes nothing.
 
 `memory` has the store in memory, `dbgrains.storage.reminders` that in Redis, and `dbgrains.storage.postgres_reminders`
 that in PostgreSQL. The suite `dbgrains.testing.conformance.reminder_store` checks each, and a store of your own.
@@ -68,7 +68,7 @@ class ReminderChange(msgspec.Struct, frozen=True):
 
 
 class Place(msgspec.Struct, frozen=True):
-    """A place in a queue: the next page begins with this moment, and after `last` if that one still has it."""
+    """Pagination cursor. The next page starts at `at_us`, after the entry `last` if that is still scheduled then."""
 
     at_us: int = 0
     last: tuple[str, str] | None = None
@@ -156,7 +156,7 @@ class ReminderStore(Protocol):
         """Return those of `queues` in which reminders stand. Also compares `now_us` with the store's clock."""
 
     async def wait(self, queue: int, seconds: float) -> None:
-        """Wait until `due` should be asked again: at the latest after `seconds`, sooner when there may be news."""
+        """Wait until `due` should be asked again: at most `seconds`, and less if the queue may have changed."""
 
 
 @runtime_checkable

@@ -39,5 +39,23 @@ class StoreClock:
         self._ahead_us = server_us - loop_us() - TICK_US
 
 
+class SetBackDetector:
+    """Notices that the server's clock was set back. One late response proves nothing, so it takes two in a row."""
+
+    def __init__(self) -> None:
+        self._ahead_us: int | None = None
+        """The server's time minus that of the event loop, as of the last response that was not suspect."""
+        self._is_suspect = False
+
+    def was_set_back(self, server_us: int) -> bool:
+        ahead_us = server_us - loop_us()
+        is_behind = self._ahead_us is not None and ahead_us < self._ahead_us - SET_BACK_US
+        if is_behind and not self._is_suspect:
+            self._is_suspect = True
+            return False
+        self._ahead_us, self._is_suspect = ahead_us, False
+        return is_behind
+
+
 def loop_us() -> int:
     return round(asyncio.get_running_loop().time() * SECOND_US)

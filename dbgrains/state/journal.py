@@ -151,7 +151,7 @@ class Journal:
                     del self._records[job]
                 continue
             records[key] = value
-            if key.startswith(WAIT_MARK) and value.startswith(_OPEN):
+            if _is_open_wait(key, value):
                 self.open_waits[job, key] = msgspec.json.decode(value[1:], type=OpenWait)
         if self._records and not self._prunes_in_s:
             self._prune_later(PRUNE_S)
@@ -220,6 +220,16 @@ class Journal:
 
     def __repr__(self) -> str:
         return f"Journal({len(self._records)} jobs)"
+
+
+def jobs_with_open_waits(stored: Mapping[str, bytes]) -> list[CallId]:
+    """The jobs that have an open wait or sleep in these values of a grain. Some may have been cancelled."""
+    records = ((*_parse(name), value) for name, value in stored.items() if name.startswith(PREFIX))
+    return sorted({job for job, key, value in records if _is_open_wait(key, value)})
+
+
+def _is_open_wait(key: str, value: bytes) -> bool:
+    return key.startswith(WAIT_MARK) and value.startswith(_OPEN)
 
 
 def _name_of(job: CallId, key: str) -> str:

@@ -7,6 +7,7 @@ Everything else runs, and is recorded.
 from __future__ import annotations
 
 import asyncio
+import traceback
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -262,7 +263,7 @@ def _encoded(result: object, codec: StateCodec) -> tuple[bytes, Any]:
 
 
 def _causes(error: BaseException, failures: dict[int, str]) -> Iterator[str]:
-    """The keys of the step failures that `error` is, groups or was raised from.
+    """The keys of the step failures that `error` is, groups, or was raised in place of.
 
     The search stops at a step's failure: if a fallback step fails, the failure before it is still a caught one.
     """
@@ -276,12 +277,13 @@ def _causes(error: BaseException, failures: dict[int, str]) -> Iterator[str]:
             yield failures[id(error)]
         elif isinstance(error, BaseExceptionGroup):
             pending += error.exceptions
-        elif (cause := error.__cause__ or error.__context__) is not None and not _is_infrastructure(error):
-            pending.append(cause)
+        elif error.__cause__ is not None:
+            pending.append(error.__cause__)
+        elif error.__context__ is not None and _is_raised_by_handler(error, error.__context__):
+            pending.append(error.__context__)
 
 
-def _is_infrastructure(error: BaseException) -> bool:
-    """True for an interruption, such as a failed write of a fallback's result. It is no verdict of the method."""
-    return isinstance(error, asyncio.CancelledError) or (
-        isinstance(error, DbgrainsError) and not isinstance(error, GrainError)
-    )
+def _is_raised_by_handler(error: BaseException, caught: BaseException) -> bool:
+    """True if the function that caught `caught` raised `error` itself. False if something that it called failed."""
+    frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
+    return bool(frames) and caught.__traceback__ is not None and frames[-1] is caught.__traceback__.tb_frame

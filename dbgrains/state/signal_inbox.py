@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 PREFIX: Final = "@signal "
 
 RETENTION_US: Final = 7 * 86_400 * SECOND_US
-"""Time for which a signal stays available to a wait that has not started yet."""
+"""Maximum age of a signal at the start of the wait that consumes it."""
 
 SIGNALS_MAX: Final = 1_000
 BYTES_MAX: Final = 1_000_000

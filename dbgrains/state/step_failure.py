@@ -1,6 +1,6 @@
 """The journal record of an exception, from which a replay raises an equivalent one.
 
-A record has class names and plain data. It is no pickle, so reading it imports nothing and calls no constructor of the
+A record has class names and plain data. Unlike with pickle, reading it imports nothing and calls no constructor of the
 application. Attributes that are not plain data, the traceback and the cause are not restored.
 """
 

@@ -214,21 +214,37 @@ async def test_a_caught_failure_is_replayed_with_its_class_and_data(driver):
     assert (SEEN, await driver.status(job)) == (["charge", caught, "fallback", caught, "fallback"], None)
 
 
-@pytest.mark.parametrize("wraps", [False, True])
+@pytest.mark.parametrize("wraps", ["", "explicitly", "implicitly"])
 async def test_a_failure_that_ends_the_attempt_after_another_step_is_not_replayed(driver, wraps):
     async def body(flow):
         try:
             await flow.outbox.step("send", fail_once, "send")
         except ConnectionError as error:
             await flow.outbox.step("alert", see, "alert")
-            if wraps:
+            if wraps == "explicitly":
                 raise GrainError("not sent") from error
+            if wraps == "implicitly":
+                raise GrainError("not sent") from None
             raise
 
     job = await driver.start(body, attempts=2)
     await driver.pass_time(HOUR)
 
     assert (SEEN, await driver.status(job)) == (["send", "alert", "send"], None)
+
+
+async def test_a_failure_stays_caught_if_a_call_in_its_handler_fails(driver):
+    async def body(flow):
+        try:
+            await flow.outbox.step("charge", fail_once, "first provider")
+        except ConnectionError:
+            await flow.outbox.step("fallback", see, "second provider")
+            await fail_once("notify")
+
+    await driver.start(body)
+    await driver.pass_time(HOUR)
+
+    assert SEEN == ["first provider", "second provider", "notify", "notify"]
 
 
 async def test_a_failure_that_was_caught_before_a_wait_is_replayed(driver):

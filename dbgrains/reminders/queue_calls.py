@@ -1,0 +1,254 @@
+"""QueueCalls: calls the grains for the due entries of one queue, and decides from each outcome what to write.
+
+An ordinary call has no task of its own: creating and waking one would add a tenth to the cost of a reminder.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+
+from msgspec.structs import replace
+
+from dbgrains.actor.failure_text import text_of
+from dbgrains.actor.gate import GatedHeaders
+from dbgrains.errors import (
+    DbgrainsError,
+    GrainError,
+    NoMemberForKindError,
+    NonRetryableError,
+    Outcome,
+    OverloadedError,
+    RequestTimeoutError,
+)
+from dbgrains.grains.idempotency_key import IDEMPOTENCY_HEADER
+from dbgrains.grains.interleaving import TurnMode
+from dbgrains.grains.job_attempt import SUSPENDED
+from dbgrains.grains.method import CallMessage
+from dbgrains.logger import get_logger
+from dbgrains.reminders.calls import (
+    FORGET,
+    MethodMissingError,
+    call_grain,
+    call_of,
+    counts_as_attempt,
+    headers_for,
+    is_unread,
+    jobs_max_of,
+    key_of,
+    may_still_run,
+)
+from dbgrains.reminders.jobs import store_failure_handler, wake_job
+from dbgrains.reminders.queue_cursor import Lane
+from dbgrains.reminders.rules import (
+    KeepAsFailed,
+    Next,
+    Over,
+    Plan,
+    Progress,
+    Step,
+    after_failure,
+    after_skip,
+    after_success,
+    is_skipped,
+)
+from dbgrains.reminders.schedule import SECOND_US
+from dbgrains.reminders.store import ReminderChange, StoredReminder
+from dbgrains.sansio.identity import ClusterIdentity, from_key_form
+
+if TYPE_CHECKING:
+    from dbgrains.cluster.call import ClusterCall
+    from dbgrains.reminders.extension import Reminders
+
+UNREADABLE_S: Final = 60
+"""Delay before an entry that this member cannot decode is read again. A newer member may have the queue by then."""
+
+BOOKKEEPING_RETRY_US: Final = SECOND_US // 4
+
+log = get_logger("dbgrains.reminders.queue")
+
+
+@dataclass(slots=True)
+class Call:
+    """An entry that the queue has read, until its outcome is written."""
+
+    reminder: StoredReminder
+    plan: Plan
+    progress: Progress
+    receiver: ClusterIdentity
+    lane: Lane
+    began_at: float
+    rewritten_at_us: int | None = None
+    """Set if the queue has skipped a newer version of the entry, at this time, because this call was in flight."""
+    request: ClusterCall | None = None
+    """The request, if this member has sent it without a task."""
+    withdraw: Callable[[], object] | None = None
+    """Withdraws the call. None if it has ended, if its method is `@reentrant`, or if another member sends it."""
+    is_shared: bool = False
+    """True if its method is `@readonly`, so that the next such call may run concurrently."""
+
+
+class QueueCalls:
+    def __init__(
+        self,
+        reminders: Reminders,
+        cell: Any,
+        spawn: Callable[[Coroutine[Any, Any, None]], asyncio.Task[None]],
+        write: Callable[[ReminderChange], None],
+    ) -> None:
+        """`cell` is the queue's activation. `write` gets exactly one change for each call that is not withdrawn."""
+        self._reminders, self._cluster, self._store = reminders, reminders.cluster, reminders.store
+        self._cell, self._spawn, self._write = cell, spawn, write
+        self._has_warned = False
+        """True after the first entry that this member cannot decode."""
+
+    def start(self, call: Call) -> None:
+        """Call the grain, unless the entry needs something else."""
+        reminder, plan, progress, now_us = call.reminder, call.plan, call.progress, self._store.now_us
+        if not plan.method:
+            if not self._has_warned:  # `dbgrains reminders` lists all of them
+                self._has_warned = True
+                log.warning("reminder not readable", grain=reminder.grain, reminder=reminder.name, error=progress.error)
+            self._write(ReminderChange(reminder, reminder, now_us + UNREADABLE_S * SECOND_US))
+        elif plan.wakes is not None or (progress.failed and plan.on_failure is not None):
+            self._spawn(self._do_bookkeeping(call))
+        elif progress.called:
+            self._succeeded(call)
+        elif is_skipped(plan, progress, reminder.due_us, now_us):
+            self._finish(call, after_skip(plan, progress, reminder.due_us, now_us))
+        else:
+            self._send(call)
+
+    def _send(self, call: Call) -> None:
+        cluster, plan, receiver = self._cluster, call.plan, call.receiver
+        headers = headers_for(call.reminder, call.progress, plan.call)
+        is_limited = plan.call is not None and jobs_max_of(cluster, receiver.kind) is not None
+        if receiver.kind not in cluster.kinds or plan.method == FORGET or is_limited:
+            self._spawn(self._send_in_task(call, headers))
+            return
+        try:
+            self._cell.check_gate()
+            gated = GatedHeaders.of(self._cell, {**headers, IDEMPOTENCY_HEADER: key_of(headers)})
+            message = call_of(cluster, receiver.kind, plan.method, call.reminder.due_us, plan.call)
+            if cluster.has_interceptors:
+                withdraw: Callable[[], object] = self._spawn(self._send_in_task(call, gated)).cancel
+            else:
+                timeout_s = self._reminders.call_timeout_s
+                request = cluster.begin_request(receiver.identity, receiver.kind, message, timeout_s, gated)
+                request.asyncio_future.add_done_callback(partial(self._on_reply, call, message))
+                call.request, withdraw = request, request.withdraw
+        except Exception as error:  # noqa: BLE001  every call needs an outcome
+            self._on_error(call, error)
+            return
+        call.withdraw = None if message.method.mode is TurnMode.FREE else withdraw
+        call.is_shared = message.method.mode is TurnMode.SHARED
+
+    async def _send_in_task(self, call: Call, headers: dict[str, str]) -> None:
+        """Send a call that needs more than one request: another member, a job slot or interceptors."""
+        plan, due_us, timeout_s = call.plan, call.reminder.due_us, self._reminders.call_timeout_s
+        try:
+            await call_grain(self._cluster, call.receiver, plan.method, due_us, timeout_s, headers, plan.call)
+        except Exception as error:  # noqa: BLE001  every call needs an outcome
+            await self._failed(call, error)
+        else:
+            self._succeeded(call)
+
+    async def _do_bookkeeping(self, call: Call) -> None:
+        """Deliver a wake-up, or store the handler of a failed job. Both are retried until they succeed."""
+        plan, progress, is_done = call.plan, call.progress, False
+        with suppress(DbgrainsError):
+            self._cell.check_gate()
+            if plan.wakes is not None:
+                is_done = await wake_job(self._store, plan.wakes)
+            elif plan.on_failure is not None:
+                await store_failure_handler(self._store, call.reminder, plan.on_failure)  # voids the retry below
+        retry_us = self._store.now_us + BOOKKEEPING_RETRY_US * 2 ** min(progress.pauses, 8)
+        retry = Next(call.reminder.due_us, retry_us, replace(progress, pauses=progress.pauses + 1))
+        self._finish(call, Over() if is_done else retry)
+
+    # --- outcomes -----------------------------------------------------------------------------------------
+
+    def _on_reply(self, call: Call, message: CallMessage, reply: asyncio.Future[object]) -> None:
+        if reply.cancelled():
+            return  # it was withdrawn
+        if (error := reply.exception()) is None:
+            self._succeeded(call)
+            return
+        if isinstance(error, DbgrainsError):
+            message.method.name_in(error, call.receiver.identity)
+        self._on_error(call, error)
+
+    def _on_error(self, call: Call, error: BaseException) -> None:
+        """If this member's class cannot take the call, let a member with another version of it try."""
+        if is_unread(error) and self._cluster.other_versions(call.receiver.kind):
+            headers = headers_for(call.reminder, call.progress, call.plan.call)
+            self._spawn(self._send_in_task(call, GatedHeaders.of(self._cell, headers)))
+        else:
+            self._spawn(self._failed(call, error))
+
+    def _succeeded(self, call: Call) -> None:
+        self._finish(call, after_success(call.plan, call.progress, call.reminder.due_us, self._store.now_us))
+
+    async def _failed(self, call: Call, error: BaseException) -> None:
+        call.withdraw, reminder = None, call.reminder
+        code = error.code if isinstance(error, GrainError) else ""
+        if code == SUSPENDED:  # this change is void if the grain has parked the job; otherwise the job is replayed
+            self._write(ReminderChange(reminder, reminder, self._store.now_us))
+            return
+        if call.plan.call is not None and may_still_run(error) and await self._is_current(reminder):
+            self._send(call)  # it joins the running turn, so a long job is not restarted
+            return
+        step = after_failure(
+            call.plan, call.progress, reminder.due_us, self._store.now_us, text_of(error),
+            has_run=counts_as_attempt(error), is_final=code == NonRetryableError.code,
+            random=self._cluster.system.random.random(),
+        )  # fmt: skip
+        is_last = step.progress.failed and await self._is_current(reminder)
+        self._finish(call, step)
+        self._log_failure(call, error, step.progress, is_last=is_last)
+
+    def _finish(self, call: Call, step: Step) -> None:
+        call.withdraw, reminder = None, call.reminder
+        match step:
+            case Next(due_us, at_us, progress):
+                after = replace(reminder, due_us=due_us, progress=progress.as_text())
+                self._write(ReminderChange(reminder, after, at_us))
+            case KeepAsFailed(progress):
+                self._write(ReminderChange(reminder, replace(reminder, progress=progress.as_text())))
+            case Over():
+                self._write(ReminderChange(reminder, None))
+
+    async def _is_current(self, reminder: StoredReminder) -> bool:
+        """False if the entry was acknowledged, parked, replaced or cancelled since the queue read it."""
+        try:
+            stored = await self._store.get(reminder.grain, reminder.name)
+        except DbgrainsError:
+            return True
+        return stored is not None and stored.version == reminder.version
+
+    def _log_failure(self, call: Call, error: BaseException, progress: Progress, *, is_last: bool) -> None:
+        holder, receiver = from_key_form(call.reminder.grain), call.receiver
+        fields = {
+            "kind": holder.kind, "identity": holder.identity, "reminder": call.reminder.name,
+            "method": call.plan.method, "error": progress.error,
+        }  # fmt: skip
+        warn = partial(self._cell.system.summary.warning, kind=receiver.kind)
+        about = {"identity": receiver.identity}
+        if is_last:
+            log.error("reminder failed for good", **fields, attempts=progress.failures)
+        elif isinstance(error, MethodMissingError) and not call.progress.pauses:
+            log.warning("reminder without a method", **fields)
+        elif isinstance(error, NoMemberForKindError):
+            warn("stored call waits for a member with its kind", about)
+        elif call.plan.call is None:
+            return
+        elif isinstance(error, RequestTimeoutError) and error.outcome is Outcome.NOT_STARTED:
+            event = "stored call waited too long for its turn, and later ones may come first"
+            warn(event, about, help="raise Reminders(call_timeout_s=)")
+        elif isinstance(error, OverloadedError):
+            event = "stored call found no room, and later ones may come first"
+            warn(event, about, help="let more calls wait, by ClusterConfig.waiting_line")

@@ -1,0 +1,75 @@
+"""QueueCursor: how far a queue has been read, and which entries were skipped. No I/O.
+
+Entries belong to *lanes*, normally one per receiving grain. A lane has a limit of calls in flight, so that a slow grain
+blocks no other. When a lane is full, the cursor skips its entries, and remembers the first. When half of the lane's
+calls have ended, the cursor rewinds to that entry. It rereads until the lane is full again, and then jumps forward.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from dbgrains.reminders.store import Place
+
+
+class Lane(NamedTuple):
+    name: object
+    limit: int
+
+
+class QueueCursor:
+    def __init__(self) -> None:
+        self.place = Place()
+        """The next page starts here."""
+        self._in_flight: dict[Lane, int] = {}
+        self._skipped: dict[Lane, int] = {}
+        """The time of the first skipped entry of each full lane."""
+        self._furthest: Place | None = None
+        """The place before a rewind. None while the cursor is not rewound."""
+        self._rewound_for: set[Lane] = set()
+
+    def admit(self, lane: Lane, at_us: int) -> bool:
+        """Count a call in `lane`. Returns False, and skips the entry, if the lane is full or has skipped entries."""
+        count = self._in_flight.get(lane, 0)
+        if lane not in self._skipped and count < lane.limit:
+            self._in_flight[lane] = count + 1
+            return True
+        self._skipped[lane] = min(at_us, self._skipped.get(lane, at_us))
+        self._rewound_for.discard(lane)
+        return False
+
+    def release(self, lane: Lane) -> None:
+        """Count the end of a call in `lane`."""
+        if count := self._in_flight.pop(lane) - 1:
+            self._in_flight[lane] = count
+        if count <= lane.limit // 2 and lane in self._skipped:
+            self.rewind(self._skipped.pop(lane), lane)
+
+    def has_skipped(self, lane: Lane) -> bool:
+        return lane in self._skipped
+
+    def advance(self, place: Place) -> bool:
+        """Move past an entry. Returns False if that ends a rewind early, so that the rest of the page is obsolete."""
+        self.place = place
+        if self._furthest is None:
+            return True
+        if place.at_us > self._furthest.at_us:
+            self._furthest = None
+            self._rewound_for.clear()
+        elif not self._rewound_for:
+            self.place, self._furthest = self._furthest, None
+            return False
+        return True
+
+    def rewind(self, at_us: int, lane: Lane) -> None:
+        """Reread the queue from `at_us`, for as long as `lane` admits entries."""
+        if at_us <= self.place.at_us:
+            self._furthest = self._furthest or self.place
+            self.place = Place(at_us)
+        if self._furthest is not None and at_us <= self._furthest.at_us:  # also during the rewind of another lane
+            self._rewound_for.add(lane)
+
+    def reset(self) -> None:
+        """Reread the whole queue."""
+        self.place, self._furthest = Place(), None
+        self._rewound_for.clear()

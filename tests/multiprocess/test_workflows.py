@@ -1,0 +1,115 @@
+"""Workflows on real processes and databases: crashes, a rolling deploy, and the upgrade from 0.2.0."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import subprocess
+import sys
+from contextlib import AsyncExitStack
+from datetime import timedelta
+
+import pytest
+
+from dbgrains import FeatureUnavailableError, Grain, GrainError, State
+from dbgrains.testing.member_process import MemberProcess
+from dbgrains.testing.postgres_server import PostgresServer, binaries
+from dbgrains.testing.redis_server import EmbeddedRedis
+from tests.multiprocess.job_member import Parcel, parcels
+from tests.multiprocess.workflows import Order, experiment, shop
+from tests.released.packages import environment_of, unpack
+from tests.waiting import until
+
+pytestmark = [pytest.mark.multiprocess, pytest.mark.timeout(300)]
+
+MODULE = "tests.multiprocess.job_member"
+
+
+@pytest.fixture(params=["redis", "postgres"])
+def store(request):
+    if request.param == "postgres" and binaries() is None:
+        pytest.skip("PostgreSQL is not installed")
+    return request.param
+
+
+async def test_no_signal_is_lost_and_no_step_applied_twice_through_kills_and_a_rolling_deploy(store):
+    assert await experiment(200, store) == []
+
+
+async def test_thousands_of_jobs_are_stored_concurrently(store):
+    async with AsyncExitStack() as stack:
+        redis = await stack.enter_async_context(EmbeddedRedis())
+        postgres = stack.enter_context(PostgresServer()).dsn if store == "postgres" else ""
+        member = await stack.enter_async_context(shop(redis.url, postgres))
+        client = await stack.enter_async_context(shop(redis.url, client=True))
+
+        for cluster in (member, client):
+            orders = [cluster.grain(Order, str(number % 1500)) for number in range(2000)]
+            options = cluster.outbox.options(key="nightly")
+            jobs = await asyncio.gather(*(options.call_later(timedelta(hours=1), one.place) for one in orders))
+
+            assert len(set(jobs)) == 1500
+            assert await cluster.outbox.status(jobs[0]) == "pending"
+
+
+class Approval(Grain):
+    granted = State(bool, default=False)
+
+    async def start(self) -> None:
+        await self.outbox.call(self.run)
+
+    async def run(self) -> None:
+        await self.granted.save(await self.outbox.wait("decision", bool, timeout=timedelta(days=1)))
+
+    async def grant(self) -> None:
+        await self.outbox.signal("decision", True)
+
+    async def is_granted(self) -> bool:
+        return self.granted.value
+
+
+async def test_a_job_and_its_journal_of_0_2_0_resume(tmp_path):
+    old = os.environ | environment_of(unpack("0.2.0", tmp_path))
+    async with EmbeddedRedis() as redis:
+        command = [sys.executable, "-m", MODULE, "store", redis.url]
+        await asyncio.to_thread(subprocess.run, command, env=old, timeout=90, check=True)
+
+        async with parcels(redis.url) as cluster:
+            results = await until(cluster.grain(Parcel, "1").results, timeout=60)
+
+    assert results == ["charged by old", "shipped by new"]
+
+
+async def test_waits_signals_and_options_are_postponed_until_the_last_member_of_0_2_0_has_left(tmp_path):
+    released = environment_of(unpack("0.2.0", tmp_path))
+    async with AsyncExitStack() as stack:
+        url = (await stack.enter_async_context(EmbeddedRedis())).url
+        old = await MemberProcess.start(MODULE, "serve", url, environment=released, ready_timeout_s=60)
+        await stack.enter_async_context(old)
+        new = await stack.enter_async_context(parcels(url, [Parcel, Approval]))
+        await until(lambda: len(new.members) == 2, timeout=30)
+        approvals = [new.grain(Approval, str(number)) for number in range(8)]  # in queues of both members
+
+        async def progress():
+            entries = [await new.reminders.store.of_grain(f"approval/{number}") for number in range(8)]
+            return [entry.read()[1] for [entry] in entries]
+
+        async def all_were_tried():
+            return all("older release" in one.error for one in await progress())
+
+        for approval in approvals:
+            await approval.start()
+        with pytest.raises(FeatureUnavailableError):
+            await new.outbox.options(key="a").call(approvals[0].run)
+        with pytest.raises(GrainError, match="older release") as raised:
+            await approvals[0].grant()
+        await until(all_were_tried, timeout=60)
+        assert raised.value.retryable
+        assert [one.failures for one in await progress()] == [0] * 8
+
+        await old.terminate()
+        await until(lambda: len(new.members) == 1, timeout=30)
+        for approval in approvals:
+            await approval.grant()
+        for approval in approvals:
+            await until(approval.is_granted, timeout=90)
