@@ -300,6 +300,8 @@ def _reminder_of(place: GrainPlace, grain: str, exported: ExportedReminder) -> S
 def _at_us(reminder: StoredReminder) -> int:
     """The moment to look at it next: never if it is over or has failed for good."""
     _, progress = reminder.read()
+    if progress.waiting is not None:  # a replay now could run before its receiver's journal is imported
+        return progress.waiting.until_us
     return NEVER_US if progress.over or progress.failed else reminder.due_us
 
 

@@ -29,7 +29,7 @@ from dbgrains import (
 )
 from dbgrains.grains.state_store import StoredValues
 from dbgrains.reminders.calls import FORGET
-from dbgrains.reminders.rules import Plan, Progress
+from dbgrains.reminders.rules import Plan, Progress, Waiting
 from dbgrains.reminders.store import Place, StoredReminder
 from dbgrains.sansio.identity import key_form, shard_of
 from dbgrains.state.export import Exported, Imported, export_grains, import_grains
@@ -721,6 +721,23 @@ async def test_a_failed_call_is_listed_after_an_import_that_was_stopped(tmp_path
     page = await place.reminders.page(shard_of("cart/ada", place.reminders.queues), 0, failed=True)
     await place.close()
     assert [one.name for one in stored] == [one.name for one in page.reminders] == ["pay"]
+
+
+async def test_an_imported_waiting_job_is_not_due_before_its_deadline(tmp_path: Path, valkey: RedisServer, name: str):
+    path, until_us = tmp_path / "carts.jsonl", int(time.time() + 3600) * 1_000_000
+    progress = Progress(waiting=Waiting("paid", until_us, job_version=1)).as_text()
+    with ExportWriter(path, Head(FORMAT, "shop")) as writer:
+        job = ExportedReminder("1", 3, Plan("remind").as_text(), progress)
+        writer.write(ExportedGrain("cart", "ada", 1, reminders=[job]))
+        writer.finish()
+
+    await imported(redis_place(name, valkey.url), path)
+
+    place = redis_place(name, valkey.url)
+    await place.open(is_new=False)
+    page = await place.reminders.due(shard_of("cart/ada", place.reminders.queues), Place(), 10)
+    await place.close()
+    assert (page.due, page.next_us) == ([], until_us)
 
 
 async def test_an_export_has_the_calls_of_a_grain_in_the_order_in_which_they_are_due(tmp_path, valkey):
