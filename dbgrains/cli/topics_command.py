@@ -38,7 +38,7 @@ def topics(
         ),
     ] = "",
     limit: Annotated[
-        int, typer.Option("--limit", min=0, help="End after so many messages; 0 to go on with new ones.")
+        int, typer.Option("--limit", min=0, help="Stop after this many messages or dead letters; 0: no limit.")
     ] = 0,
     dead_letters: Annotated[
         bool, typer.Option("--dead-letters", help="List the dead letters of TOPIC, or of all topics.")

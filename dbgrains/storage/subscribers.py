@@ -3,7 +3,7 @@
 Each topic has one hash, with one field per subscriber:
 
     {dg:<cluster>:T:<topic>}    @e  epoch of the activation that opened the list last
-                                @q  last message number, after an end in good order
+                                @q  last message number, after an end gracefully
                                 @r  there while a lost list is written again
                                 grain:<kind>/<identity> or pid:<address>|<member>|<id>  ->  the guarantee
 

@@ -69,3 +69,43 @@ def test_a_cache_miss_costs_a_copy_and_loses_nothing(monkeypatch, seed: int, top
     small_cache = TopicsConfig(subscriber_queue_bytes_max=int(2.5 * SIZE))
 
     assert bytes_sent(monkeypatch, seed, topic, small_cache) > 2 * MESSAGES * SIZE
+
+
+def test_a_cache_miss_that_a_flush_has_overtaken_is_reported_as_a_loss(monkeypatch, seed: int):
+    """It cannot be resent then: the inbox would skip it as a duplicate, and nothing would report the loss."""
+    received, missed = list[int](), list[range]()
+
+    async def fast(context) -> None:
+        pass
+
+    async def slow(context) -> None:
+        await asyncio.sleep(0.3)
+        received.append(context.message)
+
+    async def story(simulation: Simulation) -> None:
+        await simulation.open_database()
+        member, client = await simulation.add_member("a"), await simulation.add_client("client")
+        for handler in (fast, slow):
+            await client.process.run(client.cluster.subscribe("volatile", handler))
+        runtime, cache = member.cluster.pubsub._runtime, client.cluster.pubsub._runtime.delivery.cache
+        post, complete = runtime.post, cache.complete
+
+        def post_and_flush(location, deliver, flight, call_chain) -> float:
+            transfer_s = post(location, deliver, flight, call_chain)
+            if deliver.cached_count and deliver.sequence > 1 and not missed:
+                missed.append(range(deliver.sequence, flight.batch.last.sequence + 1))
+                runtime.dispatchers["volatile"]._flush(flight.open.values())
+            return transfer_s
+
+        monkeypatch.setattr(runtime, "post", post_and_flush)
+        monkeypatch.setattr(cache, "complete", lambda one: None if one.cached_count and missed else complete(one))
+        for number in range(1, 11):
+            await member.process.run(member.cluster.publisher().publish("volatile", number))
+            await simulation.sleep(0.01)
+        await simulation.sleep(10)
+        assert runtime.statistics.failed == len(missed[0])
+
+    Simulation(Stage(extensions=lambda _: [Topics()]), seed=seed).run(story)
+
+    assert received == [number for number in range(1, 11) if number not in missed[0]]
+    assert received[-1] == 10
