@@ -300,7 +300,7 @@ def test_a_method_that_reads_a_stream_gets_a_timeout_when_its_caller_has_given_u
         with suppress(TimeoutError):
             async with asyncio.timeout(0.5 if gives_up == "cancel" else None):
                 await cluster.grain(Relay, "reader", timeout=1).read()
-        await asyncio.sleep(1)
+        await asyncio.sleep(1 + cluster.config.request_timeout_s)  # the grace period
 
     play(Relay, work)
 
