@@ -7,7 +7,8 @@ from collections.abc import Awaitable
 from contextvars import ContextVar
 from typing import Any, Final
 
-from dbgrains.errors import GrainError
+from dbgrains.errors import FeatureUnavailableError, GrainError, Outcome
+from dbgrains.grains.method import InvalidValue
 from dbgrains.grains.turns import CURRENT_TURN, Turn
 
 TIMEOUT_HEADER: Final = "dbgrains-job-timeout"
@@ -63,6 +64,11 @@ async def run_attempt(grain: Any, turn: Turn, method: Awaitable[Any]) -> Any:
         if not attempt.is_suspended:
             if attempt.replay is not None:
                 await attempt.replay.failed(error)
+            if isinstance(error, FeatureUnavailableError):
+                # The job's queue may run on 0.2.0, which would count a GrainError as a failed attempt. The queue
+                # retries this error with backoff, so the router must not.
+                error.outcome, error.retryable = Outcome.MAY_HAVE_RUN, False
+                raise InvalidValue(error) from None
             raise
     else:
         if not attempt.is_suspended:

@@ -185,9 +185,9 @@ class ResultCodec(Protocol):
 
 
 class InvalidValue(Exception):
-    """Raised for wrong arguments and results of a method. `error` is for the caller."""
+    """Raised for wrong arguments and results of a method. The caller gets `error` itself, not a GrainError."""
 
-    def __init__(self, error: MessageError) -> None:
+    def __init__(self, error: DbgrainsError) -> None:
         super().__init__(str(error))
         self.error = error
 

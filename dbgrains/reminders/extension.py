@@ -275,7 +275,8 @@ class Reminders:
         members = cluster.member_list.select(QUEUE_KIND)
         for member in cluster.system.random.sample(members, len(members)):
             try:
-                return await cluster.system.root.request_async(PID(member.address, REMINDERS_ID, member.id), request)
+                service = PID(member.address, REMINDERS_ID, member.id)  # it applies backpressure too
+                return await cluster.system.root.request_async(service, request, self.call_timeout_s)
             except DbgrainsError as failure:
                 error = failure
                 if failure.outcome is not Outcome.NOT_STARTED and not isinstance(failure, UnknownMessageTypeError):
