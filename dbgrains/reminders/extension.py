@@ -112,7 +112,7 @@ CALLS_PER_COUNT: Final = 500
 """One in this many new jobs counts the stored ones, so `CALLS_MAX` can be exceeded slightly."""
 
 REQUESTS_MAX: Final = 128
-"""Requests of one process to store, read or cancel a job that are in flight together."""
+"""Concurrent requests of one process to store, read or cancel a job, unless the store has a `requests_max`."""
 
 CALL_ENDS_S: Final = 0.05
 """Interval at which `pass_time` checks whether a call has ended, unless the store notifies it."""
@@ -141,7 +141,7 @@ class Reminders:
         self.slices: Slices
         """The share of the event loop in which this member's queues start their calls."""
         self.job_slots = JobSlots()
-        self._requests = asyncio.Semaphore(REQUESTS_MAX)
+        self._requests: asyncio.Semaphore
         self.health: JobHealth
         self._store = store
         self._cluster: Cluster | None = None
@@ -315,7 +315,6 @@ class Reminders:
             raise ConfigError(f"these reminders belong to cluster {self._cluster.name!r} already; make others")
         self._cluster = cluster
         self._active_until.clear()
-        self._requests = asyncio.Semaphore(REQUESTS_MAX)  # the new cluster may have another event loop
         self.slices = Slices(cluster.system)
         self.health = JobHealth(self, self._tasks, _row)
         cluster.reminders = self
@@ -323,6 +322,7 @@ class Reminders:
             register_messages(cluster.remote.serializers)
         if self._store is None:
             self._store = _store_for(cluster)
+        self._requests = asyncio.Semaphore(getattr(self._store, "requests_max", REQUESTS_MAX))
         return [ClusterKind(QUEUE_KIND, Props.from_producer(lambda: QueueActor(self)))]
 
     async def open(self) -> None:

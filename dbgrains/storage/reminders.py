@@ -84,6 +84,9 @@ class RedisReminderStore:
     `durability="replicated"`, a write is acknowledged only when a replica has it.
     """
 
+    requests_max: Final = 512
+    """Outbox requests are pipelined. This is half of what the client queues, so that the queues can still work."""
+
     def __init__(
         self,
         url: str,
