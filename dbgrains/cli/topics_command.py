@@ -140,10 +140,11 @@ async def _dead_letters(address: Address, topic: str, start: str, limit: int) ->
 
 
 async def _redeliver(address: Address, topic: str, start: str, limit: int, which: str, as_json: bool) -> bool:
-    """Redeliver in order, and print each result immediately: an interrupted run can be resumed with `--from`."""
-    positions = (
-        [one.position for one in await _dead_letters(address, topic, start, limit)] if which == "all" else [which]
-    )
+    """Redeliver in order, and print each result immediately."""
+    letters = await _dead_letters(address, topic, start, limit if which == "all" else 0)
+    positions = [one.position for one in letters if which in ("all", one.position)]
+    if which != "all" and not positions:
+        raise ConfigError(f"--redeliver: --dead-letters lists no {which!r:.80}. It may have been redelivered already")
     failed = 0
     async with observing(address) as observer:
         for position in positions:

@@ -15,6 +15,7 @@ from dbgrains.inspection.any_member import ask_any_member
 from dbgrains.pubsub.codec import register_messages
 from dbgrains.pubsub.messages import (
     FIRST,
+    REDELIVERED_TOPIC,
     SUBSCRIBERS_ID,
     TOPIC_KIND,
     KeptMessages,
@@ -72,22 +73,37 @@ async def read_topic(cluster: Cluster, topic: str, start: str) -> AsyncIterator[
 
 
 async def read_dead_letters(cluster: Cluster, topic: str = "", start: str = FIRST) -> AsyncIterator[DeadLetterRow]:
-    """The retained dead letters of one topic, or of all, oldest first."""
-    while (found := await _ask(cluster, ReadDeadLetters(start), None)).batches:
+    """The retained dead letters of one topic, or of all, oldest first, without those that were redelivered."""
+    found = await _ask(cluster, ReadDeadLetters(start), None)
+    redelivered = await redelivered_positions(cluster)
+    while found.batches:
         assert cluster.remote is not None
         serializers = cluster.remote.serializers
         for batch in found.batches:
             at = datetime.fromtimestamp(batch.at_ms / 1000, UTC)
             for number, letter in enumerate(batch.content.messages(serializers), batch.first):
-                if isinstance(letter, TopicDeadLetter) and topic in ("", letter.topic):
+                position = str(Position(batch.last.epoch, number))
+                if isinstance(letter, TopicDeadLetter) and topic in ("", letter.topic) and position not in redelivered:
                     wire, payload = letter.content.payloads(serializers)[0]
                     serializer, name = split_wire_type(wire)
                     yield DeadLetterRow(
-                        str(Position(batch.last.epoch, number)), at, letter.topic,
+                        position, at, letter.topic,
                         str(Position(letter.epoch, letter.sequence)), letter.subscriber, letter.attempts,
                         letter.outcome.name, f"{letter.error_type}: {letter.text}", name, _plain(serializer, payload),
                     )  # fmt: skip
+        found = await _ask(cluster, ReadDeadLetters(found.position), None)
+
+
+async def redelivered_positions(cluster: Cluster) -> set[str]:
+    """The positions of the dead letters that their subscribers have handled."""
+    positions: set[str] = set()
+    start = FIRST
+    while (found := await _ask(cluster, ReadTopic(REDELIVERED_TOPIC, start, 0.0), None)).batches:
+        assert cluster.remote is not None
+        for batch in found.batches:
+            positions.update(batch.content.messages(cluster.remote.serializers))
         start = found.position
+    return positions
 
 
 async def redeliver_dead_letter(cluster: Cluster, position: str) -> str:

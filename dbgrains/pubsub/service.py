@@ -14,6 +14,7 @@ from dbgrains.actor.process import Headers, Process, ReplyTo, Sender
 from dbgrains.config import Action, Right
 from dbgrains.errors import ConfigError, DbgrainsError, NoMemberForKindError, OverloadedError
 from dbgrains.pubsub.messages import (
+    REDELIVERED_TOPIC,
     SUBSCRIBERS_ID,
     TOPIC_KIND,
     FindMissing,
@@ -85,7 +86,8 @@ class TopicService(Process):
                 case ReadDeadLetters(start):
                     sender.reply(await self._read_dead_letters(start))
                 case RedeliverDeadLetter(position):
-                    sender.reply(await self._redeliver(await self._dead_letter_at(position)))
+                    result = await self._redeliver(await self._dead_letter_at(position))
+                    sender.reply(result if result.error else await self._record_redelivery(position))
         except DbgrainsError as error:
             sender.fail(error)
         finally:
@@ -127,6 +129,13 @@ class TopicService(Process):
         except DbgrainsError as error:
             return Redelivered(f"{type(error).__name__}: {error}")
         return Redelivered("".join(": ".join(result.error) for result in report.deliveries[0].partials))
+
+    async def _record_redelivery(self, position: str) -> Redelivered:
+        try:
+            await self._runtime.cluster.publisher().publish(REDELIVERED_TOPIC, str(Position.of(position)))
+        except DbgrainsError as error:
+            return Redelivered(f"it was handled, but may still be listed. Do not redeliver it. Cause: {error}")
+        return Redelivered()
 
 
 async def find_missing(

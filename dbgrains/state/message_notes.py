@@ -23,9 +23,10 @@ from itertools import pairwise
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from dbgrains.actor.turn import PassedOnReply
+from dbgrains.errors import Outcome, StateError
 from dbgrains.grains.turns import original_of
 from dbgrains.logger import get_logger
-from dbgrains.pubsub.messages import TOPIC_HEADER
+from dbgrains.pubsub.messages import DEAD_LETTER_HEADER, TOPIC_HEADER
 from dbgrains.pubsub.rules import Position
 from dbgrains.sansio.identity import encoded
 from dbgrains.state.changes import Changes
@@ -39,7 +40,7 @@ PREFIX: Final = "@topic "
 """Begins the names of notes. No state has a name with a space."""
 
 RUNS_MAX: Final = 16
-"""Runs of one topic that are remembered, the latest ones. Older messages are skipped, which is logged."""
+"""The latest runs of a topic that are remembered. Older messages are skipped and logged, except dead letters."""
 
 TOPICS_MAX: Final = 1_000
 """Topics that are remembered: all notes are read when the grain starts."""
@@ -192,6 +193,14 @@ class MessageNotes:
         known = self._notes.get(name, Note())
         is_done = known.has(position, call)
         unsure_until = None if is_done else known.unsure_until(position)
+        if unsure_until is not None and (outcome := self._session.context.headers.get(DEAD_LETTER_HEADER)):
+            if outcome == Outcome.MAY_HAVE_RUN.name:
+                raise StateError(
+                    f"Cannot tell whether {self._session.what} has applied message {position} of {message.topic!r}: "
+                    "its delivery was interrupted, and it is older than the grain's deduplication records. Check the "
+                    "grain's state, and publish the message again if it is missing"
+                )
+            unsure_until = None  # the dead letter shows that the message was not applied
         if is_done or unsure_until is not None:
             await self._session.check_stored(name)
             if unsure_until is not None and call == 1:

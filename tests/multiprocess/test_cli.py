@@ -201,10 +201,15 @@ async def test_dead_letters_are_listed_and_redelivered():
         broken.clear()
         letters = json.loads(listed[1])
         last = await run("topics", "--redeliver", letters[1]["position"], *where)
+        all_again = await run("topics", "--redeliver", "all", *where)
+        one_again = await run("topics", "--redeliver", letters[1]["position"], *where)
 
     assert [one["message"] for one in letters] == [{"number": 0}, {"number": 2}]
     assert (listed[0], partly[0], last[0]) == (0, 1, 0), (listed, partly, last)
     assert "failed: ConnectionError: the warehouse is down" in partly[1]
+    assert "0 of 0 dead letters handled" in all_again[1]
+    assert one_again[0] != 0
+    assert "redelivered already" in " ".join(one_again[2].split())
     assert handled == [1, 0, 2]
 
 

@@ -89,7 +89,9 @@ async def test_a_dead_letter_is_redelivered_only_to_the_subscriber_that_failed()
         await operator.publisher().publish_batch("orders", [1, 2, 3], wait_for="delivered")
 
         [letter] = [one async for one in read_dead_letters(operator)]
+        assert [one async for one in read_dead_letters(operator, "room/1")] == []
         still_broken = await redeliver_dead_letter(operator, letter.position)
+        assert [one async for one in read_dead_letters(operator)] == [letter]
         broken.clear()
         fixed = await redeliver_dead_letter(operator, letter.position)
         await operator.publisher().publish("orders", 4, wait_for="delivered")
@@ -99,7 +101,7 @@ async def test_a_dead_letter_is_redelivered_only_to_the_subscriber_that_failed()
         assert (failing.messages, healthy.messages) == ([1, 3, 2, 4], [1, 2, 3, 4])
         assert failing.origins[2] == healthy.origins[1]
         assert fixture.client.pubsub.statistics().gaps == 0
-        assert [one async for one in read_dead_letters(operator, "room/1")] == []
+        assert [one async for one in read_dead_letters(operator)] == []
 
 
 async def test_a_transactional_handler_applies_a_dead_letter_once_however_often_it_is_redelivered():
@@ -128,6 +130,40 @@ async def test_a_transactional_handler_applies_a_dead_letter_once_however_often_
 
         assert [await redeliver_dead_letter(operator, letter.position) for _ in range(2)] == ["", ""]
         assert await revenue.read() == 112
+
+
+async def test_a_transactional_handler_applies_dead_letters_that_are_older_than_its_deduplication_records():
+    broken, hanging = set(range(3, 50, 2)), {1}
+
+    class Ledger(Grain):
+        entries = State(list[int], default=[])
+
+        @transaction
+        async def on_receive(self, entry: int) -> None:
+            if entry in hanging:
+                await until(lambda: cluster.pubsub.statistics().dead_lettered)
+            if entry in broken | hanging:
+                raise ValueError(entry)
+            self.entries.value.append(entry)
+
+        async def read(self) -> list[int]:
+            return self.entries.value
+
+    store, config = MemorySubscriberStore(), replace(QUICK, deliveries_max=1, subscriber_timeout_s=0.5)
+    async with cluster_of(1, kinds=[Ledger], extensions=lambda: [Topics(store, config, keep=KEEP)]) as fixture:
+        cluster = fixture.members[0]
+        ledger = cluster.grain(Ledger, "main")
+        await cluster.subscribe("orders", ledger, guarantee="at_least_once")
+        await cluster.publisher().publish_batch("orders", list(range(50)), wait_for="delivered", timeout=30)
+        broken.clear()
+        hanging.clear()
+
+        errors = [await redeliver_dead_letter(cluster, one.position) async for one in read_dead_letters(cluster)]
+
+        assert sorted(await ledger.read()) == [0, *range(2, 50)]
+        assert "Cannot tell whether" in errors[0]
+        assert errors[1:] == [""] * 24
+        assert [(one.message, one.outcome) async for one in read_dead_letters(cluster)] == [(1, "MAY_HAVE_RUN")]
 
 
 async def test_a_redelivery_needs_an_existing_letter_and_a_current_subscription():
