@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import asyncio
 import sys
+from bisect import bisect_right
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -156,13 +157,12 @@ class MemoryMessageLog:
 
     async def read(self, topic: str, after: Position, bytes_max: int) -> Sequence[StoredBatch]:
         found: list[StoredBatch] = []
-        size = 0
-        for batch in self._batches(topic):
-            if batch.last > after:
-                size += _size(batch)
-                if found and size > bytes_max:
-                    break
-                found.append(batch)
+        size, batches = 0, self._batches(topic)
+        for index in range(bisect_right(batches, after, key=lambda batch: batch.last), len(batches)):
+            size += _size(batches[index])
+            if found and size > bytes_max:
+                break
+            found.append(batches[index])
         return found
 
     async def find(self, topic: str, at_ms: int) -> Position:
