@@ -7,7 +7,7 @@ from collections.abc import Awaitable
 from contextvars import ContextVar
 from typing import Any, Final
 
-from dbgrains.errors import FeatureUnavailableError, GrainError, Outcome
+from dbgrains.errors import FeatureUnavailableError, GrainError, NonRetryableError, Outcome
 from dbgrains.grains.method import InvalidValue
 from dbgrains.grains.turns import CURRENT_TURN, Turn
 
@@ -22,14 +22,17 @@ IN_STEP: Final = ContextVar("dbgrains_in_step", default=False)
 
 
 class JobSuspended(BaseException):
-    """Ends the turn of a job that waits or was cancelled. `except Exception` does not catch it."""
+    """Ends the turn of a job that waits, was cancelled or was aborted. `except Exception` does not catch it."""
 
 
 class JobAttempt:
-    __slots__ = ("is_suspended", "replay", "unrecorded_effect")
+    __slots__ = ("fatal_error", "is_suspended", "replay", "task", "unrecorded_effect")
 
     def __init__(self) -> None:
+        self.task = asyncio.current_task()
+        """The task that runs the job's method."""
         self.is_suspended = False
+        self.fatal_error: NonRetryableError | None = None
         self.unrecorded_effect = ""
         """An effect outside a step, which a replay would repeat."""
         self.replay: Any = None
@@ -40,6 +43,15 @@ class JobAttempt:
         turn = CURRENT_TURN.get() if self.is_suspended and not IN_STEP.get() else None
         if turn is not None and turn.job is self and not turn.is_over:
             raise JobSuspended
+
+    def abort(self, error: NonRetryableError) -> JobSuspended:
+        """Fail the job with `error`, and return the exception to raise. It stops all effects, as a suspension does.
+
+        Raising `error` is not enough: a method that catches it, or only checks that a task is done, would continue as
+        if its wait had ended.
+        """
+        self.is_suspended, self.fatal_error = True, error
+        return JobSuspended()
 
     def record_effect(self, effect: str) -> None:
         if not IN_STEP.get():
@@ -75,7 +87,7 @@ async def run_attempt(grain: Any, turn: Turn, method: Awaitable[Any]) -> Any:
             if journal is not None:
                 journal.warn_of_skipped_waits(turn)
             return result
-    raise GrainError("the job is suspended", code=SUSPENDED)
+    raise attempt.fatal_error or GrainError("the job is suspended", code=SUSPENDED)
 
 
 async def _within(timeout_s: float, method: Awaitable[Any]) -> Any:

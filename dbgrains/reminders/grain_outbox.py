@@ -5,6 +5,7 @@ This module checks how they are used. `dbgrains/state/replay` and `dbgrains/stat
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import nullcontext
 from datetime import timedelta
@@ -151,19 +152,25 @@ class GrainOutbox(Outbox):
         return attempt.replay
 
     def _suspendable(self, what: str) -> Any:
-        """The attempt's replay. NonRetryableError if the job could not resume correctly from here."""
+        """The attempt's replay. Fails the job permanently if it could not resume correctly from here."""
         replay, turn = self._replay(what), self._context.current_turn()
+        prefix = f"outbox of {self._context.cluster_identity}: {what}"
         if step_of(self._context) is not None:
             why = "is inside a transaction. Remove the decorator, and pass `@transaction` methods to `outbox.step`"
         elif IN_STEP.get():
             why = "is inside a step. Call it from the job's method"
         elif turn.later is not None:
-            why = "is in a method with a `_reenter` form. Use an ordinary method"
+            raise NonRetryableError(f"{prefix} is in a method with a `_reenter` form. Use an ordinary method")
+        elif asyncio.current_task() is not turn.job.task:
+            why = (
+                "is in a separate task, as with `asyncio.gather`, but a job has one wait at a time. Await each wait "
+                "directly. For one of several outcomes, use one signal name and put the outcome in its value"
+            )
         elif effect := turn.job.unrecorded_effect:
             why = f"comes after the job {effect} outside a step, which each resume would repeat. Use `outbox.step`"
         else:
             return replay
-        raise NonRetryableError(f"outbox of {self._context.cluster_identity}: {what} {why}")
+        raise turn.job.abort(NonRetryableError(f"{prefix} {why}"))
 
     def _check_may_act(self) -> JobAttempt | None:
         self._context.check_gate()

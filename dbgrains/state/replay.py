@@ -13,6 +13,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
+from urllib.parse import unquote
 
 from msgspec.structs import replace
 
@@ -25,7 +26,7 @@ from dbgrains.sansio.identity import encoded
 from dbgrains.state.changes import Changes
 from dbgrains.state.journal import WAIT_MARK, Journal, OpenWait
 from dbgrains.state.signal_inbox import signal_codec
-from dbgrains.state.step_failure import decode_failure, encode_failure
+from dbgrains.state.step_failure import decode_failure, encode_failure, has_recorded_class
 from dbgrains.state.step_function import StepFunction
 from dbgrains.storage.state_codec import StateCodec
 
@@ -36,6 +37,9 @@ if TYPE_CHECKING:
 
 RESULT_BYTES_MAX: Final = 1_000_000
 """Largest result of a step. All results are loaded when the grain is activated."""
+
+MANY_WAITS: Final = 1_000
+"""A job with more waits and sleeps is reported. Each resume replays all of them."""
 
 _RESULT: Final = b"="
 _NO_RESULT: Final = b"!"
@@ -51,8 +55,6 @@ class Replay:
         self._failures: dict[str, Exception] = {}
         """The errors of steps in this attempt, by their journal keys."""
         self._wait_counts = Counter[str]()
-        self._one_wait = asyncio.Lock()
-        """A job is parked with one deadline, so concurrent waits take turns."""
 
     # --- steps --------------------------------------------------------------------------------------------
 
@@ -157,9 +159,18 @@ class Replay:
         if isinstance(error, NonRetryableError) or not failures:
             return
         keys = {id(failure): key for key, failure in failures.items()}
-        fatal = [key for key in _causes(error, keys) if self._journal.get(self._job, key) is not None]
+        records = {key: record for key in _causes(error, keys) if (record := self._journal.get(self._job, key))}
+        for key, record in records.items():
+            # An inexact replay has ended the attempt. A rerun of the step could take effect on top of its fallback.
+            lacks_attribute = isinstance(error, AttributeError) and error.obj is failures[key]
+            if lacks_attribute or not has_recorded_class(failures[key], record):
+                raise NonRetryableError(
+                    f"Cannot replay the failure of step {unquote(key.removesuffix(' error'))!r:.80}: its class or "
+                    "attributes cannot be restored from plain data. Catch the exception inside the step, and return "
+                    f"what the job needs. The replay raised: {error}"
+                ) from error
         with suppress(DbgrainsError):
-            await self._save(dict.fromkeys(fatal))
+            await self._save(dict.fromkeys(records))
 
     # --- waits --------------------------------------------------------------------------------------------
 
@@ -192,29 +203,31 @@ class Replay:
         key = f"{name} {self._wait_counts[name]}"
         self._wait_counts[name] += 1
         self.reached.add(key)
-        async with self._one_wait:
-            if self._attempt.is_suspended:
-                raise JobSuspended
-            if (record := await journal.read(job, key)) is not None and (job, key) not in journal.open_waits:
-                return record
-            self._context.system.cluster.reminders.require_jobs("outbox.wait" if signal else "outbox.sleep")
-            stored = await self._stored_job()
-            async with journal.locked():
-                now_us, earlier = self._store.now_us, journal.open_waits.get((job, key))
-                wait = earlier or OpenWait(signal, now_us, now_us + timeout_us, stored.version)
-                changes, outcome = Changes(), None
-                if signal and (found := self._session.signals.take(wait, is_new=earlier is None)) is not None:
-                    outcome, changes = _RESULT + found[0], found[1]
-                elif now_us >= wait.until_us:
-                    outcome = _TIMED_OUT
-                record = outcome or replace(wait, job_version=stored.version).as_record()
-                changes.add(journal.changes(job, {**self._caught_failures(), key: record}))
-                await self._session.write(changes, is_locked=True)
-            if outcome is not None:
-                return outcome
-            with suppress(DbgrainsError):  # a job that was not parked is replayed, and tries again
-                await park_job(self._store, stored, Waiting(signal, wait.until_us, stored.version))
-            raise self._suspension()
+        if (record := await journal.read(job, key)) is not None and (job, key) not in journal.open_waits:
+            return record
+        self._context.system.cluster.reminders.require_jobs("outbox.wait" if signal else "outbox.sleep")
+        if self._wait_counts.total() > MANY_WAITS:
+            self._warn(
+                "job has waited many times, and its journal keeps growing",
+                help="for periodic work, use a reminder, or end the job with `outbox.call_later` of its own method",
+            )
+        stored = await self._stored_job()
+        async with journal.locked():
+            now_us, earlier = self._store.now_us, journal.open_waits.get((job, key))
+            wait = earlier or OpenWait(signal, now_us, now_us + timeout_us, stored.version)
+            changes, outcome = Changes(), None
+            if signal and (found := self._session.signals.take(wait, is_new=earlier is None)) is not None:
+                outcome, changes = _RESULT + found[0], found[1]
+            elif now_us >= wait.until_us:
+                outcome = _TIMED_OUT
+            record = outcome or replace(wait, job_version=stored.version).as_record()
+            changes.add(journal.changes(job, {**self._caught_failures(), key: record}))
+            await self._session.write(changes, is_locked=True)
+        if outcome is not None:
+            return outcome
+        with suppress(DbgrainsError):  # a job that was not parked is replayed, and tries again
+            await park_job(self._store, stored, Waiting(signal, wait.until_us, stored.version))
+        raise self._suspension()
 
     async def _stored_job(self) -> StoredReminder:
         """The job's entry. Ends the attempt if the job was cancelled, has finished or has failed permanently."""

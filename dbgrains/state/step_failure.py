@@ -59,6 +59,11 @@ def decode_failure(record: bytes) -> Exception:
     return error
 
 
+def has_recorded_class(error: Exception, record: bytes) -> bool:
+    """False if `decode_failure` had to use a base class for `error`."""
+    return _name_of(type(error)) == msgspec.msgpack.decode(record, type=_Failure).classes[0]
+
+
 def _is_plain(value: object) -> bool:
     with suppress(Exception):  # `==` of the application's objects may raise anything
         payload = msgspec.msgpack.encode(value)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections.abc import AsyncIterator, Awaitable
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from functools import partial
@@ -25,7 +26,7 @@ from dbgrains import (
     transaction,
 )
 from dbgrains.reminders.messages import REMINDERS_ID, RetryReminder
-from dbgrains.state import signal_inbox
+from dbgrains.state import replay, signal_inbox
 from tests.waiting import until
 
 SECOND, HOUR, DAY = timedelta(seconds=1), timedelta(hours=1), timedelta(days=1)
@@ -554,17 +555,78 @@ async def test_a_suspended_job_has_no_effects_and_stays_even_if_it_swallows_the_
     assert (await driver.status(job), SEEN, totals) == ("waiting", [], [0, 0])
 
 
-async def test_a_wait_in_a_task_group_suspends_the_job(driver):
+async def in_task_group(*waits):
+    async with asyncio.TaskGroup() as group:
+        for wait in waits:
+            group.create_task(wait)
+
+
+async def first_completed(*waits):
+    tasks = [asyncio.create_task(wait) for wait in waits]
+    await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+    for task in tasks:
+        task.cancel()
+
+
+@pytest.mark.parametrize("combine", [asyncio.gather, in_task_group, first_completed])
+async def test_concurrent_waits_fail_the_job_before_it_takes_a_branch(driver, combine):
     async def body(flow):
-        async with asyncio.TaskGroup() as group:
-            group.create_task(flow.outbox.sleep(HOUR))
-            group.create_task(approval(flow))
+        await combine(flow.outbox.wait("approve", timeout=DAY), flow.outbox.wait("reject", timeout=DAY))
+        await flow.outbox.step("ship", see, "shipped")
 
-    job = await driver.start(body, attempts=1)
-    await driver.signal("approval", 1)
-    await driver.pass_time(2 * HOUR)
+    job = await driver.start(body)
 
-    assert (SEEN, await driver.status(job)) == ([1], None)
+    assert (SEEN, await driver.status(job)) == ([], "failed")
+    assert "one wait at a time" in await driver.error_of(job)
+
+
+async def test_a_job_cannot_skip_a_rejected_wait_by_catching_exceptions(driver):
+    async def body(flow):
+        await flow.add(1)
+        with suppress(Exception):
+            await flow.outbox.wait("objection", timeout=DAY)
+        await flow.outbox.step("ship", see, "shipped")
+
+    await driver.start(body)
+
+    assert SEEN == []
+
+
+@pytest.mark.parametrize("lost", ["attribute", "class"])
+async def test_a_failure_that_cannot_be_restored_does_not_rerun_its_step(driver, lost):
+    async def charge():
+        SEEN.append("charge")
+        if lost == "class":
+            Form.model_validate({})
+        raise DeclinedError("visa", reason="expired")
+
+    async def body(flow):
+        try:
+            await flow.outbox.step("charge", charge)
+        except (DeclinedError, pydantic.ValidationError) as error:
+            if lost == "class" or error.connection:
+                await flow.outbox.step("fallback", see, "fallback")
+        await flow.outbox.sleep(HOUR)
+
+    job = await driver.start(body)
+    await driver.pass_time(DAY)
+
+    assert (SEEN, await driver.status(job)) == (["charge", "fallback"], "failed")
+    assert "Cannot replay the failure of step 'charge'" in await driver.error_of(job)
+
+
+async def test_a_job_that_keeps_sleeping_is_reported(driver, caplog, monkeypatch):
+    async def body(flow):
+        while True:
+            await flow.outbox.sleep(HOUR)
+
+    monkeypatch.setattr(replay, "MANY_WAITS", 3)
+    await driver.start(body)
+    await driver.pass_time(2.5 * HOUR)
+    assert "its journal keeps growing" not in caplog.text
+    await driver.pass_time(HOUR)
+
+    assert "its journal keeps growing" in caplog.text
 
 
 async def test_a_replay_that_returns_before_its_wait_is_reported(driver, caplog):
