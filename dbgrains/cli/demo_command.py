@@ -7,7 +7,7 @@ from typing import Annotated
 
 import typer
 
-from dbgrains.cli.options import AsJson
+from dbgrains.cli.options import AsJson, TransportName, use_transport
 from dbgrains.cli.output import EXIT_BAD_NEWS, EXIT_GOOD, carry_out, console, could_not_run, show_json
 from dbgrains.demo.load import DemoReport
 from dbgrains.demo.screen import LiveScreen, PlainScreen, Screen, SilentScreen
@@ -24,6 +24,7 @@ def demo(
         str, typer.Option(help="How grains are found: db, partition or consistent-hash.")
     ] = DemoSettings.lookup,
     as_json: AsJson = False,
+    transport: TransportName = None,
 ) -> None:
     """Run a cluster of several processes and kill one of them: nothing that was acknowledged is lost.
 
@@ -34,6 +35,7 @@ def demo(
         SilentScreen() if as_json else LiveScreen(terminal) if terminal.is_terminal else PlainScreen(terminal)
     )
     try:
+        use_transport(transport)
         settings = DemoSettings(members=members, counters=counters, seconds=seconds, redis_url=redis, lookup=lookup)
     except ConfigError as error:
         could_not_run(str(error), type(error).__name__, as_json=as_json)

@@ -26,13 +26,26 @@ from dbgrains.cli.program import load_cluster
 from dbgrains.cluster.cluster import Cluster
 from dbgrains.config import TlsConfig
 from dbgrains.errors import DbgrainsError
+from dbgrains.remote.transport_factory import TRANSPORT_VARIABLE, select_transport
 from dbgrains.sansio.identity import read_grain_name
 
 AsJson = Annotated[bool, typer.Option("--json", help="Print one JSON value and nothing else.")]
 
 GrainName = Annotated[str, typer.Argument(metavar="KIND/ID", help="A slash in the kind is written %2F.")]
 
+TransportName = Annotated[
+    str | None,
+    typer.Option("--transport", metavar="NAME", help="How members connect: native (the default) or grpcio."),
+]
+
 DEFAULT_TIMEOUT_S = 5.0
+
+
+def use_transport(name: str | None) -> None:
+    """Set the default transport of this process and its children. Raises ConfigError if it is unknown or missing."""
+    selected = select_transport(name, "--transport")
+    if name is not None:
+        os.environ[TRANSPORT_VARIABLE] = selected
 
 
 def grain_named(text: str) -> tuple[str, str]:

@@ -17,6 +17,7 @@ from urllib.parse import urlsplit
 import typer
 
 from dbgrains.cli.observer import DEFAULT_REDIS_URL, REDIS_VARIABLE
+from dbgrains.cli.options import TransportName, use_transport
 from dbgrains.cli.program import load_cluster
 from dbgrains.cli.worker_processes import WorkerProcesses
 from dbgrains.cluster.cluster import Cluster
@@ -41,6 +42,7 @@ def run(
     reload: Annotated[bool, typer.Option("--reload", help="Start again when a Python file changes.")] = False,
     dev: Annotated[bool, typer.Option("--dev", help="Start a Redis beside it, unless there is one already.")] = False,
     log_level: Annotated[str, typer.Option(help="debug, info, warning or error.")] = "info",
+    transport: TransportName = None,
 ) -> None:
     """Run the cluster of a program until Ctrl-C or SIGTERM, which it leaves in good order.
 
@@ -50,6 +52,7 @@ def run(
     if level is None:
         raise typer.BadParameter(f"--log-level: got {log_level!r}; expected debug, info, warning or error")
     try:
+        use_transport(transport)
         if WORKER_VARIABLE not in os.environ and (workers > 1 or reload or dev):
             code = asyncio.run(_supervise(program, workers, log_level, reload=reload, dev=dev))
         else:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import ipaddress
 import re
-import warnings
 from dataclasses import dataclass, replace
 from typing import Final, Literal
 
@@ -80,8 +79,9 @@ class RemoteConfig:
     insecure: bool = False
     """Permit plain text on an address that is not loopback. Logged at start."""
 
-    transport: Literal["native", "grpcio"] = "native"
-    """Deprecated, and without effect: members talk in one way only, which earlier versions call `native`."""
+    transport: Literal["native", "grpcio"] | None = None
+    """The gRPC implementation: the built-in one, or grpcio (extra `grpc`). One cluster can use both. None: the
+    environment variable `DBGRAINS_TRANSPORT`, or else `"native"`."""
 
     message_bytes_max: int = 4 * 1024 * 1024
     """Largest encoded message; checked when sending, together with the receiver's. Collections are decoded in parts,
@@ -148,16 +148,8 @@ class RemoteConfig:
         if self.tls is not None:
             check_settings("remote.tls", self.tls, TlsConfig)
         check_flag("remote.insecure", self.insecure)
-        if self.transport not in ("native", "grpcio"):
-            raise ConfigError(f"remote.transport: got {self.transport!r}; leave it out, it has no effect any more")
-        if self.transport == "grpcio":
-            object.__setattr__(self, "transport", "native")  # so that copies don't warn again
-            warnings.warn(
-                'RemoteConfig(transport="grpcio") has no effect any more: leave it out. Members of earlier versions '
-                "that have it belong to the cluster all the same",
-                DeprecationWarning,
-                stacklevel=4,
-            )
+        if self.transport not in (None, "native", "grpcio"):
+            raise ConfigError(f"remote.transport: got {self.transport!r}; expected 'native' or 'grpcio'")
         for name in (
             "message_bytes_max",
             "outbox_count_max",

@@ -7,10 +7,9 @@ metadata `grain-identity`. Needs the extra `grpc`.
 
 Start reading with `server`. `service` knows what a .proto says, `calls` turns a gRPC call into that of a grain, with
 what `metadata` reads, and `status` says in gRPC's words what went wrong. `reflection` tells tools such as grpcurl the
-.proto, `health_service` whether this process can take work.
+.proto.
 
-`listening` binds the port, and `tls_server` lets its certificates be renewed. `process` knows after a fork whether
-gRPC still works.
+Listening, certificate renewal and the health service are shared with the grpcio transport, in `dbgrains.remote.grpcio`.
 """
 
 from __future__ import annotations

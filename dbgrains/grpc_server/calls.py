@@ -34,12 +34,12 @@ from dbgrains.grains.json_method import ArgumentsError
 from dbgrains.grains.method import CallMessage
 from dbgrains.grains.public_text import is_only_for_the_log
 from dbgrains.grains.streams import StreamReader
-from dbgrains.grpc_server.listening import names_of_peer
 from dbgrains.grpc_server.metadata import Metadata, headers_in, idempotency_key_in, identity_in
 from dbgrains.grpc_server.service import ServedMethod, ServedService
 from dbgrains.grpc_server.status import status_of
 from dbgrains.logger import get_logger
 from dbgrains.remote.admission import Refusals
+from dbgrains.remote.grpcio.listening import names_of_peer
 from dbgrains.telemetry.incoming import incoming_trace
 
 T = TypeVar("T")

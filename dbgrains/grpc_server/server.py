@@ -13,15 +13,15 @@ from dbgrains.cluster.cluster import EXTENSION_SHARE, Cluster
 from dbgrains.config import GrpcServerConfig, check_function, check_list, check_settings
 from dbgrains.errors import ConfigError
 from dbgrains.grpc_server.calls import Authenticate, Calls
-from dbgrains.grpc_server.health_service import HealthService
-from dbgrains.grpc_server.listening import listen
-from dbgrains.grpc_server.process import GRPC_PROCESS
 from dbgrains.grpc_server.reflection import reflection_handlers
 from dbgrains.grpc_server.service import services_of
-from dbgrains.grpc_server.tls_server import TlsServer
 from dbgrains.logger import get_logger
 from dbgrains.remote.addresses import is_open, join
 from dbgrains.remote.certificates import CertificateFiles
+from dbgrains.remote.grpcio.health_service import HealthService
+from dbgrains.remote.grpcio.listening import listen
+from dbgrains.remote.grpcio.process import GRPC_PROCESS
+from dbgrains.remote.grpcio.tls_server import TlsServer
 from dbgrains.remote.health import SERVING, Health
 
 GRACE_SHARE: Final = 0.7

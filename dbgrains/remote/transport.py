@@ -5,8 +5,8 @@ asyncio's own transports and protocols do: `write` returns at once, and the `Rec
 event loop in which a frame arrives. So a link can answer a request in the step that brought it. Code that prefers to
 wait wraps a connection in an `AwaitableConnection`.
 
-Handshake, names and requests belong to the links. `http2/` is for processes; `memory_transport` and the network of
-`testing/simulation` serve tests, and pass the same suite, `tests/conformance/transport_suite.py`.
+Handshake, names and requests belong to the links. `http2/` and `grpcio/` connect processes; `memory_transport` and the
+network of `testing/simulation` serve tests. All pass `tests/conformance/transport_suite.py`.
 """
 
 from __future__ import annotations

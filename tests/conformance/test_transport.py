@@ -1,4 +1,4 @@
-"""The transport suite on our HTTP/2, with grpcio at either end too, and on the network in memory.
+"""The transport suite on the built-in transport, on grpcio, between the two, and on the in-memory network.
 
 Programs that don't use uvloop have asyncio's own loop, whose sockets are set up differently.
 """
@@ -15,12 +15,12 @@ import trustme
 
 from dbgrains.config import RemoteConfig, TlsConfig
 from dbgrains.remote.awaitable_connection import AwaitableConnection
+from dbgrains.remote.grpcio.transport import GrpcTransport
 from dbgrains.remote.http2.transport import Http2Transport
 from dbgrains.remote.memory_transport import MemoryNetwork
 from dbgrains.remote.transport import Connection, Transport
 from tests.certificates import tls, write
 from tests.conformance.transport_suite import TransportConformance, Wire
-from tests.grpcio_transport import GrpcioTransport
 
 
 class TestMemoryTransport(TransportConformance):
@@ -48,20 +48,18 @@ class TestHttp2TransportOnAsynciosLoop(TestHttp2Transport):
 
 
 class TestHttp2TransportToGrpcio(TestHttp2Transport):
-    classes = (Http2Transport, GrpcioTransport)
+    classes = (Http2Transport, GrpcTransport)
 
 
 class TestGrpcioToHttp2Transport(TestHttp2Transport):
-    classes = (GrpcioTransport, Http2Transport)
+    classes = (GrpcTransport, Http2Transport)
 
 
-class _WithMutualTls:
-    @pytest.fixture
-    def tls_config(self, tmp_path: Path) -> TlsConfig:
-        return tls(tmp_path, trustme.CA())
+class TestGrpcTransport(TestHttp2Transport):
+    classes = (GrpcTransport, GrpcTransport)
 
 
-class TestHttp2TransportWithMutualTls(_WithMutualTls, TestHttp2Transport):
+class TestHttp2TransportWithMutualTls(TestHttp2Transport):
     @pytest.fixture
     def tls_config(self, tmp_path: Path) -> TlsConfig:
         authority = trustme.CA()
@@ -91,10 +89,14 @@ class TestHttp2TransportWithMutualTlsOnAsynciosLoop(TestHttp2TransportWithMutual
 
 
 @pytest.mark.thorough
-class TestHttp2TransportToGrpcioWithMutualTls(_WithMutualTls, TestHttp2TransportToGrpcio):
-    pass
+class TestHttp2TransportToGrpcioWithMutualTls(TestHttp2TransportWithMutualTls):
+    classes = (Http2Transport, GrpcTransport)
 
 
 @pytest.mark.thorough
-class TestGrpcioToHttp2TransportWithMutualTls(_WithMutualTls, TestGrpcioToHttp2Transport):
-    pass
+class TestGrpcioToHttp2TransportWithMutualTls(TestHttp2TransportWithMutualTls):
+    classes = (GrpcTransport, Http2Transport)
+
+
+class TestGrpcTransportWithMutualTls(TestHttp2TransportWithMutualTls):
+    classes = (GrpcTransport, GrpcTransport)

@@ -107,8 +107,9 @@ async def send(caller: Cluster, member: Cluster, target: str, message: object, l
     return await answer
 
 
-@pytest.fixture
-async def shop(tmp_path: Path) -> AsyncIterator[Shop]:
+@pytest.fixture(params=["native", pytest.param("grpcio", marks=pytest.mark.thorough)])
+async def shop(tmp_path: Path, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Shop]:
+    monkeypatch.setenv("DBGRAINS_TRANSPORT", request.param)
     async with AsyncExitStack() as stack:
         yield Shop(stack, tmp_path)
 

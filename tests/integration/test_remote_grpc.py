@@ -29,13 +29,19 @@ from dbgrains.remote.awaitable_connection import AwaitableConnection
 from dbgrains.remote.events import EndpointTerminated
 from dbgrains.remote.handshake import Hello, greet
 from dbgrains.remote.http2.transport import Http2Transport
+from dbgrains.remote.link_service import METHOD, SERVICE
 from dbgrains.wire.remote_pb2 import HealthAnswer, HealthQuery
 from tests.certificates import tls
-from tests.grpcio_transport import METHOD, SERVICE
 from tests.peers import Peer, Peers
 from tests.waiting import until
 
 QUICK = {"reconnect_min_s": 0.01, "reconnect_max_s": 0.1}
+
+
+@pytest.fixture(autouse=True, params=["native", pytest.param("grpcio", marks=pytest.mark.thorough)])
+def each_transport(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> str:
+    monkeypatch.setenv("DBGRAINS_TRANSPORT", request.param)
+    return request.param
 
 
 @pytest.fixture

@@ -129,9 +129,9 @@ def test_forked_processes_do_not_draw_the_same_random_numbers_and_ids(forks: Any
 GRPC_FORKS = """
 import asyncio, multiprocessing
 import grpc.aio
-from dbgrains.grpc_server.health_service import HealthService
-from dbgrains.grpc_server.listening import listen
-from dbgrains.grpc_server.process import GRPC_PROCESS
+from dbgrains.remote.grpcio.health_service import HealthService
+from dbgrains.remote.grpcio.listening import listen
+from dbgrains.remote.grpcio.process import GRPC_PROCESS
 from dbgrains.remote.health import Health
 
 async def serve():
@@ -166,7 +166,7 @@ async def fork():
 
 served, while_it_runs = asyncio.run(serve())
 assert served == b"\\x08\\x02", served
-assert while_it_runs.startswith("this process cannot serve gRPC: it was forked"), while_it_runs
+assert while_it_runs.startswith("this process cannot use grpcio: it was forked"), while_it_runs
 assert asyncio.run(fork())[0] == served
 """
 

@@ -100,6 +100,14 @@ def test_what_is_wrong_with_the_program_is_told_without_frames_of_the_command(tm
     assert "typer" not in output
 
 
+async def test_workers_use_the_transport_of_the_command_line(tmp_path: Path):
+    arguments = ("shop:make_cluster", "--workers", "2", "--transport", "grpcio")
+    async with EmbeddedRedis() as redis:
+        with running(tmp_path, *arguments, DBGRAINS_REDIS=redis.url) as command:
+            command.wait_for("transport='GrpcTransport'", 2)
+            command.wait_for("joined cluster='shop'", 2)
+
+
 async def test_a_member_that_dies_is_replaced_and_none_outlives_the_command(tmp_path: Path):
     async with EmbeddedRedis() as redis:
         with running(tmp_path, "shop:make_cluster", "--workers", "2", DBGRAINS_REDIS=redis.url) as command:

@@ -14,15 +14,11 @@ from dbgrains.config import RemoteConfig
 from dbgrains.remote.addresses import join
 from dbgrains.remote.http2.connection import NO_ERROR, HeaderList, Http2Connection, Http2Stream
 from dbgrains.remote.http2.keepalive import Keepalive, KeepaliveStep, acknowledges
+from dbgrains.remote.link_service import CLOSE_GRACE_S, largest_frame
 from dbgrains.remote.peer_names import names_in
 
 WRITE_BYTES_MAX: Final = 256 * 1024
 """Bytes that wait for the socket before the streams must stop writing."""
-
-CLOSE_GRACE_S: Final = 0.5
-"""Time that an orderly close waits for the other end before the stream is broken."""
-
-_FRAME_BYTES_MIN: Final = 16 * 1024 * 1024
 
 _IPV4_IN_IPV6: Final = "::ffff:"
 
@@ -176,13 +172,6 @@ class Http2Protocol(asyncio.Protocol):
         self.connection.output = _not_connected
         settle(self.greeted)
         settle(self.used)
-
-
-def largest_frame(config: RemoteConfig) -> int:
-    """The size of the largest frame of links that a stream accepts. A larger one breaks it, so there is room to refuse
-    a single message instead.
-    """
-    return max(_FRAME_BYTES_MIN, 2 * config.message_bytes_max + _FRAME_BYTES_MIN // 2)
 
 
 def settle(future: asyncio.Future[None]) -> None:

@@ -1,7 +1,7 @@
 """Http2Transport: streams between members as calls of gRPC, on the sockets of the event loop.
 
-Members of earlier versions use Google's library for the same bytes, and foreign clients ask the health service as
-usual. TLS is that of Python. `protocol` has a connection, `connection` the rules of HTTP/2.
+It is wire-compatible with the grpcio transport, and any gRPC client can query its health service.
+TLS is that of Python. `protocol` has a connection, `connection` the rules of HTTP/2.
 
 Each stream between members has a connection of its own. Start with `Http2Transport`, then read `Http2Listener`.
 """
@@ -25,15 +25,16 @@ from dbgrains.remote.addresses import join, split
 from dbgrains.remote.admission import Refusals
 from dbgrains.remote.awaitable_connection import AwaitableConnection
 from dbgrains.remote.binding import bind
-from dbgrains.remote.certificates import LOOK_INTERVAL_S, RENEWING_S, CertificateFiles
+from dbgrains.remote.certificates import LOOK_INTERVAL_S, CertificateFiles
 from dbgrains.remote.dialing import open_socket, send_at_once
 from dbgrains.remote.health import SERVICE_UNKNOWN, Health
 from dbgrains.remote.http2.connection import CANCEL, HeaderList, Http2Stream, percent_encoded
-from dbgrains.remote.http2.protocol import CLOSE_GRACE_S, Http2Protocol, settle
+from dbgrains.remote.http2.protocol import Http2Protocol, settle
+from dbgrains.remote.link_service import CLOSE_GRACE_S, METHOD, SERVICE, connect_in_time, unreachable
 from dbgrains.remote.transport import Accept, Connection, Listener, Receiver
 from dbgrains.wire.remote_pb2 import HealthAnswer, HealthQuery
 
-LINK_PATH: Final = b"/dbgrains.remote.Link/Open"
+LINK_PATH: Final = f"/{SERVICE}/{METHOD}".encode()
 
 CHECK_PATH: Final = b"/grpc.health.v1.Health/Check"
 
@@ -51,9 +52,6 @@ _ACCEPT_PAUSE_S: Final = 0.5
 _ACCEPTED: Final = ((b":status", b"200"), (b"content-type", b"application/grpc"))
 _OK: Final = ((b"grpc-status", b"0"),)
 _INTERNAL, _NOT_FOUND, _UNIMPLEMENTED = 13, 5, 12
-
-_PLAIN_TEXT: Final = ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE")
-"""Reasons that OpenSSL gives for an answer without TLS."""
 
 log = get_logger(__name__)
 
@@ -74,18 +72,7 @@ class Http2Transport:
         return listener
 
     async def connect(self, address: str) -> Connection:
-        limit_s = self._config.connect_timeout_s
-        try:
-            async with asyncio.timeout(limit_s):
-                try:
-                    return await self._connect(address)
-                except UnreachableError as error:
-                    if self._files is None or error.refused:
-                        raise
-                await asyncio.sleep(RENEWING_S)  # certificates may be renewed just now
-                return await self._connect(address)
-        except TimeoutError:
-            raise UnreachableError(f"{address} does not answer within {limit_s:g} s") from None
+        return await connect_in_time(self._connect, address, self._config)
 
     async def _connect(self, address: str) -> Connection:
         protocol = Http2Protocol(self._config, _answer_received, is_client=True)
@@ -107,7 +94,6 @@ class Http2Transport:
 
     async def _greet(self, protocol: Http2Protocol, address: str) -> None:
         loop = asyncio.get_running_loop()
-        refused = False
         try:
             host, port = split(address)
             connected = await open_socket(host, port, timeout_s=self._config.connect_timeout_s)
@@ -127,20 +113,9 @@ class Http2Transport:
                 reason = f"it does not accept the certificate of this process ({own}): {reason}"
             elif not protocol.connection.error:
                 reason = f"{reason} without a word; if members have TLS, this process needs it too (RemoteConfig.tls)"
-        except ssl.SSLCertVerificationError as error:
-            reason = f"its certificate is not accepted: {error.verify_message}"
-        except ssl.SSLError as error:
-            reason = f"no TLS connection: {error.reason or error}"
-            if error.reason in _PLAIN_TEXT:
-                reason = "it speaks plain text, and this process is configured with RemoteConfig.tls"
-        except TimeoutError:
-            reason = "no answer"
-        except OSError as error:
-            refused = isinstance(error, ConnectionRefusedError)
-            reason = error.strerror or str(error)
-        except ConfigError as error:
-            reason = str(error)
-        raise UnreachableError(f"{address} cannot be reached: {reason}", refused=refused) from None
+        except (OSError, ConfigError) as error:
+            raise unreachable(address, error) from None
+        raise UnreachableError(f"{address} cannot be reached: {reason}")
 
     async def close(self) -> None:
         await asyncio.gather(*(connection.abort() for connection in list(self._open)))

@@ -53,6 +53,16 @@ spec:
   selector: {app: booking}
   ports: [{name: http, port: 80, targetPort: http}]
 ---
+# Tells a service mesh to pass the member port through as TCP. An HTTP/2 proxy would reset the long-lived streams.
+apiVersion: v1
+kind: Service
+metadata: {name: booking-members, labels: {app: booking}}
+spec:
+  clusterIP: None
+  publishNotReadyAddresses: true # members connect to each other before they are ready, and while they drain
+  selector: {app: booking}
+  ports: [{name: tcp-members, port: 8090, targetPort: members, appProtocol: tcp}]
+---
 # When nodes are emptied, one member leaves after the other.
 apiVersion: policy/v1
 kind: PodDisruptionBudget

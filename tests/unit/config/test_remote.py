@@ -1,17 +1,45 @@
-"""Settings of links that earlier versions had."""
+"""Choosing the transport."""
 
 from __future__ import annotations
 
-from dataclasses import replace
+import sys
 
 import pytest
 
-from dbgrains import RemoteConfig
+from dbgrains import Cluster, ConfigError, RemoteConfig
+from dbgrains.remote.grpcio.transport import GrpcTransport
+from dbgrains.remote.health import Health
+from dbgrains.remote.http2.transport import Http2Transport
+from dbgrains.remote.transport_factory import create_transport
 
 
-def test_the_transport_of_earlier_versions_can_still_be_named_and_one_warning_says_to_leave_it_out():
-    with pytest.warns(DeprecationWarning, match="has no effect any more: leave it out") as warned:
-        config = RemoteConfig(transport="grpcio", port=8090)
+@pytest.mark.parametrize(
+    ("setting", "variable", "expected"),
+    [
+        (None, "", Http2Transport),
+        (None, "grpcio", GrpcTransport),
+        ("grpcio", "", GrpcTransport),
+        ("native", "grpcio", Http2Transport),
+    ],
+)
+def test_the_setting_overrides_the_environment(monkeypatch: pytest.MonkeyPatch, setting, variable, expected):
+    monkeypatch.setenv("DBGRAINS_TRANSPORT", variable)
 
-    assert [warning.filename for warning in warned] == [__file__]
-    assert replace(config, port=0) == RemoteConfig()
+    assert type(create_transport(RemoteConfig(transport=setting), Health())) is expected
+
+
+def test_an_unknown_transport_is_rejected_with_its_source(monkeypatch: pytest.MonkeyPatch):
+    with pytest.raises(ConfigError, match=r"remote\.transport: got 'grpc'; expected 'native' or 'grpcio'"):
+        RemoteConfig(transport="grpc")  # type: ignore[arg-type]
+
+    monkeypatch.setenv("DBGRAINS_TRANSPORT", "quic")
+    with pytest.raises(ConfigError, match="DBGRAINS_TRANSPORT: got 'quic'"):
+        Cluster("shop", remote=RemoteConfig())
+
+
+def test_a_missing_grpcio_names_the_extra(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setitem(sys.modules, "grpc", None)
+
+    Cluster("shop", remote=RemoteConfig(transport="native"))
+    with pytest.raises(ConfigError, match=r"pip install 'dbgrains\[grpc\]'"):
+        Cluster("shop", remote=RemoteConfig(transport="grpcio"))

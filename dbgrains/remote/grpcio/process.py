@@ -31,9 +31,9 @@ class GrpcProcess:
         """Note that `user` uses gRPC until `leave`. Raises ConfigError if gRPC does not work here."""
         if self._lacks_threads:
             raise ConfigError(
-                "this process cannot serve gRPC: it was forked from one with a running GrpcServer, and gRPC does not "
-                "work after that. Start it by multiprocessing.get_context('spawn') or 'forkserver', or fork it before "
-                "the first GrpcServer starts"
+                "this process cannot use grpcio: it was forked from one with a running GrpcServer or grpcio transport, "
+                "and gRPC does not work after that. Start it by multiprocessing.get_context('spawn') or 'forkserver', "
+                "or fork it before the cluster starts"
             )
         self._users.add(user)
         self._has_run = True

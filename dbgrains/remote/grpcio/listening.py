@@ -3,20 +3,17 @@
 from __future__ import annotations
 
 import asyncio
-import os
 from collections.abc import Callable
 from typing import Any, TypeAlias
-
-os.environ.setdefault("GRPC_VERBOSITY", "ERROR")  # before the import: gRPC reads it once, and logs much by default
 
 import grpc
 import grpc.aio as aio
 
 from dbgrains.errors import ConfigError
-from dbgrains.grpc_server.tls_server import TlsServer, reserved
 from dbgrains.remote.addresses import join
 from dbgrains.remote.binding import bind, cannot_bind
 from dbgrains.remote.certificates import CertificateFiles, Certificates
+from dbgrains.remote.grpcio.tls_server import TlsServer, reserved
 from dbgrains.remote.peer_names import uniform
 
 NewServer: TypeAlias = Callable[[bool], aio.Server]
