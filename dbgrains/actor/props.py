@@ -6,7 +6,6 @@ Whether the handler can wait (see `can_wait`) is found out once, and remembered 
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from difflib import get_close_matches
@@ -17,6 +16,7 @@ from dbgrains.actor.can_wait import MARKS, Handling, handling_of
 from dbgrains.actor.mailbox import SeesAll
 from dbgrains.config import check_function, check_part
 from dbgrains.errors import ConfigError
+from dbgrains.introspection import signature
 
 if TYPE_CHECKING:
     from dbgrains.actor.actor_cell import ActorCell
@@ -210,7 +210,7 @@ def _takes_context(producer: Callable[..., Any]) -> bool:
     if not callable(producer):
         raise ConfigError(f"Props.from_producer: got {producer!r:.80}; expected a class or a function")
     try:
-        parameters = inspect.signature(producer).parameters.values()
+        parameters = signature(producer).parameters.values()
     except (TypeError, ValueError):  # compiled code without a signature
         return False
     if isinstance(producer, type):
@@ -238,10 +238,10 @@ def _check_actor_class(cls: type) -> None:
             )
     elif isinstance(receive, FunctionType):
         try:
-            inspect.signature(receive).bind("self", "context")
+            signature(receive).bind("self", "context")
         except TypeError:
             raise ConfigError(
-                f"Props.from_producer: {cls.__qualname__}.receive takes {inspect.signature(receive)}; expected "
+                f"Props.from_producer: {cls.__qualname__}.receive takes {signature(receive)}; expected "
                 "(self, context), and the message is `context.message`"
             ) from None
 

@@ -21,6 +21,7 @@ from dbgrains.config import described
 from dbgrains.errors import ConfigError
 from dbgrains.grains.context import GrainBase, GrainContext
 from dbgrains.grains.resources import Resources
+from dbgrains.introspection import signature, type_hints
 from dbgrains.sansio.identity import ClusterIdentity
 
 MakeLater: TypeAlias = Callable[[Resources], Awaitable[GrainBase]]
@@ -143,9 +144,9 @@ class _ConstructorParameter:
 
 
 def _parameters(kind: str, cls: type[GrainBase], provider: Any) -> dict[str, _ConstructorParameter]:
-    declared = list(inspect.signature(cls).parameters.values())
+    declared = list(signature(cls).parameters.values())
     try:
-        hints = typing.get_type_hints(cls.__init__, localns={"GrainContext": GrainContext})
+        hints = type_hints(cls.__init__, {"GrainContext": GrainContext}, include_extras=False)
     except NameError as error:
         hints = {}
         unknown: Exception | None = error
@@ -185,7 +186,7 @@ def _provider_function(kind: str, provider: Any) -> Callable[[Any], Any]:
 
 def _argument_count(kind: str, factory: Callable[..., Any]) -> int:
     try:
-        parameters = list(inspect.signature(factory).parameters.values())
+        parameters = list(signature(factory).parameters.values())
     except (TypeError, ValueError):  # compiled code without a signature
         return 2
     if any(p.kind is p.KEYWORD_ONLY and p.default is _EMPTY for p in parameters):

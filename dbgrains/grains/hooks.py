@@ -15,6 +15,7 @@ from typing import Any, Final
 
 from dbgrains.actor.can_wait import handling_of
 from dbgrains.grains.mistakes import refuse, warn
+from dbgrains.introspection import signature
 
 HOOKS: Final = ("on_started", "on_stopping", "on_stopped", "on_receive")
 
@@ -71,7 +72,7 @@ def _check_hook(cls: type, name: str, defined: Any) -> None:
     if not _fits(name, defined):
         given = "the message" if name == "on_receive" else "no arguments"
         why = (
-            f"dbgrains calls this hook with {given}, but it is defined as {inspect.signature(defined)}; "
+            f"dbgrains calls this hook with {given}, but it is defined as {signature(defined)}; "
             "`self.context` has everything else"
         )
         if name == "on_started":  # such a grain never starts; the others only fail later
@@ -83,7 +84,7 @@ def _fits(hook: str, function: Callable[..., Any]) -> bool:
     """True if `function` can be called as that hook is."""
     arguments = ("self", "message") if hook == "on_receive" else ("self",)
     try:
-        inspect.signature(function).bind(*arguments)
+        signature(function).bind(*arguments)
     except TypeError:
         return False
     return True

@@ -17,6 +17,7 @@ from dbgrains.actor.can_wait import function_behind
 from dbgrains.errors import ConfigError
 from dbgrains.grains.actor import later_form
 from dbgrains.grains.mistakes import place_of
+from dbgrains.introspection import signature
 
 if TYPE_CHECKING:
     from dbgrains.grains.context import GrainBase
@@ -51,13 +52,13 @@ def _wrong_form(method: GrainMethod, function: Callable[..., Any], *, answers_la
     arguments = ["self", *["request"] * method.arguments.required_count]
     callbacks = ["respond", "on_error"] if answers_later else []
     try:
-        signature = inspect.signature(function)
+        declared = signature(function)
     except ValueError:  # compiled code
         return ""
     try:
-        signature.bind(*arguments, **dict.fromkeys(callbacks))
+        declared.bind(*arguments, **dict.fromkeys(callbacks))
     except TypeError:
-        return f"takes {signature}, and by its .proto it gets ({', '.join(arguments + callbacks)})"
+        return f"takes {declared}, and by its .proto it gets ({', '.join(arguments + callbacks)})"
     plain = inspect.unwrap(function)
     if method.is_stream and inspect.iscoroutinefunction(plain):
         return "answers once, and by its .proto it returns a stream; write `yield` for each message"

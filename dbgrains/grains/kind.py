@@ -26,6 +26,7 @@ from dbgrains.grains.early_end import end_early
 from dbgrains.grains.factory import maker
 from dbgrains.grains.hooks import HOOKS
 from dbgrains.grains.interceptor import intercepted
+from dbgrains.introspection import signature
 from dbgrains.sansio.identity import check_name
 from dbgrains.sansio.placement import (
     LeastActivationsStrategy,
@@ -289,7 +290,7 @@ def _kind_of(given: Any) -> ClusterKind:
     """The kind that `given` describes. ConfigError when it describes none, with what to write instead."""
     if isinstance(given, GrainBase):
         cls = type(given)
-        if inspect.signature(cls).parameters.keys() - {"context"}:
+        if signature(cls).parameters.keys() - {"context"}:
             raise ConfigError(
                 f"kinds: got an object of {cls.__qualname__}; expected the class, because each grain is a new "
                 "object: attributes set on this one are lost. For arguments of its constructor: "

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import dataclasses
-import inspect
 import types
 import typing
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
+from dbgrains.introspection import annotations_of, type_hints
 from dbgrains.serialization.pydantic_api import generic_parameters, is_model
 
 UNIONS: Final = (typing.Union, types.UnionType)
@@ -40,7 +40,7 @@ def field_names(cls: Any) -> list[str] | None:
     if hasattr(cls, "__attrs_attrs__"):  # a private field with init=False is a cache
         return [field.name for field in cls.__attrs_attrs__ if field.init or not field.name.startswith("_")]
     if is_typed_dict(cls):
-        return list(cls.__annotations__)
+        return list(annotations_of(cls))
     names = getattr(cls, "__struct_fields__", getattr(cls, "_fields", None) if issubclass(cls, tuple) else None)
     return None if names is None else list(names)
 
@@ -49,9 +49,9 @@ def field_types(annotation: Any, names: Mapping[str, Any] | None = None) -> dict
     """The annotations of a class, with `Self` and type variables substituted. `names` resolve forward references."""
     cls = typing.get_origin(annotation) or annotation
     try:
-        hints = typing.get_type_hints(cls, include_extras=True)
+        hints = type_hints(cls)
     except NameError:
-        hints = typing.get_type_hints(cls, localns={**(names or {}), cls.__name__: cls}, include_extras=True)
+        hints = type_hints(cls, {**(names or {}), cls.__name__: cls})
     given = {cls: dict(zip(getattr(cls, "__parameters__", ()), typing.get_args(annotation), strict=False))}
     found: dict[str, Any] = {}
     for one in cls.__mro__:
@@ -59,7 +59,7 @@ def field_types(annotation: Any, names: Mapping[str, Any] | None = None) -> dict
         for base in vars(one).get("__orig_bases__", ()):
             origin, arguments = typing.get_origin(base), [filled(part, own) for part in typing.get_args(base)]
             given.setdefault(origin, dict(zip(getattr(origin, "__parameters__", ()), arguments, strict=False)))
-        found = {name: filled(hints[name], own) for name in inspect.get_annotations(one) if name in hints} | found
+        found = {name: filled(hints[name], own) for name in annotations_of(one) if name in hints} | found
     return found
 
 

@@ -8,7 +8,6 @@ lose, and `model_reader` applies them.
 from __future__ import annotations
 
 import enum
-import inspect
 import typing
 from collections.abc import Iterable
 from contextlib import suppress
@@ -16,6 +15,7 @@ from functools import cached_property, partial
 from typing import Annotated, Any, Final, NamedTuple
 
 from dbgrains.actor.message_copy import FIXED, is_row
+from dbgrains.introspection import signature
 from dbgrains.serialization import pydantic_api as api
 from dbgrains.serialization.annotations import field_names
 from dbgrains.serialization.changes import Cause, changes, is_identical, round_trips, warn_of_skipped_serializer
@@ -86,7 +86,7 @@ class Model(Node):
 
     @cached_property
     def _sends_defaults(self) -> bool:
-        parameters = inspect.signature(self.cls.__init__).parameters.values()
+        parameters = signature(self.cls.__init__).parameters.values()
         takes_any = any(one.kind is one.VAR_KEYWORD for one in parameters)
         return self._has_metadata and takes_any and api.WHOLE not in self._validated
 

@@ -15,6 +15,7 @@ from typing import Annotated, Any, Final, NamedTuple
 import msgspec
 
 from dbgrains.actor.message_copy import FIXED
+from dbgrains.introspection import annotations_of
 from dbgrains.serialization import annotations as hints
 from dbgrains.serialization import pydantic_api as api
 from dbgrains.serialization.changes import round_trips, warn_of_skipped_serializer
@@ -113,7 +114,7 @@ class Record(Node):
         """msgspec does not support `Self`, and would use a `pydantic.Field(...)` itself as the default."""
         if self.in_model:
             return False
-        has_self = any("Self" in str(vars(base).get("__annotations__", "")) for base in self.cls.__mro__)
+        has_self = any("Self" in str(annotations_of(base)) for base in self.cls.__mro__)
         return has_self or any(api.is_field_info(one.default) for one in self._declared.values())
 
     def get(self, value: Any, name: str) -> Any:
@@ -217,7 +218,7 @@ class Record(Node):
 
     def _construct(self, values: dict[str, Any]) -> Any:
         cls = self.cls
-        optional = {name for name, hint in cls.__annotations__.items() if "NotRequired" in str(hint)}
+        optional = {name for name, hint in annotations_of(cls).items() if "NotRequired" in str(hint)}
         if missing := sorted(getattr(cls, "__required_keys__", set()) - values.keys() - optional):
             raise MismatchError(f"Object missing required field `{missing[0]}`")
         try:

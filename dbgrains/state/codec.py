@@ -9,7 +9,6 @@ that know only version 1 refuse them instead of reading half of them.
 from __future__ import annotations
 
 import inspect
-import typing
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Any, Final, TypedDict
@@ -17,6 +16,7 @@ from typing import Any, Final, TypedDict
 from dbgrains.actor.failure_text import summary_of
 from dbgrains.config import check_count, described
 from dbgrains.errors import ConfigError, StorageCorruptError, StorageUnavailableError
+from dbgrains.introspection import resolve, signature
 from dbgrains.logger import get_logger
 from dbgrains.state.renamed_fields import renamed_fields
 from dbgrains.state.renames import report_fields
@@ -94,14 +94,10 @@ class TypeHistory:
 def taken_by(step: Upgrade) -> Any:
     """The type that an upgrade function takes; None if it doesn't say. NameError if the type can't be found."""
     try:
-        name, parameter = next(iter(inspect.signature(step).parameters.items()))
+        parameter = next(iter(signature(step).parameters.values()))
         if parameter.annotation is inspect.Parameter.empty:
             return None
-        if not isinstance(parameter.annotation, str):
-            return parameter.annotation
-        # Only this one is looked up: that of the result may be a name which only type checkers import.
-        holder = type("holder", (), {"__annotations__": {name: parameter.annotation}, "__module__": step.__module__})
-        return typing.get_type_hints(holder, getattr(step, "__globals__", None), include_extras=True)[name]
+        return resolve(parameter.annotation, step)  # only this one: others may name imports for type checkers
     except (TypeError, ValueError, StopIteration):
         return None
 

@@ -14,6 +14,7 @@ from typing import Any, Final, TypeVar
 
 from dbgrains.errors import ConfigError
 from dbgrains.grains.client import GrainReference
+from dbgrains.introspection import type_hints
 
 TRANSACTION_TYPE: Final = "__dbgrains_transaction__"
 """Attribute of a `@transaction` method: the class of its block."""
@@ -75,7 +76,7 @@ def _return_annotation(function: Any, what: str) -> Any:
     if isinstance(function, type):
         return function
     try:
-        return typing.get_type_hints(function, include_extras=True).get("return", Any)
+        return type_hints(function).get("return", Any)
     except TypeError:  # a mock, or a callable that is written in C
         return Any
     except NameError as error:
