@@ -32,6 +32,7 @@ import msgspec
 from dbgrains.asgi.dashboard_guard import Refusal, api_refusal, page_refusal
 from dbgrains.asgi.grains import http_status
 from dbgrains.asgi.lifespan import cluster_of
+from dbgrains.asgi.paths import public_root, route_path
 from dbgrains.asgi.protocols import Receive, Scope, Send, is_http
 from dbgrains.cluster.cluster import Cluster
 from dbgrains.cluster.find import FindTyped, find_for_people
@@ -153,11 +154,11 @@ class DashboardApp:
         if not await is_http(scope, receive, send):
             return
         headers = {name.decode("latin-1").lower(): value.decode("latin-1") for name, value in scope["headers"]}
-        path = str(scope["path"]).removeprefix(str(scope.get("root_path", "")))
+        path = route_path(scope)
         if (refusal := page_refusal(headers, self._hosts)) is not None:
             await _refuse(send, refusal)
         elif path == "":  # the files are found beside the page only behind a slash
-            location = str(scope.get("root_path", "")).encode("latin-1", "replace") + b"/"
+            location = f"{public_root(scope)}/".encode()
             await _send(send, HTTPStatus.TEMPORARY_REDIRECT, b"", b"text/plain", (b"location", location))
         elif path.startswith("/api/"):
             await self._answer_api(path.removeprefix("/api/"), headers, scope, receive, send)

@@ -8,6 +8,7 @@ from http import HTTPStatus
 from typing import Any, Final
 
 from dbgrains.asgi.lifespan import cluster_of
+from dbgrains.asgi.paths import route_path
 from dbgrains.asgi.protocols import Receive, Scope, Send, is_http
 from dbgrains.cluster.cluster import Cluster, ClusterState
 from dbgrains.cluster.interfaces import StoredLookup, StoredProvider
@@ -83,9 +84,8 @@ class HealthApp:
 
     def _probe_of(self, scope: Scope) -> Callable[[Cluster], dict[str, str]] | None:
         """The probe that the last part of the path names; at the root of this application, readiness."""
-        path = str(scope["path"]).rstrip("/")
-        is_root = path in ("", str(scope.get("root_path", "")).rstrip("/"))
-        return self._probes.get(path.rpartition("/")[2], self._ready if is_root else None)
+        name, is_root = str(scope["path"]).rstrip("/").rpartition("/")[2], not route_path(scope).strip("/")
+        return self._probes.get(name, self._ready if is_root else None)
 
     def _live(self, cluster: Cluster) -> dict[str, str]:
         if cluster.state is not ClusterState.STOPPED:

@@ -173,9 +173,9 @@ async def served(
 
 
 @asynccontextmanager
-async def a_server(app: Any) -> AsyncIterator[str]:
+async def a_server(app: Any, root_path: str = "") -> AsyncIterator[str]:
     """The URL of an application behind a real server."""
-    server = uvicorn.Server(uvicorn.Config(app, port=free_port(), log_level="warning"))
+    server = uvicorn.Server(uvicorn.Config(app, port=free_port(), log_level="warning", root_path=root_path))
     serving = asyncio.create_task(server.serve())
     await until(lambda: server.started)
     try:

@@ -1,0 +1,48 @@
+"""Request paths of an application that is mounted in another one, or served behind a proxy that strips a prefix."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+from urllib.parse import quote, unquote
+
+from dbgrains.errors import InvalidIdentityError
+
+
+def public_root(scope: Mapping[str, Any]) -> str:
+    """The URL path at which clients reach this application, without a trailing slash."""
+    return quote(str(scope.get("root_path", "")).rstrip("/"))
+
+
+def route_path(scope: Mapping[str, Any]) -> str:
+    """The path within this application.
+
+    `root_path` is the proxy's prefix (`app_root_path`) followed by the mount point. `path` starts with both under
+    `uvicorn --root-path`, but only with the mount point under `FastAPI(root_path=...)`.
+    """
+    path, root = str(scope["path"]), str(scope.get("root_path", ""))
+    for prefix in (root.rstrip("/"), root.removeprefix(str(scope.get("app_root_path", ""))).rstrip("/")):
+        if f"{path}/".startswith(f"{prefix}/"):
+            return path.removeprefix(prefix)
+    return path
+
+
+def path_parts(scope: Mapping[str, Any]) -> list[str]:
+    """The decoded segments of `route_path`. Raises InvalidIdentityError if they are not UTF-8.
+
+    A segment may contain an encoded slash, which only `raw_path` tells from a separator. Servers disagree on whether
+    `raw_path` has the prefix, so it is read from the end.
+    """
+    path = route_path(scope)
+    raw: bytes | None = scope.get("raw_path")
+    if raw is None:
+        return path.removeprefix("/").split("/")
+    segments, slashes_left = raw.split(b"/"), path.count("/")
+    parts: list[str] = []
+    try:
+        while slashes_left > 0 and segments:
+            parts.append(unquote(segments.pop().decode("ascii"), errors="strict"))
+            slashes_left -= 1 + parts[-1].count("/")
+    except UnicodeError:
+        raise InvalidIdentityError("the path is no UTF-8 text, percent-encoded") from None
+    return parts[::-1] or [""]
