@@ -244,14 +244,12 @@ class Signals:
         self._first = FirstHandler(self.NUMBERS, self._received)
 
     def __enter__(self) -> None:
-        if sys.platform != "win32":  # the loop there has no signal handlers; Ctrl-C raises KeyboardInterrupt
-            self._first.__enter__()
+        self._first.__enter__()
 
     def __exit__(self, *exception: object) -> None:
         if self._limit is not None:
             self._limit.cancel()
-        if sys.platform != "win32":
-            self._first.__exit__(*exception)
+        self._first.__exit__(*exception)
 
     def _received(self, number: int) -> None:
         name = signal.Signals(number).name

@@ -11,6 +11,7 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 import time
 from collections.abc import Callable
 from functools import partial
@@ -19,6 +20,9 @@ from typing import Final, Protocol
 SHORTEST_TIMER_S: Final = 0.001
 """Shortest time for a timer that waits for a moment of `boottime`. The loop has another clock: what is left may be less
 than a float can add to its time, and the timer would end again and again at the same moment."""
+
+BOOT_CLOCK: Final = "CLOCK_MONOTONIC" if sys.platform == "darwin" else "CLOCK_BOOTTIME"
+"""The name in `time` of the clock that runs during sleep. `time.monotonic` stops then, on Linux and on macOS."""
 
 
 class Clock(Protocol):
@@ -47,7 +51,7 @@ class SystemClock:
 
     # Called twice in each turn of a grain, so there is no Python function around it.
     boottime = staticmethod(
-        partial(time.clock_gettime, time.CLOCK_BOOTTIME) if hasattr(time, "CLOCK_BOOTTIME") else time.monotonic
+        partial(time.clock_gettime, getattr(time, BOOT_CLOCK)) if hasattr(time, BOOT_CLOCK) else time.monotonic
     )
 
 

@@ -15,6 +15,7 @@ from typing import Any, Final
 import msgspec
 from rich.text import Text
 
+from dbgrains.actor.clock import BOOT_CLOCK
 from dbgrains.cli.doctor_container import examine_container
 from dbgrains.cli.doctor_members import examine_members
 from dbgrains.cli.doctor_program import examine_settings, redis_of
@@ -258,6 +259,6 @@ async def _clock(where: str, client: RedisClient) -> Finding:
 
 def _boot_clock() -> Finding:
     """Check that this machine has a clock that goes on while it is suspended, as leases need."""
-    if hasattr(time, "CLOCK_BOOTTIME"):
-        return Finding("clock of leases", "ok", "CLOCK_BOOTTIME: goes on while this machine is suspended")
-    return Finding("clock of leases", "warning", "no CLOCK_BOOTTIME", "don't suspend a machine of this kind")
+    if hasattr(time, BOOT_CLOCK):
+        return Finding("clock of leases", "ok", f"{BOOT_CLOCK}: goes on while this machine is suspended")
+    return Finding("clock of leases", "warning", f"no {BOOT_CLOCK}", "don't suspend a machine of this kind")

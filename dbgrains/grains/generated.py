@@ -17,7 +17,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from typing import Any, ClassVar, Final, Protocol, TypeAlias, TypeVar, cast
 
 from google.protobuf.descriptor import FieldDescriptor
-from google.protobuf.message import DecodeError, Message
+from google.protobuf.message import Message
 
 from dbgrains.actor.failure_text import summary_of
 from dbgrains.config import REQUEST_TIMEOUT_S_MAX, check_positive, described
@@ -33,6 +33,7 @@ from dbgrains.grains.mistakes import refuse
 from dbgrains.grains.streams import RequestSender, StreamReader
 from dbgrains.sansio.grain_contract import MethodShape, ParameterShape, Shape
 from dbgrains.sansio.identity import ClusterIdentity, check_name
+from dbgrains.serialization.protobuf_errors import PARSE_ERRORS
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -270,16 +271,16 @@ class _Request:
         if self.cls is not None:
             try:
                 self._unpack(payload)
-            except DecodeError as error:
+            except PARSE_ERRORS as error:
                 raise self._not_read(error) from error
 
-    def _not_read(self, error: DecodeError) -> SerializationError:
+    def _not_read(self, error: Exception) -> SerializationError:
         return SerializationError(f"{self._method}: its request is no {_name_of(self.cls)}: {error}")
 
     def in_order(self, payload: bytes) -> bytes:
         try:
             return payload if self.cls is None else self._unpack(payload).SerializePartialToString(deterministic=True)
-        except DecodeError:
+        except PARSE_ERRORS:
             return payload
 
     def by_position(self, function: Callable[..., Any]) -> Callable[..., Any]:
@@ -293,7 +294,7 @@ class _Request:
         def invoke(grain: object, call: BytesCall) -> Any:
             try:
                 request = unpack(call.payload)
-            except DecodeError as error:
+            except PARSE_ERRORS as error:
                 raise InvalidValue(self._not_read(error)) from error
             return function(grain, request)
 
@@ -327,7 +328,7 @@ class _Response:
     def unpack(self, payload: bytes) -> Any:
         try:
             return self._unpack(payload)
-        except DecodeError as error:
+        except PARSE_ERRORS as error:
             raise SerializationError(f"{self._method}: its response is no {_name_of(self.cls)}: {error}") from error
 
 

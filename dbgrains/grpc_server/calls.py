@@ -15,7 +15,6 @@ from typing import Any, Final, TypeAlias, TypeVar
 
 import grpc
 import grpc.aio as aio
-from google.protobuf.message import DecodeError
 
 from dbgrains.actor.failure_text import summary_of, traceback_of
 from dbgrains.cluster.cluster import Cluster
@@ -40,6 +39,7 @@ from dbgrains.grpc_server.status import status_of
 from dbgrains.logger import get_logger
 from dbgrains.remote.admission import Refusals
 from dbgrains.remote.grpcio.listening import names_of_peer
+from dbgrains.serialization.protobuf_errors import PARSE_ERRORS
 from dbgrains.telemetry.incoming import incoming_trace
 
 T = TypeVar("T")
@@ -173,7 +173,7 @@ def _message(method: ServedMethod, payload: bytes) -> CallMessage:
     """The call for the grain. Bytes that are no request are refused here, so that they start no grain."""
     try:
         method.request.FromString(payload)
-    except DecodeError as error:
+    except PARSE_ERRORS as error:
         name = method.request.DESCRIPTOR.full_name
         raise ArgumentsError(method.grains.full_name, f"the request is no {name}: {error}") from None
     return method.grains.no_arguments or method.grains.bytes_call(payload)

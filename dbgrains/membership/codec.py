@@ -12,8 +12,6 @@ from dataclasses import dataclass
 from types import MappingProxyType
 from typing import Final
 
-from google.protobuf.message import DecodeError
-
 from dbgrains.config import GOSSIP_ENTRIES_MAX
 from dbgrains.membership.blocks import GOSSIPED_MAX, BlockEntry
 from dbgrains.membership.failure_detector import Contact
@@ -33,6 +31,7 @@ from dbgrains.sansio.grain_contract import Fingerprints
 from dbgrains.sansio.load_balance import RELIEF_MAX
 from dbgrains.sansio.token_floor import TokenFloors
 from dbgrains.sansio.topology import Member
+from dbgrains.serialization.protobuf_errors import PARSE_ERRORS
 from dbgrains.wire import gossip_pb2 as wire
 
 ENTRY_BYTES: Final = 256
@@ -237,7 +236,7 @@ def _value_from_wire(entry: wire.Entry) -> object:
         case "heartbeat":
             try:
                 return _heartbeat_from_bytes(entry.heartbeat)
-            except DecodeError:
+            except PARSE_ERRORS:
                 return UnknownEntry(entry.SerializeToString())
         case "topology_hash":
             return entry.topology_hash

@@ -20,12 +20,11 @@ from dataclasses import dataclass, field
 from enum import Enum
 from typing import Final, TypeAlias
 
-from google.protobuf.message import DecodeError
-
 from dbgrains.errors import ConnectionLostError, HandshakeError
 from dbgrains.remote.awaitable_connection import AwaitableConnection
 from dbgrains.remote.transport import Connection
 from dbgrains.sansio.topology import by_age
+from dbgrains.serialization.protobuf_errors import PARSE_ERRORS
 from dbgrains.wire.remote_pb2 import Blocked, Frame, Refusal
 from dbgrains.wire.remote_pb2 import Hello as WireHello
 
@@ -351,7 +350,7 @@ async def _first_frame(connection: AwaitableConnection, timeout_s: float) -> Fra
         raise ConnectionLostError(f"{connection.peer} closed the stream before saying who it is")
     try:
         frame = Frame.FromString(data)
-    except DecodeError:
+    except PARSE_ERRORS:
         frame = Frame()
     if not frame.HasField("hello"):
         raise HandshakeRefusedError(

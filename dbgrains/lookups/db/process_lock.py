@@ -5,7 +5,6 @@
 
 from __future__ import annotations
 
-import fcntl
 import json
 import os
 import re
@@ -106,6 +105,8 @@ class ProcessLock:
             os.close(own)
 
     def _lock(self, slot: int, *, create: bool) -> int | None:
+        import fcntl  # Windows lacks it, and must still import this module
+
         path = self._folder / f"{self._cluster}.{slot}.lock"
         flags = os.O_RDWR | os.O_CLOEXEC | os.O_NOFOLLOW | (os.O_CREAT if create else 0)
         try:

@@ -15,8 +15,6 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
-from google.protobuf.message import DecodeError
-
 from dbgrains.actor.task_set import TaskSet, new_task
 from dbgrains.config import RemoteConfig
 from dbgrains.errors import ConfigError, ConnectionLostError, UnreachableError
@@ -32,6 +30,7 @@ from dbgrains.remote.http2.connection import CANCEL, HeaderList, Http2Stream, pe
 from dbgrains.remote.http2.protocol import Http2Protocol, settle
 from dbgrains.remote.link_service import CLOSE_GRACE_S, METHOD, SERVICE, connect_in_time, unreachable
 from dbgrains.remote.transport import Accept, Connection, Listener, Receiver
+from dbgrains.serialization.protobuf_errors import PARSE_ERRORS
 from dbgrains.wire.remote_pb2 import HealthAnswer, HealthQuery
 
 LINK_PATH: Final = f"/{SERVICE}/{METHOD}".encode()
@@ -216,6 +215,7 @@ class Http2Listener:
 
     async def listen(self, host: str, port: int) -> None:
         """Bind all addresses of `host`. Raises ConfigError if that fails."""
+        _check_loop_can_accept()
         self._sockets = await bind(host, port)
         self._port = self._sockets[0].getsockname()[1]
         for bound in self._sockets:
@@ -346,7 +346,7 @@ class Http2Listener:
                 status = await self._health.wait_for_change(query.service, status)
                 await connection.send(HealthAnswer(status=status).SerializeToString())
             stream.finish(_OK)
-        except (DecodeError, TimeoutError):
+        except (*PARSE_ERRORS, TimeoutError):
             stream.finish(_status(_INTERNAL, "this is no health query"))
         except ConnectionLostError:
             pass  # the client is gone
@@ -359,6 +359,20 @@ def _status(code: int, text: str) -> HeaderList:
 def _refuse(stream: Http2Stream, code: int, text: str) -> None:
     """Answer a request with a status only."""
     stream.finish([*_ACCEPTED, *_status(code, text)])
+
+
+def _check_loop_can_accept() -> None:
+    """Raise ConfigError on an event loop without `add_reader`, where a member would start but never respond."""
+    loop = asyncio.get_running_loop()
+    with socket.socket() as probe:
+        try:
+            loop.add_reader(probe, lambda: None)
+        except NotImplementedError:
+            raise ConfigError(
+                "Cannot accept connections from other members: the default event loop of Windows is not supported. "
+                "Run the member in WSL or in a Linux container. An in-memory Cluster, without redis=, works on Windows."
+            ) from None
+        loop.remove_reader(probe)
 
 
 async def _readable(loop: asyncio.AbstractEventLoop, listening: socket.socket) -> None:
