@@ -117,6 +117,9 @@ async def test_whatever_comes_gets_a_short_answer_that_says_what_is_wrong(seed: 
             if status == 200:
                 succeeded += scope["method"] == "POST"
                 continue
+            if status == 307:
+                assert (scope["path"], dict(sent[0]["headers"])[b"location"]) == ("", b"/api/"), scope
+                continue
             told = json.loads(body)
             assert 400 <= status < 500, (scope, told)
             assert told["error"] and told["outcome"] in ("NOT_STARTED", "REJECTED"), (scope, told)
