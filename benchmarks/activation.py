@@ -24,10 +24,10 @@ from benchmarks.redis_floor import BareClaims
 from benchmarks.report import Row, Target
 from benchmarks.runner import Case, Result, Sample, callers, interleave, measured
 from dbgrains.cluster.cluster import Cluster
-from dbgrains.cluster.interfaces import Admission, BulkLookup, Granted
 from dbgrains.errors import DbgrainsError
+from dbgrains.interfaces.plugins import Admission, BulkLookup, Granted
 from dbgrains.lookups.single_node import SingleNodeIdentityLookup
-from dbgrains.sansio.identity import ClusterIdentity
+from dbgrains.model.identity import ClusterIdentity
 
 CALLERS: Final = 1000
 TIMEOUT_S: Final = 30.0

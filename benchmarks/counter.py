@@ -15,7 +15,7 @@ from dbgrains.grains.grain import Grain
 from dbgrains.grains.kind import ClusterKind
 
 if TYPE_CHECKING:
-    from dbgrains.grains.cell import GrainCell
+    from dbgrains.activation.activation import GrainCell
 
 QUICK = "quick"
 WAITING = "waiting"

@@ -21,7 +21,7 @@ from dbgrains.errors import RequestError
 from dbgrains.grains.kind import ClusterKind
 
 if TYPE_CHECKING:
-    from dbgrains.grains.cell import GrainCell
+    from dbgrains.activation.activation import GrainCell
 
 NEAR: Final = "near"
 """Counters that start on the member that calls them first, where the lookup lets them."""

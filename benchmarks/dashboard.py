@@ -18,13 +18,13 @@ import msgspec
 from benchmarks.questions import Effort
 from benchmarks.report import Row, Target
 from dbgrains import Cluster, Grain
-from dbgrains.inspection.inspector import Inspector
-from dbgrains.inspection.survey import FRESH_S, Survey
+from dbgrains.backends.memory.membership import InMemoryAgent, InMemoryProvider
+from dbgrains.backends.memory.transport import MemoryNetwork
 from dbgrains.lookups.partition.lookup import PartitionIdentityLookup
+from dbgrains.management.client.inspector import Inspector
+from dbgrains.management.client.survey import FRESH_S, Survey
 from dbgrains.membership.member_list import TopologyChanged
-from dbgrains.providers.in_memory import InMemoryAgent, InMemoryProvider
-from dbgrains.remote.memory_transport import MemoryNetwork
-from dbgrains.sansio.topology import Member
+from dbgrains.model.topology import Member
 
 MEMBERS: Final = 100
 

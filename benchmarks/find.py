@@ -27,14 +27,13 @@ from benchmarks.loss_commands import ServerClock
 from benchmarks.questions import Effort
 from benchmarks.report import Row, Target
 from benchmarks.runner import interleave, one_by_one
-from dbgrains import Cluster, ClusterConfig, Grain, PostgresStateStore, State
-from dbgrains.cluster.find import AddToIndexes, add_to_indexes
-from dbgrains.grains.state_index import IndexedStore, entry_of
-from dbgrains.grains.state_store import Write
+from dbgrains import Cluster, ClusterConfig, Grain, PostgresStateStore, RedisIdentityStorage, State
+from dbgrains.interfaces.state_index import IndexedStore, entry_of
+from dbgrains.interfaces.state_store import Write
 from dbgrains.lookups.db.storage import Claimed, LeaseTerms
 from dbgrains.state.declaration import indexes_of
-from dbgrains.storage.redis import RedisIdentityStorage
-from dbgrains.storage.state_stores import declared_state_store
+from dbgrains.state.search.find import AddToIndexes, add_to_indexes
+from dbgrains.state.store_selection import declared_state_store
 from dbgrains.testing.postgres_server import PostgresServer, binaries
 from dbgrains.testing.redis_server import EmbeddedRedis
 

@@ -18,8 +18,8 @@ from dbgrains.membership import codec as gossip_codec
 from dbgrains.membership.gossip_state import GossipReplica, News, StateEntry
 from dbgrains.membership.heartbeat import ActorStatistics, GossipKeys, MemberHeartbeat
 from dbgrains.membership.protocol import GossipReply, GossipRequest
-from dbgrains.sansio.identity import ulid
-from dbgrains.sansio.topology import Member
+from dbgrains.model.identity import ulid
+from dbgrains.model.topology import Member
 from tests.simulation.simulated_members import SimulatedMembers, Traffic
 
 SIZES: Final = (10, 100, 300)

@@ -23,7 +23,7 @@ from benchmarks.questions import Effort
 from benchmarks.report import Row, Target
 from dbgrains.lookups.batching import in_steps
 from dbgrains.lookups.handover_rules import Ownership
-from dbgrains.sansio.topology import Member, Topology, View
+from dbgrains.model.topology import Member, Topology, View
 
 MANY: Final = 100_000
 PROBES: Final = 16

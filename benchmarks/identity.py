@@ -24,10 +24,10 @@ from benchmarks.questions import Effort
 from benchmarks.redis_floor import BareClaims
 from benchmarks.report import Row, Target
 from benchmarks.runner import Case, Sample, interleave, measured
+from dbgrains import RedisIdentityStorage
 from dbgrains.config import LeaseConfig
 from dbgrains.errors import RequestError
 from dbgrains.lookups.db.storage import LeaseTerms
-from dbgrains.storage.redis import RedisIdentityStorage
 from dbgrains.testing.member_process import MemberProcess
 from dbgrains.testing.redis_server import EmbeddedRedis
 

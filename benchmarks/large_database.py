@@ -17,9 +17,9 @@ from benchmarks.counter import QUICK, Increment
 from benchmarks.member import LEASES, cluster_of
 from benchmarks.questions import Effort
 from benchmarks.report import Row, Target
+from dbgrains import RedisIdentityStorage
 from dbgrains.lookups.db.storage import LeaseTerms
-from dbgrains.sansio.identity import key_form
-from dbgrains.storage.redis import RedisIdentityStorage
+from dbgrains.model.identity import key_form
 from dbgrains.testing.redis_server import EmbeddedRedis
 
 RECORDS: Final = 1_000_000

@@ -22,9 +22,9 @@ from benchmarks.report import Row, Target
 from dbgrains.cluster.cluster import Cluster
 from dbgrains.config import ClusterConfig, TopicsConfig
 from dbgrains.lookups.single_node import SingleNodeIdentityLookup
+from dbgrains.model.identity import ClusterIdentity
 from dbgrains.pubsub.subscriber_store import MemorySubscriberStore
 from dbgrains.pubsub.topics import Topics
-from dbgrains.sansio.identity import ClusterIdentity
 
 SUBSCRIBERS: Final = 1_000_000
 

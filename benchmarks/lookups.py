@@ -22,7 +22,7 @@ from benchmarks.questions import Effort
 from benchmarks.report import Row, Target
 from benchmarks.runner import Case, Sample, callers, interleave, measured
 from dbgrains.lookups.handover_rules import Ownership
-from dbgrains.sansio.topology import Member, Topology, View
+from dbgrains.model.topology import Member, Topology, View
 
 CALLERS: Final = 256
 WARM: Final = 1_000

@@ -14,9 +14,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, TypeVar
 
+from dbgrains import RedisIdentityStorage
 from dbgrains.lookups.db.lease import Claimed
 from dbgrains.lookups.db.storage import LeaseTerms
-from dbgrains.storage.redis import RedisIdentityStorage
 from dbgrains.testing.redis_server import DebianRedis, EmbeddedRedis, RedisServer
 
 T = TypeVar("T")

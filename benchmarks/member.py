@@ -19,15 +19,14 @@ from opentelemetry.sdk.trace.sampling import ParentBased, TraceIdRatioBased
 from benchmarks.counter import AskLoopLag, Increment, ProcessorTime, ToldBytes, kinds
 from benchmarks.crowd import CallAll, crowd_kinds
 from benchmarks.loop_probe import LoopLag, LoopProbe
+from dbgrains import RedisIdentityStorage, RedisProvider
 from dbgrains.cluster.cluster import Cluster
-from dbgrains.cluster.interfaces import IdentityLookup
 from dbgrains.config import ClusterConfig, LeaseConfig, RemoteConfig, TlsConfig
+from dbgrains.interfaces.plugins import IdentityLookup
 from dbgrains.lookups.consistent_hash import ConsistentHashIdentityLookup
 from dbgrains.lookups.db.lookup import DbIdentityLookup
 from dbgrains.lookups.partition.lookup import PartitionIdentityLookup
-from dbgrains.providers.redis import RedisProvider
 from dbgrains.run import run
-from dbgrains.storage.redis import RedisIdentityStorage
 from dbgrains.telemetry.tracing import Tracing
 from dbgrains.testing.member_process import MemberProcess, announce, parent_gone
 from dbgrains.testing.redis_server import EmbeddedRedis

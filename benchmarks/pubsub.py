@@ -19,12 +19,12 @@ from benchmarks.report import Row, Target
 from benchmarks.runner import Case, Result, Sample, interleave, measured
 from benchmarks.topic_latency import latency_cases, latency_rows
 from benchmarks.topic_member import CONFIG, topic_cluster
+from dbgrains import RedisSubscriberStore
 from dbgrains.cluster.cluster import Cluster
 from dbgrains.config import BatchingProducerConfig, RemoteConfig
 from dbgrains.lookups.single_node import SingleNodeIdentityLookup
 from dbgrains.pubsub.subscriber_store import MemorySubscriberStore
 from dbgrains.pubsub.topics import Topics
-from dbgrains.storage.subscribers import RedisSubscriberStore
 from dbgrains.testing.member_process import MemberProcess
 from dbgrains.testing.redis_server import EmbeddedRedis
 

@@ -12,14 +12,12 @@ import sys
 from collections.abc import Awaitable, Callable
 from typing import Any
 
+from dbgrains import RedisIdentityStorage, RedisProvider, RedisSubscriberStore
 from dbgrains.cluster.cluster import Cluster
 from dbgrains.config import ClusterConfig, LeaseConfig, RemoteConfig, TopicsConfig
 from dbgrains.lookups.db.lookup import DbIdentityLookup
-from dbgrains.providers.redis import RedisProvider
 from dbgrains.pubsub.topics import Topics
 from dbgrains.run import run
-from dbgrains.storage.redis import RedisIdentityStorage
-from dbgrains.storage.subscribers import RedisSubscriberStore
 from dbgrains.testing.member_process import announce, parent_gone
 
 CONFIG = TopicsConfig(subscriber_timeout_s=60.0)

@@ -12,9 +12,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from dbgrains.cluster.interfaces import ClusterProvider, Extension, IdentityLookup
 from dbgrains.config.durability import Durability, check_durability, is_replicated
 from dbgrains.errors import ConfigError
+from dbgrains.interfaces.plugins import ClusterProvider, Extension, IdentityLookup
 from dbgrains.pubsub.topics import Topics
 from dbgrains.reminders.extension import Reminders
 
@@ -44,11 +44,11 @@ def complete(
     has_topics = any(isinstance(extension, Topics) for extension in extensions)
     has_reminders = any(isinstance(extension, Reminders) for extension in extensions)
     if redis is not None:
+        from dbgrains.backends.redis.identity import RedisIdentityStorage
+        from dbgrains.backends.redis.membership import RedisProvider
+        from dbgrains.backends.redis.reminders import RedisReminderStore
+        from dbgrains.backends.redis.subscribers import RedisSubscriberStore
         from dbgrains.lookups.db import DbIdentityLookup
-        from dbgrains.providers.redis import RedisProvider
-        from dbgrains.storage.redis import RedisIdentityStorage
-        from dbgrains.storage.reminders import RedisReminderStore
-        from dbgrains.storage.subscribers import RedisSubscriberStore
 
         if not has_topics:
             added.append(Topics(RedisSubscriberStore(redis, durability=durability)))

@@ -21,14 +21,14 @@ from dataclasses import replace
 from types import FrameType
 from typing import Any, Final, NoReturn
 
-from dbgrains.actor.failure_text import failure_fields, summary_of
-from dbgrains.actor.task_set import new_task
 from dbgrains.cluster.cluster import Cluster
 from dbgrains.cluster.garbage_collection import THRESHOLD as GC_THRESHOLD  # noqa: F401  old name, in released docs
 from dbgrains.config import described
 from dbgrains.errors import ConfigError, DbgrainsError, HandshakeError
 from dbgrains.logger import get_logger
 from dbgrains.signals import FirstHandler
+from dbgrains.util.failure_text import failure_fields, summary_of
+from dbgrains.util.tasks import new_task
 
 log = get_logger(__name__)
 

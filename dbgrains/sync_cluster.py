@@ -25,18 +25,18 @@ from traceback import walk_stack
 from types import TracebackType
 from typing import Any, Concatenate, Final, Generic, ParamSpec, Self, TypeVar, cast
 
-from dbgrains.actor.isolation import StartContext
-from dbgrains.actor.task_set import new_task
-from dbgrains.actor.thread_call import ThreadCall
+from dbgrains.actor.scheduler.turn_context import StartContext
 from dbgrains.cluster.cluster import Cluster
 from dbgrains.errors import ClusterNotRunningError, ConfigError, DbgrainsError, Outcome, StreamLostError, WrongLoopError
-from dbgrains.grains.client import GrainReference, attribute_of, contract_of
 from dbgrains.grains.kind import HasClusterKind
+from dbgrains.grains.reference import GrainReference, attribute_of, contract_of
 from dbgrains.grains.search import Page
 from dbgrains.logger import get_logger
 from dbgrains.member_process import loop_factory
+from dbgrains.model.identity import ClusterIdentity, check_name
 from dbgrains.pubsub.topics import Topics
-from dbgrains.sansio.identity import ClusterIdentity, check_name
+from dbgrains.util.tasks import new_task
+from dbgrains.util.thread_call import ThreadCall
 
 G = TypeVar("G")
 P = ParamSpec("P")

@@ -15,7 +15,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from dbgrains.config import TlsConfig
-from dbgrains.remote.certificates import client_context
+from dbgrains.remote.transport.certificates import client_context
 
 PATIENCE_S = 0.02
 """The longest that a peer waits which breaks off. A handshake takes some milliseconds, so some get through."""

@@ -18,7 +18,7 @@ from unittest import mock
 
 import botocore.session
 
-from dbgrains.providers.ecs import METADATA_VARIABLE
+from dbgrains.backends.discovery.ecs import METADATA_VARIABLE
 
 REGION: Final = "eu-west-1"
 
@@ -138,7 +138,7 @@ def fake_ecs(folder: Path) -> Iterator[FakeEcs]:
         try:
             with (
                 no_amazon(folder, metadata, f"http://{host}:{port}"),
-                mock.patch("dbgrains.providers.ecs.CALLS_PER_S", 10_000),  # moto has no quota
+                mock.patch("dbgrains.backends.discovery.ecs.CALLS_PER_S", 10_000),  # moto has no quota
             ):
                 yield FakeEcs(metadata)
         finally:

@@ -13,11 +13,11 @@ from dbgrains.actor.pid import PID
 from dbgrains.actor.process import Headers, ReplyTo
 from dbgrains.actor.props import Props
 from dbgrains.actor.system import ActorSystem
+from dbgrains.backends.memory.transport import MemoryNetwork
 from dbgrains.config import RemoteConfig
 from dbgrains.errors import DbgrainsError
 from dbgrains.remote.events import EndpointConnected, EndpointTerminated
 from dbgrains.remote.handshake import Hello
-from dbgrains.remote.memory_transport import MemoryNetwork
 from dbgrains.remote.remote import Remote
 
 

@@ -11,10 +11,10 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any, Final, Generic, TypeVar
 
-from dbgrains.actor.failure import is_failure
-from dbgrains.actor.failure_text import failure_fields, repr_of
-from dbgrains.actor.task_set import TaskSet, ends_task
 from dbgrains.logger import get_logger
+from dbgrains.util.failure import is_failure
+from dbgrains.util.failure_text import failure_fields, repr_of
+from dbgrains.util.tasks import TaskSet, ends_task
 
 _log = get_logger(__name__)
 

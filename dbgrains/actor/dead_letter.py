@@ -9,13 +9,13 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from dbgrains.actor.message_copy import copied
 from dbgrains.actor.messages import Terminated, TerminatedWhy, Watch
 from dbgrains.actor.pid import PID
 from dbgrains.actor.process import OWN_MESSAGE_HEADER, Headers, Process, ReplyTo, Sender
 from dbgrains.errors import DbgrainsError, NotHereError, Outcome
 from dbgrains.logger import get_logger
-from dbgrains.sansio.limits import LogThrottle
+from dbgrains.serialization.message_copy import copied
+from dbgrains.util.limits import LogThrottle
 
 if TYPE_CHECKING:
     from dbgrains.actor.system import ActorSystem

@@ -14,13 +14,13 @@ from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, cast, get_args
 from dbgrains.actor.callback import QUEUE_MAX, Callback
 from dbgrains.actor.cell import Cell
 from dbgrains.actor.dead_letter import DeadLetterProcess
-from dbgrains.actor.failure import is_failure
-from dbgrains.actor.failure_text import failure_fields, repr_of
-from dbgrains.actor.message_copy import copied
 from dbgrains.actor.pid import PID
-from dbgrains.actor.task_set import TaskSet
 from dbgrains.config import check_count, check_function
 from dbgrains.logger import get_logger
+from dbgrains.serialization.message_copy import copied
+from dbgrains.util.failure import is_failure
+from dbgrains.util.failure_text import failure_fields, repr_of
+from dbgrains.util.tasks import TaskSet
 
 if TYPE_CHECKING:
     from dbgrains.actor.system import ActorSystem

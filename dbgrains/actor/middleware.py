@@ -34,7 +34,7 @@ from inspect import (
 )
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from dbgrains.actor.can_wait import Handling, handling_of
+from dbgrains.util.can_wait import Handling, handling_of
 
 if TYPE_CHECKING:
     from dbgrains.actor.context import Context

@@ -12,11 +12,11 @@ from difflib import get_close_matches
 from types import CodeType, FunctionType
 from typing import TYPE_CHECKING, Any, Protocol, TypeAlias, runtime_checkable
 
-from dbgrains.actor.can_wait import MARKS, Handling, handling_of
 from dbgrains.actor.mailbox import SeesAll
 from dbgrains.config import check_function, check_part
 from dbgrains.errors import ConfigError
 from dbgrains.introspection import signature
+from dbgrains.util.can_wait import MARKS, Handling, handling_of
 
 if TYPE_CHECKING:
     from dbgrains.actor.actor_cell import ActorCell
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from dbgrains.actor.mailbox import Envelope, MailboxFactory
     from dbgrains.actor.pid import PID
     from dbgrains.actor.process import ReplyTo
-    from dbgrains.actor.supervisor import SupervisorStrategy
+    from dbgrains.actor.supervision import SupervisorStrategy
     from dbgrains.actor.system import ActorSystem
 
 

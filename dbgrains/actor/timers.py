@@ -13,10 +13,10 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Final, Protocol
 
 from dbgrains.actor.mailbox import Mailbox, Overflow
-from dbgrains.actor.message_copy import copied
 from dbgrains.actor.pid import PID
 from dbgrains.config import check_positive
 from dbgrains.errors import ConfigError, FencedError, MessageError, StoppedError
+from dbgrains.serialization.message_copy import copied
 
 if TYPE_CHECKING:
     from dbgrains.actor.process import Headers, ReplyTo

@@ -15,7 +15,7 @@
     sse              `sse_response`: a stream or a topic as server-sent events, sent by `event_stream`
     gateway_app      `gateway`: `POST /KIND/ID/METHOD` with JSON, described by `openapi`. `callers` limits what each
                      caller uses, and `event_stream` sends what methods yield
-    dashboard_app    `dashboard`: pages with what `dbgrains.inspection` finds out, protected by `dashboard_guard`;
+    dashboard_app    `dashboard`: pages with what `dbgrains.management` reports, protected by `dashboard_guard`;
                      their HTML, CSS and JavaScript are in `dashboard_page/`
 
 `cluster_lifespan`, `health_app` and `dashboard` are plain ASGI and need no package; `grain` and `gateway` need FastAPI

@@ -35,25 +35,25 @@ from dbgrains.asgi.lifespan import cluster_of
 from dbgrains.asgi.paths import public_root, route_path
 from dbgrains.asgi.protocols import Receive, Scope, Send, is_http
 from dbgrains.cluster.cluster import Cluster
-from dbgrains.cluster.find import FindTyped, find_for_people
-from dbgrains.cluster.operator import (
+from dbgrains.config import Action, check_flag, check_list, check_positive, check_text, described
+from dbgrains.errors import AccessDeniedError, ClusterStateError, ConfigError, DbgrainsError, InvalidIdentityError
+from dbgrains.management.client.explanation import GrainView, explain
+from dbgrains.management.client.grain_state import StateView, look_at_state
+from dbgrains.management.client.inspector import Inspector
+from dbgrains.management.client.reminders import RemindersView, ask_about_reminders, look_at_reminders
+from dbgrains.management.client.shared_answer import SharedAnswer
+from dbgrains.management.client.survey import Survey
+from dbgrains.management.client.topics import look_at_topic
+from dbgrains.management.member.messages import TopicRow
+from dbgrains.management.member.operator import (
     DeactivateGrain,
     DeactivationBegun,
     DrainBegun,
     DrainMember,
 )
-from dbgrains.cluster.reports.messages import TopicRow
-from dbgrains.config import Action, check_flag, check_list, check_positive, check_text, described
-from dbgrains.errors import AccessDeniedError, ClusterStateError, ConfigError, DbgrainsError, InvalidIdentityError
-from dbgrains.inspection.explanation import GrainView, explain
-from dbgrains.inspection.grain_state import StateView, look_at_state
-from dbgrains.inspection.inspector import Inspector
-from dbgrains.inspection.reminders import RemindersView, ask_about_reminders, look_at_reminders
-from dbgrains.inspection.shared_answer import SharedAnswer
-from dbgrains.inspection.survey import Survey
-from dbgrains.inspection.topics import look_at_topic
+from dbgrains.model.identity import read_grain_name
 from dbgrains.reminders.messages import RetryReminder
-from dbgrains.sansio.identity import read_grain_name
+from dbgrains.state.search.find import FindTyped, find_for_people
 
 Login: TypeAlias = Callable[[Scope], str | Awaitable[str | None] | None]
 """Returns the name by which the application knows who sent a request, or None to refuse it."""

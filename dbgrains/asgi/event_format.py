@@ -9,8 +9,8 @@ from urllib.parse import quote, unquote
 from dbgrains.asgi.event_stream import EventStream
 from dbgrains.asgi.grains import http_body
 from dbgrains.errors import SerializationError
-from dbgrains.grains.json_method import JsonMethod, to_json
-from dbgrains.grains.json_thread import write_answer
+from dbgrains.json_api.large_values import write_answer
+from dbgrains.json_api.method import JsonMethod, to_json
 from dbgrains.logger import get_logger
 from dbgrains.pubsub.messages import Unreadable
 from dbgrains.pubsub.rules import Position, TopicGap

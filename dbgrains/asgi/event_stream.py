@@ -13,11 +13,11 @@ from contextlib import suppress
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Any, Final
 
-from dbgrains.actor.task_set import new_task
 from dbgrains.asgi.disconnect import client_gone
 from dbgrains.asgi.grains import http_body
 from dbgrains.errors import DbgrainsError, GrainError, Outcome
-from dbgrains.grains.json_method import to_json
+from dbgrains.json_api.method import to_json
+from dbgrains.util.tasks import new_task
 
 if TYPE_CHECKING:
     from dbgrains.asgi.protocols import Receive, Send

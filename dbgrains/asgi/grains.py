@@ -27,11 +27,11 @@ from dbgrains.errors import (
     StorageUnavailableError,
     UnreachableError,
 )
-from dbgrains.grains.client import contract_of
 from dbgrains.grains.generated import ServiceClient
 from dbgrains.grains.grain import Grain
-from dbgrains.grains.json_method import ArgumentsError, to_json
-from dbgrains.grains.public_text import encodable, is_for_callers, public_text
+from dbgrains.grains.reference import contract_of
+from dbgrains.json_api.method import ArgumentsError, to_json
+from dbgrains.json_api.public_text import encodable, is_for_callers, public_text
 
 G = TypeVar("G", bound=Grain | ServiceClient)
 

@@ -11,10 +11,10 @@ from dbgrains.asgi.lifespan import cluster_of
 from dbgrains.asgi.paths import route_path
 from dbgrains.asgi.protocols import Receive, Scope, Send, is_http
 from dbgrains.cluster.cluster import Cluster, ClusterState
-from dbgrains.cluster.interfaces import StoredLookup, StoredProvider
 from dbgrains.config import described
 from dbgrains.config.checks import check_installed
 from dbgrains.errors import ConfigError
+from dbgrains.interfaces.plugins import StoredLookup, StoredProvider
 
 METRICS_TYPE: Final = b"text/plain; version=0.0.4; charset=utf-8"
 """Content type of Prometheus' text format."""

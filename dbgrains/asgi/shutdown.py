@@ -14,10 +14,10 @@ import threading
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 
-from dbgrains.actor.task_set import new_task
 from dbgrains.cluster.cluster import Cluster
 from dbgrains.logger import get_logger
 from dbgrains.signals import LOOK_INTERVAL_S, FirstHandler
+from dbgrains.util.tasks import new_task
 
 log = get_logger(__name__)
 

@@ -13,9 +13,9 @@ from dbgrains.asgi.grains import http_body, http_headers, http_status
 from dbgrains.asgi.lifespan import cluster_of
 from dbgrains.config import described
 from dbgrains.errors import ConfigError, DbgrainsError
-from dbgrains.grains.json_method import json_method
-from dbgrains.grains.public_text import is_only_for_the_log
 from dbgrains.grains.streams import StreamReader
+from dbgrains.json_api.method import json_method
+from dbgrains.json_api.public_text import is_only_for_the_log
 from dbgrains.logger import get_logger
 from dbgrains.pubsub.replay import MessageReader
 from dbgrains.serialization.plain import as_shown

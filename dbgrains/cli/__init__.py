@@ -2,9 +2,9 @@
 
 To add a command, write its function in a file here (`demo_command` is the shortest example, `cluster_commands` has
 those that ask a running cluster) and add it to `COMMANDS` in `application`. What it asks members is in
-`cluster/operator`. Then describe it in docs/cli.md: `tests/multiprocess/test_cli.py` runs the lines there that begin
-with `$ dbgrains`, with `--timeout 30`, and expects exit code 0. It has a list of the commands that don't ask a cluster;
-their tests are in `tests/unit/cli` and `tests/multiprocess`.
+`management/member/operator`. Then describe it in docs/cli.md: `tests/multiprocess/test_cli.py` runs the lines there
+that begin with `$ dbgrains`, with `--timeout 30`, and expects exit code 0. It has a list of the commands that don't ask
+a cluster; their tests are in `tests/unit/cli` and `tests/multiprocess`.
 
     options, output               options that several commands have; exit codes and `--json`
     observer                      the client with which commands join a cluster to look at it

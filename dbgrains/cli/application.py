@@ -36,7 +36,7 @@ COMMANDS: Final = {
     "drain": "drain_command:drain",
     "index": "find_command:index",
     "bench": "bench_command:bench",
-    "doctor": "doctor_command:doctor",
+    "doctor": "doctor.command:doctor",
 }
 """The file and the function of each command, in the order of the help."""
 

@@ -11,8 +11,8 @@ import typer
 from dbgrains.cli.observer import Address, observing
 from dbgrains.cli.options import AsJson, GrainName, grain_named, looks_at_cluster, typed_name
 from dbgrains.cli.output import EXIT_BAD_NEWS, EXIT_GOOD, carry_out, say, show_json
-from dbgrains.cluster.json_calls import ITEMS_MAX, CallWithJson, JsonAnswer, call_with_json
 from dbgrains.errors import GrainError, Outcome, RequestTimeoutError
+from dbgrains.json_api.calls import ITEMS_MAX, CallWithJson, JsonAnswer, call_with_json
 
 
 @looks_at_cluster()

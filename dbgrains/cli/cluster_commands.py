@@ -23,7 +23,9 @@ from dbgrains.cli.output import (
     show_json,
     table,
 )  # fmt: skip
-from dbgrains.cluster.operator import (
+from dbgrains.errors import DbgrainsError
+from dbgrains.management.client.explanation import duration
+from dbgrains.management.member.operator import (
     ROWS_MAX,
     ActivationDetails,
     ActivationList,
@@ -34,9 +36,7 @@ from dbgrains.cluster.operator import (
     ListActivations,
     MemberDescription,
 )
-from dbgrains.errors import DbgrainsError
-from dbgrains.inspection.explanation import duration
-from dbgrains.sansio.topology import Member
+from dbgrains.model.topology import Member
 
 SHOWN: int = 100
 

@@ -12,9 +12,9 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, T
 from dbgrains.cli.observer import Address, Observer, observing
 from dbgrains.cli.options import AsJson, looks_at_cluster, who_asks
 from dbgrains.cli.output import EXIT_BAD_NEWS, EXIT_GOOD, carry_out, console, counted, say, show_json
-from dbgrains.cluster.operator import DescribeMember, DrainBegun, DrainMember, MemberDescription
 from dbgrains.errors import DbgrainsError, RequestTimeoutError
-from dbgrains.sansio.topology import Member
+from dbgrains.management.member.operator import DescribeMember, DrainBegun, DrainMember, MemberDescription
+from dbgrains.model.topology import Member
 
 LOOK_INTERVAL_S: Final = 0.2
 BEYOND_BUDGET_S: Final = 5.0

@@ -8,7 +8,7 @@ from typing import Any
 from dbgrains.cli.observer import Address, observing
 from dbgrains.cli.options import AsJson, GrainName, grain_named, looks_at_cluster, who_asks
 from dbgrains.cli.output import EXIT_BAD_NEWS, EXIT_GOOD, carry_out, say, show_json
-from dbgrains.cluster.operator import DeactivateGrain, DeactivationBegun, FindIdentity, IdentityFound
+from dbgrains.management.member.operator import DeactivateGrain, DeactivationBegun, FindIdentity, IdentityFound
 
 
 @looks_at_cluster()

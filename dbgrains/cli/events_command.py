@@ -13,7 +13,7 @@ import typer
 from dbgrains.cli.observer import Address, observing
 from dbgrains.cli.options import AsJson, looks_at_cluster
 from dbgrains.cli.output import carry_out, say, show_json
-from dbgrains.inspection.survey import SharedEvent, Survey
+from dbgrains.management.client.survey import SharedEvent, Survey
 
 LOOK_INTERVAL_S: Final = 1.5
 

@@ -11,16 +11,16 @@ from typing import Annotated, Any, Final
 
 import typer
 
+from dbgrains.backends.postgres.state import PostgresStateStore
+from dbgrains.backends.redis.identity import RedisIdentityStorage
+from dbgrains.backup.databases import GrainPlace, ListedReminders, PostgresPlace, RedisPlace
+from dbgrains.backup.export import Exported, Imported, export_grains, import_grains
+from dbgrains.backup.file_format import FORMAT, LINE_MB_MAX, ExportWriter, Head, check_export
 from dbgrains.cli.observer import CLUSTER_VARIABLE, DEFAULT_REDIS_URL, PROGRAM_VARIABLE, REDIS_VARIABLE, Address
 from dbgrains.cli.options import AsJson, is_typed, looks_at_cluster
 from dbgrains.cli.output import EXIT_BAD_NEWS, EXIT_GOOD, carry_out, counted, say, show_json
 from dbgrains.errors import ConfigError
 from dbgrains.reminders.memory import MemoryReminderStore
-from dbgrains.state.export import Exported, Imported, export_grains, import_grains
-from dbgrains.state.export_file import FORMAT, LINE_MB_MAX, ExportWriter, Head, check_export
-from dbgrains.state.places import GrainPlace, ListedReminders, PostgresPlace, RedisPlace
-from dbgrains.storage.postgres import PostgresStateStore
-from dbgrains.storage.redis import RedisIdentityStorage
 
 TOLD_EVERY_S: Final = 2.0
 

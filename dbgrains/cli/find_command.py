@@ -12,9 +12,9 @@ import typer
 from dbgrains.cli.observer import Address, observing
 from dbgrains.cli.options import AsJson, looks_at_cluster
 from dbgrains.cli.output import EXIT_BAD_NEWS, EXIT_GOOD, carry_out, say, show_json
-from dbgrains.cluster.find import AddToIndexes, FindTyped, find_entries, find_for_people
-from dbgrains.cluster.host_service import ask_host
-from dbgrains.grains.state_index import IndexProgress
+from dbgrains.interfaces.state_index import IndexProgress
+from dbgrains.json_api.host_service import ask_host
+from dbgrains.state.search.find import AddToIndexes, FindTyped, find_entries, find_for_people
 
 SHOWN: int = 100
 

@@ -14,20 +14,20 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, Final
 
+from dbgrains.backends.discovery.consul import ConsulProvider
+from dbgrains.backends.discovery.kubernetes import KubernetesProvider
+from dbgrains.backends.redis.client.opening import client_for
+from dbgrains.backends.redis.client.url import parse_deployment
+from dbgrains.backends.redis.membership import RedisProvider
 from dbgrains.cluster.cluster import Cluster
 from dbgrains.config import ClusterConfig, LeaseConfig, RemoteConfig, TlsConfig
 from dbgrains.errors import ClusterStateError, ConfigError, StorageError
-from dbgrains.inspection.inspector import Inspector
-from dbgrains.providers.consul import ConsulProvider
-from dbgrains.providers.kubernetes import KubernetesProvider
-from dbgrains.providers.redis import RedisProvider
-from dbgrains.redisio.opening import client_for
-from dbgrains.redisio.url import parse_deployment
+from dbgrains.management.client.inspector import Inspector
 
 if TYPE_CHECKING:
-    from dbgrains.cluster.interfaces import Admission, ClusterProvider, ClusterServices, Placement
-    from dbgrains.sansio.identity import ClusterIdentity
-    from dbgrains.sansio.topology import Member
+    from dbgrains.interfaces.plugins import Admission, ClusterProvider, ClusterServices, Placement
+    from dbgrains.model.identity import ClusterIdentity
+    from dbgrains.model.topology import Member
 
 DEFAULT_REDIS_URL: Final = "redis://localhost:6379"
 

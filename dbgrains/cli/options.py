@@ -26,8 +26,8 @@ from dbgrains.cli.program import load_cluster
 from dbgrains.cluster.cluster import Cluster
 from dbgrains.config import TlsConfig
 from dbgrains.errors import DbgrainsError
-from dbgrains.remote.transport_factory import TRANSPORT_VARIABLE, select_transport
-from dbgrains.sansio.identity import read_grain_name
+from dbgrains.model.identity import read_grain_name
+from dbgrains.remote.transport.factory import TRANSPORT_VARIABLE, select_transport
 
 AsJson = Annotated[bool, typer.Option("--json", help="Print one JSON value and nothing else.")]
 

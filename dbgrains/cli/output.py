@@ -22,9 +22,9 @@ from rich.text import Text
 
 from dbgrains.errors import DbgrainsError
 from dbgrains.member_process import loop_factory
-from dbgrains.sansio.visible_text import one_line, one_line_of_json
 from dbgrains.testing.member_process import ProcessFailedError
 from dbgrains.testing.redis_server import RedisServerError
+from dbgrains.util.visible_text import one_line, one_line_of_json
 
 EXIT_GOOD: Final = 0
 EXIT_BAD_NEWS: Final = 1

@@ -14,7 +14,7 @@ import typer
 from dbgrains.cli.observer import Address, observing
 from dbgrains.cli.options import AsJson, looks_at_cluster
 from dbgrains.cli.output import EXIT_BAD_NEWS, EXIT_GOOD, carry_out, console, counted, say, show_json, table
-from dbgrains.inspection.reminders import ask_about_failed, ask_about_reminders, read_reminders, waiting_text
+from dbgrains.management.client.reminders import ask_about_failed, ask_about_reminders, read_reminders, waiting_text
 from dbgrains.reminders.messages import GiveUpReminder, ReminderGivenUp, ReminderRetried, ReminderRow, RetryReminder
 from dbgrains.reminders.schedule import from_us
 

@@ -26,10 +26,10 @@ from dbgrains.cli.output import (
     show_json,
     table,
 )  # fmt: skip
-from dbgrains.inspection.bottlenecks import Bottleneck
-from dbgrains.inspection.explanation import duration
-from dbgrains.inspection.lost_members import LostMember
-from dbgrains.inspection.survey import ClusterView, MemberView, Survey
+from dbgrains.management.client.bottlenecks import Bottleneck
+from dbgrains.management.client.explanation import duration
+from dbgrains.management.client.lost_members import LostMember
+from dbgrains.management.client.survey import ClusterView, MemberView, Survey
 
 FIRST_RATES_S: Final = 2.2
 """Time until members can tell rates, after the first question has begun the measurement."""

@@ -13,8 +13,8 @@ from dbgrains.cli.observer import Address, observing
 from dbgrains.cli.options import AsJson, looks_at_cluster
 from dbgrains.cli.output import EXIT_BAD_NEWS, EXIT_GOOD, carry_out, console, counted, say, short_id, show_json, table
 from dbgrains.errors import ConfigError
-from dbgrains.inspection.survey import Placed, Survey
-from dbgrains.inspection.topics import (
+from dbgrains.management.client.survey import Placed, Survey
+from dbgrains.management.client.topics import (
     DeadLetterRow,
     look_at_topic,
     read_dead_letters,

@@ -11,8 +11,8 @@ import typer
 from dbgrains.cli.observer import Address, observing
 from dbgrains.cli.options import AsJson, GrainName, grain_named, looks_at_cluster
 from dbgrains.cli.output import EXIT_BAD_NEWS, EXIT_GOOD, carry_out, json_lines, say, show_json
-from dbgrains.inspection.explanation import Explanation, GrainView, explain
-from dbgrains.inspection.grain_state import StateView, look_at_state
+from dbgrains.management.client.explanation import Explanation, GrainView, explain
+from dbgrains.management.client.grain_state import StateView, look_at_state
 
 
 @looks_at_cluster()

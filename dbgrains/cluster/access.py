@@ -15,16 +15,16 @@ from typing import TYPE_CHECKING, Final
 
 from dbgrains.actor.messages import Terminated, Unwatch, Watch
 from dbgrains.actor.process import Headers, Process, ReplyTo, Sender
-from dbgrains.cluster.relay import NAMESPACE as RELAY
 from dbgrains.config import EVERY_KIND, AccessPolicy, Action, Names, Right, name_of
 from dbgrains.errors import AccessDeniedError
 from dbgrains.logger import get_logger
-from dbgrains.remote.admission import Refusals
+from dbgrains.messaging.relay import NAMESPACE as RELAY
+from dbgrains.model.identity import from_key_form
+from dbgrains.remote.authorization import Refusals
 from dbgrains.remote.serializer import split_wire_type
-from dbgrains.sansio.identity import from_key_form
 
 if TYPE_CHECKING:
-    from dbgrains.actor.registry import Finder
+    from dbgrains.actor.process_registry import Finder
     from dbgrains.remote.handshake import Hello
     from dbgrains.remote.inbound import Inbound, Target
     from dbgrains.remote.serializer import Decode, WireType

@@ -21,18 +21,18 @@ from dataclasses import dataclass
 from types import FrameType
 from typing import TYPE_CHECKING, ClassVar, Final
 
-from dbgrains.actor.clock import SHORTEST_TIMER_S
+from dbgrains.activation.activation import GrainCell
 from dbgrains.config import LeaseConfig
 from dbgrains.errors import ConfigError
-from dbgrains.grains.cell import GrainCell
 from dbgrains.logger import Logger, get_logger
 from dbgrains.membership.heartbeat import ActorStatistics, MemberHeartbeat, MemberState
+from dbgrains.util.clock import SHORTEST_TIMER_S
 from dbgrains.version import __version__
 
 if TYPE_CHECKING:
-    from dbgrains.actor.clock import CoarseClock
-    from dbgrains.cluster.hosted_kind import HostedKind
-    from dbgrains.sansio.topology import Member
+    from dbgrains.activation.hosted_kind import HostedKind
+    from dbgrains.model.topology import Member
+    from dbgrains.util.clock import CoarseClock
 
 LAG_INTERVAL_S: Final = 0.1
 """Time between two measurements of the lateness of the event loop."""

@@ -10,14 +10,14 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING
 
-from dbgrains.actor.clock import SHORTEST_TIMER_S
-from dbgrains.cluster.interfaces import StoredProvider
 from dbgrains.config import LAPSED_WAIT_S
 from dbgrains.errors import StorageUnavailableError
+from dbgrains.interfaces.plugins import StoredProvider
+from dbgrains.util.clock import SHORTEST_TIMER_S
 
 if TYPE_CHECKING:
-    from dbgrains.actor.gate import Gate
-    from dbgrains.cluster.interfaces import ClusterProvider, ClusterServices
+    from dbgrains.actor.fence import Gate
+    from dbgrains.interfaces.plugins import ClusterProvider, ClusterServices
 
 
 class LapsedRegistration:

@@ -24,61 +24,61 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
+from dbgrains.activation.activation import GrainCell
+from dbgrains.activation.catalog import Activator, serve_grain_names, stop_serving_grain_names
+from dbgrains.activation.deactivate import drain, drop, fence
 from dbgrains.actor.cell import Cell
-from dbgrains.actor.clock import SystemClock
-from dbgrains.actor.failure_text import failure_fields
+from dbgrains.actor.fence import Gate
 from dbgrains.actor.future import Future
-from dbgrains.actor.gate import Gate
-from dbgrains.cluster.activator import Activator, serve_grain_names, stop_serving_grain_names
-from dbgrains.cluster.always_running import AlwaysRunning
-from dbgrains.cluster.balancer import Balancer
-from dbgrains.cluster.call import Activate
-from dbgrains.cluster.contract_check import ContractCheck
 from dbgrains.cluster.health import HardFence, Heartbeat, LoopStalled, Watchdog
-from dbgrains.cluster.interfaces import OrderedProvider
-from dbgrains.cluster.join_check import JoinCheck
 from dbgrains.cluster.lapsed_registration import LapsedRegistration
-from dbgrains.cluster.pid_cache import PidCache
-from dbgrains.cluster.placement import MemberChooser, kind_labels
-from dbgrains.cluster.relay import MemberRequests, close_relay, open_relay, relay_name
-from dbgrains.cluster.reports.event_log import MemberNotice
-from dbgrains.cluster.router import Router
 from dbgrains.cluster.service import Service
-from dbgrains.cluster.stopping import drain, drop, fence
-from dbgrains.cluster.version_moves import VersionMoves
 from dbgrains.errors import AlreadyStartedError, ClusterNotRunningError, ConfigError, HandshakeError, UnreachableError
-from dbgrains.grains.cell import GrainCell
+from dbgrains.interfaces.plugins import OrderedProvider
 from dbgrains.logger import get_logger
+from dbgrains.management.member.event_log import MemberNotice
 from dbgrains.membership.block_list import MemberBlocked, MemberCleared
 from dbgrains.membership.codec import size_of
 from dbgrains.membership.features import feature_labels
+from dbgrains.membership.flapping import FlappingMembers
 from dbgrains.membership.gossiper import Gossiper
 from dbgrains.membership.heartbeat import GossipKeys, MemberState
+from dbgrains.membership.join_check import JoinCheck
 from dbgrains.membership.member_list import MemberList, TopologyChanged
-from dbgrains.remote import addresses
+from dbgrains.messaging.call import Activate
+from dbgrains.messaging.dispatcher import Router
+from dbgrains.messaging.location_cache import PidCache
+from dbgrains.messaging.placement import MemberChooser, kind_labels
+from dbgrains.messaging.relay import MemberRequests, close_relay, open_relay, relay_name
+from dbgrains.model.identity import ClusterIdentity
+from dbgrains.model.topology import NO_VIEW, Member, Topology, View, by_age
+from dbgrains.rebalancing.always_running import AlwaysRunning
+from dbgrains.rebalancing.balancer import Balancer
 from dbgrains.remote.events import EndpointConnected, EndpointRefused, EndpointTerminated
 from dbgrains.remote.handshake import CLIENT_PREFIX, HandshakeRefusedError, Hello, Lane, RefusalCode, joined_again
-from dbgrains.sansio.flapping import FlappingMembers
-from dbgrains.sansio.identity import ClusterIdentity
-from dbgrains.sansio.topology import NO_VIEW, Member, Topology, View, by_age
+from dbgrains.remote.transport import addresses
+from dbgrains.util.clock import SystemClock
+from dbgrains.util.failure_text import failure_fields
+from dbgrains.versioning.contract_check import ContractCheck
+from dbgrains.versioning.version_moves import VersionMoves
 
 if TYPE_CHECKING:
     import random
     from collections.abc import Awaitable
 
-    from dbgrains.actor.clock import Clock
     from dbgrains.actor.event_stream import Subscription
     from dbgrains.actor.system import ActorSystem
-    from dbgrains.cluster.interfaces import Activation, Answer, ClusterProvider, IdentityLookup
-    from dbgrains.cluster.request import RequestPath
     from dbgrains.config import ClusterConfig
     from dbgrains.errors import DbgrainsError
     from dbgrains.grains.contract import GrainContract
     from dbgrains.grains.kind import ClusterKind
+    from dbgrains.interfaces.plugins import Activation, Answer, ClusterProvider, IdentityLookup
     from dbgrains.membership.blocks import BlockEntry
     from dbgrains.membership.gossip import Gossip
     from dbgrains.membership.gossip_state import Update
+    from dbgrains.messaging.client import RequestPath
     from dbgrains.remote.remote import Remote
+    from dbgrains.util.clock import Clock
 
 OTHERS_LEAVE_WITHIN_S: Final = 1.0
 """Time in which a leaving member hears of others that were told to leave together with it."""

@@ -7,13 +7,13 @@ handshake of the link, or from the member that relayed the request.
 
 from __future__ import annotations
 
-from dbgrains.actor.failure_text import failure_fields, summary_of, text_of
 from dbgrains.actor.process import Headers, Process, Sender
-from dbgrains.cluster.interfaces import Answer
-from dbgrains.cluster.relay import asker_of
 from dbgrains.errors import ActorFailedError, DbgrainsError
+from dbgrains.interfaces.plugins import Answer
 from dbgrains.logger import get_logger
+from dbgrains.messaging.relay import asker_of
 from dbgrains.remote.link import LinkReply
+from dbgrains.util.failure_text import failure_fields, summary_of, text_of
 
 log = get_logger(__name__)
 

@@ -15,15 +15,15 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from dbgrains.actor.messages import Started
+from dbgrains.backends.redis.client.client import RedisClient
+from dbgrains.backends.redis.client.url import RedisTarget
+from dbgrains.backends.redis.grain_state import RedisGrainState
 from dbgrains.errors import StateFencedError
-from dbgrains.redisio.client import RedisClient
-from dbgrains.redisio.url import RedisTarget
-from dbgrains.sansio.identity import key_form
-from dbgrains.state.redis_grain_state import RedisGrainState
+from dbgrains.model.identity import key_form
 
 if TYPE_CHECKING:
+    from dbgrains.activation.activation import GrainCell
     from dbgrains.cluster.cluster import Cluster
-    from dbgrains.grains.cell import GrainCell
 
 
 KIND: Final = "counter"

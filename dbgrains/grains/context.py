@@ -20,14 +20,14 @@ from dbgrains.grains.hooks import read_hooks
 from dbgrains.grains.method import CallMessage, InvalidValue
 
 if TYPE_CHECKING:
-    from dbgrains.actor.gate import Gate
+    from dbgrains.actor.fence import Gate
     from dbgrains.actor.system import ActorSystem
-    from dbgrains.cluster.context_cluster import GrainRequests
     from dbgrains.grains.grain import Grain
-    from dbgrains.grains.state_index import FindGrains, FoundGrains, IndexProgress
+    from dbgrains.interfaces.state_index import FindGrains, FoundGrains, IndexProgress
+    from dbgrains.messaging.grain_client import GrainRequests
+    from dbgrains.model.identity import ClusterIdentity
     from dbgrains.reminders.grain_outbox import GrainOutbox
     from dbgrains.reminders.grain_reminders import GrainReminders
-    from dbgrains.sansio.identity import ClusterIdentity
 
 
 G = TypeVar("G", bound="Grain")

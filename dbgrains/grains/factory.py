@@ -22,7 +22,7 @@ from dbgrains.errors import ConfigError
 from dbgrains.grains.context import GrainBase, GrainContext
 from dbgrains.grains.resources import Resources
 from dbgrains.introspection import signature, type_hints
-from dbgrains.sansio.identity import ClusterIdentity
+from dbgrains.model.identity import ClusterIdentity
 
 MakeLater: TypeAlias = Callable[[Resources], Awaitable[GrainBase]]
 """Makes a grain that must be waited for. What is to be closed with the activation is put into the resources."""

@@ -19,21 +19,21 @@ from typing import Any, ClassVar, Final, Protocol, TypeAlias, TypeVar, cast
 from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import Message
 
-from dbgrains.actor.failure_text import summary_of
 from dbgrains.config import REQUEST_TIMEOUT_S_MAX, check_positive, described
 from dbgrains.errors import ConfigError, SerializationError
-from dbgrains.grains.client import GrainCalls, GrainReference, refused
+from dbgrains.grains.class_errors import refuse
 from dbgrains.grains.context import GrainBase
 from dbgrains.grains.contract import GrainContract
 from dbgrains.grains.implementation import check_factory
-from dbgrains.grains.interleaving import TurnMode
 from dbgrains.grains.kind import ClusterKind, GrainKind
 from dbgrains.grains.method import BytesCall, CallMessage, GrainMethod, InvalidValue
-from dbgrains.grains.mistakes import refuse
+from dbgrains.grains.reentrancy import TurnMode
+from dbgrains.grains.reference import GrainCalls, GrainReference, refused
 from dbgrains.grains.streams import RequestSender, StreamReader
-from dbgrains.sansio.grain_contract import MethodShape, ParameterShape, Shape
-from dbgrains.sansio.identity import ClusterIdentity, check_name
+from dbgrains.model.contract import MethodShape, ParameterShape, Shape
+from dbgrains.model.identity import ClusterIdentity, check_name
 from dbgrains.serialization.protobuf_errors import PARSE_ERRORS
+from dbgrains.util.failure_text import summary_of
 
 F = TypeVar("F", bound=Callable[..., Any])
 

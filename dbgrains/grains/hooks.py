@@ -13,9 +13,9 @@ from collections.abc import Callable, Mapping
 from difflib import get_close_matches
 from typing import Any, Final
 
-from dbgrains.actor.can_wait import handling_of
-from dbgrains.grains.mistakes import refuse, warn
+from dbgrains.grains.class_errors import refuse, warn
 from dbgrains.introspection import signature
+from dbgrains.util.can_wait import handling_of
 
 HOOKS: Final = ("on_started", "on_stopping", "on_stopped", "on_receive")
 

@@ -13,11 +13,11 @@ from functools import partial
 from types import FunctionType, ModuleType
 from typing import TYPE_CHECKING, Any
 
-from dbgrains.actor.can_wait import function_behind
+from dbgrains.activation.invoker import later_form
 from dbgrains.errors import ConfigError
-from dbgrains.grains.actor import later_form
-from dbgrains.grains.mistakes import place_of
+from dbgrains.grains.class_errors import place_of
 from dbgrains.introspection import signature
+from dbgrains.util.can_wait import function_behind
 
 if TYPE_CHECKING:
     from dbgrains.grains.context import GrainBase

@@ -13,12 +13,12 @@ from contextlib import AbstractContextManager, aclosing, nullcontext
 from functools import partial, reduce
 from typing import TYPE_CHECKING, Any, Protocol, TypeAlias, runtime_checkable
 
+from dbgrains.activation.invoker import MethodHandler
 from dbgrains.actor.mailbox import NO_HEADERS
 from dbgrains.actor.process import Headers
-from dbgrains.grains.actor import MethodHandler
 
 if TYPE_CHECKING:
-    from dbgrains.grains.cell import TypedCell
+    from dbgrains.activation.activation import TypedCell
     from dbgrains.grains.method import GrainMethod
 
 

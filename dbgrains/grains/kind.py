@@ -14,29 +14,29 @@ from datetime import timedelta
 from types import MethodType
 from typing import TYPE_CHECKING, Any, Literal, Protocol, TypeAlias, runtime_checkable
 
-from dbgrains.actor.can_wait import Handling, handling_of
+from dbgrains.activation.activation import OWN_KINDS, TypedCell
+from dbgrains.activation.cancellation import end_early
+from dbgrains.activation.invoker import GrainActor, InlineGrainActor, MethodHandler, WaitingGrainActor, handlers_of
 from dbgrains.actor.propagation import Propagation, Propagator
 from dbgrains.actor.props import Props
 from dbgrains.config import check_count, check_flag, check_list, check_part, check_positive, described
 from dbgrains.errors import ConfigError
-from dbgrains.grains.actor import GrainActor, InlineGrainActor, MethodHandler, WaitingGrainActor, handlers_of
-from dbgrains.grains.cell import OWN_KINDS, TypedCell
 from dbgrains.grains.context import GrainBase
-from dbgrains.grains.early_end import end_early
 from dbgrains.grains.factory import maker
 from dbgrains.grains.hooks import HOOKS
 from dbgrains.grains.interceptor import intercepted
 from dbgrains.introspection import signature
-from dbgrains.sansio.identity import check_name
-from dbgrains.sansio.placement import (
+from dbgrains.model.identity import check_name
+from dbgrains.model.placement import (
     LeastActivationsStrategy,
     LocalAffinityStrategy,
     MemberStrategy,
     RendezvousStrategy,
 )
+from dbgrains.util.can_wait import Handling, handling_of
 
 if TYPE_CHECKING:
-    from dbgrains.grains.cell import GrainCell
+    from dbgrains.activation.activation import GrainCell
     from dbgrains.grains.contract import GrainContract
     from dbgrains.grains.interceptor import Interceptor
 
@@ -130,7 +130,7 @@ class ClusterKind:
 
     @property
     def index_versions(self) -> str:
-        """The versions of the indexes that its grains keep, see `grains/state_index`; empty if there is none."""
+        """The versions of the indexes that its grains keep, see `interfaces/state_index`; empty if there is none."""
         return ""
 
     def may_move(self, cell: GrainCell) -> bool:

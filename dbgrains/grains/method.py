@@ -25,8 +25,8 @@ from weakref import WeakSet
 import msgspec
 
 from dbgrains.errors import ActorFailedError, CallCycleError, DbgrainsError, MessageError, Outcome, SerializationError
-from dbgrains.grains.interleaving import TurnMode
-from dbgrains.sansio.grain_contract import MethodShape
+from dbgrains.grains.reentrancy import TurnMode
+from dbgrains.model.contract import MethodShape
 
 if TYPE_CHECKING:
     from dbgrains.remote.serializer import Serializers

@@ -13,8 +13,8 @@ from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from contextlib import suppress
 from typing import TypeVar
 
-from dbgrains.actor.task_set import new_task
 from dbgrains.errors import StreamLostError
+from dbgrains.util.tasks import new_task
 
 T = TypeVar("T")
 

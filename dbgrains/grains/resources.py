@@ -15,11 +15,11 @@ from contextvars import copy_context
 from types import TracebackType
 from typing import TYPE_CHECKING, Any
 
-from dbgrains.actor.task_set import ends_task, new_task
-from dbgrains.grains.turns import CURRENT_TURN
+from dbgrains.activation.turn import CURRENT_TURN
+from dbgrains.util.tasks import ends_task, new_task
 
 if TYPE_CHECKING:
-    from dbgrains.grains.cell import GrainCell
+    from dbgrains.activation.activation import GrainCell
 
 
 class Resources(AsyncExitStack):

@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from dbgrains.config import check_count
 from dbgrains.errors import ConfigError
 from dbgrains.grains.page_reader import PageReader
-from dbgrains.grains.state_index import END_OF_VALUE, FindGrains, FoundGrains, identity_in
+from dbgrains.interfaces.state_index import END_OF_VALUE, FindGrains, FoundGrains, identity_in
 
 G = TypeVar("G")
 

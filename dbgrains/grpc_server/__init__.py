@@ -9,7 +9,8 @@ Start reading with `server`. `service` knows what a .proto says, `calls` turns a
 what `metadata` reads, and `status` says in gRPC's words what went wrong. `reflection` tells tools such as grpcurl the
 .proto.
 
-Listening, certificate renewal and the health service are shared with the grpcio transport, in `dbgrains.remote.grpcio`.
+Listening, certificate renewal and the health service are shared with the grpcio transport, in
+`dbgrains.remote.transport.grpcio`.
 """
 
 from __future__ import annotations

@@ -16,7 +16,6 @@ from typing import Any, Final, TypeAlias, TypeVar
 import grpc
 import grpc.aio as aio
 
-from dbgrains.actor.failure_text import summary_of, traceback_of
 from dbgrains.cluster.cluster import Cluster
 from dbgrains.config import REQUEST_TIMEOUT_S_MAX, Action, Names
 from dbgrains.config.access import listed
@@ -29,18 +28,19 @@ from dbgrains.errors import (
     RequestTimeoutError,
 )
 from dbgrains.grains.idempotency_key import key_of_caller
-from dbgrains.grains.json_method import ArgumentsError
 from dbgrains.grains.method import CallMessage
-from dbgrains.grains.public_text import is_only_for_the_log
 from dbgrains.grains.streams import StreamReader
 from dbgrains.grpc_server.metadata import Metadata, headers_in, idempotency_key_in, identity_in
 from dbgrains.grpc_server.service import ServedMethod, ServedService
 from dbgrains.grpc_server.status import status_of
+from dbgrains.json_api.method import ArgumentsError
+from dbgrains.json_api.public_text import is_only_for_the_log
 from dbgrains.logger import get_logger
-from dbgrains.remote.admission import Refusals
-from dbgrains.remote.grpcio.listening import names_of_peer
+from dbgrains.remote.authorization import Refusals
+from dbgrains.remote.transport.grpcio.listening import names_of_peer
 from dbgrains.serialization.protobuf_errors import PARSE_ERRORS
 from dbgrains.telemetry.incoming import incoming_trace
+from dbgrains.util.failure_text import summary_of, traceback_of
 
 T = TypeVar("T")
 

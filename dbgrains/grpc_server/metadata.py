@@ -7,7 +7,7 @@ from typing import Final, TypeAlias
 
 from dbgrains.errors import ConfigError, InvalidIdentityError
 from dbgrains.grains.idempotency_key import check_key
-from dbgrains.sansio.identity import check_name
+from dbgrains.model.identity import check_name
 
 Metadata: TypeAlias = Iterable[tuple[str, str | bytes]]
 """Names in lower case with their values, which are bytes where the name ends with `-bin`."""

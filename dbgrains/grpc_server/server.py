@@ -8,7 +8,6 @@ from typing import Any, Final
 
 import grpc.aio as aio
 
-from dbgrains.actor.task_set import new_task
 from dbgrains.cluster.cluster import EXTENSION_SHARE, Cluster
 from dbgrains.config import GrpcServerConfig, check_function, check_list, check_settings
 from dbgrains.errors import ConfigError
@@ -16,13 +15,14 @@ from dbgrains.grpc_server.calls import Authenticate, Calls
 from dbgrains.grpc_server.reflection import reflection_handlers
 from dbgrains.grpc_server.service import services_of
 from dbgrains.logger import get_logger
-from dbgrains.remote.addresses import is_open, join
-from dbgrains.remote.certificates import CertificateFiles
-from dbgrains.remote.grpcio.health_service import HealthService
-from dbgrains.remote.grpcio.listening import listen
-from dbgrains.remote.grpcio.process import GRPC_PROCESS
-from dbgrains.remote.grpcio.tls_server import TlsServer
-from dbgrains.remote.health import SERVING, Health
+from dbgrains.remote.transport.addresses import is_open, join
+from dbgrains.remote.transport.certificates import CertificateFiles
+from dbgrains.remote.transport.grpcio.health_service import HealthService
+from dbgrains.remote.transport.grpcio.listening import listen
+from dbgrains.remote.transport.grpcio.process import GRPC_PROCESS
+from dbgrains.remote.transport.grpcio.tls_server import TlsServer
+from dbgrains.remote.transport.health import SERVING, Health
+from dbgrains.util.tasks import new_task
 
 GRACE_SHARE: Final = 0.7
 """Share of the time to stop in which running calls may end by themselves."""

@@ -32,7 +32,7 @@ from dbgrains.errors import (
     OverloadedError,
     RequestTimeoutError,
 )
-from dbgrains.grains.public_text import encodable, is_for_callers, public_text
+from dbgrains.json_api.public_text import encodable, is_for_callers, public_text
 
 DETAILS: Final = "grpc-status-details-bin"
 """Name of the metadata in which gRPC clients look for details."""

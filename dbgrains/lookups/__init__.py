@@ -9,7 +9,7 @@
     batching           many requests in one call, and long work in steps
 
 To add a lookup, begin with the one that docs/identity-lookups.md shows whole ("A lookup of your own"). Write a class
-with the methods of `IdentityLookup` (`cluster/interfaces.py`, which has the types of their answers too), pass it as
+with the methods of `IdentityLookup` (`interfaces/plugins.py`, which has the types of their answers too), pass it as
 `Cluster(lookup=...)`, and run the suite `dbgrains.testing.conformance.identity_lookup` on it. One that ships with
 dbgrains is exported in `dbgrains/__init__`, used in `tests/typing`, and gets the suite in `tests/conformance`.
 """

@@ -12,13 +12,13 @@ from collections import deque
 from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
 from typing import TYPE_CHECKING, Final, Generic, TypeVar
 
-from dbgrains.actor.failure_text import failure_fields, summary_of
-from dbgrains.actor.task_set import TaskSet
 from dbgrains.errors import DbgrainsError, OverloadedError, StorageError, StorageUnavailableError
 from dbgrains.logger import get_logger
+from dbgrains.util.failure_text import failure_fields, summary_of
+from dbgrains.util.tasks import TaskSet
 
 if TYPE_CHECKING:
-    from dbgrains.cluster.interfaces import Admission
+    from dbgrains.interfaces.plugins import Admission
 
 CALLS_MAX: Final = 3
 """Calls of one `Batcher` under way: enough to hide a round trip, few enough to keep batches large."""

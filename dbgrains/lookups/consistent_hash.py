@@ -13,17 +13,17 @@ import math
 from collections.abc import Sequence
 from typing import Final
 
-from dbgrains.cluster.interfaces import Activation, Admission, ClusterServices, Elsewhere, Granted, Placement
 from dbgrains.errors import ClusterNotRunningError
+from dbgrains.interfaces.plugins import Activation, Admission, ClusterServices, Elsewhere, Granted, Placement
 from dbgrains.logger import get_logger
 from dbgrains.lookups.batching import ACTIVATIONS_PER_STEP, in_steps
 from dbgrains.lookups.handover import Handover
 from dbgrains.lookups.handover_codec import HeldIdentity
 from dbgrains.lookups.handover_lookup import NOT_STARTED, HandoverLookup
 from dbgrains.lookups.handover_rules import Ownership, Tenure, next_token
-from dbgrains.sansio.identity import ClusterIdentity
-from dbgrains.sansio.placement import SLOTS
-from dbgrains.sansio.topology import Member
+from dbgrains.model.identity import ClusterIdentity
+from dbgrains.model.placement import SLOTS
+from dbgrains.model.topology import Member
 
 DRAIN_TIMEOUT_S: Final = 5.0
 """Time that a turn may go on when its grain must move; then it is cancelled."""

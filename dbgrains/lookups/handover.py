@@ -30,9 +30,8 @@ from typing import Any, Final, Protocol
 
 from google.protobuf.message import Message
 
-from dbgrains.actor.task_set import TaskSet
-from dbgrains.cluster.interfaces import Activation, ClusterServices, Later, Placement
 from dbgrains.errors import MessageError, NotHereError, RequestError, SerializationError, UnreachableError
+from dbgrains.interfaces.plugins import Activation, ClusterServices, Later, Placement
 from dbgrains.logger import get_logger
 from dbgrains.lookups.batching import ACTIVATIONS_PER_STEP, in_steps
 from dbgrains.lookups.handover_codec import (
@@ -66,8 +65,9 @@ from dbgrains.lookups.handover_rules import (
     told,
 )
 from dbgrains.membership.heartbeat import GossipKeys, MemberHeartbeat, MemberState
-from dbgrains.sansio.identity import NAME_BYTES_MAX, ClusterIdentity
-from dbgrains.sansio.topology import NO_VIEW, Member, View, ViewTag
+from dbgrains.model.identity import NAME_BYTES_MAX, ClusterIdentity
+from dbgrains.model.topology import NO_VIEW, Member, View, ViewTag
+from dbgrains.util.tasks import TaskSet
 from dbgrains.wire.lookup_pb2 import Chunk, ChunkReply, Find, Found, Pull, PullReply
 
 PAUSE_MIN_S: Final = 0.02

@@ -7,7 +7,7 @@ from typing import Final, NamedTuple
 
 from dbgrains.errors import SerializationError
 from dbgrains.lookups.handover_rules import CHUNK_COUNT_MAX, Piece
-from dbgrains.sansio.topology import ViewTag
+from dbgrains.model.topology import ViewTag
 from dbgrains.wire.lookup_pb2 import Chunk, Identities
 from dbgrains.wire.lookup_pb2 import ViewTag as WireTag
 

@@ -8,11 +8,11 @@ from __future__ import annotations
 
 from typing import Final
 
-from dbgrains.cluster.interfaces import ClusterServices, Placement
 from dbgrains.config import check_count
 from dbgrains.errors import AlreadyStartedError, ClusterNotRunningError
+from dbgrains.interfaces.plugins import ClusterServices, Placement
 from dbgrains.lookups.handover import Handover, OwnerLookup
-from dbgrains.sansio.identity import ClusterIdentity
+from dbgrains.model.identity import ClusterIdentity
 
 NOT_STARTED: Final = "the identity lookup is not started; start the cluster it was given to"
 

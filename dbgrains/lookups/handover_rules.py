@@ -44,8 +44,8 @@ from typing import Final, TypeAlias
 
 import msgspec
 
-from dbgrains.sansio.placement import SLOTS, Rendezvous, weights_of
-from dbgrains.sansio.topology import NO_VIEW, Age, Member, View, ViewTag, age
+from dbgrains.model.placement import SLOTS, Rendezvous, weights_of
+from dbgrains.model.topology import NO_VIEW, Age, Member, View, ViewTag, age
 
 VIEWS_MAX: Final = 16
 """Views that a tenure may span before it counts as broken. It spans several while members join faster than they can

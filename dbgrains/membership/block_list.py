@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING
 
 from dbgrains.config import check_text
 from dbgrains.errors import ClusterNotRunningError
+from dbgrains.model.identity import check_name
 from dbgrains.remote.handshake import BlockedMember
-from dbgrains.sansio.identity import check_name
 
 if TYPE_CHECKING:
     from dbgrains.membership.blocks import Blocks

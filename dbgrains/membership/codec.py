@@ -27,10 +27,10 @@ from dbgrains.membership.gossip_state import (
 )
 from dbgrains.membership.heartbeat import ActorStatistics, GossipKeys, MemberHeartbeat, MemberState
 from dbgrains.membership.protocol import GossipReply, GossipRequest, ProbeReply, ProbeRequest
-from dbgrains.sansio.grain_contract import Fingerprints
-from dbgrains.sansio.load_balance import RELIEF_MAX
-from dbgrains.sansio.token_floor import TokenFloors
-from dbgrains.sansio.topology import Member
+from dbgrains.model.contract import Fingerprints
+from dbgrains.model.token_floor import TokenFloors
+from dbgrains.model.topology import Member
+from dbgrains.rebalancing.rules import RELIEF_MAX
 from dbgrains.serialization.protobuf_errors import PARSE_ERRORS
 from dbgrains.wire import gossip_pb2 as wire
 

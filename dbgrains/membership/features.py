@@ -16,7 +16,7 @@ from enum import StrEnum
 from typing import Final
 
 from dbgrains.errors import FeatureUnavailableError
-from dbgrains.sansio.topology import Member
+from dbgrains.model.topology import Member
 
 FEATURES_LABEL: Final = "dbgrains:features"
 

@@ -15,15 +15,15 @@ from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
-from dbgrains.actor.failure_text import failure_fields
 from dbgrains.config import check_function, check_positive
 from dbgrains.errors import ConfigError, MessageTooLargeError
 from dbgrains.logger import get_logger
 from dbgrains.membership.codec import Value
 from dbgrains.membership.gossip_state import Agreement, State, StateEntry, Update, agreement
 from dbgrains.membership.heartbeat import GossipKeys
+from dbgrains.model.identity import check_name
 from dbgrains.remote.serializer import Serializers
-from dbgrains.sansio.identity import check_name
+from dbgrains.util.failure_text import failure_fields
 
 if TYPE_CHECKING:
     from dbgrains.actor.system import ActorSystem

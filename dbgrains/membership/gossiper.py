@@ -16,9 +16,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Final, Protocol
 
-from dbgrains.actor.failure_text import failure_fields
 from dbgrains.actor.process import Headers, Process, ReplyTo, Sender
-from dbgrains.actor.task_set import new_task
 from dbgrains.errors import DbgrainsError, MessageError, NotHereError, UnreachableError
 from dbgrains.logger import get_logger
 from dbgrains.membership import codec as gossip_codec
@@ -44,14 +42,16 @@ from dbgrains.membership.protocol import (
 )
 from dbgrains.remote.handshake import Lane
 from dbgrains.remote.link import LinkReply
+from dbgrains.util.failure_text import failure_fields
+from dbgrains.util.tasks import new_task
 from dbgrains.wire import gossip_pb2 as wire
 
 if TYPE_CHECKING:
     from dbgrains.actor.system import ActorSystem
     from dbgrains.config import ClusterConfig
     from dbgrains.membership.blocks import BlockEntry
+    from dbgrains.model.topology import Member, Topology
     from dbgrains.remote.remote import Remote
-    from dbgrains.sansio.topology import Member, Topology
 
 GOSSIP_ID: Final = "$gossip"
 """Id of the process that peers send gossip to."""

@@ -17,7 +17,7 @@ from enum import Enum
 from types import MappingProxyType
 from typing import Final
 
-from dbgrains.sansio.topology import Member
+from dbgrains.model.topology import Member
 
 
 class GossipKeys:

@@ -11,9 +11,9 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from difflib import get_close_matches
 
-from dbgrains.sansio.identity import ClusterIdentity
-from dbgrains.sansio.placement import MemberFilter
-from dbgrains.sansio.topology import Member, Topology, delta
+from dbgrains.model.identity import ClusterIdentity
+from dbgrains.model.placement import MemberFilter
+from dbgrains.model.topology import Member, Topology, delta
 
 SUSPICION_S = 3.0
 """Time for which placement avoids a member whose connection broke, unless it connects again before."""

@@ -37,7 +37,7 @@ from dbgrains.membership.blocks import BlockEntry, BlockListReplica, Changes
 from dbgrains.membership.failure_detector import Contact, LocalHealth, Standing, Votes, Watched
 from dbgrains.membership.gossip_state import Digest, GossipReplica, News, State, Update, Wanted
 from dbgrains.membership.heartbeat import GossipKeys, MemberHeartbeat, MemberState
-from dbgrains.sansio.topology import Member, Topology, by_age, is_older
+from dbgrains.model.topology import Member, Topology, by_age, is_older
 
 FORGOTTEN_MAX: Final = 10_000
 """Members that are gone and are remembered, so that late news of them is ignored; the oldest go first."""

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final
 from dbgrains.errors import Outcome, RequestTimeoutError
 
 if TYPE_CHECKING:
-    from dbgrains.actor.slices import Slices
+    from dbgrains.actor.scheduler.budget import Slices
 
 LEFT_MIN_S: Final = 0.001
 

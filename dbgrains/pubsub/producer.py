@@ -21,9 +21,9 @@ from contextvars import copy_context
 from math import inf
 from typing import TYPE_CHECKING, Any, Final
 
-from dbgrains.actor.failure_text import failure_fields, repr_of
-from dbgrains.actor.message_copy import FIXED
-from dbgrains.actor.task_set import ends_task, new_task
+from dbgrains.activation.atomic_step import ATOMIC_STEP
+from dbgrains.activation.effects import Operation, note_effect
+from dbgrains.activation.turn import responsible_turns
 from dbgrains.config import BatchingProducerConfig
 from dbgrains.config.topics import BatchAction
 from dbgrains.config.topics import PublishingErrorHandler as PublishingErrorHandler
@@ -40,21 +40,21 @@ from dbgrains.errors import (
     TopicOverloadedError,
     WrongLoopError,
 )
-from dbgrains.grains.atomic_step import ATOMIC_STEP
-from dbgrains.grains.effects import Operation, note_effect
-from dbgrains.grains.turns import responsible_turns
 from dbgrains.logger import get_logger
+from dbgrains.model.identity import check_topic
 from dbgrains.pubsub.messages import size_of_headers
 from dbgrains.pubsub.publisher import MESSAGE_OVERHEAD_BYTES, object_of
 from dbgrains.pubsub.rules import PublishingErrorDecision, RetryBatch, after_error, batch_length
-from dbgrains.sansio.identity import check_topic
+from dbgrains.serialization.message_copy import FIXED
+from dbgrains.util.failure_text import failure_fields, repr_of
+from dbgrains.util.tasks import ends_task, new_task
 
 if TYPE_CHECKING:
-    from dbgrains.actor.log_summary import LogSummary
     from dbgrains.actor.process import Headers
     from dbgrains.actor.system import ActorSystem
     from dbgrains.pubsub.messages import Payload, PublishResult
     from dbgrains.pubsub.publisher import Publisher
+    from dbgrains.util.log_summary import LogSummary
 
 
 class ProducerBatch:

@@ -10,11 +10,9 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, TypeAlias
 from weakref import WeakSet
 
-from dbgrains.actor.failure_text import text_of
-from dbgrains.actor.gate import with_header
-from dbgrains.actor.message_copy import FIXED, copied, copied_and_shared
+from dbgrains.activation.deduplication import DIGEST_HEADER, digest_of
+from dbgrains.actor.fence import with_header
 from dbgrains.actor.messages import Lifecycle, PoisonPill
-from dbgrains.cluster.idempotency import DIGEST_HEADER, digest_of
 from dbgrains.config import REQUEST_TIMEOUT_S_MAX, check_positive
 from dbgrains.errors import (
     ConfigError,
@@ -28,6 +26,7 @@ from dbgrains.errors import (
 )
 from dbgrains.grains.idempotency_key import with_key
 from dbgrains.logger import get_logger
+from dbgrains.model.identity import check_topic
 from dbgrains.pubsub.messages import (
     ONLY_ASKS_HEADER,
     TOPIC_KIND,
@@ -41,7 +40,8 @@ from dbgrains.pubsub.messages import (
 )
 from dbgrains.pubsub.rules import longest_s
 from dbgrains.remote.serializer import UnreadableMessageError
-from dbgrains.sansio.identity import check_topic
+from dbgrains.serialization.message_copy import FIXED, copied, copied_and_shared
+from dbgrains.util.failure_text import text_of
 
 if TYPE_CHECKING:
     from dbgrains.config import BatchingProducerConfig

@@ -19,7 +19,7 @@ from dbgrains.pubsub.rules import Position, TopicGap
 from dbgrains.serialization.plain import as_shown
 
 if TYPE_CHECKING:
-    from dbgrains.grains.cell import GrainCell
+    from dbgrains.activation.activation import GrainCell
     from dbgrains.remote.serializer import Serializers
 
 WAIT_S: Final = 20.0

@@ -17,9 +17,9 @@ from collections.abc import Callable, Coroutine
 from typing import TYPE_CHECKING, Any, Final
 
 if TYPE_CHECKING:
-    from dbgrains.actor.slices import Slices
+    from dbgrains.actor.scheduler.budget import Slices
     from dbgrains.actor.system import ActorSystem
-    from dbgrains.actor.task_set import TaskSet
+    from dbgrains.util.tasks import TaskSet
 
 SEARCHES_MAX: Final = 500
 

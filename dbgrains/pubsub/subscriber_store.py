@@ -4,7 +4,7 @@ A topic *opens* its list when it is activated. It gets the subscribers and a new
 under older ones. So a stale activation can neither restore nor remove a subscriber. A list is changed entry by entry,
 and only written as a whole by `restore`, after the store has lost it (`Changed.LOST`).
 
-A store may also have a `message_log`. `storage/subscribers` implements both for Redis, and
+A store may also have a `message_log`. `backends/redis/subscribers` implements both for Redis, and
 `dbgrains.testing.conformance.subscriber_store` tests a custom store.
 """
 
@@ -18,10 +18,10 @@ from typing import Final, Protocol
 
 from dbgrains.actor.pid import PID
 from dbgrains.errors import ConfigError
+from dbgrains.model.identity import ClusterIdentity
 from dbgrains.pubsub.message_log import Changed as Changed
 from dbgrains.pubsub.message_log import MemoryMessageLog
 from dbgrains.pubsub.subscription import TopicSubscription, subscriber_key
-from dbgrains.sansio.identity import ClusterIdentity
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,11 +11,11 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from dbgrains.actor.callback import Callback
-from dbgrains.actor.gate import with_header
+from dbgrains.actor.fence import with_header
 from dbgrains.actor.pid import PID
-from dbgrains.cluster.context_cluster import GrainRequests
 from dbgrains.errors import ConfigError, DbgrainsError, RequestCancelledError
 from dbgrains.grains.idempotency_key import with_key
+from dbgrains.messaging.grain_client import GrainRequests
 from dbgrains.pubsub.change_order import ChangeOrder, Ticket
 from dbgrains.pubsub.messages import FORMER_HEADER, TOPIC_KIND, ChangeSubscription, SubscribeFrom, SubscriptionChanged
 from dbgrains.pubsub.service import find_missing
@@ -33,10 +33,10 @@ from dbgrains.pubsub.subscriptions import (
 
 if TYPE_CHECKING:
     from dbgrains.actor.process import Headers
+    from dbgrains.model.identity import ClusterIdentity
     from dbgrains.pubsub.rules import TopicGap
     from dbgrains.pubsub.runtime import TopicRuntime
     from dbgrains.pubsub.subscriber_store import SubscriberStore
-    from dbgrains.sansio.identity import ClusterIdentity
 
 T = TypeVar("T")
 

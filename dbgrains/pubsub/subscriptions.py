@@ -13,18 +13,18 @@ from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, TypeAlias, TypeGuard
 
+from dbgrains.activation.activation import OWN_KINDS, GrainCell
 from dbgrains.actor.callback import Callback
-from dbgrains.actor.can_wait import Handling, function_behind, handling_of
 from dbgrains.actor.cell import Cell
 from dbgrains.actor.pid import PID
 from dbgrains.actor.props import Props
 from dbgrains.errors import ConfigError, NoMemberForKindError
-from dbgrains.grains.cell import OWN_KINDS, GrainCell
+from dbgrains.model.identity import ClusterIdentity, check_name
 from dbgrains.pubsub.subscription import TopicSubscription
-from dbgrains.sansio.identity import ClusterIdentity, check_name
+from dbgrains.util.can_wait import Handling, function_behind, handling_of
 
 if TYPE_CHECKING:
-    from dbgrains.actor.slices import Slices
+    from dbgrains.actor.scheduler.budget import Slices
     from dbgrains.actor.system import ActorSystem
     from dbgrains.cluster.cluster import Cluster
     from dbgrains.pubsub.rules import TopicGap

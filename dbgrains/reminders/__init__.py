@@ -4,7 +4,7 @@ Start with `grain_reminders`, which is `self.reminders` in a grain. `outbox` and
 way, and `jobs` parks and wakes them. `schedule` computes due times and `rules` decides what follows a call; neither
 does any I/O.
 
-`store` defines the storage protocol, and `dbgrains/storage/reminders` implements it for Redis. The store divides its
-entries into queues. One grain per queue (`queue`) calls the entries that are due. `extension` runs on each member,
+`store` defines the storage protocol, and `dbgrains/backends/redis/reminders` implements it for Redis. The store divides
+its entries into queues. One grain per queue (`queue`) calls the entries that are due. `extension` runs on each member,
 keeps these grains active and spreads them over the members.
 """

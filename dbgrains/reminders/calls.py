@@ -15,9 +15,11 @@ from hashlib import sha256
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from urllib.parse import unquote
 
+from dbgrains.activation.deduplication import WHILE_RUNNING
+from dbgrains.activation.job_attempt import TIMEOUT_HEADER
+from dbgrains.activation.turn import Turn
 from dbgrains.actor.pid import PID
 from dbgrains.actor.process import OUTBOX_HEADER
-from dbgrains.cluster.idempotency import WHILE_RUNNING
 from dbgrains.errors import (
     ActivationFailedError,
     ActorFailedError,
@@ -33,20 +35,18 @@ from dbgrains.errors import (
 from dbgrains.grains.codec import TypedArguments
 from dbgrains.grains.context import ForgetGrain
 from dbgrains.grains.idempotency_key import with_key
-from dbgrains.grains.interleaving import TurnMode
-from dbgrains.grains.job_attempt import TIMEOUT_HEADER
-from dbgrains.grains.turns import Turn
+from dbgrains.grains.reentrancy import TurnMode
+from dbgrains.model.identity import ClusterIdentity, encoded, from_key_form
 from dbgrains.reminders.messages import REMINDERS_ID, CallReminded
 from dbgrains.reminders.schedule import from_us
-from dbgrains.sansio.identity import ClusterIdentity, encoded, from_key_form
 
 if TYPE_CHECKING:
     from dbgrains.cluster.cluster import Cluster
     from dbgrains.grains.contract import GrainContract
     from dbgrains.grains.method import CallMessage, GrainMethod
+    from dbgrains.model.topology import Member
     from dbgrains.reminders.rules import Plan, Progress, StoredCall
     from dbgrains.reminders.store import StoredReminder
-    from dbgrains.sansio.topology import Member
 
 HOSTS_ASKED_MAX: Final = 3
 """Members that are tried in turn before a call is rescheduled."""

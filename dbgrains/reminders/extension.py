@@ -16,13 +16,11 @@ from typing import TYPE_CHECKING, Any, Final, cast
 
 from msgspec.structs import replace
 
-from dbgrains.actor.failure_text import failure_fields
 from dbgrains.actor.pid import PID
 from dbgrains.actor.process import Headers, Process, ReplyTo, Sender
 from dbgrains.actor.propagation import headers_for_later
 from dbgrains.actor.props import Props
-from dbgrains.actor.slices import Slices
-from dbgrains.actor.task_set import TaskSet, new_task
+from dbgrains.actor.scheduler.budget import Slices
 from dbgrains.config import REQUEST_TIMEOUT_S_MAX, Action, Right, check_count, check_part, check_positive
 from dbgrains.errors import (
     ClusterNotRunningError,
@@ -38,6 +36,7 @@ from dbgrains.errors import (
 from dbgrains.grains.kind import ClusterKind
 from dbgrains.logger import get_logger
 from dbgrains.membership.features import Feature, require
+from dbgrains.model.identity import ClusterIdentity, from_key_form, key_form, shard_of, ulid
 from dbgrains.reminders.calls import CallId, call_from_here, id_of
 from dbgrains.reminders.grain_outbox import GrainOutbox
 from dbgrains.reminders.grain_reminders import GrainReminders
@@ -73,7 +72,8 @@ from dbgrains.reminders.outbox import Outbox
 from dbgrains.reminders.queue import QueueActor
 from dbgrains.reminders.rules import JobStatus, Progress
 from dbgrains.reminders.store import AddsEntries, ReminderChange
-from dbgrains.sansio.identity import ClusterIdentity, from_key_form, key_form, shard_of, ulid
+from dbgrains.util.failure_text import failure_fields
+from dbgrains.util.tasks import TaskSet, new_task
 
 if TYPE_CHECKING:
     from dbgrains.cluster.cluster import Cluster

@@ -1,6 +1,7 @@
 """GrainOutbox: `self.outbox` in a grain. It stores jobs with the grain's state, and offers steps, waits and signals.
 
-This module checks how they are used. `dbgrains/state/replay` and `dbgrains/state/signal_inbox` implement them.
+This module checks how they are used. `dbgrains/state/workflows/replay` and `dbgrains/state/workflows/signal_inbox`
+implement them.
 """
 
 from __future__ import annotations
@@ -14,22 +15,22 @@ from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeVar, overload
 
 import msgspec
 
+from dbgrains.activation.atomic_step import AtomicStep, step_of
+from dbgrains.activation.effects import Operation
+from dbgrains.activation.job_attempt import IN_STEP, JobAttempt, current_attempt
+from dbgrains.activation.turn import responsible_turns
 from dbgrains.config import described
 from dbgrains.errors import ConfigError, NonRetryableError
-from dbgrains.grains.atomic_step import AtomicStep, step_of
-from dbgrains.grains.client import GrainReference, attribute_of, own_reference, recorded_call
 from dbgrains.grains.codec import TypedArguments
 from dbgrains.grains.context import GrainBase
-from dbgrains.grains.effects import Operation
-from dbgrains.grains.job_attempt import IN_STEP, JobAttempt, current_attempt
-from dbgrains.grains.state_store import ReminderWrite
-from dbgrains.grains.turns import responsible_turns
+from dbgrains.grains.reference import GrainReference, attribute_of, own_reference, recorded_call
+from dbgrains.interfaces.state_store import ReminderWrite
+from dbgrains.model.identity import check_name, key_form
 from dbgrains.reminders.calls import CallId, calling_outbox, id_of
 from dbgrains.reminders.jobs import new_job, parse_job_id, status_of
 from dbgrains.reminders.outbox import Outbox, stored_call
 from dbgrains.reminders.rules import Plan, StoredCall
 from dbgrains.reminders.times import checked_delay
-from dbgrains.sansio.identity import check_name, key_form
 
 if TYPE_CHECKING:
     from dbgrains.grains.context import GrainContext

@@ -18,24 +18,24 @@ from dataclasses import dataclass, replace
 from datetime import datetime, timedelta, tzinfo
 from typing import TYPE_CHECKING, Any, Final, Never, TypeAlias, get_args
 
+from dbgrains.activation.atomic_step import AtomicStep, step_of
+from dbgrains.activation.effects import Operation
+from dbgrains.activation.turn import responsible_turns
 from dbgrains.actor.messages import Started
 from dbgrains.actor.propagation import headers_for_later
 from dbgrains.config import check_count, described
 from dbgrains.errors import ConfigError, ReminderOutdatedError, StorageUnavailableError
-from dbgrains.grains.atomic_step import AtomicStep, step_of
-from dbgrains.grains.client import attribute_of
 from dbgrains.grains.codec import PASSES_ARGUMENTS_ON
 from dbgrains.grains.context import GrainBase
-from dbgrains.grains.effects import Operation
-from dbgrains.grains.state_store import ReminderWrite
-from dbgrains.grains.turns import responsible_turns
+from dbgrains.grains.reference import attribute_of
+from dbgrains.interfaces.state_store import ReminderWrite
+from dbgrains.model.identity import check_name, key_form
 from dbgrains.reminders.calls import FORGET, CallId, calling_outbox, calling_reminder, check_method
 from dbgrains.reminders.jobs import find_job, remove_job
 from dbgrains.reminders.rules import ATTEMPTS, ATTEMPTS_MAX, Missed, Next, Plan, Progress, after_success, goes_on
 from dbgrains.reminders.schedule import LATEST, Cron, from_us, name_of_zone
 from dbgrains.reminders.store import ReminderStore, StoredReminder
 from dbgrains.reminders.times import checked_delay, checked_moment, checked_period
-from dbgrains.sansio.identity import check_name, key_form
 
 if TYPE_CHECKING:
     from dbgrains.grains.context import GrainContext

@@ -15,14 +15,14 @@ from contextlib import suppress
 from math import inf
 from typing import TYPE_CHECKING, Final
 
-from dbgrains.actor.task_set import TaskSet
 from dbgrains.errors import DbgrainsError
+from dbgrains.model.identity import ClusterIdentity
 from dbgrains.reminders.calls import jobs_max_of, receiver_of
 from dbgrains.reminders.messages import QUEUE_KIND, JobProblem, JobProblems, ReminderRow
 from dbgrains.reminders.queue import QueueActor
 from dbgrains.reminders.rules import PAUSE_MAX_S
 from dbgrains.reminders.schedule import SECOND_US
-from dbgrains.sansio.identity import ClusterIdentity
+from dbgrains.util.tasks import TaskSet
 
 if TYPE_CHECKING:
     from dbgrains.reminders.extension import Reminders

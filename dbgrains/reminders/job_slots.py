@@ -10,11 +10,11 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from contextvars import Context
 
-from dbgrains.actor.task_set import new_task
 from dbgrains.errors import Outcome, RequestCancelledError
 from dbgrains.reminders.calls import CallId, may_still_run
 from dbgrains.reminders.jobs import status_of
 from dbgrains.reminders.store import ReminderStore
+from dbgrains.util.tasks import new_task
 
 
 class JobSlots:

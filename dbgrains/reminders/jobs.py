@@ -16,12 +16,12 @@ from typing import TYPE_CHECKING, Final
 from msgspec.structs import replace
 
 from dbgrains.errors import ConfigError
-from dbgrains.grains.state_store import ReminderWrite
+from dbgrains.interfaces.state_store import ReminderWrite
+from dbgrains.model.identity import shard_of
 from dbgrains.reminders.calls import CallId, id_of
 from dbgrains.reminders.rules import ATTEMPTS, JobStatus, Plan, Progress, StoredCall, Waiting, Wakeup
 from dbgrains.reminders.schedule import SECOND_US
 from dbgrains.reminders.store import ReminderChange
-from dbgrains.sansio.identity import shard_of
 
 if TYPE_CHECKING:
     from dbgrains.reminders.store import ReminderStore, StoredReminder

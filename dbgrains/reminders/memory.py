@@ -16,9 +16,9 @@ from typing import Final, Protocol, TypeVar
 from msgspec.structs import replace
 
 from dbgrains.errors import StorageUnavailableError
-from dbgrains.grains.state_store import ReminderWrite
+from dbgrains.interfaces.state_store import ReminderWrite
+from dbgrains.model.identity import shard_of
 from dbgrains.reminders.store import PAGE_MAX, DuePage, ListPage, Place, ReminderChange, StoredReminder
-from dbgrains.sansio.identity import shard_of
 
 CLOCK_SET_S: Final = 3.0
 """Difference from which the time of day counts as set. With smaller ones the clock would go back by less than a queue

@@ -20,13 +20,13 @@ from msgspec.structs import replace
 
 from dbgrains.config import check_count, described
 from dbgrains.errors import ConfigError
-from dbgrains.grains.client import GrainClient, GrainReference, recorded_call
 from dbgrains.grains.method import CallMessage
+from dbgrains.grains.reference import GrainClient, GrainReference, recorded_call
+from dbgrains.model.identity import check_name, key_form
 from dbgrains.reminders.calls import CallId, names_of_parameters
 from dbgrains.reminders.jobs import parse_job_id
 from dbgrains.reminders.rules import ATTEMPTS, ATTEMPTS_MAX, JobOptions, JobStatus, StoredCall
 from dbgrains.reminders.times import checked_delay, checked_moment
-from dbgrains.sansio.identity import check_name, key_form
 
 if TYPE_CHECKING:
     from dbgrains.reminders.extension import Reminders

@@ -24,9 +24,9 @@ from typing import TYPE_CHECKING, Any, Final
 from msgspec.structs import replace
 
 from dbgrains.actor.messages import Restarting, Started, Stopped, Stopping
-from dbgrains.actor.task_set import TaskSet
 from dbgrains.errors import DbgrainsError
 from dbgrains.logger import get_logger
+from dbgrains.model.identity import ClusterIdentity
 from dbgrains.reminders.calls import jobs_max_of, receiver_of
 from dbgrains.reminders.messages import QUEUE_KIND, QueueTended, TendQueue
 from dbgrains.reminders.queue_calls import Call, QueueCalls
@@ -35,10 +35,10 @@ from dbgrains.reminders.rules import Plan, due_after_step_back
 from dbgrains.reminders.schedule import SECOND_US, from_us
 from dbgrains.reminders.store import PAGE_MAX, DuePage, Place, ReminderChange, StoredReminder
 from dbgrains.reminders.store_clock import SetBackDetector
-from dbgrains.sansio.identity import ClusterIdentity
+from dbgrains.util.tasks import TaskSet
 
 if TYPE_CHECKING:
-    from dbgrains.grains.cell import GrainCell
+    from dbgrains.activation.activation import GrainCell
     from dbgrains.reminders.extension import Reminders
 
 DRAIN_SHARE: Final = 0.9

@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 from msgspec.structs import replace
 
-from dbgrains.actor.failure_text import text_of
-from dbgrains.actor.gate import GatedHeaders
+from dbgrains.activation.job_attempt import SUSPENDED
+from dbgrains.actor.fence import GatedHeaders
 from dbgrains.errors import (
     DbgrainsError,
     GrainError,
@@ -26,10 +26,10 @@ from dbgrains.errors import (
     RequestTimeoutError,
 )
 from dbgrains.grains.idempotency_key import IDEMPOTENCY_HEADER
-from dbgrains.grains.interleaving import TurnMode
-from dbgrains.grains.job_attempt import SUSPENDED
 from dbgrains.grains.method import CallMessage
+from dbgrains.grains.reentrancy import TurnMode
 from dbgrains.logger import get_logger
+from dbgrains.model.identity import ClusterIdentity, from_key_form
 from dbgrains.reminders.calls import (
     FORGET,
     MethodMissingError,
@@ -58,10 +58,10 @@ from dbgrains.reminders.rules import (
 )
 from dbgrains.reminders.schedule import SECOND_US
 from dbgrains.reminders.store import ReminderChange, StoredReminder
-from dbgrains.sansio.identity import ClusterIdentity, from_key_form
+from dbgrains.util.failure_text import text_of
 
 if TYPE_CHECKING:
-    from dbgrains.cluster.call import ClusterCall
+    from dbgrains.messaging.call import ClusterCall
     from dbgrains.reminders.extension import Reminders
 
 UNREADABLE_S: Final = 60

@@ -26,7 +26,7 @@ from msgspec.structs import replace
 
 from dbgrains.errors import ConfigError
 from dbgrains.reminders.schedule import NEVER_US, SECOND_US, Cron, Every, Schedule
-from dbgrains.sansio.limits import backoff_s
+from dbgrains.util.limits import backoff_s
 
 JobStatus: TypeAlias = Literal["pending", "waiting", "failed"]
 
@@ -85,7 +85,7 @@ class StoredCall(msgspec.Struct, frozen=True, omit_defaults=True):
     """The call of a job: a method of any grain, with its arguments."""
 
     grain: str
-    """The receiver, as `sansio.identity.key_form` writes it."""
+    """The receiver, as `model.identity.key_form` writes it."""
     method: str
     arguments: bytes = b""
     """The bytes that a call has on the wire."""

@@ -7,8 +7,9 @@ An entry has a version, which grows with each write. A member that has called a 
 version that it has read. So a reminder that was replaced or cancelled during its call is unchanged, and a member that
 has lost its queue changes nothing.
 
-`memory` has the store in memory, `dbgrains.storage.reminders` that in Redis, and `dbgrains.storage.postgres_reminders`
-that in PostgreSQL. The suite `dbgrains.testing.conformance.reminder_store` checks each, and a store of your own.
+`memory` has the store in memory, `dbgrains.backends.redis.reminders` that in Redis, and
+`dbgrains.backends.postgres.reminders` that in PostgreSQL. The suite `dbgrains.testing.conformance.reminder_store`
+checks each, and a store of your own.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ class StoredReminder(msgspec.Struct, frozen=True, gc=False):
     """An entry. Moments are microseconds since 1970 on the clock of the store."""
 
     grain: str
-    """Kind and identity, as `sansio.identity.key_form` writes them."""
+    """Kind and identity, as `model.identity.key_form` writes them."""
     name: str
     version: int
     due_us: int
@@ -101,7 +102,7 @@ class ListPage:
 class ReminderStore(Protocol):
     """Keeps reminders. Raises StorageErrors; after one it is unknown whether a write took effect.
 
-    `grain` is always written by `sansio.identity.key_form`. Queue and shard of a grain are found by `shard_of`.
+    `grain` is always written by `model.identity.key_form`. Queue and shard of a grain are found by `shard_of`.
     """
 
     @property

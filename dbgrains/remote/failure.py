@@ -13,8 +13,8 @@ from typing import Any, Final
 import msgspec
 
 from dbgrains import errors
-from dbgrains.actor.failure_text import summary_of, text_of
 from dbgrains.errors import DbgrainsError, Outcome, RequestError
+from dbgrains.util.failure_text import summary_of, text_of
 from dbgrains.wire.remote_pb2 import Failure
 
 TEXT_CHARACTERS_MAX: Final = 4096

@@ -21,9 +21,9 @@ from enum import Enum
 from typing import Final, TypeAlias
 
 from dbgrains.errors import ConnectionLostError, HandshakeError
-from dbgrains.remote.awaitable_connection import AwaitableConnection
+from dbgrains.model.topology import by_age
 from dbgrains.remote.transport import Connection
-from dbgrains.sansio.topology import by_age
+from dbgrains.remote.transport.awaitable_connection import AwaitableConnection
 from dbgrains.serialization.protobuf_errors import PARSE_ERRORS
 from dbgrains.wire.remote_pb2 import Blocked, Frame, Refusal
 from dbgrains.wire.remote_pb2 import Hello as WireHello

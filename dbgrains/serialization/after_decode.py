@@ -15,13 +15,13 @@ from typing import Annotated, Any, TypeAlias
 
 import msgspec
 
-from dbgrains.actor.failure_text import summary_of
 from dbgrains.serialization import annotations as hints
 from dbgrains.serialization import pydantic_api as api
 from dbgrains.serialization.annotated import AnnotatedNode
 from dbgrains.serialization.changes import warn_once
 from dbgrains.serialization.nodes import Entries, Items, MismatchError, Node, Union, Wrapper
 from dbgrains.serialization.records import ABSENT, Record
+from dbgrains.util.failure_text import summary_of
 
 Step: TypeAlias = Callable[[Any], Any]
 """Takes a value, and returns it or a replacement."""

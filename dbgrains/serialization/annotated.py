@@ -7,9 +7,9 @@ from contextlib import suppress
 from functools import cached_property, partial
 from typing import Annotated, Any
 
-from dbgrains.actor.message_copy import FIXED
 from dbgrains.serialization import pydantic_api as api
 from dbgrains.serialization.changes import round_trips, warn_of_skipped_serializer
+from dbgrains.serialization.message_copy import FIXED
 from dbgrains.serialization.nodes import Mode, Untyped, Wrapper
 from dbgrains.serialization.plain import TwoForms, as_json
 

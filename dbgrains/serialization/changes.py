@@ -11,10 +11,10 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from dbgrains.actor.log_summary import LogSummary
 from dbgrains.logger import get_logger
 from dbgrains.serialization.annotations import field_names
 from dbgrains.serialization.nodes import KEY_STEP, Container, Node, Union, Untyped
+from dbgrains.util.log_summary import LogSummary
 
 FIRST_VALUES: Final = 20
 """The sender checks this many values of each annotation, and then one in `SAMPLE_INTERVAL`."""

@@ -9,7 +9,6 @@ from typing import Any, Final
 
 import msgspec
 
-from dbgrains.actor.failure_text import summary_of
 from dbgrains.serialization.after_decode import UncheckedConstraintError, constraint_check
 from dbgrains.serialization.annotations import field_names, name_of
 from dbgrains.serialization.changes import with_sampling
@@ -20,6 +19,7 @@ from dbgrains.serialization.pydantic_api import is_incomplete
 from dbgrains.serialization.references import NO_CALLER, in_name_of, is_grain_class
 from dbgrains.serialization.tree import dump, node_of
 from dbgrains.serialization.web import dump_hiding, may_need_two_forms, with_two_forms
+from dbgrains.util.failure_text import summary_of
 
 _SUPPORTED_TYPES: Final = (
     "Use plain types, dataclasses, msgspec Structs, enums, datetimes, Decimal, UUID, pydantic models, and lists, "

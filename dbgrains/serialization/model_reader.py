@@ -9,9 +9,9 @@ from contextlib import suppress
 from functools import cached_property, lru_cache, partial
 from typing import Any, NamedTuple
 
-from dbgrains.actor.message_copy import FIXED, is_row
 from dbgrains.serialization import pydantic_api as api
 from dbgrains.serialization.changes import is_identical
+from dbgrains.serialization.message_copy import FIXED, is_row
 from dbgrains.serialization.models import DEFAULTS, METADATA, NOT_SET, Model
 from dbgrains.serialization.nodes import MismatchError, Mode, Node, Wrapper
 from dbgrains.serialization.plain import as_json, packed

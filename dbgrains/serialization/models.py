@@ -14,11 +14,11 @@ from contextlib import suppress
 from functools import cached_property, partial
 from typing import Annotated, Any, Final, NamedTuple
 
-from dbgrains.actor.message_copy import FIXED, is_row
 from dbgrains.introspection import signature
 from dbgrains.serialization import pydantic_api as api
 from dbgrains.serialization.annotations import field_names
 from dbgrains.serialization.changes import Cause, changes, is_identical, round_trips, warn_of_skipped_serializer
+from dbgrains.serialization.message_copy import FIXED, is_row
 from dbgrains.serialization.nodes import Entries, Mode, Node, Opaque, Union, Untyped
 from dbgrains.serialization.plain import TwoForms, packed, unpacked
 from dbgrains.serialization.records import ABSENT, Field, put, read_fields, write_dict

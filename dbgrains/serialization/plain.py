@@ -24,7 +24,7 @@ from typing import Any, Final
 import msgspec
 from msgspec.msgpack import Ext
 
-from dbgrains.sansio.identity import ClusterIdentity
+from dbgrains.model.identity import ClusterIdentity
 from dbgrains.serialization.pydantic_api import is_secret
 
 LARGE_INT, SURROGATES, HIDDEN = 1, 2, 3

@@ -14,11 +14,11 @@ from typing import Annotated, Any, Final, NamedTuple
 
 import msgspec
 
-from dbgrains.actor.message_copy import FIXED
 from dbgrains.introspection import annotations_of
 from dbgrains.serialization import annotations as hints
 from dbgrains.serialization import pydantic_api as api
 from dbgrains.serialization.changes import round_trips, warn_of_skipped_serializer
+from dbgrains.serialization.message_copy import FIXED
 from dbgrains.serialization.nodes import MismatchError, Mode, Node
 from dbgrains.serialization.plain import TwoForms
 

@@ -9,7 +9,7 @@ from typing import Any, Final
 
 import msgspec
 
-from dbgrains.sansio.identity import ClusterIdentity, check_name
+from dbgrains.model.identity import ClusterIdentity, check_name
 
 _CALLER: ContextVar[Any] = ContextVar("dbgrains_caller")
 

@@ -16,10 +16,10 @@ from typing import Any, Final
 
 import msgspec
 
-from dbgrains.actor.message_copy import FIXED
 from dbgrains.serialization import annotations as hints
 from dbgrains.serialization import pydantic_api as api
 from dbgrains.serialization.annotated import AnnotatedNode, Unvalidated
+from dbgrains.serialization.message_copy import FIXED
 from dbgrains.serialization.model_reader import PydanticRoot
 from dbgrains.serialization.models import Model
 from dbgrains.serialization.nodes import (

@@ -20,11 +20,11 @@ from typing import Any, Final
 import msgspec
 from msgspec.msgpack import Ext
 
-from dbgrains.actor.message_copy import FIXED
 from dbgrains.serialization import pydantic_api as api
 from dbgrains.serialization.after_decode import UncheckedConstraintError, constraint_check, with_field
 from dbgrains.serialization.annotations import field_names, meaning, name_of, with_parts
 from dbgrains.serialization.changes import warn_once
+from dbgrains.serialization.message_copy import FIXED
 from dbgrains.serialization.nodes import COLLECTIONS, Node, Untyped
 from dbgrains.serialization.plain import HIDDEN, TwoForms, packed
 from dbgrains.serialization.tree import dump, node_of

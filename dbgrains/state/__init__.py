@@ -15,7 +15,7 @@
 * `redis_grain_state` is the older form of a value, which a grain loads itself.
 
 How is a state saved and fenced? `session` gives each write the fencing token of the activation, and the version that
-the write replaces, to a `StateStore` (`dbgrains/grains/state_store`). The store writes only if no newer activation has
-the identity, and if the version is the stored one. In Redis that is one script,
-`dbgrains/storage/redis_scripts/write.lua`; `dbgrains/storage/state_stores` says which store a cluster uses.
+the write replaces, to a `StateStore` (`dbgrains/interfaces/state_store`). The store writes only if no newer activation
+has the identity, and if the version is the stored one. In Redis that is one script,
+`dbgrains/backends/redis/lua/identity/write.lua`; `dbgrains/state/store_selection` says which store a cluster uses.
 """

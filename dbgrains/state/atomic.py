@@ -10,16 +10,16 @@ import inspect
 from collections.abc import Callable
 from typing import Any, TypeVar, overload
 
+from dbgrains.activation.turn import Turn, mailbox_turn
 from dbgrains.errors import ReminderOutdatedError
 from dbgrains.grains.context import GrainBase
-from dbgrains.grains.interleaving import TurnMode
-from dbgrains.grains.state_store import StateTransaction
-from dbgrains.grains.turns import Turn, mailbox_turn
+from dbgrains.grains.reentrancy import TurnMode
+from dbgrains.interfaces.state_store import StateTransaction
 from dbgrains.reminders.calls import is_of_later_call
 from dbgrains.state.block import Block, BlockState, in_block
 from dbgrains.state.changes import Changes
 from dbgrains.state.saved_value import SavedValue, values_used
-from dbgrains.storage.value_in_memory import ValueInMemory, ValueSave
+from dbgrains.state.value_in_memory import ValueInMemory, ValueSave
 
 F = TypeVar("F", bound=Callable[..., Any])
 

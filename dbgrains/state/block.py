@@ -16,21 +16,21 @@ from functools import wraps
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Self, TypeVar
 
+from dbgrains.activation.atomic_step import ATOMIC_STEP, AtomicStep
+from dbgrains.activation.effects import Operation
+from dbgrains.activation.turn import CURRENT_TURN, MessageTurn, Turn, responsible_turns
 from dbgrains.config import described
 from dbgrains.errors import ReminderOutdatedError, StateError, StateFencedError
-from dbgrains.grains.atomic_step import ATOMIC_STEP, AtomicStep
 from dbgrains.grains.codec import PASSES_ARGUMENTS_ON
 from dbgrains.grains.context import GrainBase
-from dbgrains.grains.effects import Operation
-from dbgrains.grains.state_store import ReminderWrite, StateTransaction
-from dbgrains.grains.turns import CURRENT_TURN, MessageTurn, Turn, responsible_turns
+from dbgrains.interfaces.state_store import ReminderWrite, StateTransaction
 from dbgrains.pubsub.messages import TopicMessage
 from dbgrains.reminders.calls import is_method, was_called_later
 from dbgrains.state.changes import Changes
 from dbgrains.state.message_notes import MessageCall
 from dbgrains.state.session import session_of
-from dbgrains.state.step_function import TRANSACTION_TYPE
-from dbgrains.storage.value_in_memory import ValueSave
+from dbgrains.state.value_in_memory import ValueSave
+from dbgrains.state.workflows.step_function import TRANSACTION_TYPE
 
 if TYPE_CHECKING:
     from dbgrains.state.draft import Draft

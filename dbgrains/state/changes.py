@@ -11,11 +11,11 @@ from typing import Any, Protocol
 
 import msgspec
 
-from dbgrains.grains.state_index import IndexWrite
-from dbgrains.grains.state_store import MapWrite, ReminderWrite, Write
+from dbgrains.interfaces.state_index import IndexWrite
+from dbgrains.interfaces.state_store import MapWrite, ReminderWrite, Write
 from dbgrains.pubsub.rules import Position
 from dbgrains.reminders.rules import Plan
-from dbgrains.storage.value_in_memory import ValueSave
+from dbgrains.state.value_in_memory import ValueSave
 
 
 class AppendableList(Protocol):

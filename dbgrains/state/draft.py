@@ -20,7 +20,7 @@ from uuid import UUID
 
 from dbgrains.state.changes import Changes
 from dbgrains.state.sharing import shares_objects
-from dbgrains.storage.value_in_memory import ValueSave
+from dbgrains.state.value_in_memory import ValueSave
 
 if TYPE_CHECKING:
     from dbgrains.state.saved_value import SavedValue

@@ -20,10 +20,10 @@ from typing import Any, Final, Generic, TypeVar, Unpack, overload
 
 from dbgrains.config import check_count
 from dbgrains.grains.context import StateSeen
-from dbgrains.grains.state_store import SCAN_MAX, KeyRange, MapWrite, StoredValues, is_last_page
+from dbgrains.interfaces.state_store import SCAN_MAX, KeyRange, MapWrite, StoredValues, is_last_page
 from dbgrains.state.changes import Changes, ListChange
-from dbgrains.state.codec import StateOptions, TypeHistory, Upgrade, VersionedCodec
 from dbgrains.state.declaration import Declaration
+from dbgrains.state.encoding.versioned import StateOptions, TypeHistory, Upgrade, VersionedCodec
 from dbgrains.state.reader import ENTRIES_MAX, StateReader
 from dbgrains.state.session import StateSession
 

@@ -20,15 +20,15 @@ from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from itertools import islice
 from typing import Any, Final, Generic, TypeVar, Unpack, overload
 
+from dbgrains.activation.effects import Operation
+from dbgrains.activation.turn import responsible_turns
 from dbgrains.errors import ConfigError, StorageUnavailableError
 from dbgrains.grains.context import StateSeen
-from dbgrains.grains.effects import Operation
-from dbgrains.grains.state_store import KeyRange, MapWrite, StoredValues, is_last_page
-from dbgrains.grains.turns import responsible_turns
+from dbgrains.interfaces.state_store import KeyRange, MapWrite, StoredValues, is_last_page
 from dbgrains.state.changes import Changes, MapChange
-from dbgrains.state.codec import StateOptions, TypeHistory, Upgrade, VersionedCodec
 from dbgrains.state.declaration import Declaration
-from dbgrains.state.keys import KeyCodec
+from dbgrains.state.encoding.keys import KeyCodec
+from dbgrains.state.encoding.versioned import StateOptions, TypeHistory, Upgrade, VersionedCodec
 from dbgrains.state.reader import ENTRIES_MAX, StateReader
 from dbgrains.state.session import StateSession
 

@@ -22,13 +22,13 @@ from dataclasses import dataclass
 from itertools import pairwise
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from dbgrains.activation.turn import original_of
 from dbgrains.actor.turn import PassedOnReply
 from dbgrains.errors import Outcome, StateError
-from dbgrains.grains.turns import original_of
 from dbgrains.logger import get_logger
+from dbgrains.model.identity import encoded
 from dbgrains.pubsub.messages import DEAD_LETTER_HEADER, TOPIC_HEADER
 from dbgrains.pubsub.rules import Position
-from dbgrains.sansio.identity import encoded
 from dbgrains.state.changes import Changes
 
 if TYPE_CHECKING:

@@ -11,8 +11,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 
+from dbgrains.activation.turn import RunningTurns
 from dbgrains.actor.process import CHAIN_HEADER, OUTBOX_HEADER, Headers
-from dbgrains.grains.turns import RunningTurns
 from dbgrains.reminders.calls import REMINDER_HEADER
 
 

@@ -10,14 +10,14 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
 from dbgrains.errors import ConfigError
-from dbgrains.grains.state_store import KeyRange, ReadableStore, StateStore, StoredValues, is_last_page
+from dbgrains.interfaces.state_store import KeyRange, ReadableStore, StateStore, StoredValues, is_last_page
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from dbgrains.actor.gate import Gate
-    from dbgrains.sansio.identity import ClusterIdentity
-    from dbgrains.state.codec import VersionedCodec
+    from dbgrains.actor.fence import Gate
+    from dbgrains.model.identity import ClusterIdentity
+    from dbgrains.state.encoding.versioned import VersionedCodec
 
 ENTRIES_MAX: Final = 50
 """Entries of a map, and items of a list, that are read."""

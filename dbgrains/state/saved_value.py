@@ -9,15 +9,15 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Any, NamedTuple, TypeVar
 
+from dbgrains.activation.atomic_step import ATOMIC_STEP
+from dbgrains.activation.turn import CURRENT_TURN, Turn, method_turn
 from dbgrains.errors import StateError
-from dbgrains.grains.atomic_step import ATOMIC_STEP
-from dbgrains.grains.turns import CURRENT_TURN, Turn, method_turn
 from dbgrains.state.changes import Changes
-from dbgrains.state.codec import VersionedCodec
 from dbgrains.state.draft import Draft, is_mutable
-from dbgrains.state.index import IndexCodec
+from dbgrains.state.encoding.versioned import VersionedCodec
+from dbgrains.state.search.index import IndexCodec
 from dbgrains.state.session import StateSession
-from dbgrains.storage.value_in_memory import UNCHANGED, ValueInMemory, ValueSave
+from dbgrains.state.value_in_memory import UNCHANGED, ValueInMemory, ValueSave
 
 T = TypeVar("T")
 

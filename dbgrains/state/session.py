@@ -11,7 +11,7 @@
     fenced       Another activation owns the identity. The call fails, and this activation ends. Calls that wait follow
                  the owner.
 
-`dbgrains/storage/value_in_memory` says what a value shows after each of them. Before the next turn after a failure the
+`dbgrains/state/value_in_memory` says what a value shows after each of them. Before the next turn after a failure the
 session finds out what is stored.
 
 Limits of plain saves after a write with an unknown outcome (a transaction settles that write before it starts):
@@ -32,6 +32,9 @@ from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Final, cast
 from urllib.parse import unquote
 
+from dbgrains.activation.atomic_step import step_of
+from dbgrains.activation.effects import Operation, note_effect
+from dbgrains.activation.turn import MessageTurn, Turn, mailbox_turn, method_turn, responsible_turns, running_turn
 from dbgrains.actor.messages import Stopping
 from dbgrains.actor.propagation import around_step
 from dbgrains.config.durability import is_replicated
@@ -46,11 +49,9 @@ from dbgrains.errors import (
     StoppedError,
     StorageUnavailableError,
 )
-from dbgrains.grains.atomic_step import step_of
-from dbgrains.grains.effects import Operation, note_effect
-from dbgrains.grains.interleaving import TurnMode
-from dbgrains.grains.state_index import IndexWrite
-from dbgrains.grains.state_store import (
+from dbgrains.grains.reentrancy import TurnMode
+from dbgrains.interfaces.state_index import IndexWrite
+from dbgrains.interfaces.state_store import (
     KeepsReminders,
     ReadableStore,
     SaveCode,
@@ -61,16 +62,15 @@ from dbgrains.grains.state_store import (
     TransactionalStore,
     Write,
 )
-from dbgrains.grains.turns import MessageTurn, Turn, mailbox_turn, method_turn, responsible_turns, running_turn
 from dbgrains.logger import get_logger
-from dbgrains.sansio.identity import encoded
+from dbgrains.model.identity import encoded
 from dbgrains.state.changes import Changes, is_repeated, leaves_a_half
-from dbgrains.state.journal import Journal
 from dbgrains.state.message_notes import MessageNotes
 from dbgrains.state.pending_commit import PendingCommit
-from dbgrains.state.signal_inbox import SignalInbox
+from dbgrains.state.value_in_memory import ValueSave
+from dbgrains.state.workflows.journal import Journal
+from dbgrains.state.workflows.signal_inbox import SignalInbox
 from dbgrains.state.write_lock import WriteLock
-from dbgrains.storage.value_in_memory import ValueSave
 
 if TYPE_CHECKING:
     from dbgrains.state.block import Block

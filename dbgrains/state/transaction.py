@@ -24,7 +24,7 @@ from dbgrains.state.changes import Changes
 from dbgrains.state.draft import Draft, is_mutable
 from dbgrains.state.saved_value import SavedValue, values_used
 from dbgrains.state.sharing import shares_objects
-from dbgrains.storage.value_in_memory import ValueSave
+from dbgrains.state.value_in_memory import ValueSave
 
 F = TypeVar("F", bound=Callable[..., Any])
 T = TypeVar("T")

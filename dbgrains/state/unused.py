@@ -13,10 +13,10 @@ from typing import Any, Final
 
 from dbgrains.errors import DbgrainsError
 from dbgrains.logger import get_logger
+from dbgrains.model.identity import encoded, key_form
 from dbgrains.reminders.calls import FORGET, REMINDER_HEADER
 from dbgrains.reminders.rules import Plan
 from dbgrains.reminders.schedule import SECOND_US
-from dbgrains.sansio.identity import encoded, key_form
 
 INTERVAL_SHARE: Final = 1 / 8
 """Fraction of `forget_after` after which an active grain resets its reminder."""

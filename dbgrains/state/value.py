@@ -21,12 +21,12 @@ from typing import Any, Final, Generic, NoReturn, TypeVar, Unpack, overload
 from dbgrains.config import check_flag
 from dbgrains.errors import ConfigError
 from dbgrains.grains.context import StateSeen
-from dbgrains.grains.state_store import StoredValues
-from dbgrains.state.codec import TypeHistory, Upgrade, ValueOptions, VersionedCodec
+from dbgrains.interfaces.state_store import StoredValues
 from dbgrains.state.declaration import Declaration, place_of
-from dbgrains.state.index import Condition, IndexCodec, compared
+from dbgrains.state.encoding.versioned import TypeHistory, Upgrade, ValueOptions, VersionedCodec
 from dbgrains.state.reader import StateReader
 from dbgrains.state.saved_value import SavedIndex, SavedValue
+from dbgrains.state.search.index import Condition, IndexCodec, compared
 from dbgrains.state.session import StateSession
 
 T = TypeVar("T")

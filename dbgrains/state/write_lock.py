@@ -9,9 +9,9 @@ from __future__ import annotations
 import asyncio
 from typing import Any, Final, Literal
 
+from dbgrains.activation.atomic_step import step_of
+from dbgrains.activation.turn import MessageTurn, Turn, calls_in, calls_made_by, waits_for_any
 from dbgrains.errors import StateError
-from dbgrains.grains.atomic_step import step_of
-from dbgrains.grains.turns import MessageTurn, Turn, calls_in, calls_made_by, waits_for_any
 
 WAIT_S: Final = 30.0
 """Timeout of a wait behind a transaction. It is extended to the caller's deadline if that is later."""

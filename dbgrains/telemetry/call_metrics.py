@@ -16,14 +16,14 @@ from contextlib import AbstractContextManager
 from functools import partial
 from typing import TYPE_CHECKING, Final, Literal, TypeAlias
 
-from dbgrains.cluster.reports.call_meter import Measured
-from dbgrains.grains.job_attempt import JobSuspended
+from dbgrains.activation.job_attempt import JobSuspended
 from dbgrains.grains.method import InvalidValue
+from dbgrains.management.member.call_meter import Measured
 
 if TYPE_CHECKING:
+    from dbgrains.activation.activation import TypedCell
     from dbgrains.actor.process import Headers
     from dbgrains.cluster.cluster import Cluster
-    from dbgrains.grains.cell import TypedCell
     from dbgrains.grains.interceptor import Around, Request
     from dbgrains.grains.method import GrainMethod
 

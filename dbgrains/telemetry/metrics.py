@@ -13,14 +13,14 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import Final, TypeAlias
 
+from dbgrains.activation.hosted_kind import HostedKind
+from dbgrains.backends.redis.client.operations import OperationCounts
 from dbgrains.cluster.cluster import Cluster, ClusterState
-from dbgrains.cluster.hosted_kind import HostedKind
-from dbgrains.cluster.interfaces import StoredLookup
-from dbgrains.cluster.reports.activity import longest_turns
-from dbgrains.cluster.reports.messages import TurnRow
+from dbgrains.interfaces.plugins import StoredLookup
+from dbgrains.management.member.activity import longest_turns
+from dbgrains.management.member.messages import TurnRow
 from dbgrains.membership.heartbeat import GossipKeys, MemberHeartbeat
 from dbgrains.pubsub.topics import Topics
-from dbgrains.redisio.operations import OperationCounts
 from dbgrains.reminders.extension import Reminders
 from dbgrains.reminders.messages import JobProblem
 from dbgrains.telemetry.call_metrics import CallMetrics, DurationHistogram

@@ -20,15 +20,15 @@ from contextvars import ContextVar, Token
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Final
 
-from dbgrains.actor.gate import with_headers
+from dbgrains.actor.fence import with_headers
 from dbgrains.actor.propagation import PREFIX, W3C_NAMES, carried_headers
 from dbgrains.config import check_text
 from dbgrains.errors import ConfigError
 
 if TYPE_CHECKING:
+    from dbgrains.activation.activation import TypedCell
     from dbgrains.actor.process import Headers
     from dbgrains.cluster.cluster import Cluster
-    from dbgrains.grains.cell import TypedCell
     from dbgrains.grains.interceptor import Around, Request
     from dbgrains.grains.method import GrainMethod
 

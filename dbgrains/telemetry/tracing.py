@@ -30,16 +30,16 @@ from opentelemetry.trace import (
     set_span_in_context,
 )
 
-from dbgrains.actor.failure_text import text_of
-from dbgrains.actor.gate import with_headers
+from dbgrains.activation.job_attempt import JobSuspended
+from dbgrains.activation.turn import CURRENT_TURN, Turn
+from dbgrains.actor.fence import with_headers
 from dbgrains.actor.propagation import CAUSE_HEADER, QUEUED_HEADER, UNTRACED_HEADER
 from dbgrains.config import check_flag
-from dbgrains.grains.job_attempt import JobSuspended
 from dbgrains.grains.method import CallMessage
-from dbgrains.grains.turns import CURRENT_TURN, Turn
 from dbgrains.pubsub.messages import TOPIC_HEADER, Publish
 from dbgrains.telemetry.call_metrics import error_type_of
 from dbgrains.telemetry.opentelemetry import RPC_SYSTEM
+from dbgrains.util.failure_text import text_of
 from dbgrains.version import __version__
 
 if TYPE_CHECKING:
@@ -47,9 +47,9 @@ if TYPE_CHECKING:
 
     from opentelemetry.trace import Span, TracerProvider
 
+    from dbgrains.activation.activation import TypedCell
     from dbgrains.actor.process import Headers
     from dbgrains.cluster.cluster import Cluster
-    from dbgrains.grains.cell import TypedCell
     from dbgrains.grains.interceptor import Around, Request
     from dbgrains.grains.method import GrainMethod
 

@@ -14,9 +14,9 @@ from contextlib import suppress
 from typing import Final
 
 from dbgrains.cluster.cluster import Cluster, ClusterState
-from dbgrains.cluster.operator import FURTHER_ANSWERS
-from dbgrains.cluster.reports.messages import MetricsReport, ReportMetrics
-from dbgrains.inspection.inspector import Inspector
+from dbgrains.management.client.inspector import Inspector
+from dbgrains.management.member.messages import MetricsReport, ReportMetrics
+from dbgrains.management.member.operator import FURTHER_ANSWERS
 from dbgrains.telemetry.prometheus import page
 
 ANSWER_S: Final = 2.0

@@ -19,21 +19,21 @@ from dataclasses import dataclass, replace
 from typing import Any, Protocol, cast
 
 from dbgrains.actor.system import ActorSystem
+from dbgrains.backends.memory.database import MemoryDatabase
+from dbgrains.backends.memory.identity import MemoryIdentityStorage
+from dbgrains.backends.memory.membership import InMemoryAgent, InMemoryProvider
+from dbgrains.backends.memory.transport import MemoryNetwork
 from dbgrains.cluster.cluster import Cluster
-from dbgrains.cluster.interfaces import ClusterProvider, Extension, IdentityLookup
 from dbgrains.config import ActorSystemConfig, ClusterConfig, RemoteConfig, check_function
 from dbgrains.errors import StorageUnavailableError
 from dbgrains.grains.kind import HasClusterKind
+from dbgrains.interfaces.plugins import ClusterProvider, Extension, IdentityLookup
 from dbgrains.lookups.db.lookup import DbIdentityLookup
 from dbgrains.lookups.db.storage import IdentityStorage, LeaseTerms
-from dbgrains.providers.in_memory import InMemoryAgent, InMemoryProvider
+from dbgrains.model.identity import ClusterIdentity
 from dbgrains.pubsub.subscriber_store import MemorySubscriberStore
 from dbgrains.pubsub.topics import Topics
-from dbgrains.remote.memory_transport import MemoryNetwork
 from dbgrains.remote.transport import Transport
-from dbgrains.sansio.identity import ClusterIdentity
-from dbgrains.storage.memory import MemoryIdentityStorage
-from dbgrains.storage.memory_database import MemoryDatabase
 from dbgrains.testing.waiting import until
 
 

@@ -14,7 +14,7 @@ from typing import Final, Literal
 
 from aiohttp import web
 
-from dbgrains.providers.consul import ConsulProvider
+from dbgrains.backends.discovery.consul import ConsulProvider
 from dbgrains.testing.fake_server import FakeServer
 
 DATACENTER: Final = "dc1"

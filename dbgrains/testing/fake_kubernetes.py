@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from aiohttp import web
 
-from dbgrains.providers.kubernetes import KubernetesProvider
+from dbgrains.backends.discovery.kubernetes import KubernetesProvider
 from dbgrains.testing.fake_server import FakeServer
 
 TOKEN: Final = "token of the service account"

@@ -11,7 +11,7 @@ from typing import Any, Final, Literal, Self, TypeAlias
 
 from aiohttp import web
 
-from dbgrains.cluster.interfaces import ClusterProvider
+from dbgrains.interfaces.plugins import ClusterProvider
 
 Trouble: TypeAlias = Literal["", "silent", "failing", "read-only", "proxy"]
 

@@ -13,10 +13,10 @@ import asyncio
 import random
 from typing import Any, Final, cast
 
-from dbgrains.cluster.interfaces import Admission, Asker, BulkLookup, ClusterServices, IdentityLookup, Placement
 from dbgrains.errors import DbgrainsError, RequestTimeoutError, StorageUnavailableError
-from dbgrains.sansio.identity import ClusterIdentity
-from dbgrains.sansio.topology import Member
+from dbgrains.interfaces.plugins import Admission, Asker, BulkLookup, ClusterServices, IdentityLookup, Placement
+from dbgrains.model.identity import ClusterIdentity
+from dbgrains.model.topology import Member
 from dbgrains.testing.cluster_fixture import Parts, Site
 
 LATE_S: Final = 0.05

@@ -25,8 +25,8 @@ from collections.abc import Callable, Mapping, Sequence
 from types import TracebackType
 from typing import IO, Any, Final, Self
 
+from dbgrains.backends.redis.client.url import without_passwords
 from dbgrains.errors import DbgrainsError
-from dbgrains.redisio.url import without_passwords
 
 OUTPUT_LINES_MAX: Final = 200
 """Number of lines of a child's output that are kept for the text of an error."""

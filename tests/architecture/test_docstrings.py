@@ -23,7 +23,7 @@ ELSEWHERE = re.compile(r"\b(likewise|for the same reason|as above)\b", re.IGNORE
 """Words that lean on another docstring, which an editor doesn't show."""
 
 FILE = re.compile(r"`([a-z_]+(?:/[a-z_0-9]+)+(?:\.[a-z]+)?)[`:]")
-"""A file in backticks, such as `cluster/retry`, with or without its ending."""
+"""A file in backticks, such as `messaging/retry`, with or without its ending."""
 
 
 def test_every_module_says_what_it_is_for():

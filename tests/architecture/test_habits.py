@@ -81,12 +81,12 @@ def test_no_task_of_a_member_depends_on_the_task_factory():
     made = [
         f"{source.name}:{node.lineno} {ast.unparse(node)[:80]}"
         for source in sources(PACKAGE)
-        if not re.search("/(cli|demo|testing)/|/task_set.py", source.name)
+        if not re.search("/(cli|demo|testing)/|/util/tasks.py", source.name)
         for node in source.nodes
         if isinstance(node, ast.Call) and ast.unparse(node.func).endswith(".create_task")
     ]
 
-    assert not made, listed("use actor.task_set.new_task:", made)
+    assert not made, listed("use util.tasks.new_task:", made)
 
 
 def test_no_logger_is_handed_an_exception_to_render():

@@ -11,7 +11,7 @@ from typing import Any
 from redis.crc import key_slot
 
 from dbgrains import Cluster, RequestError
-from dbgrains.sansio.identity import key_form, shard_of
+from dbgrains.model.identity import key_form, shard_of
 from dbgrains.testing.member_process import MemberProcess, ProcessFailedError
 from dbgrains.testing.redis_deployments import ClusterServers, SentinelServers
 from dbgrains.testing.redis_server import RedisServer

@@ -43,12 +43,12 @@ from dbgrains import (
     Started,
     StateLostError,
 )
-from dbgrains.actor.gate import Gate
+from dbgrains.actor.fence import Gate
+from dbgrains.backends.redis.grain_state import RedisGrainState
+from dbgrains.backends.redis.identity import RedisIdentityStorage
+from dbgrains.backends.redis.membership import RedisProvider
 from dbgrains.lookups.db.storage import Claimed, ClaimReply
-from dbgrains.providers.redis import RedisProvider
 from dbgrains.run import run
-from dbgrains.state.redis_grain_state import RedisGrainState
-from dbgrains.storage.redis import RedisIdentityStorage
 from dbgrains.testing.member_process import announce, parent_gone
 from tests.certificates import files_in
 from tests.chaos.accounts import Account

@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from pathlib import Path
 
+from dbgrains.backends.redis.identity import RedisIdentityStorage
 from dbgrains.lookups.db.storage import Claimed, LeaseTerms, SweepCode
-from dbgrains.storage.redis import RedisIdentityStorage
 from dbgrains.testing.redis_server import RedisServer
 
 DEAD = "dead.01K9ZZZZZZZZZZZZZZZZZZZZZZ"

@@ -17,7 +17,7 @@ import trustme
 
 from dbgrains import Cluster, RequestError
 from dbgrains.config import LeaseConfig, TlsConfig
-from dbgrains.sansio.identity import key_form
+from dbgrains.model.identity import key_form
 from dbgrains.testing.member_process import MemberProcess, ProcessFailedError
 from dbgrains.testing.redis_server import RedisServer, free_port
 from tests.certificates import files_in

@@ -6,10 +6,10 @@ from collections.abc import Callable
 
 import msgspec
 
-from dbgrains.cluster.interfaces import IdentityLookup
+from dbgrains.backends.discovery.consul import ConsulProvider, ConsulRegistry
+from dbgrains.backends.discovery.kv_rules import LIST, SharedList
 from dbgrains.config import RemoteConfig
-from dbgrains.providers.consul import ConsulProvider, ConsulRegistry
-from dbgrains.registry.rules import LIST, SharedList
+from dbgrains.interfaces.plugins import IdentityLookup
 from dbgrains.testing.cluster_fixture import Parts
 
 OPENING_TIMEOUT_S = 5.0

@@ -8,9 +8,9 @@ from typing import Any
 
 import fakeredis
 
-from dbgrains.cluster.interfaces import ClusterProvider
-from dbgrains.providers.in_memory import InMemoryAgent, InMemoryProvider
-from dbgrains.providers.redis import RedisProvider
+from dbgrains.backends.memory.membership import InMemoryAgent, InMemoryProvider
+from dbgrains.backends.redis.membership import RedisProvider
+from dbgrains.interfaces.plugins import ClusterProvider
 from dbgrains.testing.fake_server import FakeServer
 from dbgrains.testing.redis_server import RedisServer
 from tests.redis_servers import fake_server

@@ -17,8 +17,8 @@ from dataclasses import dataclass, field, replace
 from typing import Any, TypeVar
 
 from dbgrains import Grain, State, StateList, StateMap, StorageUnavailableError, atomic, reentrant
-from dbgrains.grains.state_store import SaveReply, StateStore, Write
-from dbgrains.storage.state_stores import declared_state_store
+from dbgrains.interfaces.state_store import SaveReply, StateStore, Write
+from dbgrains.state.store_selection import declared_state_store
 
 T = TypeVar("T")
 

@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final, cast
 
-from dbgrains.cluster.interfaces import IdentityLookup
+from dbgrains.backends.redis.client.opening import client_for
+from dbgrains.backends.redis.client.url import parse_deployment
+from dbgrains.backends.redis.identity import RedisIdentityStorage
+from dbgrains.backends.redis.membership import RedisProvider
 from dbgrains.config import RemoteConfig
+from dbgrains.interfaces.plugins import IdentityLookup
 from dbgrains.lookups.db.lookup import DbIdentityLookup
 from dbgrains.lookups.db.storage import IdentityStorage
-from dbgrains.providers.redis import RedisProvider
-from dbgrains.redisio.opening import client_for
-from dbgrains.redisio.url import parse_deployment
-from dbgrains.storage.redis import RedisIdentityStorage
 from dbgrains.testing.cluster_fixture import Parts, UnpluggableStorage, open_storage
 
 OPENING_TIMEOUT_S: Final = 5.0

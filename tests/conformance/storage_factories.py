@@ -10,10 +10,10 @@ import pytest
 from fakeredis._commands import SUPPORTED_COMMANDS, Signature
 from fakeredis.commands_mixins import server_mixin
 
+from dbgrains.backends.memory.database import MemoryDatabase
+from dbgrains.backends.memory.identity import MemoryIdentityStorage
+from dbgrains.backends.redis.identity import RedisIdentityStorage
 from dbgrains.lookups.db.storage import IdentityStorage, LeaseTerms
-from dbgrains.storage.memory import MemoryIdentityStorage
-from dbgrains.storage.memory_database import MemoryDatabase
-from dbgrains.storage.redis import RedisIdentityStorage
 from dbgrains.testing.redis_server import RedisServer
 from tests.redis_servers import fake_server
 

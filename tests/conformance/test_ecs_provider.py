@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from dbgrains.providers.ecs import CLUSTER, EcsProvider, data_of
+from dbgrains.backends.discovery.ecs import CLUSTER, EcsProvider, data_of
 from dbgrains.testing.conformance.cluster_provider import ClusterProviderConformance
 from tests.fake_ecs import FakeEcs, fake_ecs
 

@@ -27,13 +27,9 @@ from dbgrains import (
     StateMap,
     atomic,
 )
-from dbgrains.grains.state_store import StoredValues
-from dbgrains.reminders.calls import FORGET
-from dbgrains.reminders.rules import Plan, Progress, Waiting
-from dbgrains.reminders.store import Place, StoredReminder
-from dbgrains.sansio.identity import key_form, shard_of
-from dbgrains.state.export import Exported, Imported, export_grains, import_grains
-from dbgrains.state.export_file import (
+from dbgrains.backup.databases import GrainPlace, PostgresPlace, RedisPlace
+from dbgrains.backup.export import Exported, Imported, export_grains, import_grains
+from dbgrains.backup.file_format import (
     FORMAT,
     ExportedGrain,
     ExportedReminder,
@@ -42,7 +38,11 @@ from dbgrains.state.export_file import (
     check_export,
     read_export,
 )
-from dbgrains.state.places import GrainPlace, PostgresPlace, RedisPlace
+from dbgrains.interfaces.state_store import StoredValues
+from dbgrains.model.identity import key_form, shard_of
+from dbgrains.reminders.calls import FORGET
+from dbgrains.reminders.rules import Plan, Progress, Waiting
+from dbgrains.reminders.store import Place, StoredReminder
 from dbgrains.state.session import IMPORTED, is_partial
 from dbgrains.testing.cluster_fixture import open_storage
 from dbgrains.testing.postgres_server import PostgresServer

@@ -7,7 +7,7 @@ from types import ModuleType
 
 import pytest
 
-from dbgrains.cluster.interfaces import Elsewhere, Granted, Later
+from dbgrains.interfaces.plugins import Elsewhere, Granted, Later
 from dbgrains.testing.cluster_fixture import MemorySite, cluster_of
 from dbgrains.testing.conformance.identity_lookup import IdentityLookupConformance
 from dbgrains.testing.conformance.lookup_changes import NODE_NAMES

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from dbgrains.backends.redis.subscribers import RedisSubscriberStore
 from dbgrains.pubsub.subscriber_store import MemorySubscriberStore
-from dbgrains.storage.subscribers import RedisSubscriberStore
 from dbgrains.testing.conformance.message_log import MakeStore, MessageLogSuite
 from dbgrains.testing.redis_deployments import ClusterServers
 from dbgrains.testing.redis_server import RedisServer

@@ -33,8 +33,10 @@ from dbgrains import (
     StorageUnavailableError,
     atomic,
 )
-from dbgrains.grains.state_store import KeyRange, MapWrite, Write
-from dbgrains.storage import postgres, postgres_pool, postgres_reminders
+from dbgrains.backends.postgres import pool as postgres_pool
+from dbgrains.backends.postgres import reminders as postgres_reminders
+from dbgrains.backends.postgres import state as postgres
+from dbgrains.interfaces.state_store import KeyRange, MapWrite, Write
 from dbgrains.testing.postgres_server import PostgresServer, binaries
 from dbgrains.testing.waiting import until
 from tests.conformance.test_state_store import Activation

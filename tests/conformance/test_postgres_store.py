@@ -31,12 +31,12 @@ from dbgrains import (
     StorageUnavailableError,
     atomic,
 )
-from dbgrains.grains.state_store import FencedContext, ReminderWrite, StateStore, Write
+from dbgrains.backends.postgres import pool as postgres_pool
+from dbgrains.backends.postgres.reminders import PostgresReminderStore
+from dbgrains.backends.postgres.state import PostgresTransaction
+from dbgrains.interfaces.state_store import FencedContext, ReminderWrite, StateStore, Write
+from dbgrains.model.identity import ClusterIdentity, key_form, shard_of
 from dbgrains.reminders.store import PAGE_MAX, Place
-from dbgrains.sansio.identity import ClusterIdentity, key_form, shard_of
-from dbgrains.storage import postgres_pool
-from dbgrains.storage.postgres import PostgresTransaction
-from dbgrains.storage.postgres_reminders import PostgresReminderStore
 from dbgrains.testing.conformance.reminder_store import MakeStore, ReminderStoreSuite
 from dbgrains.testing.conformance.state_index import IndexedStoreSuite
 from dbgrains.testing.conformance.state_store import StateStoreSuite

@@ -10,10 +10,10 @@ from contextlib import nullcontext
 
 import pytest
 
+from dbgrains.backends.postgres.topics import MEASURED_AT_ONCE, PostgresSubscriberStore
 from dbgrains.errors import StorageUnavailableError
 from dbgrains.pubsub.message_log import StoredBatch
 from dbgrains.pubsub.rules import Position
-from dbgrains.storage.postgres_topics import MEASURED_AT_ONCE, PostgresSubscriberStore
 from dbgrains.testing.conformance.message_log import MessageLogSuite
 from dbgrains.testing.conformance.subscriber_store import MakeStore, SubscriberStoreSuite
 from dbgrains.testing.postgres_server import PostgresServer, binaries

@@ -6,9 +6,9 @@ from collections.abc import Iterator
 
 import pytest
 
+from dbgrains.backends.memory.identity import MemoryIdentityStorage
+from dbgrains.backends.redis.reminders import RedisReminderStore
 from dbgrains.reminders.memory import MemoryReminderStore
-from dbgrains.storage.memory import MemoryIdentityStorage
-from dbgrains.storage.reminders import RedisReminderStore
 from dbgrains.testing.conformance.reminder_store import MakeStore, ReminderStoreSuite
 from dbgrains.testing.redis_deployments import ClusterServers, SentinelServers
 from dbgrains.testing.redis_server import RedisServer

@@ -8,12 +8,12 @@ from typing import Any
 
 import pytest
 
-from dbgrains.grains.state_store import MapWrite, ReminderWrite, SaveCode, SaveReply, Write
+from dbgrains.backends.redis.identity import RedisIdentityStorage
+from dbgrains.backends.redis.reminders import RedisReminderStore
+from dbgrains.interfaces.state_store import MapWrite, ReminderWrite, SaveCode, SaveReply, Write
 from dbgrains.lookups.db.storage import Claimed, LeaseTerms
+from dbgrains.model.identity import shard_of
 from dbgrains.reminders.store import PAGE_MAX, Place
-from dbgrains.sansio.identity import shard_of
-from dbgrains.storage.redis import RedisIdentityStorage
-from dbgrains.storage.reminders import RedisReminderStore
 from dbgrains.testing.redis_deployments import ClusterServers
 from dbgrains.testing.redis_server import RedisServer
 from tests.claiming import claim

@@ -11,14 +11,14 @@ from typing import Any
 
 import pytest
 
-from dbgrains.actor.gate import Gate
-from dbgrains.grains.memory_states import MemoryStateStore
-from dbgrains.grains.state_index import Index, IndexWrite
-from dbgrains.grains.state_store import UNNAMED, FencedContext, KeyRange, Write
+from dbgrains.actor.fence import Gate
+from dbgrains.backends.redis.identity import RedisIdentityStorage
+from dbgrains.interfaces.state_index import Index, IndexWrite
+from dbgrains.interfaces.state_store import UNNAMED, FencedContext, KeyRange, Write
 from dbgrains.lookups.db.storage import Claimed, LeaseTerms
-from dbgrains.sansio.identity import ClusterIdentity, key_form, shard_of
-from dbgrains.storage.redis import RedisIdentityStorage
-from dbgrains.storage.state_stores import PagedDatabaseStore
+from dbgrains.model.identity import ClusterIdentity, key_form, shard_of
+from dbgrains.state.memory import MemoryStateStore
+from dbgrains.state.store_selection import PagedDatabaseStore
 from dbgrains.testing.conformance.state_index import IndexedStoreSuite
 from dbgrains.testing.conformance.state_store import StateStoreSuite
 from dbgrains.testing.redis_deployments import ClusterServers

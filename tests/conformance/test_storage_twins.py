@@ -14,8 +14,8 @@ from contextlib import asynccontextmanager
 import pytest
 from redis.asyncio import Redis
 
-from dbgrains.storage.memory import MemoryIdentityStorage
-from dbgrains.storage.redis import RedisIdentityStorage
+from dbgrains.backends.memory.identity import MemoryIdentityStorage
+from dbgrains.backends.redis.identity import RedisIdentityStorage
 from dbgrains.testing.redis_server import Redis62, RedisServer
 from tests.conformance.storage_factories import OPERATION_TIMEOUT_S, FakeRedisFactory
 from tests.conformance.twins import CLUSTER, TERMS, TwinDatabase, Twins

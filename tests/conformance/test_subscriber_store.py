@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 from redis.asyncio import Redis
 
+from dbgrains.backends.redis.subscribers import RedisSubscriberStore
+from dbgrains.model.identity import ClusterIdentity
 from dbgrains.pubsub.subscriber_store import MemorySubscriberStore
 from dbgrains.pubsub.subscription import TopicSubscription
-from dbgrains.sansio.identity import ClusterIdentity
-from dbgrains.storage.subscribers import RedisSubscriberStore
 from dbgrains.testing.conformance.subscriber_store import MakeStore, SubscriberStoreSuite
 from dbgrains.testing.redis_server import RedisServer
 

@@ -13,12 +13,12 @@ from typing import Any
 import pytest
 import trustme
 
+from dbgrains.backends.memory.transport import MemoryNetwork
 from dbgrains.config import RemoteConfig, TlsConfig
-from dbgrains.remote.awaitable_connection import AwaitableConnection
-from dbgrains.remote.grpcio.transport import GrpcTransport
-from dbgrains.remote.http2.transport import Http2Transport
-from dbgrains.remote.memory_transport import MemoryNetwork
 from dbgrains.remote.transport import Connection, Transport
+from dbgrains.remote.transport.awaitable_connection import AwaitableConnection
+from dbgrains.remote.transport.grpcio.transport import GrpcTransport
+from dbgrains.remote.transport.http2.transport import Http2Transport
 from tests.certificates import tls, write
 from tests.conformance.transport_suite import TransportConformance, Wire
 

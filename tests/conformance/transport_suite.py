@@ -20,9 +20,9 @@ import pytest
 import pytest_asyncio
 
 from dbgrains.errors import ConfigError, ConnectionLostError, UnreachableError
-from dbgrains.remote.addresses import join
-from dbgrains.remote.awaitable_connection import AwaitableConnection
 from dbgrains.remote.transport import Connection, Listener, Transport
+from dbgrains.remote.transport.addresses import join
+from dbgrains.remote.transport.awaitable_connection import AwaitableConnection
 
 TIMEOUT_S = 10.0
 

@@ -15,10 +15,10 @@ from typing import Any
 
 from redis.asyncio import Redis
 
-from dbgrains.grains.state_store import KeyRange, MapWrite, ReminderWrite, Write
+from dbgrains.backends.memory.database import MemoryDatabase
+from dbgrains.backends.memory.identity import MemoryIdentityStorage
+from dbgrains.interfaces.state_store import KeyRange, MapWrite, ReminderWrite, Write
 from dbgrains.lookups.db.storage import Claimed, IdentityStorage, LeaseCode, LeaseTerms, NoLease
-from dbgrains.storage.memory import MemoryIdentityStorage
-from dbgrains.storage.memory_database import MemoryDatabase
 
 CLUSTER = "twins"
 MEMBERS = ["a", "b", "c"]

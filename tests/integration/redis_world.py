@@ -6,9 +6,9 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from typing import Any, TypeVar
 
+from dbgrains.backends.redis.identity import RedisIdentityStorage
 from dbgrains.errors import StorageUnavailableError
 from dbgrains.lookups.db.storage import LeaseTerms
-from dbgrains.storage.redis import RedisIdentityStorage
 from dbgrains.testing.redis_server import RedisServer
 from tests.waiting import until
 

@@ -33,9 +33,9 @@ from dbgrains import (
 )
 from dbgrains.actor.future import Future
 from dbgrains.actor.messages import Lifecycle, Stop
-from dbgrains.cluster.json_calls import CallWithJson, call_with_json
-from dbgrains.cluster.operator import DescribeMember, DrainBegun, DrainMember, MemberDescription, ask_member
-from dbgrains.cluster.relay import relay_name
+from dbgrains.json_api.calls import CallWithJson, call_with_json
+from dbgrains.management.member.operator import DescribeMember, DrainBegun, DrainMember, MemberDescription, ask_member
+from dbgrains.messaging.relay import relay_name
 from dbgrains.remote.handshake import Lane
 from tests.certificates import tls, write
 from tests.waiting import until

@@ -11,10 +11,10 @@ from typing import Any
 import pytest
 
 from dbgrains import ConsulProvider, KubernetesProvider, RedisProvider
-from dbgrains.cluster.interfaces import ClusterProvider
+from dbgrains.backends.discovery.consul import ConsulTls
+from dbgrains.backends.redis.client.url import RedisTls
 from dbgrains.config import TlsConfig
-from dbgrains.providers.consul import ConsulTls
-from dbgrains.redisio.url import RedisTls
+from dbgrains.interfaces.plugins import ClusterProvider
 from dbgrains.testing.conformance.cluster_provider import ProviderScene
 from dbgrains.testing.fake_consul import FakeConsul
 from dbgrains.testing.fake_kubernetes import FakeKubernetes

@@ -29,10 +29,11 @@ from dbgrains.actor.pid import PID
 from dbgrains.actor.process import ReplyTo
 from dbgrains.config import RemoteConfig
 from dbgrains.errors import ConnectionLostError, UnreachableError
-from dbgrains.remote.awaitable_connection import AwaitableConnection
 from dbgrains.remote.handshake import Hello, greet
-from dbgrains.remote.health import Health
-from dbgrains.remote.http2.connection import (
+from dbgrains.remote.transport import Connection
+from dbgrains.remote.transport.awaitable_connection import AwaitableConnection
+from dbgrains.remote.transport.health import Health
+from dbgrains.remote.transport.http2.connection import (
     CONTINUATION,
     DATA,
     END_HEADERS,
@@ -47,8 +48,7 @@ from dbgrains.remote.http2.connection import (
     WINDOW_UPDATE,
     frame,
 )
-from dbgrains.remote.http2.transport import LINK_PATH, Http2Listener, Http2Transport
-from dbgrains.remote.transport import Connection
+from dbgrains.remote.transport.http2.transport import LINK_PATH, Http2Listener, Http2Transport
 from tests.certificates import tls
 from tests.peers import Peer, Peers
 from tests.waiting import until
@@ -300,7 +300,7 @@ async def test_a_peer_whose_event_loop_is_blocked_keeps_its_connections(peers: P
 async def test_peers_that_do_not_say_who_they_are_have_little_time_and_keep_nobody_out(
     peers: Peers, said: bytes, monkeypatch: pytest.MonkeyPatch
 ):
-    monkeypatch.setattr("dbgrains.remote.http2.transport.WITHOUT_STREAM_MAX", 20)
+    monkeypatch.setattr("dbgrains.remote.transport.http2.transport.WITHOUT_STREAM_MAX", 20)
     monkeypatch.setattr("dbgrains.remote.remote.HANDSHAKES_MAX", 20)
     a, b = await peers.start("a"), await peers.start("b", handshake_timeout_s=1.0)
     silent = []

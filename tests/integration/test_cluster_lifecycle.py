@@ -22,9 +22,9 @@ from dbgrains import (
     StorageUnavailableError,
 )
 from dbgrains.actor.process import ReplyTo
-from dbgrains.cluster.interfaces import Admission, Granted, Later
+from dbgrains.interfaces.plugins import Admission, Granted, Later
 from dbgrains.lookups.single_node import SingleNodeIdentityLookup
-from dbgrains.sansio.identity import ClusterIdentity
+from dbgrains.model.identity import ClusterIdentity
 from dbgrains.testing.cluster_fixture import Parts, cluster_of
 from tests.integration.grains import MESSAGES, Ask, Diary, Leave, Say, Self, Wait, kinds
 from tests.integration.worlds import WORLDS, AloneSite, caller_in, fixture_in

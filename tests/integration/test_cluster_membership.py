@@ -38,12 +38,12 @@ from dbgrains import (
     SingleNodeIdentityLookup,
     TopologyChanged,
 )
-from dbgrains.cluster.stopping import STOPS_PER_STEP
+from dbgrains.activation.deactivate import STOPS_PER_STEP
+from dbgrains.backends.memory.identity import MemoryIdentityStorage
+from dbgrains.backends.redis.membership import RedisProvider
 from dbgrains.errors import NotHereError, UnreachableError
-from dbgrains.providers.redis import RedisProvider
 from dbgrains.remote.handshake import Hello
-from dbgrains.remote.health import NOT_SERVING, SERVING
-from dbgrains.storage.memory import MemoryIdentityStorage
+from dbgrains.remote.transport.health import NOT_SERVING, SERVING
 from dbgrains.testing.cluster_fixture import MemorySite, cluster_of
 from dbgrains.testing.redis_server import RedisServer
 from tests.integration.grains import MESSAGES, Diary, Grain, Say, Self, Wait, kinds

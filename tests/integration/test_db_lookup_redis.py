@@ -8,8 +8,8 @@ from collections.abc import AsyncIterator
 import pytest
 import pytest_asyncio
 
+from dbgrains.backends.redis.identity import RedisIdentityStorage
 from dbgrains.config import LeaseConfig
-from dbgrains.storage.redis import RedisIdentityStorage
 from dbgrains.testing.redis_server import EmbeddedRedis
 from tests.unit.lookups.world import TestMember, World
 from tests.waiting import until

@@ -19,7 +19,7 @@ from dbgrains import (
     Topics,
     TopicsConfig,
 )
-from dbgrains.providers.in_memory import InMemoryProvider
+from dbgrains.backends.memory.membership import InMemoryProvider
 from dbgrains.testing.redis_server import EmbeddedRedis, RedisServer
 from tests.waiting import until
 

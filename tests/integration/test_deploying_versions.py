@@ -28,13 +28,13 @@ from dbgrains import (
     reentrant,
 )
 from dbgrains.cli.top_command import tables
-from dbgrains.cluster import version_moves
-from dbgrains.inspection.inspector import Inspector
-from dbgrains.inspection.survey import ClusterView, Survey
+from dbgrains.management.client.inspector import Inspector
+from dbgrains.management.client.survey import ClusterView, Survey
 from dbgrains.reminders.memory import MemoryReminderStore
 from dbgrains.reminders.messages import QUEUE_KIND
 from dbgrains.testing.cluster_fixture import ClusterFixture, cluster_of
 from dbgrains.testing.simulation.simulation import Simulation, Stage
+from dbgrains.versioning import version_moves
 from tests.waiting import until
 
 

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from dbgrains import Cluster, Grain, PartitionIdentityLookup, RedisProvider, RemoteConfig
-from dbgrains.cli.doctor_members import examine_members
+from dbgrains.cli.doctor.members import examine_members
 from dbgrains.cli.observer import Address
 from dbgrains.testing.redis_server import EmbeddedRedis, RedisServer
 

@@ -14,11 +14,11 @@ import pytest
 from botocore.stub import Stubber
 
 from dbgrains import ConfigError, EcsProvider, ecs_address
+from dbgrains.backends.discovery import ecs as ecs_provider
+from dbgrains.backends.discovery.ecs import METADATA_VARIABLE, Ecs, data_of, look_interval_s, tags_of
+from dbgrains.backends.discovery.kv_rules import describe
 from dbgrains.errors import StorageAuthError, StorageConfigError, StorageError, StorageUnavailableError
-from dbgrains.providers import ecs as ecs_provider
-from dbgrains.providers.ecs import METADATA_VARIABLE, Ecs, data_of, look_interval_s, tags_of
-from dbgrains.registry.rules import describe
-from dbgrains.sansio.topology import Member
+from dbgrains.model.topology import Member
 from dbgrains.testing.conformance.cluster_provider import ProviderScene
 from dbgrains.testing.waiting import until
 from tests.architecture.source import ROOT

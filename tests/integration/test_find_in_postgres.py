@@ -6,7 +6,7 @@ import asyncpg
 import pytest
 
 from dbgrains import Cluster, Grain, PostgresStateStore, State
-from dbgrains.storage.postgres_indexes import PostgresIndexes
+from dbgrains.backends.postgres.indexes import PostgresIndexes
 from dbgrains.testing.postgres_server import PostgresServer, binaries
 
 pytestmark = [pytest.mark.thorough, pytest.mark.skipif(binaries() is None, reason="PostgreSQL is not installed")]

@@ -9,9 +9,9 @@ from dataclasses import dataclass, field, replace
 import pytest
 
 from dbgrains import ClusterConfig, Grain, State, StateList, StateMap
-from dbgrains.inspection.explanation import explain
-from dbgrains.inspection.grain_state import StateView, look_at_state
-from dbgrains.inspection.inspector import Inspector
+from dbgrains.management.client.explanation import explain
+from dbgrains.management.client.grain_state import StateView, look_at_state
+from dbgrains.management.client.inspector import Inspector
 from dbgrains.testing.cluster_fixture import ClusterFixture, cluster_of
 from tests.waiting import until
 

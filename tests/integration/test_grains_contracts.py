@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 from dbgrains import Cluster, ClusterConfig, Grain, KindsDiffer, Outcome, SerializationError, UnknownMessageTypeError
-from dbgrains.cluster.operator import DescribeMember, MemberDescription, ask_member
-from dbgrains.sansio.grain_contract import differences
+from dbgrains.management.member.operator import DescribeMember, MemberDescription, ask_member
+from dbgrains.model.contract import differences
 from dbgrains.testing.cluster_fixture import cluster_of
 from tests.integration.typed_grains import caller_in
 from tests.integration.worlds import LEASE
@@ -145,8 +145,8 @@ async def test_a_member_with_another_version_that_fits_is_not_reported():
 
 
 async def test_a_member_that_cannot_tell_its_contract_is_asked_a_few_times_and_left_alone(monkeypatch):
-    monkeypatch.setattr("dbgrains.cluster.contract_check.PAUSE_S", 0.01)
-    monkeypatch.setattr("dbgrains.cluster.contract_check.ContractCheck._describe", lambda self, kind: "no contract")
+    monkeypatch.setattr("dbgrains.versioning.contract_check.PAUSE_S", 0.01)
+    monkeypatch.setattr("dbgrains.versioning.contract_check.ContractCheck._describe", lambda self, kind: "no contract")
     async with cluster_of(1, kinds=[Old], config=config()) as cluster:
         first = cluster.members[0]
         seen = reports_of(first)

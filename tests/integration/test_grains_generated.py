@@ -19,7 +19,7 @@ from google.protobuf.wrappers_pb2 import Int32Value, StringValue
 from dbgrains import Cluster, ConfigError, GrainError, Outcome, RequestTimeoutError, SerializationError
 from dbgrains.codegen.command import Job, write
 from dbgrains.grains import generated
-from dbgrains.sansio.grain_contract import differences
+from dbgrains.model.contract import differences
 from dbgrains.testing.cluster_fixture import cluster_of
 from tests.integration.typed_grains import WORLDS, caller_in
 from tests.waiting import until

@@ -25,15 +25,15 @@ from dbgrains import (
     readonly,
     reentrant,
 )
-from dbgrains.actor.gate import Gate
+from dbgrains.activation import deactivate as stopping
+from dbgrains.activation.activation import GrainCell
+from dbgrains.actor.fence import Gate
 from dbgrains.actor.turn import PARKED
-from dbgrains.cluster import stopping
-from dbgrains.cluster.interfaces import Admission, Extension, Granted
-from dbgrains.grains.cell import GrainCell
+from dbgrains.interfaces.plugins import Admission, Extension, Granted
+from dbgrains.model.identity import ClusterIdentity
+from dbgrains.model.topology import Member
 from dbgrains.pubsub.subscriber_store import MemorySubscriberStore
 from dbgrains.pubsub.topics import Topics
-from dbgrains.sansio.identity import ClusterIdentity
-from dbgrains.sansio.topology import Member
 from dbgrains.telemetry.request_context import RequestContext, request_values
 from dbgrains.telemetry.tracing import Tracing
 from tests.waiting import until

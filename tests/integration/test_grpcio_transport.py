@@ -11,11 +11,11 @@ import trustme
 
 from dbgrains import RemoteConfig
 from dbgrains.errors import ConnectionLostError, UnreachableError
-from dbgrains.remote.awaitable_connection import AwaitableConnection
-from dbgrains.remote.grpcio import transport as grpcio_transport
-from dbgrains.remote.grpcio.peer_certificate import fetch_certificate
-from dbgrains.remote.grpcio.transport import GrpcTransport
 from dbgrains.remote.transport import Connection
+from dbgrains.remote.transport.awaitable_connection import AwaitableConnection
+from dbgrains.remote.transport.grpcio import transport as grpcio_transport
+from dbgrains.remote.transport.grpcio.peer_certificate import fetch_certificate
+from dbgrains.remote.transport.grpcio.transport import GrpcTransport
 from tests.certificates import tls, write
 from tests.peers import Peers
 

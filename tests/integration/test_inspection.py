@@ -11,10 +11,10 @@ from typing import ClassVar
 import pytest
 
 from dbgrains import ClusterConfig, ClusterStateError, DbgrainsError, Grain, GrainError
-from dbgrains.cluster.operator import DeactivateGrain, DeactivationBegun
-from dbgrains.inspection.explanation import explain
-from dbgrains.inspection.inspector import Inspector
-from dbgrains.inspection.survey import Survey
+from dbgrains.management.client.explanation import explain
+from dbgrains.management.client.inspector import Inspector
+from dbgrains.management.client.survey import Survey
+from dbgrains.management.member.operator import DeactivateGrain, DeactivationBegun
 from dbgrains.testing.cluster_fixture import ClusterFixture, cluster_of
 from tests.integration.worlds import LEASE
 from tests.waiting import until
@@ -157,7 +157,7 @@ async def test_a_late_answer_that_nobody_has_waited_for_is_not_shown_later(
     await survey.look()
     may_answer.set()
     await until(lambda: all(task.done() for _, task in survey._asked.values()))
-    monkeypatch.setattr("dbgrains.inspection.survey.LATE_ANSWER_S", 0.0)
+    monkeypatch.setattr("dbgrains.management.client.survey.LATE_ANSWER_S", 0.0)
     monkeypatch.setattr(survey._view, "_fresh_s", 0.0)
 
     await survey.look()

@@ -22,8 +22,8 @@ from dbgrains import (
     StorageUnavailableError,
     oneway,
 )
-from dbgrains.cluster.interfaces import ClusterServices
-from dbgrains.providers.in_memory import InMemoryProvider
+from dbgrains.backends.memory.membership import InMemoryProvider
+from dbgrains.interfaces.plugins import ClusterServices
 from dbgrains.pubsub.subscriber_store import MemorySubscriberStore
 from dbgrains.pubsub.topics import Topics
 from dbgrains.testing.cluster_fixture import ClusterFixture, cluster_of

@@ -24,6 +24,7 @@ from dbgrains import (
     Topics,
     atomic,
 )
+from dbgrains.backends.redis.subscribers import RedisSubscriberStore
 from dbgrains.config import RemoteConfig
 from dbgrains.errors import DbgrainsError, FencedError, NoReplyError, StorageUnavailableError, UnreachableError
 from dbgrains.pubsub.message_log import Changed, StoredBatch
@@ -31,7 +32,6 @@ from dbgrains.pubsub.messages import TOPIC_KIND
 from dbgrains.pubsub.rules import Position
 from dbgrains.pubsub.subscriber_store import MemorySubscriberStore
 from dbgrains.pubsub.subscription import AT_LEAST_ONCE, TopicSubscription
-from dbgrains.storage.subscribers import RedisSubscriberStore
 from dbgrains.testing.cluster_fixture import cluster_of
 from tests.integration.test_joining_again import give_up
 from tests.unit.pubsub.scene import MESSAGES, QUICK, Collector, Number, user_kind
@@ -135,7 +135,7 @@ async def test_the_next_activation_of_a_topic_knows_a_key_for_the_same_messages_
         same = await publish("kept", Number(2), idempotency_key="order 2")
         with pytest.raises(GrainError, match="belongs to other messages"):
             await publish("kept", Number(4), idempotency_key="order 1")
-        monkeypatch.setattr("dbgrains.pubsub.persistent_log.PersistentLog._keys_since_ms", 2**62)
+        monkeypatch.setattr("dbgrains.pubsub.engine.persistent_log.PersistentLog._keys_since_ms", 2**62)
         late = await publish("kept", Number(3), idempotency_key="order 3")
 
         assert (same.sequence, late.sequence) == (2, 4)
@@ -396,7 +396,7 @@ async def test_an_at_most_once_subscriber_that_is_away_keeps_its_place_when_the_
 
         def refuse(_: object, deliver: object, flight: Any, __: object) -> float:
             attempts.append(deliver)
-            monkeypatch.setattr("dbgrains.pubsub.outcomes.pause_s", lambda *_: 3600.0)
+            monkeypatch.setattr("dbgrains.pubsub.engine.outcomes.pause_s", lambda *_: 3600.0)
             flight.fail(UnreachableError("no connection"))
             return 0.0
 

@@ -12,12 +12,12 @@ from pathlib import Path
 import pytest
 import trustme
 
-from dbgrains.cli.doctor_command import examine
+from dbgrains.backends.discovery import kubernetes as kubernetes_provider
+from dbgrains.backends.discovery.kubernetes import KubernetesProvider, LeaseRegistry
+from dbgrains.backends.discovery.kv_rules import LIST
+from dbgrains.cli.doctor.command import examine
 from dbgrains.cli.observer import Address
 from dbgrains.errors import ConfigError, StorageAuthError, StorageConfigError
-from dbgrains.providers import kubernetes as kubernetes_provider
-from dbgrains.providers.kubernetes import KubernetesProvider, LeaseRegistry
-from dbgrains.registry.rules import LIST
 from dbgrains.testing.conformance.cluster_provider import LEASE, ProviderScene
 from dbgrains.testing.conformance.ordered_provider import ids
 from dbgrains.testing.fake_kubernetes import VERBS, FakeKubernetes

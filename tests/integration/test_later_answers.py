@@ -22,8 +22,8 @@ from dbgrains import (
     Stopping,
     reentrant,
 )
-from dbgrains.actor.batching_mailbox import MessageBatch, batching
-from dbgrains.cluster import stopping
+from dbgrains.activation import deactivate as stopping
+from dbgrains.actor.mailbox.batching import MessageBatch, batching
 from dbgrains.testing.cluster_fixture import ClusterFixture, MemorySite, cluster_of
 from tests.integration.worlds import LEASE
 from tests.waiting import until

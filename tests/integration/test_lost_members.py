@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from dbgrains.inspection.inspector import Inspector
-from dbgrains.inspection.survey import ClusterView, Survey
+from dbgrains.management.client.inspector import Inspector
+from dbgrains.management.client.survey import ClusterView, Survey
 from dbgrains.testing.cluster_fixture import cluster_of
 from tests.waiting import until
 

@@ -28,8 +28,8 @@ from dbgrains import (
     readonly,
     reentrant,
 )
-from dbgrains.actor.batching_mailbox import MessageBatch, batching
 from dbgrains.actor.mailbox import bounded
+from dbgrains.actor.mailbox.batching import MessageBatch, batching
 from dbgrains.actor.router import RoundRobin, pool
 from dbgrains.testing.cluster_fixture import cluster_of
 from tests.waiting import until

@@ -9,7 +9,7 @@ from dataclasses import replace
 import pytest
 
 from dbgrains import ClusterConfig, ClusterKind, ClusterState, ClusterStateError, Props
-from dbgrains.cluster.operator import (
+from dbgrains.management.member.operator import (
     ActivationDetails,
     ActivationList,
     DescribeMember,

@@ -19,8 +19,8 @@ from dbgrains import (
     State,
     WrongLoopError,
 )
-from dbgrains.storage.memory import MemoryIdentityStorage
-from dbgrains.storage.postgres import PostgresStateStore
+from dbgrains.backends.memory.identity import MemoryIdentityStorage
+from dbgrains.backends.postgres.state import PostgresStateStore
 from dbgrains.testing.cluster_fixture import cluster_of
 from dbgrains.testing.postgres_server import PostgresServer
 from dbgrains.testing.redis_server import RedisServer

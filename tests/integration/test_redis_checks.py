@@ -13,6 +13,12 @@ import trustme
 from redis.asyncio import Redis
 from structlog.testing import capture_logs
 
+from dbgrains.backends.redis.client.acl import acl_rules
+from dbgrains.backends.redis.client.client import RedisClient
+from dbgrains.backends.redis.client.opening import check_server
+from dbgrains.backends.redis.client.url import RedisTarget, RedisTls
+from dbgrains.backends.redis.identity import RedisIdentityStorage
+from dbgrains.backends.redis.subscribers import RedisSubscriberStore
 from dbgrains.errors import (
     ConfigError,
     StorageAuthError,
@@ -20,17 +26,11 @@ from dbgrains.errors import (
     StorageCorruptError,
     StorageUnavailableError,
 )
-from dbgrains.grains.state_store import Write
+from dbgrains.interfaces.state_store import Write
 from dbgrains.lookups.db.storage import Claimed, Corrupt, LeaseCode, NoLease, Record
+from dbgrains.model.identity import ClusterIdentity
 from dbgrains.pubsub.subscriber_store import Changed
 from dbgrains.pubsub.subscription import TopicSubscription
-from dbgrains.redisio.acl import acl_rules
-from dbgrains.redisio.client import RedisClient
-from dbgrains.redisio.opening import check_server
-from dbgrains.redisio.url import RedisTarget, RedisTls
-from dbgrains.sansio.identity import ClusterIdentity
-from dbgrains.storage.redis import RedisIdentityStorage
-from dbgrains.storage.subscribers import RedisSubscriberStore
 from dbgrains.testing.redis_server import DebianRedis, EmbeddedRedis, Redis62, RedisServer, RedisServerError, free_port
 from tests.claiming import claim, generation_of
 from tests.integration.redis_world import OPEN, storage_on
@@ -192,7 +192,7 @@ async def test_a_server_in_cluster_mode_is_refused():
 
 async def test_every_script_keeps_to_one_slot(monkeypatch: pytest.MonkeyPatch):
     """On a node in cluster mode that has all slots: whatever crosses slots is refused by the server."""
-    monkeypatch.setattr("dbgrains.redisio.opening._check_role", lambda info, where: None)
+    monkeypatch.setattr("dbgrains.backends.redis.client.opening._check_role", lambda info, where: None)
     async with EmbeddedRedis(options=cluster_options()) as server:
         assert server.reply_to("CLUSTER", "ADDSLOTSRANGE", "0", "16383") == "OK"
         async with Redis(port=server.port, protocol=2) as client, asyncio.timeout(10):

@@ -11,10 +11,11 @@ import pytest
 from redis.crc import key_slot
 from structlog.testing import capture_logs
 
-from dbgrains.cli.doctor_command import examine
+from dbgrains.backends.redis.identity import RedisIdentityStorage
+from dbgrains.cli.doctor.command import examine
 from dbgrains.cli.observer import Address
 from dbgrains.errors import StorageConfigError, StorageUnavailableError
-from dbgrains.grains.state_store import KeyRange, MapWrite, Write
+from dbgrains.interfaces.state_store import KeyRange, MapWrite, Write
 from dbgrains.lookups.db.storage import (
     Claimed,
     LeaseCode,
@@ -24,7 +25,6 @@ from dbgrains.lookups.db.storage import (
     ReassertCode,
     SaveCode,
 )
-from dbgrains.storage.redis import RedisIdentityStorage
 from dbgrains.testing.redis_deployments import ClusterServers, SentinelServers
 from dbgrains.testing.redis_server import DebianRedis, EmbeddedRedis, Redis62, RedisServer, embedded_binary
 from tests.claiming import claim, generation_of

@@ -12,13 +12,13 @@ import pytest
 
 from dbgrains.actor.messages import Started
 from dbgrains.actor.props import Props
+from dbgrains.backends.redis.grain_state import RedisGrainState
+from dbgrains.backends.redis.identity import RedisIdentityStorage
+from dbgrains.backends.redis.membership import RedisProvider
 from dbgrains.cluster.cluster import Cluster
 from dbgrains.config import ClusterConfig, RemoteConfig
 from dbgrains.grains.kind import ClusterKind
 from dbgrains.lookups.db.lookup import DbIdentityLookup
-from dbgrains.providers.redis import RedisProvider
-from dbgrains.state.redis_grain_state import RedisGrainState
-from dbgrains.storage.redis import RedisIdentityStorage
 from dbgrains.testing.redis_server import EmbeddedRedis
 from tests.integration.worlds import LEASE
 from tests.waiting import until

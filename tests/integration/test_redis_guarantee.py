@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 from dbgrains import Cluster, ClusterConfig, ClusterKind, ConfigError, DbIdentityLookup, LeaseConfig, Props
+from dbgrains.backends.redis.identity import RedisIdentityStorage
 from dbgrains.errors import RequestError
-from dbgrains.storage.redis import RedisIdentityStorage
 from dbgrains.testing.redis_server import EmbeddedRedis
 from tests.waiting import until
 

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
+from dbgrains.backends.redis.identity import RedisIdentityStorage
 from dbgrains.lookups.db.storage import Claimed, LeaseReply
-from dbgrains.storage.redis import RedisIdentityStorage
 from dbgrains.testing.redis_server import RedisServer
 from tests.integration.redis_world import once_available, storage_on
 from tests.redis_servers import ALL_SERVERS, promote

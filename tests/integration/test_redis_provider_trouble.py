@@ -11,6 +11,7 @@ import pytest
 from redis.asyncio import Redis
 from structlog.testing import capture_logs
 
+from dbgrains.backends.redis.membership import RedisProvider
 from dbgrains.errors import (
     AlreadyStartedError,
     ConfigError,
@@ -18,7 +19,6 @@ from dbgrains.errors import (
     StorageCorruptError,
     StorageUnavailableError,
 )
-from dbgrains.providers.redis import RedisProvider
 from dbgrains.testing.conformance.cluster_provider import LEASE, ProviderScene, RecordingServices
 from dbgrains.testing.redis_server import EmbeddedRedis, RedisServer
 from dbgrains.testing.waiting import until

@@ -20,7 +20,7 @@ from dbgrains import (
 )
 from dbgrains.config import RemoteConfig
 from dbgrains.errors import DbgrainsError, StorageUnavailableError
-from dbgrains.grains.state_store import Write
+from dbgrains.interfaces.state_store import Write
 from dbgrains.lookups.db.storage import Claimed, LeaseCode, ReassertCode, SaveCode
 from dbgrains.testing.redis_server import Redis62, RedisServer
 from tests.claiming import generation_of

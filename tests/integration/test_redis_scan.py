@@ -6,10 +6,10 @@ from contextlib import asynccontextmanager
 import pytest
 from redis.crc import key_slot
 
+from dbgrains.backends.redis.client.opening import RedisAccess
+from dbgrains.backends.redis.client.scan import scan
+from dbgrains.backends.redis.client.url import parse_deployment
 from dbgrains.errors import StorageUnavailableError
-from dbgrains.redisio.opening import RedisAccess
-from dbgrains.redisio.scan import scan
-from dbgrains.redisio.url import parse_deployment
 from dbgrains.testing.redis_deployments import ClusterServers, SentinelServers
 from tests.waiting import until
 

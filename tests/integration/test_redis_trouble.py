@@ -11,7 +11,7 @@ import redis
 from redis.asyncio import Redis
 
 from dbgrains.errors import StorageAuthError, StorageUnavailableError
-from dbgrains.grains.state_store import Write
+from dbgrains.interfaces.state_store import Write
 from dbgrains.lookups.db.storage import Claimed, LeaseCode
 from dbgrains.testing.redis_server import EmbeddedRedis, RedisServer
 from tests.busy_threads import all_threads_busy

@@ -25,11 +25,11 @@ from dbgrains.errors import (
     RequestError,
     UnreachableError,
 )
-from dbgrains.remote.awaitable_connection import AwaitableConnection
 from dbgrains.remote.events import EndpointTerminated
 from dbgrains.remote.handshake import Hello, greet
-from dbgrains.remote.http2.transport import Http2Transport
-from dbgrains.remote.link_service import METHOD, SERVICE
+from dbgrains.remote.transport.awaitable_connection import AwaitableConnection
+from dbgrains.remote.transport.http2.transport import Http2Transport
+from dbgrains.remote.transport.link_service import METHOD, SERVICE
 from dbgrains.wire.remote_pb2 import HealthAnswer, HealthQuery
 from tests.certificates import tls
 from tests.peers import Peer, Peers

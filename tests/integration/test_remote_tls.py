@@ -16,11 +16,11 @@ import trustme
 from dbgrains.actor.pid import PID
 from dbgrains.config import RemoteConfig, TlsConfig
 from dbgrains.errors import ConfigError, UnreachableError
-from dbgrains.remote.awaitable_connection import AwaitableConnection
-from dbgrains.remote.certificates import CertificateFiles, client_context
-from dbgrains.remote.health import Health
 from dbgrains.remote.transport import Connection, Transport
-from dbgrains.remote.transport_factory import create_transport
+from dbgrains.remote.transport.awaitable_connection import AwaitableConnection
+from dbgrains.remote.transport.certificates import CertificateFiles, client_context
+from dbgrains.remote.transport.factory import create_transport
+from dbgrains.remote.transport.health import Health
 from tests.certificates import tls, write
 from tests.peers import Peers
 from tests.waiting import until

@@ -30,7 +30,7 @@ from dbgrains import (
     Topics,
     atomic,
 )
-from dbgrains.grains.state_store import Write
+from dbgrains.interfaces.state_store import Write
 from dbgrains.lookups.db.storage import SaveCode
 from dbgrains.testing.cluster_fixture import open_storage
 from dbgrains.testing.redis_deployments import ClusterServers, SentinelServers

@@ -20,12 +20,12 @@ from dbgrains import (
     RemoteConfig,
     SeedProvider,
 )
+from dbgrains.backends.discovery import seeds
+from dbgrains.backends.memory.database import MemoryDatabase
+from dbgrains.backends.memory.identity import MemoryIdentityStorage
 from dbgrains.cluster.cluster import ClusterState
-from dbgrains.providers import seeds
-from dbgrains.remote.dialing import Address
 from dbgrains.remote.events import EndpointRefused
-from dbgrains.storage.memory import MemoryIdentityStorage
-from dbgrains.storage.memory_database import MemoryDatabase
+from dbgrains.remote.transport.dialing import Address
 from dbgrains.testing.waiting import until
 
 

@@ -10,9 +10,9 @@ from typing import Any
 import pytest
 
 from dbgrains import Cluster, ClusterIdentity, ClusterKind, Props
+from dbgrains.activation.activation import GrainCell
 from dbgrains.config import TopicsConfig
 from dbgrains.errors import RequestError, StorageUnavailableError
-from dbgrains.grains.cell import GrainCell
 from dbgrains.pubsub.messages import TOPIC_KIND
 from dbgrains.pubsub.publisher import WaitFor
 from dbgrains.pubsub.subscriber_store import Changed, MemorySubscriberStore

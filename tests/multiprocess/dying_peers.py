@@ -30,12 +30,12 @@ from dbgrains import (
     Grain,
     GrainError,
     LeaseConfig,
+    RedisIdentityStorage,
+    RedisProvider,
+    RedisSubscriberStore,
     RemoteConfig,
 )
-from dbgrains.providers.redis import RedisProvider
 from dbgrains.pubsub.topics import Topics
-from dbgrains.storage.redis import RedisIdentityStorage
-from dbgrains.storage.subscribers import RedisSubscriberStore
 from dbgrains.testing.member_process import MemberProcess, announce, parent_gone
 from dbgrains.testing.redis_server import EmbeddedRedis
 from tests.chaos.member import Used, used

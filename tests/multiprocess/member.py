@@ -29,10 +29,10 @@ from dbgrains import (
     Props,
     RedisGrainState,
     RedisIdentityStorage,
+    RedisProvider,
     RemoteConfig,
 )
 from dbgrains.actor.messages import Started
-from dbgrains.providers.redis import RedisProvider
 from dbgrains.run import run
 from dbgrains.testing.member_process import parent_gone
 from tests.multiprocess.announcing import announce

@@ -19,8 +19,8 @@ from dbgrains import (
     KubernetesProvider,
     RemoteConfig,
 )
-from dbgrains.storage.memory import MemoryIdentityStorage
-from dbgrains.storage.memory_database import MemoryDatabase
+from dbgrains.backends.memory.database import MemoryDatabase
+from dbgrains.backends.memory.identity import MemoryIdentityStorage
 from dbgrains.testing.fake_kubernetes import FakeKubernetes
 from dbgrains.testing.waiting import until
 from tests.fake_ecs import fake_ecs

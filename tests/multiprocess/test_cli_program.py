@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from dbgrains import Cluster, ClusterConfig, DbIdentityLookup, Grain, RemoteConfig, SeedProvider
-from dbgrains.storage.memory import MemoryIdentityStorage
-from dbgrains.storage.memory_database import MemoryDatabase
+from dbgrains.backends.memory.database import MemoryDatabase
+from dbgrains.backends.memory.identity import MemoryIdentityStorage
 from dbgrains.testing.redis_server import free_port
 from dbgrains.testing.waiting import until
 from tests.multiprocess.commands import run
@@ -19,7 +19,7 @@ pytestmark = [pytest.mark.multiprocess, pytest.mark.timeout(300)]
 
 PROGRAM = """
 from dbgrains import Cluster, DbIdentityLookup, RemoteConfig, SeedProvider
-from dbgrains.storage.memory import MemoryIdentityStorage
+from dbgrains.backends.memory.identity import MemoryIdentityStorage
 
 def cluster():
     return Cluster(name="shop", provider=SeedProvider("ADDRESS"), lookup=DbIdentityLookup(MemoryIdentityStorage()))

@@ -17,11 +17,11 @@ from dbgrains import (
     Grain,
     KindsDiffer,
     LeaseConfig,
+    RedisIdentityStorage,
+    RedisProvider,
     RemoteConfig,
     TlsConfig,
 )
-from dbgrains.providers.redis import RedisProvider
-from dbgrains.storage.redis import RedisIdentityStorage
 from dbgrains.testing.redis_server import EmbeddedRedis
 from tests.multiprocess.commands import run, run_well
 from tests.waiting import until

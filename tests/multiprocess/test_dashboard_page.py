@@ -15,11 +15,11 @@ import uvicorn
 
 from dbgrains import Cluster, Grain, State, Topics
 from dbgrains.asgi import dashboard
-from dbgrains.cluster.reports.messages import ActivityReport, AwaitedRow, EventRow, KindRow, MethodRow, TurnRow
-from dbgrains.inspection.reminders import RemindersView
-from dbgrains.inspection.survey import merged, shared_events
+from dbgrains.management.client.reminders import RemindersView
+from dbgrains.management.client.survey import merged, shared_events
+from dbgrains.management.member.messages import ActivityReport, AwaitedRow, EventRow, KindRow, MethodRow, TurnRow
+from dbgrains.model.topology import Member
 from dbgrains.reminders.messages import JobProblems, ReminderRow
-from dbgrains.sansio.topology import Member
 from dbgrains.testing.redis_server import free_port
 from tests.browser import CHROMIUM, Page, a_page
 from tests.waiting import until

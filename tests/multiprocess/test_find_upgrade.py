@@ -11,7 +11,7 @@ from contextlib import AsyncExitStack
 import pytest
 
 from dbgrains import FeatureUnavailableError, RedisIdentityStorage
-from dbgrains.state import finder
+from dbgrains.state.search import finder
 from dbgrains.testing.cluster_fixture import open_storage
 from dbgrains.testing.member_process import MemberProcess
 from dbgrains.testing.postgres_server import PostgresServer, binaries

@@ -129,10 +129,10 @@ def test_forked_processes_do_not_draw_the_same_random_numbers_and_ids(forks: Any
 GRPC_FORKS = """
 import asyncio, multiprocessing
 import grpc.aio
-from dbgrains.remote.grpcio.health_service import HealthService
-from dbgrains.remote.grpcio.listening import listen
-from dbgrains.remote.grpcio.process import GRPC_PROCESS
-from dbgrains.remote.health import Health
+from dbgrains.remote.transport.grpcio.health_service import HealthService
+from dbgrains.remote.transport.grpcio.listening import listen
+from dbgrains.remote.transport.grpcio.process import GRPC_PROCESS
+from dbgrains.remote.transport.health import Health
 
 async def serve():
     def new_server(shared):
@@ -180,7 +180,7 @@ def test_a_forked_process_serves_grpc_unless_its_parent_did_so_at_that_moment():
 ENDS_AFTER_FORK = """
 import os, socket, sys
 from dbgrains import SyncCluster
-from dbgrains.remote.dialing import open_socket
+from dbgrains.remote.transport.dialing import open_socket
 
 with socket.create_server(("127.0.0.1", 0)) as server, SyncCluster("shop") as cluster:
     cluster.run(open_socket(*server.getsockname(), timeout_s=5.0)).close()

@@ -13,8 +13,8 @@ import trustme
 
 from dbgrains.actor.pid import PID
 from dbgrains.errors import ConnectionLostError, Outcome, RequestError, UnreachableError
-from dbgrains.remote.addresses import split
 from dbgrains.remote.events import EndpointTerminated
+from dbgrains.remote.transport.addresses import split
 from dbgrains.testing.member_process import MemberProcess
 from tests.certificates import break_off, tls, write
 from tests.peers import Peer, Peers

@@ -59,7 +59,7 @@ def test_the_process_waits_for_a_cluster_whose_close_was_interrupted():
 
 def test_a_call_that_was_interrupted_before_it_began_does_not_run_with_changed_arguments():
     ended = run("""
-        from dbgrains.actor.thread_call import ThreadCall
+        from dbgrains.util.thread_call import ThreadCall
         shop.start()
         numbers = [1, 2]
         shop._thread._loop.call_soon_threadsafe(may_go_on.wait)

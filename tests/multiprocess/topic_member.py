@@ -20,14 +20,14 @@ from dbgrains import (
     DbIdentityLookup,
     LeaseConfig,
     Props,
+    RedisIdentityStorage,
+    RedisProvider,
+    RedisSubscriberStore,
     RemoteConfig,
     TopicsConfig,
 )
-from dbgrains.providers.redis import RedisProvider
 from dbgrains.pubsub.topics import Topics
 from dbgrains.run import run
-from dbgrains.storage.redis import RedisIdentityStorage
-from dbgrains.storage.subscribers import RedisSubscriberStore
 from dbgrains.testing.member_process import announce, parent_gone
 
 LISTENER = "listener"

@@ -36,9 +36,9 @@ from dbgrains import (
     RemoteConfig,
     SeedProvider,
 )
-from dbgrains.providers.consul import ConsulRegistry
-from dbgrains.providers.kubernetes import LeaseRegistry
-from dbgrains.registry.provider import Registry
+from dbgrains.backends.discovery.consul import ConsulRegistry
+from dbgrains.backends.discovery.kubernetes import LeaseRegistry
+from dbgrains.backends.discovery.kv_provider import Registry
 from dbgrains.run import run
 from dbgrains.testing.member_process import announce, parent_gone
 from tests.chaos.member import PULSE, Count, Increment, Pulse

@@ -14,8 +14,8 @@ from pathlib import Path
 import pytest
 
 from dbgrains import ConsulProvider, KubernetesProvider
+from dbgrains.backends.discovery.kv_provider import RegistryProvider
 from dbgrains.errors import StorageAuthError, StorageConfigError
-from dbgrains.registry.provider import RegistryProvider
 from dbgrains.testing.conformance.cluster_provider import ProviderScene
 from tests.chaos.member import now
 from tests.multiprocess.commands import run

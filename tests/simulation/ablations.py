@@ -14,10 +14,11 @@ from typing import Any
 import pytest
 
 from dbgrains.actor.cell import Cell
-from dbgrains.cluster import router
+from dbgrains.backends.memory.database import MemoryShard, Moment, Terms
+from dbgrains.backends.memory.identity import MemoryIdentityStorage
+from dbgrains.backends.redis.client.client import Script
 from dbgrains.config import LeaseConfig
-from dbgrains.grains.memory_states import StateRecord
-from dbgrains.grains.state_store import Write
+from dbgrains.interfaces.state_store import Write
 from dbgrains.lookups.db import lease as decide
 from dbgrains.lookups.db import reconcile
 from dbgrains.lookups.db.lease import (
@@ -36,11 +37,10 @@ from dbgrains.lookups.db.lease import (
     renewed,
 )
 from dbgrains.lookups.db.storage import LeaseTerms, SaveCode, SaveReply
-from dbgrains.redisio.client import Script
-from dbgrains.remote import outbox
-from dbgrains.sansio import token_floor
-from dbgrains.storage.memory import MemoryIdentityStorage
-from dbgrains.storage.memory_database import MemoryShard, Moment, Terms
+from dbgrains.messaging import dispatcher as router
+from dbgrains.model import token_floor
+from dbgrains.remote import send_queue as outbox
+from dbgrains.state.memory import StateRecord
 from dbgrains.testing.simulation.database import SimulatedDatabase
 from tests.simulation.redis_members import LuaServer
 

@@ -16,6 +16,7 @@ from typing import Any, Final, TypeAlias
 from msgspec import Struct
 from msgspec.structs import replace
 
+from dbgrains.backends.memory.database import MemoryShard, Moment, Terms
 from dbgrains.config import LeaseConfig
 from dbgrains.lookups.db import lease as decide
 from dbgrains.lookups.db import reconcile
@@ -32,7 +33,6 @@ from dbgrains.lookups.db.lease import (
     Unverified,
     Verdict,
 )
-from dbgrains.storage.memory_database import MemoryShard, Moment, Terms
 
 CONFIG: Final = LeaseConfig(
     ttl_s=3.0, renew_interval_s=0.5, margin_s=1.0, gap_s=1.0, quarantine_s=5.0, storage_timeout_s=0.4

@@ -11,7 +11,7 @@ from contextlib import suppress
 from typing import Any, Final
 
 from dbgrains import ClusterKind, DbgrainsError, Props
-from dbgrains.sansio.placement import RoundRobinStrategy
+from dbgrains.model.placement import RoundRobinStrategy
 from dbgrains.testing.simulation.checkers import Checker, Linearizable, Totals
 from dbgrains.testing.simulation.history import COUNTER
 from dbgrains.testing.simulation.ordered_membership import OrderedRegistry

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable
 from typing import Final
 
-from dbgrains.cluster.interfaces import IdentityLookup
+from dbgrains.interfaces.plugins import IdentityLookup
 from tests.simulation.lookup_world import LEASE, SimulatedMember, World
 
 MANY: Final = [f"r{number}" for number in range(150)]

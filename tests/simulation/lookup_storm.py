@@ -7,7 +7,7 @@ from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any, Final
 
-from dbgrains.cluster.interfaces import IdentityLookup
+from dbgrains.interfaces.plugins import IdentityLookup
 from tests.simulation.lookup_world import LEASE, SimulatedMember, World
 
 NAMES: Final = [f"g{number}" for number in range(8)]

@@ -19,16 +19,16 @@ from collections.abc import Callable, Coroutine
 from dataclasses import replace
 from typing import Any
 
-from dbgrains.actor.gate import Gate
-from dbgrains.cluster.interfaces import Admission, Answer, BulkLookup, Elsewhere, Granted, IdentityLookup, Later
-from dbgrains.cluster.relay import MemberRequests
+from dbgrains.actor.fence import Gate
 from dbgrains.config import ClusterConfig, LeaseConfig
 from dbgrains.errors import NotHereError, RequestError, RequestTimeoutError, UnreachableError
+from dbgrains.interfaces.plugins import Admission, Answer, BulkLookup, Elsewhere, Granted, IdentityLookup, Later
 from dbgrains.lookups.consistent_hash import ConsistentHashIdentityLookup
 from dbgrains.lookups.partition.lookup import PartitionIdentityLookup
-from dbgrains.sansio.identity import ClusterIdentity
-from dbgrains.sansio.placement import Rendezvous
-from dbgrains.sansio.topology import NO_VIEW, Member, Topology, View
+from dbgrains.messaging.relay import MemberRequests
+from dbgrains.model.identity import ClusterIdentity
+from dbgrains.model.placement import Rendezvous
+from dbgrains.model.topology import NO_VIEW, Member, Topology, View
 from dbgrains.testing.virtual_clock import VirtualClock
 
 KIND = "counter"

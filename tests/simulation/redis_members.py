@@ -16,10 +16,10 @@ from typing import Any
 
 from lupa import lua51
 
+from dbgrains.backends.memory.database import MemoryShard
+from dbgrains.backends.redis.client.client import Script
+from dbgrains.backends.redis.membership import RedisProvider
 from dbgrains.errors import StorageUnavailableError
-from dbgrains.providers.redis import RedisProvider
-from dbgrains.redisio.client import Script
-from dbgrains.storage.memory_database import MemoryShard
 from dbgrains.testing.simulation.database import SimulatedDatabase
 from dbgrains.testing.simulation.simulation import NAME, Simulation
 from dbgrains.testing.simulation.timeline import SimulatedProcess, Timeline

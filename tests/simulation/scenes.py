@@ -16,7 +16,7 @@ from typing import Any
 
 from dbgrains import ClusterKind, DbgrainsError, GrainCell, Props, Started
 from dbgrains.actor.future import Future
-from dbgrains.state.redis_grain_state import RedisGrainState
+from dbgrains.backends.redis.grain_state import RedisGrainState
 from dbgrains.testing.simulation.checkers import PROTOCOL
 from dbgrains.testing.simulation.history import Turn, Violation
 from dbgrains.testing.simulation.membership import SimulatedRegistry

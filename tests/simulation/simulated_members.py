@@ -37,8 +37,8 @@ from dbgrains.membership.protocol import (
     Tell,
     ViewChanged,
 )
-from dbgrains.sansio.identity import ulid
-from dbgrains.sansio.topology import Member, Topology
+from dbgrains.model.identity import ulid
+from dbgrains.model.topology import Member, Topology
 from dbgrains.wire import gossip_pb2 as wire
 
 DELAY_S: Final = 0.0005

@@ -25,6 +25,8 @@ from dbgrains import (
     StateFencedError,
     StateLostError,
 )
+from dbgrains.backends.memory.database import MemoryShard, Moment
+from dbgrains.backends.redis.grain_state import RedisGrainState
 from dbgrains.lookups.db.lease import Phase, ReassertCode
 from dbgrains.lookups.db.storage import (
     Claimed,
@@ -36,8 +38,6 @@ from dbgrains.lookups.db.storage import (
     SaveCode,
     SaveReply,
 )
-from dbgrains.state.redis_grain_state import RedisGrainState
-from dbgrains.storage.memory_database import MemoryShard, Moment
 from dbgrains.testing.simulation.database import SimulatedStorage
 from dbgrains.testing.simulation.simulation import SimulatedClient, SimulatedMember, Simulation, Stage, simulated_config
 from dbgrains.testing.simulation.storm import quiet

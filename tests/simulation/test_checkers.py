@@ -8,7 +8,7 @@ from collections.abc import Iterable
 import pytest
 
 from dbgrains.errors import OverloadedError
-from dbgrains.grains.state_store import UNNAMED, StoredValues
+from dbgrains.interfaces.state_store import UNNAMED, StoredValues
 from dbgrains.testing.simulation.checkers import (
     Linearizable,
     Totals,

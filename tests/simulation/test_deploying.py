@@ -7,9 +7,9 @@ import asyncio
 import pytest
 
 from dbgrains import ClusterConfig, Grain, reentrant
-from dbgrains.cluster import contract_check
 from dbgrains.testing.simulation.simulation import SimulatedMember, Simulation, Stage
 from dbgrains.testing.simulation.storm import quiet
+from dbgrains.versioning import contract_check
 from tests.daily import daily
 from tests.simulation.told import events_of, logged
 

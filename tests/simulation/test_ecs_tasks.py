@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from dbgrains import ConsistentHashIdentityLookup, EcsProvider, LeaseConfig, PartitionIdentityLookup
+from dbgrains.backends.discovery.ecs import Ecs
 from dbgrains.errors import StorageUnavailableError
-from dbgrains.providers.ecs import Ecs
 from dbgrains.testing.simulation.checkers import one_at_a_time
 from dbgrains.testing.simulation.simulation import SimulatedMember, Simulation, simulated_config
 from dbgrains.testing.simulation.storm import quiet

@@ -9,8 +9,8 @@ from dataclasses import dataclass
 import pytest
 
 from dbgrains import ActorSystem, ClusterConfig, ClusterKind, GrainError, Props, Started
-from dbgrains.actor.batching_mailbox import batching
 from dbgrains.actor.mailbox import bounded
+from dbgrains.actor.mailbox.batching import batching
 from dbgrains.actor.messages import POISON_PILL
 from dbgrains.errors import DbgrainsError, FencedError, NoReplyError, Outcome, RequestError
 from dbgrains.testing.simulation.simulation import Simulation, Stage

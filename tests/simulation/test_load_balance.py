@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 from dbgrains import ClusterConfig, Grain, Props, Reminders, State, atomic
-from dbgrains.sansio.flapping import PROVEN_S
-from dbgrains.sansio.load_balance import BUSY, JOINED_S, TRIED_FIRST, has_clearly_more
+from dbgrains.membership.flapping import PROVEN_S
+from dbgrains.rebalancing.rules import BUSY, JOINED_S, TRIED_FIRST, has_clearly_more
 from dbgrains.testing.simulation.simulation import Simulation, Stage, simulated_config
 from dbgrains.testing.simulation.storm import quiet
 from tests.daily import daily

@@ -12,12 +12,12 @@ from typing import Any
 import pytest
 import structlog
 
-from dbgrains.cluster.interfaces import IdentityLookup
-from dbgrains.cluster.relay import MemberRequests
+from dbgrains.interfaces.plugins import IdentityLookup
 from dbgrains.lookups import handover
 from dbgrains.lookups.handover import Handover
 from dbgrains.lookups.handover_rules import Piece, SourceProgress, Taken, Tenure, take
-from dbgrains.sansio.topology import ViewTag
+from dbgrains.messaging.relay import MemberRequests
+from dbgrains.model.topology import ViewTag
 from dbgrains.testing import virtual_clock
 from tests.daily import daily
 from tests.simulation.lookup_scenes import (

@@ -12,7 +12,7 @@ import pytest
 
 from dbgrains.config import ClusterConfig
 from dbgrains.membership.protocol import GossipRequest
-from dbgrains.sansio.topology import by_age
+from dbgrains.model.topology import by_age
 from tests.daily import daily
 from tests.simulation.simulated_members import SimulatedMembers
 

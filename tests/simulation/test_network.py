@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from dbgrains.errors import ConnectionLostError, UnreachableError
-from dbgrains.remote.awaitable_connection import AwaitableConnection
 from dbgrains.remote.transport import Connection
+from dbgrains.remote.transport.awaitable_connection import AwaitableConnection
 from dbgrains.testing.simulation.network import SimulatedNetwork
 from dbgrains.testing.simulation.timeline import SimulatedProcess, Timeline
 from tests.conformance.transport_suite import TransportConformance, Wire

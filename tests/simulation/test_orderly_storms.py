@@ -27,9 +27,9 @@ from dbgrains import (
     Stopping,
     StorageUnavailableError,
 )
+from dbgrains.backends.discovery.ecs import Ecs
 from dbgrains.lookups.handover import Handover
 from dbgrains.lookups.handover_codec import identities_from_wire
-from dbgrains.providers.ecs import Ecs
 from dbgrains.testing.simulation.checkers import one_at_a_time
 from dbgrains.testing.simulation.simulation import SimulatedMember, Simulation, Stage
 from dbgrains.testing.simulation.storm import quiet

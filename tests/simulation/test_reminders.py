@@ -13,12 +13,12 @@ import pytest
 
 from dbgrains.grains.grain import Grain
 from dbgrains.lookups.db.lookup import DbIdentityLookup
+from dbgrains.model.identity import ClusterIdentity, shard_of
+from dbgrains.model.topology import Member
 from dbgrains.reminders.extension import Reminders
 from dbgrains.reminders.messages import QUEUE_KIND
 from dbgrains.reminders.schedule import to_us
 from dbgrains.reminders.store import QUEUES_MIN
-from dbgrains.sansio.identity import ClusterIdentity, shard_of
-from dbgrains.sansio.topology import Member
 from dbgrains.state.atomic import atomic
 from dbgrains.state.value import State
 from dbgrains.testing.simulation.simulation import Simulation, Stage, simulated_config

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from dbgrains import ClusterKind, GrainCell, Props, Started, StateLostError
-from dbgrains.state.redis_grain_state import RedisGrainState
-from dbgrains.storage.memory_database import MemorySnapshot
+from dbgrains.backends.memory.database import MemorySnapshot
+from dbgrains.backends.redis.grain_state import RedisGrainState
 from dbgrains.testing.simulation.database import SimulatedDatabase
 from dbgrains.testing.simulation.simulation import Simulation, Stage
 from dbgrains.testing.simulation.storm import quiet

@@ -10,9 +10,9 @@ import pytest
 from structlog.testing import capture_logs
 
 from dbgrains import Cluster, Grain, SingleNodeIdentityLookup, Topics, oneway
-from dbgrains.cluster.store_and_forward import StoreAndForward
 from dbgrains.config import ClusterConfig, TopicsConfig
 from dbgrains.errors import DbgrainsError, QueueTimeoutError
+from dbgrains.messaging.store_and_forward import StoreAndForward
 from dbgrains.pubsub.messages import TOPIC_KIND
 from dbgrains.testing.simulation.simulation import Simulation, Stage
 from tests.waiting import until
@@ -403,7 +403,7 @@ def test_a_call_that_is_cancelled_while_it_waits_for_room_does_not_run(seed: int
 def test_many_grains_that_wait_for_room_are_looked_at_less_often(seed: int, monkeypatch: pytest.MonkeyPatch):
     looks: list[None] = []
     look = StoreAndForward._look
-    monkeypatch.setattr("dbgrains.cluster.store_and_forward.LOOK_INTERVAL_PER_CALLER_S", 1e-3)
+    monkeypatch.setattr("dbgrains.messaging.store_and_forward.LOOK_INTERVAL_PER_CALLER_S", 1e-3)
     monkeypatch.setattr(StoreAndForward, "_look", lambda self: (looks.append(None), look(self)))
 
     async def story(sim: Simulation) -> None:

@@ -24,7 +24,7 @@ from dbgrains import (
     readonly,
     reentrant,
 )
-from dbgrains.actor.batching_mailbox import batching
+from dbgrains.actor.mailbox.batching import batching
 from dbgrains.errors import DbgrainsError, RequestTimeoutError, SerializationError, StreamLostError
 from dbgrains.testing.simulation.simulation import Simulation, Stage
 from dbgrains.testing.virtual_clock import VirtualClock, run

@@ -9,7 +9,7 @@ from datetime import timedelta
 import pytest
 
 from dbgrains import Grain, Reminders
-from dbgrains.inspection.reminders import describe_waiting_jobs, read_reminders
+from dbgrains.management.client.reminders import describe_waiting_jobs, read_reminders
 from dbgrains.testing.simulation.simulation import Simulation, Stage
 from tests.daily import daily
 from tests.multiprocess.workflows import Customers, Order, Shop

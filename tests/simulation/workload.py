@@ -16,9 +16,9 @@ from typing import Any
 import msgspec
 
 from dbgrains import ClusterKind, DbgrainsError, GrainCell, Props, Started, StateError, StorageUnavailableError
+from dbgrains.backends.redis.grain_state import RedisGrainState
 from dbgrains.config import GossipConfig
-from dbgrains.grains.state_store import UNNAMED
-from dbgrains.state.redis_grain_state import RedisGrainState
+from dbgrains.interfaces.state_store import UNNAMED
 from dbgrains.testing.simulation.checkers import Checker, Linearizable, Totals
 from dbgrains.testing.simulation.history import COUNTER, REGISTER, Call, History, Violation
 from dbgrains.testing.simulation.simulation import SimulatedClient, Simulation, Stage, simulated_config

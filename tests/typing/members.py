@@ -97,8 +97,8 @@ from dbgrains import (
     ecs_address,
     errors,
 )
-from dbgrains.storage.memory import MemoryIdentityStorage
-from dbgrains.storage.memory_database import MemoryDatabase
+from dbgrains.backends.memory.database import MemoryDatabase
+from dbgrains.backends.memory.identity import MemoryIdentityStorage
 
 
 async def gossiping(cluster: Cluster) -> None:

@@ -22,7 +22,7 @@ from dbgrains import (
     atomic,
     transaction,
 )
-from dbgrains.state.index import Condition
+from dbgrains.state.search.index import Condition
 
 
 @dataclass

@@ -14,7 +14,7 @@ from dbgrains import Cluster, Grain, Props, State, StateMap, transaction
 from dbgrains.asgi import gateway
 from dbgrains.errors import ConfigError
 from dbgrains.serialization.codec import AnnotationCodec
-from dbgrains.state.codec import taken_by
+from dbgrains.state.encoding.versioned import taken_by
 
 if TYPE_CHECKING:
     from sqlite3 import Connection

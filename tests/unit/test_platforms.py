@@ -84,7 +84,7 @@ def test_leases_on_macos_use_the_clock_that_runs_during_sleep():
         del time.CLOCK_BOOTTIME
         time.clock_gettime = {time.CLOCK_MONOTONIC: 42.5}.get
 
-        from dbgrains.actor.clock import SystemClock
+        from dbgrains.util.clock import SystemClock
         print(SystemClock().boottime())
         """
 

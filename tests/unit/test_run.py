@@ -26,7 +26,7 @@ from dbgrains import (
     member_process,
     signals,
 )
-from dbgrains.cluster.interfaces import ClusterServices
+from dbgrains.interfaces.plugins import ClusterServices
 from dbgrains.run import (
     EXIT_GAVE_UP,
     EXIT_LEFT,

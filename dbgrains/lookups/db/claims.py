@@ -11,12 +11,10 @@ import asyncio
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 
-from dbgrains.actor.failure_text import failure_fields
-from dbgrains.actor.gate import Gate
-from dbgrains.actor.task_set import TaskSet
-from dbgrains.cluster.interfaces import Admission, Asker, Elsewhere, Granted, Later
+from dbgrains.actor.fence import Gate
 from dbgrains.config import ClusterConfig, LeaseConfig
 from dbgrains.errors import DbgrainsError, OverloadedError, StorageCorruptError, StorageError, StorageUnavailableError
+from dbgrains.interfaces.plugins import Admission, Asker, Elsewhere, Granted, Later
 from dbgrains.logger import get_logger
 from dbgrains.lookups.batching import AwaitedAdmission, Batcher
 from dbgrains.lookups.db.claim_rules import (
@@ -33,6 +31,8 @@ from dbgrains.lookups.db.claim_rules import (
 from dbgrains.lookups.db.lease import Claimed, ClaimReply, Held, StaleRequest, may_be_new, refusal
 from dbgrains.lookups.db.shard import Shard
 from dbgrains.lookups.db.storage import Corrupt, IdentityStorage, Record
+from dbgrains.util.failure_text import failure_fields
+from dbgrains.util.tasks import TaskSet
 
 QUESTIONS_WAITING_MAX: Final = 1_024
 """Claims, and reads, that may wait to be sent in a process without a waiting line."""

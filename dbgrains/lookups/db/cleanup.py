@@ -13,8 +13,8 @@ from __future__ import annotations
 from itertools import islice
 from typing import Final
 
-from dbgrains.cluster.interfaces import ClusterServices
 from dbgrains.errors import ConfigError, StorageError
+from dbgrains.interfaces.plugins import ClusterServices
 from dbgrains.logger import get_logger
 from dbgrains.lookups.batching import StopSignal
 from dbgrains.lookups.db.lease import refusal

@@ -2,7 +2,7 @@
 
 The record of an identity in the database says which member may run it, and is valid exactly as long as the lease of
 that member. A member keeps a lease on every shard. Before it starts an activation it *claims* the record; before each
-turn and each effect it compares its clock with the end of the lease (`actor/gate.py`). Clients have no lease and need
+turn and each effect it compares its clock with the end of the lease (`actor/fence.py`). Clients have no lease and need
 no database: they ask a member.
 
 `DbIdentityLookup` is what a cluster is given. Each time the member joins, it makes an `Incarnation`, which puts the
@@ -15,10 +15,8 @@ import asyncio
 import itertools
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 
-from dbgrains.actor.gate import Gate
-from dbgrains.actor.task_set import TaskSet, new_task
+from dbgrains.actor.fence import Gate
 from dbgrains.cluster.health import HardFence
-from dbgrains.cluster.interfaces import Admission, Asker, ClusterServices, Placement
 from dbgrains.config import LeaseConfig, check_part
 from dbgrains.errors import (
     AlreadyStartedError,
@@ -28,6 +26,7 @@ from dbgrains.errors import (
     HandshakeError,
     StorageError,
 )
+from dbgrains.interfaces.plugins import Admission, Asker, ClusterServices, Placement
 from dbgrains.logger import Logger, get_logger
 from dbgrains.lookups.batching import StopSignal
 from dbgrains.lookups.db import lease as decide
@@ -39,8 +38,9 @@ from dbgrains.lookups.db.reconcile import ActivationsByGate, Auditor, Reconciler
 from dbgrains.lookups.db.shard import LeaseLoop, Shard
 from dbgrains.lookups.db.storage import IdentityStorage, LeaseTerms, Record
 from dbgrains.lookups.db.token_floor import TokenExchange
-from dbgrains.sansio.identity import ClusterIdentity, key_form, shard_of
-from dbgrains.sansio.topology import Member
+from dbgrains.model.identity import ClusterIdentity, key_form, shard_of
+from dbgrains.model.topology import Member
+from dbgrains.util.tasks import TaskSet, new_task
 
 log = get_logger(__name__)
 

@@ -13,11 +13,9 @@ from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Se
 from contextlib import suppress
 from typing import Any, Final, TypeAlias, TypeVar, cast
 
-from dbgrains.actor.gate import Gate
-from dbgrains.actor.log_summary import LogSummary
-from dbgrains.actor.task_set import TaskSet
-from dbgrains.cluster.interfaces import Activation, ClusterServices
+from dbgrains.actor.fence import Gate
 from dbgrains.errors import StorageError, StorageUnavailableError
+from dbgrains.interfaces.plugins import Activation, ClusterServices
 from dbgrains.logger import get_logger
 from dbgrains.lookups.batching import StopSignal, in_steps
 from dbgrains.lookups.db import lease as decide
@@ -25,7 +23,9 @@ from dbgrains.lookups.db.claims import Claims, Releases
 from dbgrains.lookups.db.lease import Era, Forfeited, Mode, ReassertCode, Unconfirmed, Verdict, mode_of, verdict
 from dbgrains.lookups.db.shard import Shard
 from dbgrains.lookups.db.storage import IdentityStorage, KeyListing, Record
-from dbgrains.sansio.identity import ClusterIdentity, from_key_form, key_form
+from dbgrains.model.identity import ClusterIdentity, from_key_form, key_form
+from dbgrains.util.log_summary import LogSummary
+from dbgrains.util.tasks import TaskSet
 
 AUDIT_PERIOD_S: Final = 60.0
 """Within this time every record is read: half of it passes between rounds, half is for a round. A member with more than

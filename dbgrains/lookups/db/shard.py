@@ -11,11 +11,9 @@ import math
 from collections.abc import Callable
 from typing import Final
 
-from dbgrains.actor.clock import SHORTEST_TIMER_S
-from dbgrains.actor.failure_text import failure_fields
-from dbgrains.actor.gate import Gate
-from dbgrains.cluster.interfaces import ClusterServices
+from dbgrains.actor.fence import Gate
 from dbgrains.errors import HandshakeError, StorageError, StorageUnavailableError
+from dbgrains.interfaces.plugins import ClusterServices
 from dbgrains.logger import get_logger
 from dbgrains.lookups.db import lease as decide
 from dbgrains.lookups.db.lease import (
@@ -32,6 +30,8 @@ from dbgrains.lookups.db.lease import (
     Verify,
 )
 from dbgrains.lookups.db.storage import IdentityStorage
+from dbgrains.util.clock import SHORTEST_TIMER_S
+from dbgrains.util.failure_text import failure_fields
 
 log = get_logger(__name__)
 

@@ -1,7 +1,7 @@
 """`IdentityStorage`: the calls that `DbIdentityLookup` makes to a database, each one atomic per shard.
 
 To support another database, implement this protocol and pass the suite `dbgrains.testing.conformance.identity_storage`.
-`dbgrains/storage/` has the implementations for Redis and for memory.
+`dbgrains/backends/` has the implementations for Redis and for memory.
 
 An implementation keeps, per shard: a lease row per member incarnation, an activation record per identity (owner,
 fencing token), and a continuity guard that closes the shard for new grants after any break in the database's history.
@@ -18,8 +18,8 @@ from dataclasses import dataclass, field
 from enum import Enum
 from typing import Protocol, runtime_checkable
 
-from dbgrains.grains.state_index import Index, IndexWrite
-from dbgrains.grains.state_store import KeyRange, SaveCode, SaveReply, StoredValues, Write
+from dbgrains.interfaces.state_index import Index, IndexWrite
+from dbgrains.interfaces.state_store import KeyRange, SaveCode, SaveReply, StoredValues, Write
 from dbgrains.lookups.db.lease import (
     Claimed,
     ClaimReply,
@@ -98,7 +98,7 @@ class SweepReply:
 
 
 class IdentityStorage(Protocol):
-    """The calls of a lookup to its database. `key` is always `sansio.identity.key_form`, `shard` is `shard_of(key,
+    """The calls of a lookup to its database. `key` is always `model.identity.key_form`, `shard` is `shard_of(key,
     shards)`.
 
     Batches carry at most `batch_max` items and never mix shards.

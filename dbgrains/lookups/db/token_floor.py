@@ -1,6 +1,6 @@
 """Gossips the largest tokens that members have seen, so that a database that forgot them can be told.
 
-The reason and the decisions are in `sansio/token_floor.py`. The database learns the largest token with each renewal,
+The reason and the decisions are in `model/token_floor.py`. The database learns the largest token with each renewal,
 and grants none below it.
 """
 
@@ -8,10 +8,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from dbgrains.cluster.interfaces import ClusterServices
+from dbgrains.interfaces.plugins import ClusterServices
 from dbgrains.lookups.db.shard import Shard
 from dbgrains.membership.heartbeat import GossipKeys
-from dbgrains.sansio import token_floor as decide
+from dbgrains.model import token_floor as decide
 
 
 class TokenExchange:

@@ -12,9 +12,8 @@ import itertools
 from collections.abc import Sequence
 from typing import Final
 
-from dbgrains.actor.task_set import TaskSet
-from dbgrains.cluster.interfaces import Admission, Asker, Elsewhere, Granted, Later
 from dbgrains.errors import DbgrainsError, RequestError, StorageError, StorageUnavailableError, UnreachableError
+from dbgrains.interfaces.plugins import Admission, Asker, Elsewhere, Granted, Later
 from dbgrains.logger import get_logger
 from dbgrains.lookups.batching import Batcher, StopSignal
 from dbgrains.lookups.handover import Handover, rows_max
@@ -29,7 +28,8 @@ from dbgrains.lookups.handover_codec import (
 )
 from dbgrains.lookups.handover_rules import PieceVerdict, judge
 from dbgrains.lookups.partition.directory import Directory
-from dbgrains.sansio.topology import NO_VIEW, Member
+from dbgrains.model.topology import NO_VIEW, Member
+from dbgrains.util.tasks import TaskSet
 from dbgrains.wire.lookup_pb2 import ELSEWHERE, GRANTED, LATER, Claims, ClaimsReply, Releases, ReleasesReply
 
 WAITING_MAX: Final = 100_000

@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
-from dbgrains.cluster.interfaces import Admission, Elsewhere, Granted, Later, Placement
+from dbgrains.interfaces.plugins import Admission, Elsewhere, Granted, Later, Placement
 from dbgrains.logger import get_logger
 from dbgrains.lookups.batching import in_steps
 from dbgrains.lookups.handover import Handover

@@ -11,9 +11,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Final, Literal
 
-from dbgrains.actor.task_set import TaskSet
-from dbgrains.cluster.interfaces import Activation, Admission, Asker, ClusterServices, Granted, Later, Placement
 from dbgrains.errors import ClusterNotRunningError, ConfigError, RequestError
+from dbgrains.interfaces.plugins import Activation, Admission, Asker, ClusterServices, Granted, Later, Placement
 from dbgrains.logger import get_logger
 from dbgrains.lookups.batching import AwaitedAdmission, StopSignal, in_steps
 from dbgrains.lookups.handover import Handover
@@ -28,9 +27,10 @@ from dbgrains.lookups.handover_lookup import NOT_STARTED, HandoverLookup
 from dbgrains.lookups.handover_rules import Ownership, Tenure
 from dbgrains.lookups.partition.claims import ClaimService
 from dbgrains.lookups.partition.directory import Directory, Superseded
-from dbgrains.sansio.identity import ClusterIdentity
-from dbgrains.sansio.placement import SLOTS
-from dbgrains.sansio.topology import Member
+from dbgrains.model.identity import ClusterIdentity
+from dbgrains.model.placement import SLOTS
+from dbgrains.model.topology import Member
+from dbgrains.util.tasks import TaskSet
 from dbgrains.wire.lookup_pb2 import Supersede, SupersedeReply
 
 SUPERSEDE_ATTEMPTS: Final = 60

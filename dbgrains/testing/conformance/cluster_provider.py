@@ -20,14 +20,14 @@ from typing import Any, Protocol, runtime_checkable
 import pytest
 import pytest_asyncio
 
-from dbgrains.actor.clock import Clock, SystemClock
-from dbgrains.actor.gate import Gate
-from dbgrains.cluster.interfaces import Activation, Answer, ClusterProvider
+from dbgrains.actor.fence import Gate
 from dbgrains.config import ClusterConfig, LeaseConfig
 from dbgrains.errors import DbgrainsError
-from dbgrains.sansio.identity import ClusterIdentity, ulid
-from dbgrains.sansio.topology import NO_VIEW, Member, Topology, View
+from dbgrains.interfaces.plugins import Activation, Answer, ClusterProvider
+from dbgrains.model.identity import ClusterIdentity, ulid
+from dbgrains.model.topology import NO_VIEW, Member, Topology, View
 from dbgrains.testing.waiting import until
+from dbgrains.util.clock import Clock, SystemClock
 
 
 class ProviderFactory(Protocol):

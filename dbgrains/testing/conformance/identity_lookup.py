@@ -25,7 +25,7 @@ from dbgrains.errors import (
     NoMemberForKindError,
     Outcome,
 )
-from dbgrains.sansio.identity import ClusterIdentity
+from dbgrains.model.identity import ClusterIdentity
 from dbgrains.testing.cluster_fixture import ClusterFixture
 from dbgrains.testing.conformance.lookup_changes import PATIENCE_S, LookupChanges
 from dbgrains.testing.conformance.lookup_grains import (

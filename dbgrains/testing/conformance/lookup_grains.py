@@ -6,11 +6,11 @@ import asyncio
 from dataclasses import dataclass, field
 from typing import Any
 
+from dbgrains.activation.activation import GrainCell
 from dbgrains.actor.messages import Started, Stopped
 from dbgrains.actor.props import Props
-from dbgrains.grains.cell import GrainCell
 from dbgrains.grains.kind import ClusterKind
-from dbgrains.sansio.identity import ClusterIdentity
+from dbgrains.model.identity import ClusterIdentity
 
 
 @dataclass

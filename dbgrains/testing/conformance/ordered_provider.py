@@ -19,9 +19,9 @@ from typing import Final
 import pytest
 import pytest_asyncio
 
-from dbgrains.cluster.interfaces import OrderedProvider
-from dbgrains.sansio.identity import ulid
-from dbgrains.sansio.topology import Member, View
+from dbgrains.interfaces.plugins import OrderedProvider
+from dbgrains.model.identity import ulid
+from dbgrains.model.topology import Member, View
 from dbgrains.testing.conformance.cluster_provider import (
     ProviderFactory,
     ProviderScene,

@@ -14,8 +14,8 @@ import pytest
 import pytest_asyncio
 from msgspec.structs import replace
 
+from dbgrains.model.identity import key_form, shard_of
 from dbgrains.reminders.store import PAGE_MAX, AddsEntries, DuePage, Place, ReminderChange, ReminderStore
-from dbgrains.sansio.identity import key_form, shard_of
 
 MakeStore = Callable[[], ReminderStore]
 

@@ -11,9 +11,9 @@ from collections.abc import Awaitable, Callable
 
 import pytest
 
-from dbgrains.grains.state_index import Index, IndexedStore, IndexWrite, PagedIndexStore, entry_of, identity_in
-from dbgrains.grains.state_store import FencedContext, ForgetsGrains, KeyRange, SaveCode, StateStore, Write
-from dbgrains.sansio.identity import ClusterIdentity, key_form
+from dbgrains.interfaces.state_index import Index, IndexedStore, IndexWrite, PagedIndexStore, entry_of, identity_in
+from dbgrains.interfaces.state_store import FencedContext, ForgetsGrains, KeyRange, SaveCode, StateStore, Write
+from dbgrains.model.identity import ClusterIdentity, key_form
 
 Activate = Callable[[ClusterIdentity], Awaitable[tuple[FencedContext, StateStore]]]
 

@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable, Sequence
 
 import pytest
 
-from dbgrains.grains.state_store import (
+from dbgrains.interfaces.state_store import (
     PAGE_BYTES,
     SCAN_MAX,
     UNNAMED,

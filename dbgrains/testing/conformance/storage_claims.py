@@ -15,7 +15,7 @@ from dbgrains.lookups.db.storage import (
     SaveCode,
     StaleRequest,
 )
-from dbgrains.sansio.identity import from_key_form, key_form
+from dbgrains.model.identity import from_key_form, key_form
 from dbgrains.testing.conformance.storage_scene import Rules, Scene, owned_by
 from dbgrains.testing.waiting import until
 

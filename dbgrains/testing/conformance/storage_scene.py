@@ -12,7 +12,7 @@ from typing import Protocol, TypeVar
 import pytest
 
 from dbgrains.errors import StorageError
-from dbgrains.grains.state_store import UNNAMED, Write
+from dbgrains.interfaces.state_store import UNNAMED, Write
 from dbgrains.lookups.db.storage import (
     Claimed,
     ClaimReply,

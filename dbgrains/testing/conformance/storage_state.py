@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from dbgrains.grains.state_store import UNNAMED, Write
+from dbgrains.interfaces.state_store import UNNAMED, Write
 from dbgrains.lookups.db.storage import ReassertCode, SaveCode, ValueStorage
 from dbgrains.testing.conformance.storage_scene import LONG_S, Node, Rules, Scene, patiently
 

@@ -13,9 +13,9 @@ from collections.abc import Callable
 import pytest
 
 from dbgrains.actor.pid import PID
+from dbgrains.model.identity import ClusterIdentity
 from dbgrains.pubsub.subscriber_store import Changed, SubscriberStore
 from dbgrains.pubsub.subscription import AT_LEAST_ONCE, TopicSubscription
-from dbgrains.sansio.identity import ClusterIdentity
 
 MakeStore = Callable[[], SubscriberStore]
 

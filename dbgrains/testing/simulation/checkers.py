@@ -17,8 +17,8 @@ from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterable, Mapping
 from typing import Any, Final, TypeAlias
 
-from dbgrains.grains.state_store import UNNAMED
-from dbgrains.sansio.identity import key_form
+from dbgrains.interfaces.state_store import UNNAMED
+from dbgrains.model.identity import key_form
 from dbgrains.testing.simulation.history import Call, History, Interval, Model, Operation, Violation, is_linearizable
 
 Checker: TypeAlias = Callable[[History], Iterable[Violation]]

@@ -18,10 +18,10 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, TypeVar
 
+from dbgrains.backends.memory.database import MemoryDatabase, MemoryShard, MemorySnapshot, Moment
+from dbgrains.backends.memory.identity import MemoryIdentityStorage
 from dbgrains.errors import StorageUnavailableError
-from dbgrains.grains.state_store import UNNAMED, SaveCode, SaveReply, StoredValues, Write
-from dbgrains.storage.memory import MemoryIdentityStorage
-from dbgrains.storage.memory_database import MemoryDatabase, MemoryShard, MemorySnapshot, Moment
+from dbgrains.interfaces.state_store import UNNAMED, SaveCode, SaveReply, StoredValues, Write
 from dbgrains.testing.simulation.table import Loaded, Saved, States
 from dbgrains.testing.simulation.timeline import Timeline, running_process
 from dbgrains.testing.virtual_clock import EPOCH_S

@@ -41,8 +41,8 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
+from dbgrains.backends.memory.database import MemorySnapshot
 from dbgrains.errors import DbgrainsError
-from dbgrains.storage.memory_database import MemorySnapshot
 from dbgrains.testing.simulation.timeline import ProcessCrashedError
 
 if TYPE_CHECKING:

@@ -10,8 +10,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-from dbgrains.cluster.interfaces import ClusterServices
-from dbgrains.sansio.topology import Member
+from dbgrains.interfaces.plugins import ClusterServices
+from dbgrains.model.topology import Member
 from dbgrains.testing.simulation.timeline import SimulatedProcess, Timeline
 
 

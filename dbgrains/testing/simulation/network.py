@@ -14,8 +14,8 @@ from collections import deque
 from functools import partial
 from typing import Final
 
+from dbgrains.backends.memory.transport import MemoryEnd, MemoryListener, MemoryStream
 from dbgrains.errors import UnreachableError
-from dbgrains.remote.memory_transport import MemoryEnd, MemoryListener, MemoryStream
 from dbgrains.remote.transport import Accept, Connection, Listener
 from dbgrains.testing.simulation.timeline import SimulatedProcess, Timeline
 

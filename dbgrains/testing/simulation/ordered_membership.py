@@ -14,9 +14,9 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
-from dbgrains.cluster.interfaces import ClusterServices
+from dbgrains.interfaces.plugins import ClusterServices
 from dbgrains.membership.protocol import is_majority
-from dbgrains.sansio.topology import Member
+from dbgrains.model.topology import Member
 from dbgrains.testing.simulation.timeline import SimulatedProcess, Timeline
 from dbgrains.testing.virtual_clock import EPOCH_S
 

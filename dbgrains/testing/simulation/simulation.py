@@ -28,15 +28,15 @@ from dataclasses import dataclass, field, replace
 from typing import Any, Final, TypeVar
 
 from dbgrains.actor.system import ActorSystem
+from dbgrains.backends.memory.database import MemoryShard
+from dbgrains.backends.memory.identity import MemoryIdentityStorage
 from dbgrains.cluster.cluster import Cluster, ClusterState
-from dbgrains.cluster.interfaces import Extension, IdentityLookup
 from dbgrains.config import ActorSystemConfig, ClusterConfig, LeaseConfig, RemoteConfig, check_function
 from dbgrains.grains.kind import HasClusterKind
+from dbgrains.interfaces.plugins import Extension, IdentityLookup
 from dbgrains.lookups.db.lookup import DbIdentityLookup
+from dbgrains.model.identity import ulid
 from dbgrains.pubsub.subscriber_store import MemorySubscriberStore
-from dbgrains.sansio.identity import ulid
-from dbgrains.storage.memory import MemoryIdentityStorage
-from dbgrains.storage.memory_database import MemoryShard
 from dbgrains.testing.cluster_fixture import open_storage, with_store
 from dbgrains.testing.simulation.database import DatabaseLink, SimulatedDatabase, SimulatedStorage
 from dbgrains.testing.simulation.history import History, Watcher

@@ -11,7 +11,7 @@ import asyncio
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from dbgrains.grains.state_store import StoredValues
+from dbgrains.interfaces.state_store import StoredValues
 from dbgrains.testing.simulation.timeline import Timeline
 
 LATENCY_S: Final = 0.001

@@ -7,10 +7,10 @@ from typing import Any
 
 import pytest
 
-from dbgrains.actor.batching_mailbox import MessageBatch, batching
 from dbgrains.actor.context import Context
 from dbgrains.actor.dead_letter import DeadLetter
 from dbgrains.actor.mailbox import Overflow, bounded
+from dbgrains.actor.mailbox.batching import MessageBatch, batching
 from dbgrains.actor.messages import NotInfluenceReceiveTimeout, ReceiveTimeout, Started, Stopped
 from dbgrains.actor.process import ReplyTo
 from dbgrains.actor.props import Props

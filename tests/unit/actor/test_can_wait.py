@@ -13,7 +13,7 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from dbgrains.actor.can_wait import Handling, cannot_wait, handling_of
+from dbgrains.util.can_wait import Handling, cannot_wait, handling_of
 
 
 async def numbers() -> AsyncIterator[int]:

@@ -9,13 +9,13 @@ import pytest
 
 from dbgrains.actor.actor_cell import ActorCell
 from dbgrains.actor.context import Context
-from dbgrains.actor.gate import Gate
+from dbgrains.actor.fence import Gate
 from dbgrains.actor.messages import Lifecycle, Started, Stopped
 from dbgrains.actor.pid import PID
 from dbgrains.actor.process import ReplyTo
 from dbgrains.actor.props import Props
 from dbgrains.actor.router import BroadcastMessage, RoundRobin, group, pool
-from dbgrains.actor.supervisor import AlwaysRestart
+from dbgrains.actor.supervision import AlwaysRestart
 from dbgrains.actor.system import ActorSystem
 from dbgrains.errors import FencedError, Outcome
 from tests.unit.actor.conftest import name_of

@@ -3,7 +3,7 @@
 import pytest
 
 from dbgrains import ActorSystem, Props
-from dbgrains.actor.batching_mailbox import MessageBatch, batching
+from dbgrains.actor.mailbox.batching import MessageBatch, batching
 from dbgrains.errors import NotHereError, Outcome
 
 

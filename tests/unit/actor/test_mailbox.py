@@ -7,11 +7,11 @@ from typing import Any
 
 import pytest
 
-from dbgrains.actor import given_up
-from dbgrains.actor.batching_mailbox import MessageBatch, batching
 from dbgrains.actor.context import Context
 from dbgrains.actor.dead_letter import DeadLetter
 from dbgrains.actor.mailbox import BoundedMailbox, Mailbox, MailboxFactory, Overflow, WaitingMailbox, bounded
+from dbgrains.actor.mailbox import abandoned as given_up
+from dbgrains.actor.mailbox.batching import MessageBatch, batching
 from dbgrains.actor.messages import POISON_PILL, Lifecycle
 from dbgrains.actor.pid import PID
 from dbgrains.actor.props import Props

@@ -9,10 +9,10 @@ from typing import Any
 import pytest
 from structlog.testing import capture_logs
 
-from dbgrains.actor.batching_mailbox import MessageBatch, batching
 from dbgrains.actor.context import Context
 from dbgrains.actor.mailbox import Overflow, bounded
-from dbgrains.actor.mailbox_statistics import MailboxStatistics, observed
+from dbgrains.actor.mailbox.batching import MessageBatch, batching
+from dbgrains.actor.mailbox.statistics import MailboxStatistics, observed
 from dbgrains.actor.pid import PID
 from dbgrains.actor.props import Props
 from dbgrains.actor.system import ActorSystem

@@ -21,14 +21,14 @@ from google.protobuf.descriptor_pb2 import FileDescriptorProto
 from google.protobuf.struct_pb2 import Struct as ProtobufStruct
 
 from dbgrains import PID, Cluster, ClusterKind
-from dbgrains.actor.batching_mailbox import MessageBatch, batching
 from dbgrains.actor.context import Context
 from dbgrains.actor.dead_letter import DeadLetter
-from dbgrains.actor.message_copy import copied, is_fixed
+from dbgrains.actor.mailbox.batching import MessageBatch, batching
 from dbgrains.actor.props import Props
 from dbgrains.actor.router import group
-from dbgrains.actor.routing import Broadcast
+from dbgrains.actor.router.strategies import Broadcast
 from dbgrains.actor.system import ActorSystem
+from dbgrains.serialization.message_copy import copied, is_fixed
 from tests.waiting import until
 
 

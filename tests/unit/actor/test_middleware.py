@@ -9,10 +9,10 @@ from typing import Any
 
 import pytest
 
-from dbgrains.actor.can_wait import Handling, handling_of
 from dbgrains.actor.mailbox import Envelope
 from dbgrains.actor.middleware import compose, compose_decorators, compose_receive
 from dbgrains.actor.pid import PID
+from dbgrains.util.can_wait import Handling, handling_of
 
 TARGET = PID("local", "target")
 

@@ -7,7 +7,6 @@ from typing import Any
 
 import pytest
 
-from dbgrains.actor.can_wait import Handling
 from dbgrains.actor.context import Context
 from dbgrains.actor.mailbox import BoundedMailbox, Envelope
 from dbgrains.actor.messages import Lifecycle
@@ -15,6 +14,7 @@ from dbgrains.actor.pid import PID
 from dbgrains.actor.props import Actor, Props, SpawnCall
 from dbgrains.actor.system import ActorSystem
 from dbgrains.errors import ConfigError
+from dbgrains.util.can_wait import Handling
 from tests.unit.actor.conftest import echo, name_of
 from tests.waiting import until
 

@@ -17,19 +17,19 @@ from typing import Any
 import pytest
 
 from dbgrains.actor.actor_cell import ActorCell, start_cell
-from dbgrains.actor.clock import SystemClock
 from dbgrains.actor.context import Context
-from dbgrains.actor.gate import Gate
+from dbgrains.actor.fence import Gate
 from dbgrains.actor.mailbox import Overflow, bounded
 from dbgrains.actor.messages import Restarting, Started, Stopped, Stopping, Terminated
 from dbgrains.actor.pid import PID
 from dbgrains.actor.process import Headers, ReplyTo
 from dbgrains.actor.props import Props
-from dbgrains.actor.supervisor import AllForOne, AlwaysRestart, Directive, ExponentialBackoff, OneForOne
+from dbgrains.actor.supervision import AllForOne, AlwaysRestart, Directive, ExponentialBackoff, OneForOne
 from dbgrains.actor.system import ActorSystem
 from dbgrains.actor.turn import GatedReply
 from dbgrains.config import ActorSystemConfig
 from dbgrains.errors import DbgrainsError, FencedError, NoReplyError, RequestError
+from dbgrains.util.clock import SystemClock
 from tests.waiting import until
 
 ACTORS_MAX = 60

@@ -7,8 +7,8 @@ import pytest
 from dbgrains.actor.dead_letter import DeadLetterProcess
 from dbgrains.actor.pid import PID
 from dbgrains.actor.process import Process
+from dbgrains.actor.process_registry import Finder
 from dbgrains.actor.props import Props
-from dbgrains.actor.registry import Finder
 from dbgrains.actor.system import ActorSystem
 from dbgrains.errors import InvalidIdentityError, NameTakenError
 from tests.unit.actor.conftest import echo

@@ -15,9 +15,9 @@ from dbgrains.actor.messages import ReceiveTimeout, Started, Stopped, Terminated
 from dbgrains.actor.pid import PID
 from dbgrains.actor.props import Props
 from dbgrains.actor.router import AddRoutee, BroadcastMessage, GetRoutees, RemoveRoutee, RouteeList, group, pool
-from dbgrains.actor.router_cell import RouterCell
-from dbgrains.actor.routing import Broadcast, ConsistentHash, RandomChoice, RoundRobin, Routees
-from dbgrains.actor.supervisor import Directive, ExponentialBackoff, OneForOne
+from dbgrains.actor.router.cell import RouterCell
+from dbgrains.actor.router.strategies import Broadcast, ConsistentHash, RandomChoice, RoundRobin, Routees
+from dbgrains.actor.supervision import Directive, ExponentialBackoff, OneForOne
 from dbgrains.actor.system import ActorSystem
 from dbgrains.errors import ActorFailedError, ConfigError, MessageError, NoReplyError, NotHereError, QueueTimeoutError
 from tests.waiting import until

@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dbgrains.actor.pid import PID
-from dbgrains.actor.routing import Broadcast, ConsistentHash, HashKey, RandomChoice, RoundRobin, Routees
+from dbgrains.actor.router.strategies import Broadcast, ConsistentHash, HashKey, RandomChoice, RoundRobin, Routees
 from dbgrains.errors import MessageError, Outcome
 
 RANDOM = Random(1)

@@ -10,9 +10,9 @@ from time import thread_time
 
 import pytest
 
-from dbgrains.actor.slices import Slices
+from dbgrains.actor.scheduler.budget import Slices
 from dbgrains.actor.system import ActorSystem
-from dbgrains.sansio.limits import SLICE_S
+from dbgrains.util.limits import SLICE_S
 
 
 def _work_for(seconds: float) -> None:

@@ -16,7 +16,7 @@ from dbgrains.actor.messages import STARTED, Lifecycle, Started, Stopping, Termi
 from dbgrains.actor.pid import PID
 from dbgrains.actor.props import Props
 from dbgrains.actor.router import RoundRobin, pool
-from dbgrains.actor.supervisor import (
+from dbgrains.actor.supervision import (
     AllForOne,
     AlwaysRestart,
     ChildStats,

@@ -13,9 +13,9 @@ import pytest
 import trustme
 
 from dbgrains import RemoteConfig, TlsConfig
-from dbgrains.cli.doctor_command import examine
-from dbgrains.cli.doctor_container import examine_container
-from dbgrains.cli.doctor_program import examine_settings
+from dbgrains.cli.doctor.command import examine
+from dbgrains.cli.doctor.container import examine_container
+from dbgrains.cli.doctor.program import examine_settings
 from dbgrains.cli.observer import Address
 from tests.certificates import write
 

@@ -8,7 +8,7 @@ from rich.console import Console
 from dbgrains import Cluster, ClusterStateError
 from dbgrains.cli.cluster_commands import _differences, _member_table
 from dbgrains.cli.observer import Observer
-from dbgrains.sansio.topology import Member
+from dbgrains.model.topology import Member
 
 IDS = ["vm.01JG5ZZZZZZZZZZZZZZZZZBAZ9", "vm.01JG5ZZZZZZZZZZZZZZZZZFOO1", "web.01JG5ZZZZZZZZZZZZZZZZZBAR1"]
 

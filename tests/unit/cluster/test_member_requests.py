@@ -7,9 +7,9 @@ from collections.abc import Callable
 
 import pytest
 
-from dbgrains.cluster.relay import DIRECT_AGAIN_S, MemberRequests
 from dbgrains.errors import NotHereError, RequestError, RequestTimeoutError, SerializationError, UnreachableError
-from dbgrains.sansio.topology import Member
+from dbgrains.messaging.relay import DIRECT_AGAIN_S, MemberRequests
+from dbgrains.model.topology import Member
 
 ME, PEER, THIRD, FOURTH = (Member(f"{name}.1", f"{name}:1") for name in ("me", "peer", "third", "fourth"))
 

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from dbgrains import ActorSystem, ActorSystemConfig, ConfigError, OneForOne
-from dbgrains.actor.routing import ConsistentHash
+from dbgrains.actor.router.strategies import ConsistentHash
 
 
 async def later(*_: Any) -> Any:

@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from dbgrains import ClusterConfig, ConfigError, LeaseConfig
-from dbgrains.redisio.url import parse_deployment
-from dbgrains.sansio.identity import check_name
+from dbgrains.backends.redis.client.url import parse_deployment
+from dbgrains.model.identity import check_name
 
 
 @pytest.mark.parametrize(

@@ -7,10 +7,10 @@ import sys
 import pytest
 
 from dbgrains import Cluster, ConfigError, RemoteConfig
-from dbgrains.remote.grpcio.transport import GrpcTransport
-from dbgrains.remote.health import Health
-from dbgrains.remote.http2.transport import Http2Transport
-from dbgrains.remote.transport_factory import create_transport
+from dbgrains.remote.transport.factory import create_transport
+from dbgrains.remote.transport.grpcio.transport import GrpcTransport
+from dbgrains.remote.transport.health import Health
+from dbgrains.remote.transport.http2.transport import Http2Transport
 
 
 @pytest.mark.parametrize(

@@ -13,7 +13,7 @@ from google.protobuf.wrappers_pb2 import Int64Value, StringValue
 from dbgrains import Grain, oneway
 from dbgrains.grains.codec import shape_of
 from dbgrains.grains.generated import message_shape
-from dbgrains.sansio.grain_contract import ContractShape, differences, mismatch
+from dbgrains.model.contract import ContractShape, differences, mismatch
 
 
 def shape(*methods: Any) -> ContractShape:

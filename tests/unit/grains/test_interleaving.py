@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from dbgrains.grains.interleaving import TurnDecision, TurnMode, admit
+from dbgrains.grains.reentrancy import TurnDecision, TurnMode, admit
 
 EXCLUSIVE, SHARED, FREE = TurnMode.EXCLUSIVE, TurnMode.SHARED, TurnMode.FREE
 START, WAIT, CYCLE = TurnDecision.START, TurnDecision.WAIT, TurnDecision.CYCLE

@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Sequence
 
+from dbgrains.backends.memory.database import MemorySnapshot
 from dbgrains.errors import DbgrainsError
-from dbgrains.storage.memory_database import MemorySnapshot
 from tests.unit.lookups.world import CLUSTER, TestMember, World
 
 NAMES = ("g0", "g1", "g2", "g3", "g4")

@@ -9,12 +9,12 @@ from typing import Any
 
 import pytest
 
-from dbgrains.cluster.interfaces import Elsewhere, Granted, Later
 from dbgrains.errors import OverloadedError, StorageCorruptError, StorageUnavailableError
+from dbgrains.interfaces.plugins import Elsewhere, Granted, Later
 from dbgrains.lookups.batching import CALLS_MAX
 from dbgrains.lookups.db import claims as claims_module
 from dbgrains.lookups.db.storage import Corrupt, NoLease, StaleRequest
-from dbgrains.sansio.identity import shard_of
+from dbgrains.model.identity import shard_of
 from dbgrains.testing import virtual_clock
 from tests.unit.lookups.world import LEASE, TestMember, World, identity
 

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from dbgrains.cluster.interfaces import Granted, Later
+from dbgrains.backends.memory.identity import MemoryIdentityStorage
 from dbgrains.errors import (
     AlreadyStartedError,
     ClusterNotRunningError,
@@ -15,9 +15,9 @@ from dbgrains.errors import (
     StorageConfigError,
     StorageUnavailableError,
 )
+from dbgrains.interfaces.plugins import Granted, Later
 from dbgrains.lookups.db.lookup import DbIdentityLookup
-from dbgrains.sansio.topology import Member
-from dbgrains.storage.memory import MemoryIdentityStorage
+from dbgrains.model.topology import Member
 from dbgrains.testing import virtual_clock
 from tests.unit.lookups.world import CLUSTER, LEASE, TestMember, World, identity
 

@@ -8,9 +8,9 @@ from collections.abc import Awaitable, Callable
 import pytest
 from structlog.testing import capture_logs
 
-from dbgrains.actor.gate import Gate
-from dbgrains.cluster.interfaces import Later
+from dbgrains.actor.fence import Gate
 from dbgrains.errors import StorageUnavailableError
+from dbgrains.interfaces.plugins import Later
 from dbgrains.lookups.db.lease import Era
 from dbgrains.lookups.db.lookup import DbIdentityLookup
 from dbgrains.lookups.db.reconcile import AUDIT_PERIOD_S

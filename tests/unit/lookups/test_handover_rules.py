@@ -25,7 +25,7 @@ from dbgrains.lookups.handover_rules import (
     merge,
     take,
 )
-from dbgrains.sansio.topology import NO_VIEW, Member, Topology, View, ViewTag
+from dbgrains.model.topology import NO_VIEW, Member, Topology, View, ViewTag
 
 
 def view(number: int, names: str) -> View:

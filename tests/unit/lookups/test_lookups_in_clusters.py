@@ -11,14 +11,14 @@ import pytest
 from structlog.testing import capture_logs
 
 from dbgrains import Grain
+from dbgrains.backends.memory.membership import InMemoryAgent, InMemoryProvider
 from dbgrains.cluster.cluster import Cluster
-from dbgrains.cluster.interfaces import ClusterServices, IdentityLookup
 from dbgrains.config import ClusterConfig
 from dbgrains.errors import AlreadyStartedError, ClusterNotRunningError, ConfigError, HandshakeError
+from dbgrains.interfaces.plugins import ClusterServices, IdentityLookup
 from dbgrains.lookups.consistent_hash import ConsistentHashIdentityLookup
 from dbgrains.lookups.partition.lookup import PartitionIdentityLookup
-from dbgrains.providers.in_memory import InMemoryAgent, InMemoryProvider
-from dbgrains.sansio.identity import ClusterIdentity
+from dbgrains.model.identity import ClusterIdentity
 from dbgrains.testing.cluster_fixture import ClusterFixture, MemorySite, Parts, cluster_of
 from dbgrains.testing.conformance.lookup_grains import MESSAGES, Add, Nap, Where, Witness, grain_kind
 from dbgrains.testing.waiting import until

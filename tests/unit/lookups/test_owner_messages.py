@@ -9,16 +9,16 @@ from typing import Any, Literal
 import pytest
 from structlog.testing import capture_logs
 
-from dbgrains.cluster.interfaces import Admission, Granted, Later
 from dbgrains.errors import SerializationError, UnreachableError
+from dbgrains.interfaces.plugins import Admission, Granted, Later
 from dbgrains.lookups import handover as telling
 from dbgrains.lookups.consistent_hash import ConsistentHashIdentityLookup
 from dbgrains.lookups.handover_codec import SERVICE, HeldIdentity, identities_to_wire, tag_to_wire
 from dbgrains.lookups.handover_rules import Ownership, PieceVerdict
 from dbgrains.lookups.partition import claims
 from dbgrains.lookups.partition.lookup import PartitionIdentityLookup
-from dbgrains.sansio.identity import ClusterIdentity
-from dbgrains.sansio.topology import Member, Topology, View, ViewTag
+from dbgrains.model.identity import ClusterIdentity
+from dbgrains.model.topology import Member, Topology, View, ViewTag
 from dbgrains.testing import virtual_clock
 from dbgrains.testing.waiting import until
 from dbgrains.wire.lookup_pb2 import LATER, Chunk, Claims, Find, Identities, Pull, Releases, Supersede

@@ -11,8 +11,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from dbgrains.lookups.handover_rules import VIEWS_MAX, Ownership, Tenure, install, next_token, told
-from dbgrains.sansio.placement import Rendezvous
-from dbgrains.sansio.topology import NO_VIEW, Member, Topology, View
+from dbgrains.model.placement import Rendezvous
+from dbgrains.model.topology import NO_VIEW, Member, Topology, View
 from tests.daily import daily
 
 NAMES = ["a", "b", "c", "d", "e"]

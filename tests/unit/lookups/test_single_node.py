@@ -7,7 +7,7 @@ import time
 import pytest
 
 from dbgrains import Cluster, Grain, SingleNodeIdentityLookup
-from dbgrains.actor.clock import SystemClock
+from dbgrains.util.clock import SystemClock
 
 
 class Numbered(Grain):

@@ -15,16 +15,16 @@ import random
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from typing import Any, TypeVar
 
-from dbgrains.actor.gate import Gate
-from dbgrains.cluster.interfaces import Elsewhere, Granted, Later
+from dbgrains.actor.fence import Gate
+from dbgrains.backends.memory.database import MemoryDatabase
+from dbgrains.backends.memory.identity import MemoryIdentityStorage
 from dbgrains.config import ClusterConfig, LeaseConfig
 from dbgrains.errors import DbgrainsError, StorageUnavailableError
+from dbgrains.interfaces.plugins import Elsewhere, Granted, Later
 from dbgrains.lookups.db.lookup import DbIdentityLookup
 from dbgrains.lookups.db.storage import LeaseTerms
-from dbgrains.sansio.identity import ClusterIdentity, key_form
-from dbgrains.sansio.topology import Member, Topology
-from dbgrains.storage.memory import MemoryIdentityStorage
-from dbgrains.storage.memory_database import MemoryDatabase
+from dbgrains.model.identity import ClusterIdentity, key_form
+from dbgrains.model.topology import Member, Topology
 from dbgrains.testing.virtual_clock import VirtualClock
 
 T = TypeVar("T")

@@ -25,9 +25,9 @@ from dbgrains.membership.gossip_state import (
 )
 from dbgrains.membership.heartbeat import ActorStatistics, GossipKeys, MemberHeartbeat, MemberState
 from dbgrains.membership.protocol import GossipReply, GossipRequest, ProbeReply, ProbeRequest
-from dbgrains.sansio.grain_contract import Fingerprints
-from dbgrains.sansio.token_floor import TokenFloors
-from dbgrains.sansio.topology import Member
+from dbgrains.model.contract import Fingerprints
+from dbgrains.model.token_floor import TokenFloors
+from dbgrains.model.topology import Member
 from dbgrains.wire import gossip_pb2 as wire
 
 ME = Member("a.01", "h:1", frozenset({"cart", "order"}), {"zone": "ä"})

@@ -9,7 +9,7 @@ from dataclasses import replace
 import pytest
 
 from dbgrains.membership.member_list import SUSPICION_S, MemberList, TopologyChanged
-from dbgrains.sansio.topology import Member
+from dbgrains.model.topology import Member
 
 
 def member(name: str, address: str | None = None, *kinds: str) -> Member:

@@ -7,7 +7,7 @@ import pytest
 from dbgrains.membership.failure_detector import Watched
 from dbgrains.membership.heartbeat import STATE_CHANGES, MemberHeartbeat, MemberState
 from dbgrains.membership.protocol import members_of
-from dbgrains.sansio.topology import Member, is_older
+from dbgrains.model.topology import Member, is_older
 
 ME = Member("me.01AAA", "me:1")
 X, Y = Member("x.01BBB", "x:1"), Member("y.01CCC", "y:1")

@@ -23,7 +23,7 @@ from dbgrains.membership.protocol import (
     Step,
     SuspicionChanged,
 )
-from dbgrains.sansio.topology import Member
+from dbgrains.model.topology import Member
 
 CONFIG = ClusterConfig.for_lan()
 INTERVAL_S = CONFIG.gossip.interval_s

@@ -9,11 +9,11 @@ from typing import Any
 import pytest
 
 from dbgrains import PID, Cluster, Grain, Props, TopicMessage, Topics, oneway
-from dbgrains.actor.batching_mailbox import MessageBatch, batching
 from dbgrains.actor.mailbox import bounded
+from dbgrains.actor.mailbox.batching import MessageBatch, batching
 from dbgrains.actor.process import ReplyTo
 from dbgrains.actor.router import AddRoutee, group, pool
-from dbgrains.actor.routing import Broadcast, RoundRobin
+from dbgrains.actor.router.strategies import Broadcast, RoundRobin
 from dbgrains.config import TopicsConfig
 from dbgrains.errors import GrainError, Outcome
 from dbgrains.pubsub.subscription import Guarantee

@@ -9,7 +9,7 @@ from datetime import timedelta
 import pytest
 
 from dbgrains import Cluster, ConfigError, Grain, Outcome, State, TopicMessage, Topics, transaction
-from dbgrains.inspection.topics import read_dead_letters, redeliver_dead_letter
+from dbgrains.management.client.topics import read_dead_letters, redeliver_dead_letter
 from dbgrains.pubsub.subscriber_store import MemorySubscriberStore
 from dbgrains.testing.cluster_fixture import cluster_of
 from tests.unit.pubsub.scene import QUICK, Collector, ThrowingCollector

@@ -13,7 +13,6 @@ import pytest
 from structlog.testing import capture_logs
 
 from dbgrains import Cluster, Grain, Topics
-from dbgrains.actor.message_copy import copied
 from dbgrains.actor.system import ActorSystem
 from dbgrains.config import BatchingProducerConfig, TopicsConfig
 from dbgrains.errors import (
@@ -37,6 +36,7 @@ from dbgrains.pubsub.messages import Content, PublishResult
 from dbgrains.pubsub.producer import BatchingProducer, PubSubBatch
 from dbgrains.pubsub.publisher import Publisher
 from dbgrains.pubsub.rules import PublishingErrorDecision
+from dbgrains.serialization.message_copy import copied
 from dbgrains.testing.cluster_fixture import cluster_of
 from tests.unit.pubsub.scene import Chat, Collector, SlowCollector, ThrowingCollector, Unknown, alone, several
 from tests.waiting import until

@@ -402,8 +402,8 @@ async def test_time_cannot_pass_in_redis_and_the_error_says_where_it_can():
 
 
 def test_reminders_of_several_members_without_a_database_are_refused():
+    from dbgrains.backends.memory.membership import InMemoryProvider
     from dbgrains.lookups.partition.lookup import PartitionIdentityLookup
-    from dbgrains.providers.in_memory import InMemoryProvider
 
     with pytest.raises(ConfigError, match=r"RedisReminderStore\(url\)"):
         Cluster(

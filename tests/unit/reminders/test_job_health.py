@@ -6,7 +6,7 @@ import asyncio
 from datetime import timedelta
 
 from dbgrains import Cluster, Grain, GrainError, MemoryReminderStore, Reminders, State
-from dbgrains.cli.doctor_jobs import examine_jobs
+from dbgrains.cli.doctor.jobs import examine_jobs
 from dbgrains.reminders.health import CACHE_S, PAGES_MAX
 from dbgrains.telemetry import metrics
 from dbgrains.testing import virtual_clock

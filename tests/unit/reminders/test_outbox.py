@@ -30,9 +30,9 @@ from dbgrains.reminders.calls import headers_for
 from dbgrains.reminders.extension import ReminderService
 from dbgrains.reminders.messages import REMINDERS_ID, CallReminded, GiveUpReminder
 from dbgrains.reminders.rules import Progress
-from dbgrains.state import journal
 from dbgrains.state.atomic import atomic
 from dbgrains.state.value import State
+from dbgrains.state.workflows import journal
 from tests.waiting import until
 
 SECOND = timedelta(seconds=1)

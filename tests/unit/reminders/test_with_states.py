@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from dbgrains.backends.redis.reminders import RedisReminderStore
 from dbgrains.cluster.cluster import Cluster
 from dbgrains.errors import GrainError, ReminderOutdatedError
 from dbgrains.grains.grain import Grain
@@ -20,7 +21,6 @@ from dbgrains.reminders.rules import Progress
 from dbgrains.reminders.schedule import to_us
 from dbgrains.state.atomic import atomic
 from dbgrains.state.value import State
-from dbgrains.storage.reminders import RedisReminderStore
 
 DAY = timedelta(days=1)
 

@@ -26,7 +26,7 @@ from dbgrains import (
     transaction,
 )
 from dbgrains.reminders.messages import REMINDERS_ID, RetryReminder
-from dbgrains.state import replay, signal_inbox
+from dbgrains.state.workflows import replay, signal_inbox
 from tests.waiting import until
 
 SECOND, HOUR, DAY = timedelta(seconds=1), timedelta(hours=1), timedelta(days=1)

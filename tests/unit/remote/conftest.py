@@ -7,7 +7,7 @@ from contextlib import AsyncExitStack
 
 import pytest
 
-from dbgrains.remote.memory_transport import MemoryNetwork
+from dbgrains.backends.memory.transport import MemoryNetwork
 from tests.peers import Peers
 
 

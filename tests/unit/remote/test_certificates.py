@@ -6,8 +6,8 @@ import pytest
 import trustme
 
 from dbgrains.errors import ConfigError
-from dbgrains.remote import certificates
-from dbgrains.remote.certificates import CertificateFiles
+from dbgrains.remote.transport import certificates
+from dbgrains.remote.transport.certificates import CertificateFiles
 from tests.certificates import files_in, write
 
 

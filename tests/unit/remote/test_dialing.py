@@ -10,7 +10,7 @@ from contextlib import ExitStack, asynccontextmanager
 
 import pytest
 
-from dbgrains.remote.dialing import LOOKUPS_MAX, Address, NameLookups, open_socket
+from dbgrains.remote.transport.dialing import LOOKUPS_MAX, Address, NameLookups, open_socket
 from tests.busy_threads import all_threads_busy
 
 LOOPBACK: list[Address] = [(socket.AF_INET, ("127.0.0.1", 7000))]

@@ -8,13 +8,13 @@ from itertools import pairwise
 from dbgrains.actor.context import Context
 from dbgrains.actor.mailbox import bounded
 from dbgrains.actor.props import Props
+from dbgrains.backends.memory.membership import InMemoryAgent, InMemoryProvider
 from dbgrains.cluster.cluster import Cluster
 from dbgrains.config import RemoteConfig
 from dbgrains.grains.kind import ClusterKind
 from dbgrains.lookups.consistent_hash import ConsistentHashIdentityLookup
-from dbgrains.providers.in_memory import InMemoryAgent, InMemoryProvider
 from dbgrains.remote.inbound import FRAME_S
-from dbgrains.sansio.limits import SLICE_S
+from dbgrains.util.limits import SLICE_S
 from tests.integration.grains import Say
 from tests.waiting import until
 

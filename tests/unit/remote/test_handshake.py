@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from dbgrains.backends.memory.transport import MemoryNetwork
 from dbgrains.errors import ConnectionLostError
-from dbgrains.remote.awaitable_connection import AwaitableConnection
 from dbgrains.remote.handshake import (
     BLOCKED_MAX,
     Accepted,
@@ -24,8 +24,8 @@ from dbgrains.remote.handshake import (
     greet,
     subject_of,
 )
-from dbgrains.remote.memory_transport import MemoryNetwork
 from dbgrains.remote.transport import Connection
+from dbgrains.remote.transport.awaitable_connection import AwaitableConnection
 from dbgrains.wire.remote_pb2 import Frame
 from dbgrains.wire.remote_pb2 import Hello as WireHello
 

@@ -11,8 +11,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from dbgrains.errors import ConnectionLostError
-from dbgrains.remote.http2 import connection as http2
-from dbgrains.remote.http2.connection import (
+from dbgrains.remote.transport.http2 import connection as http2
+from dbgrains.remote.transport.http2.connection import (
     ACK,
     CONTINUATION,
     DATA,

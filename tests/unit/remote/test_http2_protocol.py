@@ -5,7 +5,7 @@ import socket
 import struct
 
 from dbgrains.config import RemoteConfig
-from dbgrains.remote.http2.protocol import Http2Protocol
+from dbgrains.remote.transport.http2.protocol import Http2Protocol
 
 
 def test_asyncio_does_not_log_each_piece_that_is_written_right_after_a_connection_broke(caplog):

@@ -9,8 +9,8 @@ import structlog
 
 from dbgrains.config import LeaseConfig, RemoteConfig
 from dbgrains.logger import get_logger
-from dbgrains.remote.admission import REFUSALS_LOGGED_MAX, Refusals
-from dbgrains.remote.http2.keepalive import Keepalive, KeepaliveStep, acknowledges
+from dbgrains.remote.authorization import REFUSALS_LOGGED_MAX, Refusals
+from dbgrains.remote.transport.http2.keepalive import Keepalive, KeepaliveStep, acknowledges
 from tests.waiting import until
 
 LETTERS = {KeepaliveStep.WAIT: ".", KeepaliveStep.PING: "p", KeepaliveStep.GIVE_UP: "x"}

@@ -10,15 +10,14 @@ import pytest
 
 from dbgrains.actor.pid import PID
 from dbgrains.actor.system import ActorSystem
+from dbgrains.backends.memory.transport import MemoryNetwork
 from dbgrains.config import RemoteConfig
 from dbgrains.errors import ConfigError, UnreachableError
-from dbgrains.remote import addresses
-from dbgrains.remote.awaitable_connection import AwaitableConnection
 from dbgrains.remote.handshake import BLOCKED_MAX, BlockedMember, BlockList
-from dbgrains.remote.health import NOT_SERVING, SERVICE_UNKNOWN, SERVING, Health
-from dbgrains.remote.memory_transport import MemoryNetwork
 from dbgrains.remote.remote import Remote
-from dbgrains.remote.transport import Connection
+from dbgrains.remote.transport import Connection, addresses
+from dbgrains.remote.transport.awaitable_connection import AwaitableConnection
+from dbgrains.remote.transport.health import NOT_SERVING, SERVICE_UNKNOWN, SERVING, Health
 from tests.peers import Peers
 from tests.waiting import until
 

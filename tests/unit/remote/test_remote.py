@@ -12,7 +12,7 @@ from structlog.testing import capture_logs
 
 from dbgrains.actor.actor_cell import ActorCell
 from dbgrains.actor.dead_letter import DeadLetter, DeadLetterResponse
-from dbgrains.actor.gate import Gate
+from dbgrains.actor.fence import Gate
 from dbgrains.actor.messages import Terminated
 from dbgrains.actor.pid import PID
 from dbgrains.actor.process import Headers, Process, ReplyTo, Sender
@@ -39,12 +39,12 @@ from dbgrains.errors import (
     UnknownMessageTypeError,
     UnreachableError,
 )
-from dbgrains.remote.awaitable_connection import AwaitableConnection
 from dbgrains.remote.endpoint import IDLE_POLL_S
 from dbgrains.remote.events import EndpointConnected, EndpointTerminated
 from dbgrains.remote.frame import FrameEncoder
 from dbgrains.remote.handshake import Hello, Lane, greet
 from dbgrains.remote.remote import Remote
+from dbgrains.remote.transport.awaitable_connection import AwaitableConnection
 from dbgrains.wire.remote_pb2 import Failure, Frame
 from tests.peers import Call, Peer, Peers
 from tests.waiting import until

@@ -12,10 +12,10 @@ from dbgrains.actor.messages import Started, Terminated, TerminatedWhy
 from dbgrains.actor.pid import PID
 from dbgrains.actor.props import Props
 from dbgrains.actor.router import AddRoutee, GetRoutees, RemoveRoutee, RoundRobin, group, pool
+from dbgrains.backends.memory.transport import MemoryTransport
 from dbgrains.errors import UnreachableError
 from dbgrains.remote.events import EndpointRefused, EndpointTerminated
 from dbgrains.remote.handshake import Hello, Lane, joined_again
-from dbgrains.remote.memory_transport import MemoryTransport
 from tests.peers import Peer, Peers
 from tests.waiting import until
 

@@ -12,8 +12,8 @@ from sqlalchemy import JSON, Column, ForeignKey, Table, orm
 from sqlalchemy.ext.mutable import MutableList
 from sqlmodel import Field, SQLModel
 
-from dbgrains.actor.message_copy import copied
 from dbgrains.serialization.codec import AnnotationCodec
+from dbgrains.serialization.message_copy import copied
 from tests.serialization import model_as_json, model_from_json
 
 

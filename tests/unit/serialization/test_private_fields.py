@@ -12,7 +12,7 @@ import pytest
 from dbgrains import Cluster, Grain, GrainError
 from dbgrains.remote.serializer import Serializers
 from dbgrains.serialization.codec import AnnotationCodec
-from dbgrains.storage.state_codec import StateCodec
+from dbgrains.state.encoding.codec import StateCodec
 
 
 @attrs.define

@@ -20,7 +20,7 @@ from dbgrains import Cluster, Grain, GrainError, State, transaction
 from dbgrains.errors import StorageCorruptError
 from dbgrains.remote.serializer import Serializers
 from dbgrains.serialization.codec import AnnotationCodec
-from dbgrains.storage.state_codec import StateCodec
+from dbgrains.state.encoding.codec import StateCodec
 from tests.integration import value_zoo as zoo
 from tests.serialization import reset_warnings
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from dbgrains import ConfigError
-from dbgrains.state.export_file import FORMAT, ExportedGrain, ExportWriter, Head, check_export, read_export
+from dbgrains.backup.file_format import FORMAT, ExportedGrain, ExportWriter, Head, check_export, read_export
 
 
 @pytest.fixture

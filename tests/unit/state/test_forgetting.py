@@ -25,9 +25,9 @@ from dbgrains import (
     reentrant,
 )
 from dbgrains.grains.context import ForgetGrain
-from dbgrains.grains.memory_states import MemoryStateStore
 from dbgrains.reminders.calls import headers_for
 from dbgrains.reminders.rules import Progress
+from dbgrains.state.memory import MemoryStateStore
 from dbgrains.testing.cluster_fixture import MemorySite, cluster_of
 from dbgrains.testing.waiting import until
 

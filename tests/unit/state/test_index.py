@@ -27,14 +27,14 @@ from dbgrains import (
     StorageUnavailableError,
     SyncCluster,
 )
-from dbgrains.cluster.find import AddToIndexes, add_to_indexes
-from dbgrains.grains.memory_states import MemoryStateStore
-from dbgrains.grains.state_index import END_OF_VALUE
-from dbgrains.grains.state_store import Write
+from dbgrains.backends.memory.identity import MemoryIdentityStorage
+from dbgrains.interfaces.state_index import END_OF_VALUE
+from dbgrains.interfaces.state_store import Write
 from dbgrains.lookups.db.storage import Claimed, LeaseTerms
-from dbgrains.sansio.identity import shard_of
-from dbgrains.state.index import IndexCodec
-from dbgrains.storage.memory import MemoryIdentityStorage
+from dbgrains.model.identity import shard_of
+from dbgrains.state.memory import MemoryStateStore
+from dbgrains.state.search.find import AddToIndexes, add_to_indexes
+from dbgrains.state.search.index import IndexCodec
 from dbgrains.testing.cluster_fixture import MemorySite, cluster_of
 from tests.waiting import until
 

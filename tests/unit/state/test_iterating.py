@@ -9,8 +9,8 @@ import pytest
 
 from dbgrains import Cluster, Grain, StateList, StateMap, StorageUnavailableError
 from dbgrains.errors import StorageCorruptError
-from dbgrains.grains.memory_states import MemoryStateStore
-from dbgrains.state.codec import VersionedCodec
+from dbgrains.state.encoding.versioned import VersionedCodec
+from dbgrains.state.memory import MemoryStateStore
 
 COUNT = 500
 """Entries of a map that is read in three pages."""

@@ -11,9 +11,12 @@ from typing import Any
 import msgspec
 import pytest
 
-from dbgrains.actor.gate import Gate
+from dbgrains.actor.fence import Gate
 from dbgrains.actor.messages import Started
 from dbgrains.actor.props import Props
+from dbgrains.backends.memory.database import MemoryDatabase
+from dbgrains.backends.memory.identity import MemoryIdentityStorage
+from dbgrains.backends.redis.grain_state import RedisGrainState
 from dbgrains.cluster.cluster import Cluster
 from dbgrains.errors import (
     ActivationFailedError,
@@ -25,16 +28,13 @@ from dbgrains.errors import (
     StorageUnavailableError,
 )
 from dbgrains.grains.kind import ClusterKind
-from dbgrains.grains.state_store import Write
+from dbgrains.interfaces.state_store import Write
 from dbgrains.lookups.consistent_hash import ConsistentHashIdentityLookup
 from dbgrains.lookups.db.storage import Claimed, LeaseTerms, SaveReply
 from dbgrains.lookups.partition.lookup import PartitionIdentityLookup
 from dbgrains.lookups.single_node import SingleNodeIdentityLookup
-from dbgrains.sansio.identity import ClusterIdentity, key_form
-from dbgrains.state.redis_grain_state import RedisGrainState
-from dbgrains.storage.memory import MemoryIdentityStorage
-from dbgrains.storage.memory_database import MemoryDatabase
-from dbgrains.storage.state_stores import Durability
+from dbgrains.model.identity import ClusterIdentity, key_form
+from dbgrains.state.store_selection import Durability
 from tests.claiming import claim
 
 IDENTITY = ClusterIdentity("counter", "a/b")

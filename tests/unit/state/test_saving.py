@@ -30,13 +30,13 @@ from dbgrains import (
     atomic,
     reentrant,
 )
-from dbgrains.actor.gate import NEVER
-from dbgrains.grains.memory_states import MemoryStateStore
-from dbgrains.grains.state_store import Write
+from dbgrains.actor.fence import NEVER
+from dbgrains.backends.memory.database import MemoryDatabase
+from dbgrains.interfaces.state_store import Write
+from dbgrains.model.identity import key_form
 from dbgrains.reminders.extension import Reminders
-from dbgrains.sansio.identity import key_form
 from dbgrains.state import session
-from dbgrains.storage.memory_database import MemoryDatabase
+from dbgrains.state.memory import MemoryStateStore
 from dbgrains.testing.cluster_fixture import ClusterFixture, MemorySite, cluster_of
 from dbgrains.testing.waiting import until
 

@@ -11,10 +11,10 @@ from typing import Any
 import pytest
 
 from dbgrains import Cluster, ClusterStateError, ConfigError, DbIdentityLookup, Grain, State, SyncCluster
-from dbgrains.grains.memory_states import MemoryStateStore
-from dbgrains.grains.state_index import IndexedStore, PagedIndexStore
-from dbgrains.state import finder
-from dbgrains.storage.memory import MemoryIdentityStorage
+from dbgrains.backends.memory.identity import MemoryIdentityStorage
+from dbgrains.interfaces.state_index import IndexedStore, PagedIndexStore
+from dbgrains.state.memory import MemoryStateStore
+from dbgrains.state.search import finder
 from dbgrains.testing.cluster_fixture import MemorySite, cluster_of, open_storage
 
 

@@ -28,7 +28,7 @@ from dbgrains import (
     reentrant,
     transaction,
 )
-from dbgrains.storage.memory_database import MemoryDatabase
+from dbgrains.backends.memory.database import MemoryDatabase
 from dbgrains.testing import virtual_clock
 from dbgrains.testing.cluster_fixture import MemorySite, cluster_of
 

@@ -15,9 +15,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dbgrains.errors import StorageCorruptError, StorageUnavailableError
-from dbgrains.state import codec as codecs
-from dbgrains.state.codec import TypeHistory, VersionedCodec
-from dbgrains.state.keys import KeyCodec
+from dbgrains.state.encoding import versioned as codecs
+from dbgrains.state.encoding.keys import KeyCodec
+from dbgrains.state.encoding.versioned import TypeHistory, VersionedCodec
 
 
 @dataclass

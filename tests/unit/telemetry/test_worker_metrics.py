@@ -11,8 +11,8 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from dbgrains import Cluster, Grain
 from dbgrains.asgi import health_app
-from dbgrains.cluster.operator import FURTHER_ANSWERS
-from dbgrains.cluster.reports.messages import ReportMetrics
+from dbgrains.management.member.messages import ReportMetrics
+from dbgrains.management.member.operator import FURTHER_ANSWERS
 from dbgrains.telemetry import worker_metrics
 from dbgrains.telemetry.call_metrics import CallMetrics
 from dbgrains.testing.cluster_fixture import ClusterFixture, cluster_of

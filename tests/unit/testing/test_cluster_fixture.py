@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from dbgrains import ConfigError, DbIdentityLookup, Grain, State, Topics
-from dbgrains.storage.memory import MemoryIdentityStorage
-from dbgrains.storage.memory_database import MemoryDatabase
+from dbgrains.backends.memory.database import MemoryDatabase
+from dbgrains.backends.memory.identity import MemoryIdentityStorage
 from dbgrains.testing.cluster_fixture import MemorySite, UnpluggableStorage, cluster_of
 from dbgrains.testing.simulation.simulation import Simulation, Stage
 from dbgrains.testing.waiting import until

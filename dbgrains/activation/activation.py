@@ -1,0 +1,1070 @@
+"""GrainCell: one activation of a grain. It is also the `context` that the grain's code sees.
+
+`GrainCell` is an actor's cell that knows its identity, its fencing token and the activator that started it. Kinds that
+are made from `Props` use it as it is. It differs from a plain actor at three points: it tells the activator when it has
+started, begins to stop and has stopped; a failed start ends it instead of being retried, because the callers that wait
+for it must hear of the failure; and messages that still wait when it stops go to the next activation instead of being
+refused. Its id is computed, not stored: a member may hold a million activations.
+
+`TypedCell` is the activation of a grain with methods, written by hand or generated. Start reading at `post_user`, where
+each call arrives. Most calls go on to the mailbox, and from there to the grain's actor (`actor`). When another turn
+already runs and may wait, a call is looked at before it would queue behind that turn: `interleaving` decides whether it
+may run beside it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Collection
+from contextlib import AbstractContextManager, suppress
+from contextvars import ContextVar
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
+from weakref import WeakSet
+
+from dbgrains.activation.effects import Operation, has_effects, note_effect
+from dbgrains.activation.one_way import SENT_ON_HEADER, OnewayLine, OnewaySender, OwnLine
+from dbgrains.activation.turn import (
+    CURRENT_TURN,
+    InterleavedTurn,
+    RunningTurns,
+    Turn,
+    TurnHeaders,
+    begin_call,
+    call_name,
+    calls_in,
+    calls_made_by,
+    is_marked,
+    mailbox_turn,
+    method_turn,
+    responsible_turns,
+    running_turn,
+    waits_for,
+    waits_for_any,
+)
+from dbgrains.actor.actor_cell import ActorCell
+from dbgrains.actor.fence import with_header
+from dbgrains.actor.mailbox import NO_HEADERS, Mailbox, Queued, WaitingMailbox
+from dbgrains.actor.mailbox.backpressure import Place
+from dbgrains.actor.mailbox.batching import BatchReply
+from dbgrains.actor.messages import STARTED, Lifecycle, Started, Stopped, Stopping
+from dbgrains.actor.pid import PID
+from dbgrains.actor.process import (
+    FIRST_STEP,
+    LATER_STEP,
+    OUTBOX_HEADER,
+    OWN_MESSAGE_HEADER,
+    Headers,
+    ReplyTo,
+    Sender,
+    has_given_up,
+    passed_on,
+    turn_not_reached,
+)
+from dbgrains.actor.propagation import queued
+from dbgrains.actor.scheduler.workers import Waiting
+from dbgrains.actor.turn import (
+    APPLIED,
+    APPLIED_IN_METHOD,
+    BLOCKED,
+    ENDED,
+    MAY_WAIT,
+    RUNNING,
+    STOPPED,
+    SYSTEM_TURN,
+    GatedReply,
+)
+from dbgrains.errors import (
+    ActorFailedError,
+    CallCycleError,
+    ConfigError,
+    DbgrainsError,
+    FencedError,
+    GrainError,
+    Outcome,
+    QueueTimeoutError,
+    RequestCancelledError,
+    RequestError,
+)
+from dbgrains.grains.idempotency_key import IDEMPOTENCY_HEADER
+from dbgrains.grains.method import CallMessage, GrainMethod, InvalidValue
+from dbgrains.grains.reentrancy import TurnDecision, TurnMode, admit
+from dbgrains.grains.streams import StreamCancel, StreamNext, stream_message
+from dbgrains.logger import get_logger
+from dbgrains.model.identity import ClusterIdentity, key_form
+from dbgrains.remote.failure import plain_error
+from dbgrains.serialization.web import dump_shown
+from dbgrains.util.awaitables import is_awaitable
+from dbgrains.util.failure import is_exit_by_signal, is_failure
+from dbgrains.util.failure_text import text_of, traceback_of
+
+if TYPE_CHECKING:
+    from dbgrains.activation.catalog import Activator
+    from dbgrains.activation.hosted_kind import HostedKind, PendingActivation
+    from dbgrains.activation.invoker import WaitingGrainActor
+    from dbgrains.activation.turn import MessageTurn
+    from dbgrains.actor.context import CapturedContext
+    from dbgrains.actor.fence import Gate
+    from dbgrains.actor.future import Future
+    from dbgrains.actor.props import Props, ReceiveMiddleware
+    from dbgrains.grains.grain import Grain
+    from dbgrains.grains.kind import ClusterKind, GrainKind
+    from dbgrains.interfaces.plugins import Granted
+    from dbgrains.messaging.grain_client import GrainRequests
+    from dbgrains.reminders.grain_outbox import GrainOutbox
+
+G = TypeVar("G", bound="Grain")
+
+OWN_KINDS: Final = "dbgrains."
+"""Begins the names of the kinds that come with the package, such as that of topics."""
+
+_HOOKS: Final[dict[type, str]] = {Started: "on_started", Stopping: "on_stopping", Stopped: "on_stopped"}
+"""Names of the turns that are no calls, for call chains."""
+
+_MIDDLEWARE_MARK: Final[ContextVar[object]] = ContextVar("dbgrains_middleware", default=None)
+"""Tells the tasks of a turn from those of earlier ones while middleware runs: `CURRENT_TURN` is set only within it."""
+
+log = get_logger(__name__)
+
+
+class GrainCell(ActorCell):
+    """An activation. Its grain knows it as `context`."""
+
+    __slots__ = ("_activator", "_running_turns", "created_at", "hosted", "identity", "token")
+
+    def __init__(self, activator: Activator, hosted: HostedKind, identity: str, granted: Granted) -> None:
+        # Set first: the watchdog reads `describe()` from another thread, at any moment.
+        self.hosted = hosted
+        self.identity = identity
+        self._activator = activator
+        self._running_turns: RunningTurns | None = None
+        """Turns of a `TypedCell`. Kept here because a constructor more would take a good part of a start."""
+        self.token = granted.token
+        """The fencing token of this activation: larger than that of every earlier activation of the identity.
+        Write it beside your own data, and refuse writes with a smaller one."""
+        gate = granted.gate
+        super().__init__(activator.system, hosted.props, gate=None if gate is None else gate_for(hosted.kind, gate))
+        self.created_at = self.last_used
+        """Time on the system's coarse clock."""
+        if identity in hosted.starts_without_turn:
+            self._rare_state()  # so that `_note_message` is called before each turn
+
+    # --- for the grain -----------------------------------------------------------------------
+
+    @property
+    def id(self) -> str:
+        return f"@grain/{key_form(self.hosted.name, self.identity)}"
+
+    @property
+    def kind(self) -> str:
+        """Name of the grain's kind."""
+        return self.hosted.name
+
+    @property
+    def cluster_identity(self) -> ClusterIdentity:
+        """Kind and identity."""
+        return ClusterIdentity(self.hosted.name, self.identity)
+
+    @property
+    def is_loading(self) -> bool:
+        """True while the states of the grain are loaded, so that its own code has not begun."""
+        return getattr(self._actor, "is_loading", False)
+
+    @property
+    def fence_deadline(self) -> float:
+        """Time until which this activation may act, in `clock.boottime` seconds; infinite without a lease.
+
+        It moves forward with each renewal, so read it again before each effect.
+        """
+        return float("inf") if self.gate is None else self.gate.valid_until
+
+    @property
+    def outbox(self) -> GrainOutbox:
+        """The outbox of this grain."""
+        outbox: GrainOutbox = self._system.cluster.reminders.outbox_of(self)
+        return outbox
+
+    @property
+    def cluster(self) -> GrainRequests:
+        """The cluster, for requests in this activation's name: refused once it may not act any more."""
+        self.current_turn()  # marks the turn, for tasks that are started with this cluster
+        return self._activator.requests_of(self)
+
+    def grain(
+        self, cls: type[G], identity: str, *, timeout: float | None = None, idempotency_key: str | None = None
+    ) -> G:
+        """Another grain, to be called in this activation's name. See `Cluster.grain`."""
+        return self.cluster.grain(cls, identity, timeout=timeout, idempotency_key=idempotency_key)
+
+    def change_gate(self, gate: Gate | None) -> None:
+        """Change to the gate of another lease era, as strictly as the kind wants it."""
+        super().change_gate(gate_for(self.hosted.kind, gate))
+
+    def deactivate(self) -> None:
+        """End this activation after the current turn. What waits goes to the next activation.
+
+        In the Started turn that is a failed start: callers get ActivationFailedError.
+        """
+        self._activator.starting.cell_ends_itself(self)
+        self._activator.passivate(self)
+
+    def only_waiting(self) -> AbstractContextManager[None]:
+        """See `ActivationStopper.only_waiting`. For the kinds that come with the package."""
+        return self._activator.stopping.only_waiting()
+
+    def reenter_after(self, awaitable: Awaitable[Any], callback: Callable[[asyncio.Future[Any]], Any]) -> None:
+        turn = CURRENT_TURN.get()
+        if self._system.propagation is not None:
+            method = turn.method if isinstance(turn, Turn) else self.name_of(self._message)
+            callback = self._system.propagation.resumed(self, method, callback)
+        callback = partial(self._run_callback, turn, callback)
+        note_effect(responsible_turns(self))  # what `awaitable` does is not seen
+        CURRENT_TURN.set(None)  # the turn doesn't wait for `awaitable`: a task made for it is not part of the turn
+        try:
+            super().reenter_after(awaitable, callback)
+        finally:
+            CURRENT_TURN.set(turn)
+
+    def _run_callback(self, turn: object, callback: Callable[[Any], Any], done: object) -> Any:
+        return callback(done)
+
+    async def _request(self, target: PID, message: object, timeout: float | None, headers: Headers | None) -> Any:
+        turn = self.current_turn()
+        if turn is None:
+            with Operation(responsible_turns(self)):
+                return await super()._request(target, message, timeout, headers)
+        own_s = self._system.config.request_timeout_s if timeout is None else timeout
+        with begin_call(turn, own_s, headers, target) as call:
+            if call.is_late:
+                raise await call.refusal(str(target))
+            return await super()._request(target, message, call.timeout, call.headers)
+
+    def send(self, target: PID | ReplyTo, message: object, headers: Headers | None = None) -> None:
+        super().send(target, message, headers)
+        note_effect(responsible_turns(self))
+
+    def _gated(self, target: PID | ReplyTo, headers: Headers | None) -> Headers | None:
+        headers = super()._gated(target, headers)
+        if target is self._pid and (self._system.in_turn or not self._system.in_timer):  # not sent by a timer
+            works_for_itself = self._rare is not None and self._rare.idle_since is not None
+            return with_header(headers, OWN_MESSAGE_HEADER, LATER_STEP if works_for_itself else FIRST_STEP)
+        return headers
+
+    def _spawn(self, props: Props, name: str) -> PID:
+        note_effect(responsible_turns(self))  # what the child does is not seen
+        return super()._spawn(props, name)
+
+    def _timer_started(self) -> None:
+        note_effect(responsible_turns(self))
+
+    async def _send_wait(self, target: PID, message: object, timeout: float | None) -> None:
+        with Operation(responsible_turns(self)):
+            await super()._send_wait(target, message, timeout)
+
+    def request(self, target: PID, message: object, headers: Headers | None = None) -> None:
+        with Operation(responsible_turns(self)):
+            super().request(target, message, headers)
+
+    def forward(self, target: PID) -> None:
+        with Operation(responsible_turns(self)):
+            super().forward(target)
+
+    def request_future(
+        self, target: PID, message: object, timeout: float | None = None, *, headers: Headers | None = None
+    ) -> Future:
+        with Operation(responsible_turns(self)):
+            return super().request_future(target, message, timeout, headers=headers)
+
+    def cluster_request_reenter(
+        self,
+        identity: str,
+        kind: str,
+        message: object,
+        callback: Callable[[Awaitable[Any]], Any],
+        timeout: float | None = None,
+    ) -> None:
+        """Ask another grain, and handle its answer in a later turn: `callback` gets the finished request.
+
+        Other messages are handled meanwhile. Await the argument (or call its `result()`) for the answer; an
+        error is raised there.
+        """
+        self.reenter_after(self.cluster.request(identity, kind, message, timeout), callback)
+
+    # --- calls that would wait for themselves ---------------------------------------------------------------
+
+    def current_turn(self) -> Turn | MessageTurn | None:
+        """The turn of this activation that the running code belongs to; None outside of turns that may wait."""
+        turn = CURRENT_TURN.get()
+        if turn is not None and turn.cell is self and not turn.is_over:
+            return turn
+        if not (self._status & RUNNING and self._status & MAY_WAIT):
+            return None
+        task = self._system.workers.task_of(self)
+        if task is not None and task is not asyncio.current_task():
+            return None  # an older turn's task, while this one waits
+        self._headers = headers = TurnHeaders.of(self, self._headers)
+        CURRENT_TURN.set(headers.turn)
+        return headers.turn
+
+    def name_of(self, message: object) -> str:
+        return type(message).__name__
+
+    @property
+    def awaited_step(self) -> PendingActivation | None:
+        """The start or stop that runs in the current turn, with the calls that wait for it; None in other turns."""
+        if not isinstance(self._message, Lifecycle):
+            return None
+        pending = self.hosted.pending.get(self.identity)
+        return pending if pending is not None and pending.cell is self else None
+
+    @property
+    def start_headers(self) -> Headers | None:
+        """The headers of the oldest call that waits for the start that runs in the current turn."""
+        step = self.awaited_step
+        return step.parked[0][2] if step is not None and step.parked else None
+
+    def waits_for(self, headers: Headers) -> bool:
+        """True if a turn of this activation waits for the call that has `headers`."""
+        return waits_for(self, self._headers, headers)
+
+    def mailbox_waits_for(self, headers: Headers, message: object = None) -> bool:
+        """True if the turn that keeps `message` in the mailbox waits for it. Its `headers` have the call chain."""
+        return waits_for(self, self._headers, headers)
+
+    def _queue(self, item: Queued) -> None:
+        if self.hosted.pending and self._follows_leftovers(item[2]):
+            self._activator.post_request(self.kind, self.identity, *item)
+        else:
+            super()._queue(item)
+
+    def _follows_leftovers(self, headers: Headers | None) -> bool:
+        """True if a new message must wait behind those that the last activation has left, and not in the mailbox."""
+        return self.hosted.starts_with_leftovers(self) and getattr(headers, "cell", None) is not self
+
+    async def post_user_waiting(
+        self, message: object, sender: Sender = None, headers: Headers | None = None, deadline: float | None = None
+    ) -> None:
+        """Post a message when there is room. Messages that wait for the start count as if they were in the mailbox."""
+        while self._follows_leftovers(headers) and self._will_be_full():
+            left_s = None if deadline is None else deadline - self._system.now()
+            if left_s is not None and left_s <= 0:
+                raise QueueTimeoutError(f"{self.describe()} had no room while it was starting; nothing was sent")
+            await asyncio.wait((self.hosted.pending[self.identity].on_room(),), timeout=left_s)
+        await super().post_user_waiting(message, sender, headers, deadline)
+
+    def _will_be_full(self) -> bool:
+        box = self._make_box()
+        count = len(box) + len(self.hosted.pending[self.identity].parked)
+        return isinstance(box, WaitingMailbox) and count >= box.capacity
+
+    def _always_waits(self, item: Queued) -> bool:
+        """True for stored calls, accepted one-way calls and messages of topics. Their number has its own bound, and a
+        refusal would lose them or change their order."""
+        _, sender, headers, _ = item
+        is_accepted = type(sender) is OnewaySender and sender.is_accepted
+        if is_accepted or (isinstance(sender, ReplyTo) and sender.keeps_order):
+            return True
+        return headers is not None and (OUTBOX_HEADER in headers or SENT_ON_HEADER in headers)
+
+    def _would_wait_for_ever(self, item: Queued) -> bool:
+        message, sender, headers, _ = item
+        if headers is None or not isinstance(sender, ReplyTo) or sender.is_answered:
+            return False
+        if not self.mailbox_waits_for(headers, message):
+            return False
+        advice = "Let it go on with other messages meanwhile: context.cluster_request_reenter"
+        return sender.refuse_cycle(lambda: self.cycle_error(self.name_of(message), headers, advice))
+
+    def cycle_error(self, call: str, headers: Headers | None, advice: str) -> CallCycleError:
+        """The error for a call that would wait for itself."""
+        chain = (*calls_in(headers), call_name(self.kind, self.identity, call))
+        what = f"{' -> '.join(chain)}: {self.describe()} is in a turn that waits for this call. "
+        return CallCycleError(what + advice, chain=chain)
+
+    def _forwarded_headers(self) -> Headers | None:
+        # An idempotency key belongs to this grain. The next one may get other requests with it, from other grains.
+        headers = self._headers
+        if headers is None or IDEMPOTENCY_HEADER not in headers:
+            return headers
+        return {name: text for name, text in headers.items() if name != IDEMPOTENCY_HEADER}
+
+    @property
+    def copy_answer(self) -> Callable[[object], object]:
+        """The function that copies answers as if they went to another process: by their own codec, if any."""
+        return self._system.copy_to_travel
+
+    def _answers_later(self, sender: ReplyTo) -> None:
+        super()._answers_later(sender)
+        # Topics know themselves when they are busy, and `RunningTurns` knows the methods and streams that go on.
+        if self.kind.startswith(OWN_KINDS) or (
+            self.has_methods and isinstance(self._message, CallMessage | StreamNext)
+        ):
+            return
+        rare = self._rare_state()
+        if rare.owed is None:
+            rare.owed = WeakSet()
+        rare.owed.update(sender.callers if isinstance(sender, BatchReply) else (sender,))
+
+    # --- calls that wait for this grain -------------------------------------------------------------------
+
+    @property
+    def is_full(self) -> bool:
+        return self.box is not None and self.box.is_full
+
+    @property
+    def in_line(self) -> int:
+        """Messages that wait for room in the mailbox."""
+        return 0 if self.box is None else len(self.box.line or ())
+
+    def accept_left_behind(self, marks: Collection[str] | None) -> None:
+        """Accept the one-way calls that wait for room, of the grains with these marks. None: of all grains."""
+        if self._running_turns is not None and (line := self._running_turns.one_way_line) is not None:
+            line.accept_left_behind(marks)
+        if marks is not None and (own_line := self.get(OwnLine)) is not None:
+            own_line.accept_left_behind(marks)
+
+    # --- the activator is told ----------------------------------------------------------------------
+
+    @property
+    def is_awaited(self) -> bool:
+        return super().is_awaited or self._activator.one_way_calls.holds_back((self.kind, self.identity))
+
+    @property
+    def has_first_steps(self) -> bool:
+        """True if the mailbox has a message that is marked as `FIRST_STEP`."""
+        return any((item[2] or NO_HEADERS).get(OWN_MESSAGE_HEADER) == FIRST_STEP for item in self.box or ())
+
+    @property
+    def has_oneway_calls(self) -> bool:
+        """True if one-way calls wait in the mailbox. Their callers have gone on."""
+        return any(type(item[1]) is OnewaySender for item in self.box or ())
+
+    @property
+    def has_interleaved_methods(self) -> bool:
+        """True if `@reentrant` or `@readonly` methods run. Grains that they call may call this one back."""
+        return False
+
+    @property
+    def end_waits_for_methods(self) -> bool:
+        """True if the activation stops as soon as those methods have ended."""
+        return False
+
+    def end_without_turns(self) -> bool:
+        """End an idle activation in this step, if no code of its class has to run for that. Returns whether it has."""
+        return False
+
+    def describe(self) -> str:
+        return f"grain {self.hosted.name}/{self.identity:.80}"
+
+    def _note_message(self, message: object, headers: Headers | None) -> None:
+        super()._note_message(message, headers)
+        if self.hosted.starts_without_turn and getattr(headers, "cell", None) is not self:
+            self.hosted.turn_begins(self.identity, message)
+
+    def on_cell_started(self) -> None:
+        self._activator.starting.cell_started(self)
+
+    def _failed(self, error: BaseException) -> RequestError:
+        turn = self._headers.turn if type(self._headers) is TurnHeaders else None
+        failed = super()._failed(error)
+        if isinstance(failed, ActorFailedError) and has_effects(turn):
+            failed.forbid_retry()
+        return failed
+
+    def on_failure(self, reason: BaseException, message: object) -> None:
+        if message is STARTED:
+            self._activator.starting.cell_failed(self, reason)
+            self.stop_cell()
+        else:
+            super().on_failure(reason, message)
+
+    async def _restart(self, reason: BaseException) -> None:
+        timer = self._activator.stopping.limit_restart(self)
+        try:
+            await super()._restart(reason)
+        finally:
+            timer.cancel()
+            self._activator.stopping.renew_time(self)  # if it was late, its end has the full time
+
+    def _stops_later(self) -> bool:
+        return self._activator.stopping.lets_answer(self)
+
+    async def _stop(self) -> None:
+        stopping = self._activator.stopping
+        stopping.cell_stopping(self)
+        if not self.may_act:
+            with suppress(asyncio.CancelledError):  # the lease is lost, or the time for stopping is over
+                await stopping.lease_decided(self)
+        await super()._stop()
+
+    async def _stop_children(self) -> None:
+        if self.children:
+            self._activator.stopping.renew_time(self)
+        await super()._stop_children()
+
+    def on_cell_stopped(self) -> None:
+        self._activator.stopping.cell_stopped(self)
+
+    def refuse_queued(self) -> None:
+        if self.box is not None:
+            self._activator.stopping.take_over(self, self.box.drain(), first=True)
+        super().refuse_queued()
+
+    def _refuse(self, item: Queued) -> None:
+        self._activator.stopping.take_over(self, [item], first=False)
+
+
+class TypedCell(GrainCell):
+    """The activation of a grain with methods."""
+
+    __slots__ = ()
+    has_methods = True
+
+    # --- for the grain ------------------------------------------------------------------------------------
+
+    @property
+    def headers(self) -> Headers:
+        """The headers of the call whose method runs now, also beside the mailbox; else those of the current message."""
+        turn = method_turn(self)
+        headers = self._headers if turn is None else turn.headers
+        return NO_HEADERS if headers is None or (turn is None and self._is_background_task) else headers
+
+    @property
+    def _is_background_task(self) -> bool:
+        """True if a turn of the mailbox waits, and the running code is no part of any turn.
+
+        A task that an earlier turn has left behind is such code. The current message is not meant for it.
+        """
+        task = self._system.workers.task_of(self)
+        if task is None or asyncio.current_task(task.get_loop()) is task or asyncio._get_running_loop() is None:
+            return False
+        turn, turns = CURRENT_TURN.get(), self._running_turns
+        if turn is not None and turn.cell is self and not turn.is_over:
+            return False
+        if is_marked(self, self._headers):
+            return True
+        if turns is None:
+            return False
+        is_of_other_turn = turns.middleware_mark is not None and turns.middleware_mark is not _MIDDLEWARE_MARK.get()
+        return is_of_other_turn or bool(turns.mailbox_turn or turns.waiting_count)
+
+    def _receive_middleware(self) -> tuple[ReceiveMiddleware, ...]:
+        middleware = super()._receive_middleware()
+        return (self._make_mark, *middleware, self._keep_mark) if middleware else ()
+
+    def _make_mark(self, context: Any, following: Callable[[Any], Any]) -> Any:
+        self.running_turns.middleware_mark = object()
+        return self._keep_mark(context, following)
+
+    def _keep_mark(self, context: Any, following: Callable[[Any], Any]) -> Any:
+        """Make the running task a part of the turn. Middleware may call `next` in a task that is older."""
+        _MIDDLEWARE_MARK.set(self.running_turns.middleware_mark)
+        return following(context)
+
+    @property
+    def _turn_beside(self) -> Turn | None:
+        """The turn of the running code, if the message of the mailbox may be that of another caller."""
+        turn = method_turn(self)
+        if turn is None or turn is turn.owner.mailbox_turn:
+            return None
+        is_first_step = turn.caller is not None and turn.caller is self._sender
+        return None if is_first_step else turn
+
+    @property
+    def sender(self) -> Sender:
+        if (turn := self._turn_beside) is not None:
+            return self._for_user_code(turn.caller)
+        return None if self._is_background_task else super().sender
+
+    def respond(self, message: object, headers: Headers | None = None) -> None:
+        if (turn := self._turn_beside) is not None:
+            self._answer(turn.caller, self.copy_answer(message), passed_on(headers))
+        elif (self._status & RUNNING or self._sender is not None) and not self._is_background_task:
+            super().respond(message, headers)
+        else:
+            about = {"identity": self.identity, "advice": "keep context.sender in the turn, and reply to that"}
+            self._system.summary.warning("answer after its turn dropped", about, kind=self.kind)
+
+    def forward(self, target: PID) -> None:
+        if (turn := self._turn_beside) is not None:
+            raise ConfigError(
+                f"{turn.method} of {self.describe()} can't forward its call, because it runs beside other calls. Call "
+                "the other grain, and return its answer"
+            )
+        if self._is_background_task:
+            raise ConfigError(
+                f"a task of {self.describe()} can't forward a message after its turn: the current one is that of "
+                "another caller. Keep context.message and context.sender in the turn"
+            )
+        super().forward(target)
+
+    def apply(self, captured: CapturedContext) -> None:
+        if self._is_background_task:
+            raise ConfigError(
+                f"a task of {self.describe()} can't apply a context after its turn: the current turn would lose its "
+                "caller. Keep context.sender in the turn, and reply to that"
+            )
+        if (turn := method_turn(self)) is not None and turn is not turn.owner.mailbox_turn:
+            raise ConfigError(
+                f"{turn.method} of {self.describe()} can't apply a context, because it runs beside other calls. Reply "
+                "to the sender of the captured context"
+            )
+        is_in_turn = self.current_turn() is not None
+        if isinstance(self._message, CallMessage):
+            if self._message.method.oneway:
+                self.respond(self._message.method.accepted)
+            elif self._sender is not None and self._status & (RUNNING | APPLIED) == RUNNING:
+                self._status |= APPLIED_IN_METHOD
+        super().apply(captured)
+        if is_in_turn:
+            CURRENT_TURN.set(mailbox_turn(self))  # marks the turn again: its headers have changed
+
+    def reenter_after(self, awaitable: Awaitable[Any], callback: Callable[[Any], Any]) -> None:
+        # A method answers by what it returns, or by `respond`: its callbacks have no sender to answer.
+        if not isinstance(self._message, CallMessage) and method_turn(self) is None and not self._is_background_task:
+            super().reenter_after(awaitable, callback)
+            return
+        sender, headers = self._sender, self._headers
+        self._sender, self._headers = None, self.headers or None
+        try:
+            super().reenter_after(awaitable, callback)
+        finally:
+            self._sender, self._headers = sender, headers
+
+    async def _run_callback(self, turn: object, callback: Callable[[Any], Any], done: object) -> Any:
+        """Run a callback that `turn` gave to `reenter_after`. If it raises, it fails its call and not its grain."""
+        CURRENT_TURN.set(mailbox_turn(self))
+        try:
+            result = callback(done)
+            return await result if is_awaitable(result) else result
+        except BaseException as error:  # noqa: BLE001 - whatever a callback raises is for its caller
+            later = turn.later if isinstance(turn, Turn) and turn.cell is self else None
+            if later is not None and later in self.running_turns.deferred:
+                self.check_failed(error)
+                later.on_error(error)
+            else:
+                self.fail_call(self._grain_error("reenter_after callback", error, is_told=self._sender is not None))
+            return None
+
+    def _starts_without_a_turn(self) -> bool:
+        return getattr(self._actor, "has_no_start", False)  # middleware has an actor of its own
+
+    # --- what arrives -------------------------------------------------------------------------------------
+
+    def post_user(
+        self,
+        message: object,
+        sender: Sender = None,
+        headers: Headers | None = None,
+        deadline: float | None = None,
+    ) -> None:
+        if isinstance(message, CallMessage):
+            method = message.method
+            if method.oneway and isinstance(sender, ReplyTo) and type(sender) is not OnewaySender:
+                if (refusal := method.refusal(message)) is not None:  # the caller may know a newer class
+                    sender.fail(refusal)
+                    return
+                send_on = partial(self._activator.send_on, self.kind, self.identity, message, headers)
+                accepted = OnewaySender(sender, method.accepted, send_on)
+                self.post_user(message, accepted, headers)
+                accepted.accept()
+                return
+            turns = self._running_turns
+            if method.mode is TurnMode.FREE:
+                if self._status >= MAY_WAIT and self._passes_mailbox(message, sender, headers):
+                    return
+            elif (
+                turns is not None
+                and headers is not None
+                and turns.has_methods_under_way
+                and self._interleave(method, message, sender, headers)
+            ):
+                return
+        elif isinstance(message, StreamNext | StreamCancel) and not self._is_shut():
+            stream_message(self, message, sender)
+            return
+        if headers is not None and self._status > MAY_WAIT and self._system.propagation is not None:
+            headers = queued(headers)
+        super().post_user(message, sender, headers, deadline)
+
+    def _wait_for_room(self, item: Queued, box: Mailbox, admitted: asyncio.Future[None] | None = None) -> Place[Queued]:
+        _, sender, headers, _ = item
+        if type(sender) is not OnewaySender:
+            return super()._wait_for_room(item, box, admitted)
+        turns = self.running_turns
+        line = turns.one_way_line = turns.one_way_line or OnewayLine(box)
+        sender.is_in_line = not sender.is_accepted and SENT_ON_HEADER not in (headers or ())
+        place = super()._wait_for_room(item, box, self._system.loop.create_future())
+        line.add(sender, headers or {}, place)
+        return place
+
+    def _passes_mailbox(self, message: CallMessage, sender: Sender, headers: Headers | None) -> bool:
+        """Begin a `@reentrant` call if it would have to wait. Otherwise it keeps its order in the mailbox."""
+        if (self._status & RUNNING or self.is_full) and self._may_interleave and self._has_room_beside:
+            self._begin_queued_reentrant()
+            self._begin_beside(message, sender, headers)
+            return True
+        self.running_turns.has_queued_reentrant = True
+        return False
+
+    def drain(self) -> Waiting | None:
+        turns = self._running_turns
+        if turns is not None and turns.has_unstarted_method:
+            turns.has_unstarted_method = False
+            self.system.loop.call_soon(self.system.workers.schedule, self)
+            return None
+        waiting = super().drain()
+        turns = self._running_turns
+        if (
+            waiting is not None
+            and turns is not None
+            and turns.has_queued_reentrant
+            and self.hosted.active.get(self.identity) is self  # after `deactivate` they are for the next activation
+            and self._may_interleave
+            and self._has_room_beside
+        ):
+            self._begin_queued_reentrant()
+        return waiting
+
+    def _begin_queued_reentrant(self) -> None:
+        """Begin the `@reentrant` calls in the mailbox, in order: they came before its turn began to wait."""
+        turns, box = self.running_turns, self.box
+        if turns.has_queued_reentrant and box is not None:
+            taken = box.drop(_is_reentrant)
+            turns.has_queued_reentrant = bool(taken)  # more of them may have got room now
+            for message, sender, headers, _ in taken:
+                self._begin_beside(cast("CallMessage", message), sender, headers)
+
+    @property
+    def _may_interleave(self) -> bool:
+        status = self._status
+        if status <= MAY_WAIT or status & (BLOCKED | SYSTEM_TURN) or self._is_shut():
+            return False
+        return self.running_turns.has_methods_under_way
+
+    @property
+    def _has_room_beside(self) -> bool:
+        limit = self.hosted.kind.mailbox_count_max or self._activator.config.mailbox_count_max
+        return len(self.running_turns.interleaved_methods) < limit
+
+    def _interleave(self, method: GrainMethod, message: CallMessage, sender: Sender, headers: Headers | None) -> bool:
+        """Run the call beside the turns that have begun, or refuse it. False when it must go to the mailbox."""
+        if not self._may_interleave:
+            return False
+        match self.admission(method, headers, others_wait=True):
+            case TurnDecision.WAIT:
+                return False
+            case TurnDecision.CYCLE:
+                if isinstance(sender, ReplyTo):
+                    sender.fail(self.method_cycle_error(method, headers))
+                return True
+        if not self._has_room_beside:
+            return False  # the mailbox takes the call, or refuses it because it is full
+        self._begin_beside(message, sender, headers)
+        return True
+
+    def _begin_beside(self, message: CallMessage, sender: Sender, headers: Headers | None) -> None:
+        turns, method = self.running_turns, message.method
+        run = InterleavedTurn(self, turns.begin_interleaved(method, headers, method.mode, sender), sender)
+        turns.add_method(run)
+        turns.has_unstarted_method |= bool(self._status & RUNNING)
+        self.system.loop.call_soon(self._start_interleaved, run, message)
+
+    def _start_interleaved(self, run: InterleavedTurn, message: CallMessage) -> None:
+        """Run the first step of a call that was let in, in a step of the event loop of its own."""
+        sender = run.sender
+        if isinstance(sender, ReplyTo):
+            sender.begins()
+        if run.is_over or self._status & STOPPED:
+            run.answer(self.refusal())
+        elif isinstance(sender, ReplyTo) and sender.abandoned and not sender.is_answered:
+            run.answer(turn_not_reached(type(message).__name__, self.describe()))
+        elif self._is_shut():
+            run.answer(self.not_started_fenced())
+        else:
+            if self.gate is not None and isinstance(sender, ReplyTo):
+                run.sender = GatedReply(self, sender)
+            actor: WaitingGrainActor = self.actor
+            actor.run_interleaved(self, run, message)
+            return
+        run.end()
+
+    def admission(self, method: GrainMethod, headers: Headers | None, *, others_wait: bool) -> TurnDecision:
+        """Decide whether a call may run now: see `admit`."""
+        turns = self._running_turns
+        if turns is None or method.mode is TurnMode.FREE:
+            return TurnDecision.START
+        kind: GrainKind = self.hosted.kind  # type: ignore[assignment]
+        running, waiting = turns.for_admission(headers)
+        return admit(
+            method.mode,
+            running,
+            waiting,
+            chain_may_enter=kind.call_chain_reentrancy,
+            others_wait=others_wait,
+        )
+
+    def method_cycle_error(self, method: GrainMethod, headers: Headers | None) -> CallCycleError:
+        advice = (
+            f"Make {method.full_name} @readonly or @reentrant, or register the kind with call_chain_reentrancy=True"
+        )
+        return self.cycle_error(method.name, headers, advice)
+
+    def waits_for(self, headers: Headers) -> bool:
+        turns = self._running_turns
+        return super().waits_for(headers) or (turns is not None and bool(turns.for_admission(headers)[1]))
+
+    def mailbox_waits_for(self, headers: Headers, message: object = None) -> bool:
+        if super().mailbox_waits_for(headers):
+            return True
+        turns = self._running_turns
+        turn = None if turns is None else turns.mailbox_turn
+        if turn is None or isinstance(message, CallMessage):  # `_interleave` decides about calls beside methods
+            return False
+        return waits_for_any(turn, calls_made_by(turn.owner.chain_id, headers))
+
+    def name_of(self, message: object) -> str:
+        if isinstance(message, CallMessage):
+            return message.method.name
+        return _HOOKS.get(type(message)) or super().name_of(message)
+
+    # --- turns --------------------------------------------------------------------------------------------
+
+    @property
+    def running_turns(self) -> RunningTurns:
+        """The turns that have begun and not ended; made when first asked for."""
+        turns = self._running_turns
+        if turns is None:
+            turns = self._running_turns = RunningTurns(self)
+        return turns
+
+    @property
+    def has_applied(self) -> bool:
+        """True if the sender of this turn is that of a captured message by now."""
+        return bool(self._status & APPLIED)
+
+    def fail_call(self, error: DbgrainsError) -> None:
+        for sender in (self.kept_sender, self._behind_gate(self._take_replaced_sender())):
+            if isinstance(sender, ReplyTo):
+                sender.fail(error)
+
+    def refuse_call(self) -> None:
+        """Refuse the current call, which may not begin any more. The shut gate doesn't hold this answer back.
+
+        A one-way call was accepted before, so it goes on to the next activation.
+        """
+        message, sender = self._message, self._keep_sender()
+        if isinstance(message, CallMessage) and message.method.oneway and type(sender) is not OnewaySender:
+            self._activator.send_on(self.kind, self.identity, message, self._headers)
+        elif isinstance(sender, ReplyTo):
+            sender.fail(self.not_started_fenced())
+
+    def has_given_up(self) -> bool:
+        """True if the caller has given up, or its deadline has passed, so that the method need not begin.
+
+        The sender is told in any case: it may record which calls have run, as that of an idempotency key does.
+        """
+        if not has_given_up(self._sender, getattr(self._sender, "deadline", None), self.system.clock.now()):
+            return False
+        self.fail_call(turn_not_reached(type(self._message).__name__, self.describe()))
+        return True
+
+    def not_started_fenced(self) -> DbgrainsError:
+        """The error for a call that was about to begin when the gate was shut."""
+        if self.gate is not None and self.gate.refusal is not None:
+            return self.gate.refusal()
+        return FencedError(f"{self.describe()} may not act; nothing was run", outcome=Outcome.NOT_STARTED)
+
+    @property
+    def refuses_waiting_calls(self) -> bool:
+        """True if calls that have not begun are refused, because it is unknown when they could begin."""
+        return self.gate is not None and self.gate.refusal is not None
+
+    def park_if_shut(self) -> bool:
+        """If the gate is shut and may open again, have waiting calls woken when it opens, and return True."""
+        if not self._is_shut() or self._status & ENDED:
+            return False
+        self._park()
+        return True
+
+    def gate_opened(self) -> None:
+        super().gate_opened()
+        self._wake_waiting_calls()
+
+    def refuse_requests(self) -> None:
+        super().refuse_requests()
+        self._wake_waiting_calls()  # calls that wait for other turns have not begun either
+
+    def _wake_waiting_calls(self) -> None:
+        if self._running_turns is not None and self._running_turns.waiting_count:
+            self._running_turns.notify()
+
+    def _is_waited_for(self, sender: Sender) -> bool:
+        return super()._is_waited_for(sender) and not (type(sender) is OnewaySender and sender.is_accepted)
+
+    def method_error(self, method: GrainMethod, error: BaseException, *, is_answered: bool = False) -> DbgrainsError:
+        """The error that the caller of a method gets when the method has raised `error`.
+
+        Raises `error` again if it is no failure of the method.
+        """
+        if isinstance(error, InvalidValue) and not method.oneway:
+            return error.error
+        if method.oneway and (self._is_cancelled_by_system(error) or is_exit_by_signal(error)):
+            self.warn_of_cancelled(method)
+        is_told = not (method.oneway or is_answered)
+        return self._grain_error(method.name, error, is_told=is_told, is_repeatable=method.repeatable)
+
+    def warn_of_cancelled(self, method: GrainMethod) -> None:
+        """Log that a one-way call was not finished: its caller can't be told."""
+        about = {"identity": self.identity}
+        self.system.summary.warning(
+            "one-way call cancelled while it ran", about, member=self.system.id, kind=self.kind, method=method.name
+        )
+
+    def check_failed(self, error: BaseException) -> None:
+        """Raise `error` again if it is no failure of the grain's code, because the system cancels the turn, say."""
+        if not is_failure(error) or self._is_cancelled_by_system(error):
+            raise error
+
+    def _is_cancelled_by_system(self, error: BaseException) -> bool:
+        return isinstance(error, asyncio.CancelledError) and self.system.workers.cancels(asyncio.current_task())
+
+    def message_error(self, error: BaseException) -> DbgrainsError:
+        if isinstance(error, InvalidValue):
+            return error.error
+        what = f"on_receive({type(self._message).__name__})"
+        return self._grain_error(what, error, is_told=self._sender is not None)
+
+    def _grain_error(
+        self, what: str, error: BaseException, *, is_told: bool, is_repeatable: bool = False
+    ) -> GrainError:
+        """Log `error`, and wrap it for the caller.
+
+        `is_told` says that a caller waits for it; a GrainError that a caller gets is not logged. An error that is no
+        failure of the grain's code is raised again.
+        """
+        self.check_failed(error)
+        kind: GrainKind = self.hosted.kind  # type: ignore[assignment]
+        traceback = traceback_of(error) if kind.tracebacks else None
+        caller = self._sender if (turn := self._turn_beside) is None else turn.caller
+        if isinstance(caller, PID) or (caller is not None and (caller.is_answered or caller.abandoned)):
+            is_told = False  # an actor gets no errors, and the other callers don't wait any more
+        if not isinstance(error, GrainError) or not is_told:
+            self.system.summary.warning(
+                "grain method failed",
+                {"identity": self.identity},
+                error,
+                cluster=self.system.name,
+                member=self.system.id,
+                kind=self.kind,
+                method=what,
+                type=type(error).__name__,
+            )
+        if isinstance(error, GrainError):
+            own = plain_error(error, traceback, dump_shown)
+        else:
+            type_name, text = type(error).__name__, text_of(error)
+            if isinstance(error, asyncio.CancelledError) and not text:
+                text = "a task or future that it awaited was cancelled"
+            own = GrainError(
+                f"{self.kind}/{self.identity:.80}.{what} failed: {type_name}: {text}",
+                type_name=type_name,
+                text=text,
+                traceback=traceback,
+            )
+        own.__cause__ = error
+        own.follow(error)
+        if own.retryable and not is_repeatable and has_effects(CURRENT_TURN.get() or running_turn(self)):
+            own.forbid_retry()
+        return own
+
+    def stop_after(self, error: BaseException) -> None:
+        """Stop the activation, as after any turn that ended with an error that is not for its caller."""
+        self._pass_on(error)
+        self.stop_cell()
+
+    # --- stopping -----------------------------------------------------------------------------------------
+
+    @property
+    def is_idle(self) -> bool:
+        return super().is_idle and (self._running_turns is None or not self._running_turns.is_busy)
+
+    @property
+    def is_awaited(self) -> bool:
+        turns = self._running_turns
+        if self.box and self._activator.may_be_last(self.kind) and self.has_oneway_calls:
+            return True  # it runs these calls first, because perhaps no other activation follows
+        if turns is not None and any(later.is_oneway for later in turns.deferred):
+            return True  # a one-way call has not ended, and its caller has gone on
+        return super().is_awaited or (turns is not None and self._any_waits(turns.callers))
+
+    @property
+    def has_interleaved_methods(self) -> bool:
+        return self._running_turns is not None and bool(self._running_turns.interleaved_methods)
+
+    @property
+    def end_waits_for_methods(self) -> bool:
+        return self.has_interleaved_methods and self.running_turns.is_finishing
+
+    def end_without_turns(self) -> bool:
+        actor = self._actor  # a `GrainActor`, unless middleware stands around it
+        if self._rare is not None or self.box is not None or not self.is_idle or self.is_awaited:
+            return False
+        if not getattr(actor, "has_no_end", False):
+            return False
+        actor.warn_of_unsaved_state()
+        self._finalize()
+        return True
+
+    async def _stop(self) -> None:
+        turns = self._running_turns
+        if turns is not None and not self._status & ENDED and turns.is_busy:
+            self._activator.stopping.cell_stopping(self)  # the time for stopping starts now
+            turns.is_finishing = True
+            for stream in list(turns.streams.values()):
+                stream.close()
+            while turns.interleaved:
+                await turns.wait_for_change()
+            turns.is_finishing = False
+            for later in list(turns.deferred):
+                later.fail(
+                    RequestCancelledError(
+                        f"{self.describe()} ended before it had answered", outcome=Outcome.MAY_HAVE_RUN
+                    )
+                )  # fmt: skip
+        await super()._stop()
+
+    async def _restart(self, reason: BaseException) -> None:
+        if self._running_turns is not None and not self._status & ENDED:
+            for stream in [stream for stream in self._running_turns.streams.values() if stream.is_running]:
+                stream.close()  # it would wait for items of an object that gets no calls any more
+        await super()._restart(reason)
+
+    def cancel_turn(self, error: RequestError) -> bool:
+        turns = self._running_turns
+        if turns is not None and turns.cancel_methods(error) and turns.is_finishing:
+            return True  # stopping goes on when they have ended
+        if turns is not None and turns.is_finishing and turns.interleaved:
+            for turn in list(turns.interleaved):  # streams that were closed, and don't end
+                turns.end_interleaved(turn)
+            return True
+        return super().cancel_turn(error)
+
+    def _finalize(self) -> None:
+        turns = self._running_turns
+        if turns is not None and not self._status & STOPPED:
+            turns.abandon(
+                lambda: RequestCancelledError(f"{self.describe()} was cut off", outcome=Outcome.MAY_HAVE_RUN)
+            )  # fmt: skip
+        super()._finalize()
+
+
+def _is_reentrant(item: Queued) -> bool:
+    return isinstance(item[0], CallMessage) and item[0].method.mode is TurnMode.FREE
+
+
+def gate_for(kind: ClusterKind, gate: Gate | None) -> Gate | None:
+    """The gate for an activation of `kind`: the lease's own, or its lenient one when the kind prefers availability."""
+    if gate is None or kind.guarantee == "strict" or gate.lenient is None:
+        return gate
+    return gate.lenient

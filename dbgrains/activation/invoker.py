@@ -1,0 +1,590 @@
+"""GrainActor: the actor around a grain's object. Turns messages into calls of methods and hooks.
+
+The cell hands each message to `receive`. The class of a call message leads to a `MethodHandler`, which calls the method
+with the message's arguments; what the method returns becomes the answer. A method that raises fails its call, not its
+grain: the caller gets a GrainError, and the object goes on as it is.
+
+There are two actors, because a class that never waits need not pay for waiting. When no method and no hook of a class
+contains an await that can wait, `InlineGrainActor` runs the turns in their callers' steps, one after the other, and no
+rule of interleaving concerns them. All other classes get a `WaitingGrainActor`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from functools import lru_cache, partial
+from importlib import import_module
+from typing import TYPE_CHECKING, Any, ClassVar
+
+from dbgrains.activation.cancellation import limited
+from dbgrains.activation.job_attempt import run_attempt
+from dbgrains.activation.turn import CURRENT_TURN, DeferredReply, InterleavedTurn, Turn, mailbox_turn
+from dbgrains.actor.messages import Restarting, Started, Stopped, Stopping
+from dbgrains.actor.process import OUTBOX_HEADER, Headers, ReplyTo
+from dbgrains.actor.scheduler.workers import WAITS
+from dbgrains.actor.turn import step_to_end
+from dbgrains.errors import ConfigError, DbgrainsError, Outcome, RequestCancelledError
+from dbgrains.grains.context import ForgetGrain, GrainBase, GrainForgotten
+from dbgrains.grains.hooks import awaitable
+from dbgrains.grains.method import InvalidValue
+from dbgrains.grains.reentrancy import TurnDecision, TurnMode
+from dbgrains.grains.resources import Resources
+from dbgrains.grains.streams import StreamCancel, StreamNext, check_stream_count, open_stream, stream_message
+from dbgrains.util.can_wait import Handling, cannot_wait, handling_of, may_wait
+
+if TYPE_CHECKING:
+    from dbgrains.activation.activation import TypedCell
+    from dbgrains.grains.factory import MakeLater
+    from dbgrains.grains.interceptor import Around
+    from dbgrains.grains.kind import GrainKind
+    from dbgrains.grains.method import CallMessage, GrainMethod
+
+
+class GrainActor:
+    """The parts that both actors share."""
+
+    __slots__ = ("_grain", "_handlers", "_kind")
+
+    def __init__(self, kind: GrainKind, grain: GrainBase | None, handlers: Mapping[type, MethodHandler]) -> None:
+        self._kind = kind
+        self._grain = grain
+        self._handlers = handlers
+
+    @property
+    def grain(self) -> GrainBase | None:
+        """The object of the user's class; None before it was made."""
+        return self._grain
+
+    @property
+    def has_no_start(self) -> bool:
+        """True if the grain is there, and its class does nothing when it starts."""
+        if self._grain is None:
+            return False
+        cls = type(self._grain)
+        return cls.on_started is GrainBase.on_started and cls.__dbgrains_states__ is None
+
+    @property
+    def has_no_end(self) -> bool:
+        """True if the class does nothing when the activation ends, and nothing is to be closed."""
+        if self._grain is None:
+            return False
+        cls = type(self._grain)
+        return cls.on_stopping is GrainBase.on_stopping and cls.on_stopped is GrainBase.on_stopped
+
+    def warn_of_unsaved_state(self) -> None:
+        grain = self._grain
+        if grain is not None and grain.__dbgrains_states__ is not None:
+            grain.__dbgrains_states__.deactivated(grain)
+
+    def receive(self, context: TypedCell) -> Any:
+        raise NotImplementedError
+
+    async def _run_at_once(self, context: TypedCell, handler: MethodHandler, message: CallMessage) -> Any:
+        """Run a method that cannot wait, so this cannot wait either."""
+        method = handler.method
+        try:
+            value = await handler.invoke(self._grain, message)
+            return _accepted(context, method) if method.oneway else method.reply(value)
+        except BaseException as error:  # noqa: BLE001 - whatever a method raises is for its caller
+            return self._fail_call(context, method, error)
+
+    def _reply(self, context: TypedCell, method: GrainMethod, value: Any) -> Any:
+        try:
+            return method.reply(value)
+        except InvalidValue as invalid:
+            return self._fail_call(context, method, invalid)
+
+    def _fail_call(self, context: TypedCell, method: GrainMethod, error: BaseException) -> Any:
+        failed = context.method_error(method, error)
+        if method.oneway and not context.has_applied:
+            return method.accepted
+        context.fail_call(failed)
+        return None
+
+    def _fail_message(self, context: TypedCell, error: BaseException) -> None:
+        """Answer with the error that `on_receive` raised."""
+        context.fail_call(context.message_error(error))
+
+    def _on_receive(self, context: TypedCell, message: Any) -> Awaitable[Any]:
+        """Call the hook for messages that are no calls of methods."""
+        grain = self._grain
+        assert grain is not None
+        propagation = context._system.propagation
+        if propagation is None:
+            return grain.on_receive(message)
+        name, headers = type(message).__name__, context.headers
+        return propagation.run(context, name, headers, lambda: grain.on_receive(message))  # type: ignore[no-any-return]
+
+    def _begin(self, context: TypedCell, start: Callable[[], Awaitable[None]]) -> Awaitable[None]:
+        propagation = context._system.propagation
+        if propagation is None:
+            return start()
+        return propagation.run(context, "on_started", context.start_headers, start)  # type: ignore[no-any-return]
+
+    def _hook(self, message: object) -> Callable[[], Awaitable[None]] | None:
+        """The hook for a message about the activation's life; None when there is none."""
+        grain = self._grain
+        if grain is None:
+            return None
+        if isinstance(message, Started):
+            return None if self.has_no_start else grain.on_started
+        if isinstance(message, Stopping):  # nothing may be saved after a grain was forgotten
+            return None if grain.__dbgrains_is_forgotten__ else grain.on_stopping
+        if isinstance(message, Stopped):
+            return grain.on_stopped
+        return None
+
+
+class InlineGrainActor(GrainActor):
+    """Runs a class in which no method and no hook can wait."""
+
+    __slots__ = ()
+    __dbgrains_handling__: ClassVar = Handling.ASYNC_CANNOT_WAIT
+
+    @cannot_wait
+    async def receive(self, context: TypedCell) -> Any:
+        message = context._message
+        handler = self._handlers.get(message.__class__)
+        if handler is None:
+            return self._receive_other(context, message)
+        if handler.oneway:
+            return await self._run_at_once(context, handler, message)
+        # The most common turn: only what it needs.
+        try:
+            value = await handler.invoke(self._grain, message)
+        except BaseException as error:  # noqa: BLE001 - whatever a method raises is for its caller
+            return self._fail_call(context, handler.method, error)
+        if value.__class__ in handler.bare_results and (value.__class__ is not int or value.bit_length() < 64):
+            return value
+        return self._reply(context, handler.method, value)
+
+    def _receive_other(self, context: TypedCell, message: Any) -> Any:
+        if isinstance(message, StreamNext | StreamCancel):
+            stream_message(context, message, context.kept_sender)
+            return None
+        if isinstance(message, ForgetGrain):
+            context.deactivate()  # saving waits, so the class has nothing saved
+            return GrainForgotten()
+        if isinstance(message, Started | Stopping | Stopped | Restarting):
+            hook = self._hook(message)
+            if hook is not None:
+                step_to_end(self._begin(context, hook) if isinstance(message, Started) else hook())
+            return None
+        try:
+            return context.system.copy_to_travel(step_to_end(self._on_receive(context, message)))
+        except BaseException as error:  # noqa: BLE001 - whatever `on_receive` raises is for the sender
+            self._fail_message(context, error)
+            return None
+
+
+class WaitingGrainActor(GrainActor):
+    """Runs a class with a method or hook that may wait, or whose objects take time to make."""
+
+    __slots__ = ("_make_later", "_resources", "is_loading")
+    __dbgrains_handling__: ClassVar = Handling.MAY_WAIT
+
+    def __init__(
+        self, kind: GrainKind, made: GrainBase | MakeLater, handlers: Mapping[type, MethodHandler] | None = None
+    ) -> None:
+        super().__init__(kind, None if callable(made) else made, handlers or {})
+        self._make_later: MakeLater | None = made if callable(made) else None
+        self._resources: Resources | None = None
+        self.is_loading = False
+
+    @may_wait
+    def receive(self, context: TypedCell) -> Any:
+        message = context._message
+        handler = self._handlers.get(message.__class__)
+        if handler is None:
+            return self._receive_other(context, message)
+        turns = context._running_turns
+        if handler.is_simple and (turns is None or not (turns.interleaved or turns.pending_commit)):
+            return (
+                self._run(context, handler, message) if handler.waits else self._run_at_once(context, handler, message)
+            )
+        return self._run_if_admitted(context, handler, message)
+
+    @property
+    def has_no_end(self) -> bool:
+        return self._resources is None and super().has_no_end
+
+    # --- methods ------------------------------------------------------------------------------------------
+
+    async def _run(self, context: TypedCell, handler: MethodHandler, message: CallMessage) -> Any:
+        """Run a method in a turn of the mailbox: no other message is taken from there meanwhile."""
+        method = handler.method
+        turns = context._running_turns or context.running_turns
+        turn = turns.mailbox_turn = Turn(turns, context, method.name, method.mode, context._headers)
+        # Each turn sets this when it begins, so nothing has to be reset when it ends.
+        CURRENT_TURN.set(turn)
+        try:
+            if turns.pending_commit is not None:
+                await turns.pending_commit(turn.headers)
+            if turn.headers is None or OUTBOX_HEADER not in turn.headers:
+                value = await handler.invoke(self._grain, message)
+            else:
+                value = await run_attempt(self._grain, turn, handler.invoke(self._grain, message))
+            if value.__class__ in handler.bare_results and (value.__class__ is not int or value.bit_length() < 64):
+                return value
+            return _accepted(context, method) if method.oneway else method.reply(value)
+        except BaseException as error:  # noqa: BLE001 - whatever a method raises is for its caller
+            return self._fail_call(context, method, error)
+        finally:
+            turn.is_over = True
+            turns.mailbox_turn = None
+            if turns.changed is not None:
+                turns.notify()
+
+    def _run_if_admitted(self, context: TypedCell, handler: MethodHandler, message: CallMessage) -> Any:
+        """Run a method that is not simple, or while other turns run: when `interleaving` allows it."""
+        method = handler.method
+        if method.oneway:
+            context.respond(method.accepted)
+        match context.admission(method, context.headers, others_wait=False):
+            case TurnDecision.CYCLE:
+                context.fail_call(context.method_cycle_error(method, context.headers))
+                return None
+            case TurnDecision.WAIT:
+                return self._run_after_others(context, handler, message)
+        if method.is_stream:
+            return self._open_stream(context, handler, message, context.headers, answer=context.fail_call)
+        if handler.answers_later:
+            return self._run_deferred(context, handler, message)
+        if not (handler.waits or context.running_turns.pending_commit):
+            return self._run_at_once(context, handler, message)
+        if method.mode is TurnMode.EXCLUSIVE:
+            return self._run(context, handler, message)
+        return self._run_beside_mailbox(context, handler, message)
+
+    async def _run_after_others(self, context: TypedCell, handler: MethodHandler, message: CallMessage) -> Any:
+        """Hold the mailbox until the turns that keep this call out have ended, then run the method.
+
+        If the gate is shut, it also waits until that opens. A refused call would be sent again, and would then run
+        after the later calls in the mailbox.
+        """
+        method, turns, caller, headers = handler.method, context.running_turns, context._sender, context.headers
+        if isinstance(caller, ReplyTo):
+            caller.waits_again()
+        turns.waiting_count += 1
+        try:
+            while True:
+                verdict = context.admission(method, headers, others_wait=False)
+                if context.refuses_waiting_calls and not method.oneway:
+                    break
+                if verdict is not TurnDecision.WAIT and not context.park_if_shut():
+                    break
+                await turns.wait_for_change()
+        except asyncio.CancelledError:
+            context.refuse_call()  # it has not begun
+            context._sender = None
+            raise
+        finally:
+            turns.waiting_count -= 1
+        if isinstance(caller, ReplyTo):
+            caller.begins()
+        if verdict is TurnDecision.CYCLE:
+            context.fail_call(context.method_cycle_error(method, context.headers))
+        elif not context.may_act:
+            context.refuse_call()
+        elif not method.oneway and context.has_given_up():  # the caller of a one-way method has its answer already
+            return None
+        elif method.is_stream:
+            return self._open_stream(context, handler, message, context.headers, answer=context.fail_call)
+        elif handler.answers_later:
+            await self._run_deferred(context, handler, message)
+        elif handler.waits or turns.pending_commit:
+            return await self._run(context, handler, message)
+        else:
+            return await self._run_at_once(context, handler, message)
+        return None
+
+    def _run_beside_mailbox(self, context: TypedCell, handler: MethodHandler, message: CallMessage) -> Any:
+        """Run a method that may interleave: the turn of the mailbox ends at the first await that waits."""
+        turns, workers, method = context.running_turns, context.system.workers, handler.method
+        if workers.is_closed:
+            return self._run(context, handler, message)
+        caller = None if method.oneway else context._sender
+        run = InterleavedTurn(context, turns.begin_interleaved(method, context.headers, method.mode, caller), None)
+        body = self._run_body(context, handler, message, run)
+        try:
+            result = workers.begin(run, lambda _: body, None)
+        except BaseException:
+            turns.end_interleaved(run.turn)
+            raise
+        if result is WAITS:
+            if not method.oneway:
+                run.sender = run.turn.caller = context.kept_sender
+            turns.add_method(run)
+            return None
+        turns.end_interleaved(run.turn)
+        if isinstance(result, DbgrainsError):
+            context.fail_call(result)
+            return None
+        return result
+
+    def run_interleaved(self, context: TypedCell, run: InterleavedTurn, message: CallMessage) -> None:
+        """Run a call that was admitted when it arrived, without passing through the mailbox.
+
+        The answer goes to `run`, because the cell may be in a turn of another message.
+        """
+        handler = self._handlers[message.__class__]
+        system = context.system
+        if system.workers.is_closed:
+            run.answer(context.refusal())
+            run.end()
+            return
+        if handler.method.is_stream:
+            opened = self._open_stream(context, handler, message, run.turn.headers, answer=run.answer)
+            if opened is not None:
+                run.answer(opened)
+            run.end()
+            return
+        body = self._run_body(context, handler, message, run)
+        try:
+            result = system.workers.begin(run, lambda _: body, None)
+        except BaseException as error:  # noqa: BLE001 - as in any turn: the caller gets it, and the cell decides
+            run.resume(None, error)
+        else:
+            if result is not WAITS:
+                run.resume(result, None)
+
+    async def _run_body(
+        self, context: TypedCell, handler: MethodHandler, message: CallMessage, run: InterleavedTurn
+    ) -> Any:
+        """Call the method. Returns the answer, or the error that the caller gets."""
+        method = handler.method
+        CURRENT_TURN.set(run.turn)
+        try:
+            if (pending_commit := run.turn.owner.pending_commit) is not None:
+                await pending_commit(run.turn.headers)
+            if handler.answers_later:
+                later = run.turn.later = DeferredReply(context, method, run.sender, run.turn.headers)
+                run.is_over = True
+                try:
+                    await self._call_deferred(handler, message, later)
+                except BaseException as error:  # noqa: BLE001 - whatever a method raises is for its caller
+                    context.check_failed(error)
+                    later.on_error(error)
+                return None
+            if run.turn.headers is not None and OUTBOX_HEADER in run.turn.headers:
+                return method.reply(await run_attempt(self._grain, run.turn, handler.invoke(self._grain, message)))
+            return method.reply(await handler.invoke(self._grain, message))
+        except BaseException as error:  # noqa: BLE001 - whatever a method raises is for its caller
+            return context.method_error(method, error)
+
+    async def _run_deferred(self, context: TypedCell, handler: MethodHandler, message: CallMessage) -> None:
+        """Run a method that answers by `respond` or `on_error`, in a turn of the mailbox."""
+        method, turns = handler.method, context.running_turns
+        later = DeferredReply(context, method, None if method.oneway else context.kept_sender, context._headers)
+        turn = turns.mailbox_turn = Turn(turns, context, method.name, method.mode, context.headers, later=later)
+        CURRENT_TURN.set(turn)
+        try:
+            await self._call_deferred(handler, message, later)
+        except BaseException as error:  # noqa: BLE001 - whatever a method raises is for its caller
+            context.check_failed(error)
+            later.on_error(error)
+        finally:
+            turn.is_over = True
+            turns.mailbox_turn = None
+            turns.notify()
+
+    async def _call_deferred(self, handler: MethodHandler, message: CallMessage, later: DeferredReply) -> None:
+        result = handler.invoke(self._grain, message)(respond=later.respond, on_error=later.on_error)
+        if inspect.isawaitable(result):
+            await result
+
+    def _open_stream(
+        self,
+        context: TypedCell,
+        handler: MethodHandler,
+        message: CallMessage,
+        headers: Headers | None,
+        *,
+        answer: Callable[[DbgrainsError], None],
+    ) -> Any:
+        """Open a stream, and return what its caller is answered. None when `answer` got an error instead."""
+        method = handler.method
+        try:
+            check_stream_count(context)
+            generator = handler.invoke(self._grain, message)
+        except DbgrainsError as error:
+            answer(error)
+        except BaseException as error:  # noqa: BLE001 - whatever a method raises is for its caller
+            answer(context.method_error(method, error))
+        else:
+            return open_stream(
+                context,
+                method,
+                generator,
+                context.running_turns.begin_interleaved(method, headers, TurnMode.FREE),
+            )
+        return None
+
+    # --- other messages ----------------------------------------------------------------------------------
+
+    def _receive_other(self, context: TypedCell, message: Any) -> Any:
+        if isinstance(message, StreamNext | StreamCancel):
+            stream_message(context, message, context.kept_sender)
+            return None
+        if isinstance(message, Started):
+            return self._begin(context, lambda: self._start(context))
+        if isinstance(message, Stopped | Restarting):
+            return self._end(message)
+        if isinstance(message, ForgetGrain):
+            return self._forget(context, message)
+        if isinstance(message, Stopping):
+            hook = self._hook(message)
+            return None if hook is None else hook()
+        return self._on_message(context, message)
+
+    async def _start(self, context: TypedCell) -> None:
+        pending = context.awaited_step
+        if pending is not None and (request := pending.take_forget_request(context.system.clock.now())) is not None:
+            await self._start_to_forget(context, *request)
+            return
+        if self._make_later is not None:
+            self._resources = Resources(context)  # `_end` closes them, also after a start that failed
+            made = await self._make_later(self._resources)
+            self._handlers, _ = self._kind.handlers_for(type(made))
+            made.context = context
+            self._grain = made
+        grain = self._grain
+        assert grain is not None
+        if grain.__dbgrains_states__ is not None:
+            self.is_loading = True
+            await grain.__dbgrains_states__.load(grain)
+            self.is_loading = False
+        await grain.on_started()
+
+    async def _start_to_forget(
+        self, context: TypedCell, message: ForgetGrain, sender: ReplyTo, headers: Headers | None
+    ) -> None:
+        """Delete the grain instead of starting it, so that this also works for a grain that cannot start."""
+        cls = self._kind.class_with_states if self._grain is None else type(self._grain)
+        if self._grain is not None:
+            self._grain.__dbgrains_is_forgotten__ = True  # `on_started` does not run, so `on_stopping` must not
+        forgetting = import_module("dbgrains.state.forgetting")  # a higher layer
+        try:
+            await forgetting.forget_inactive(context, cls, headers, if_unused=message.if_unused)
+        except asyncio.CancelledError:
+            sender.fail(
+                RequestCancelledError(f"forget of {context.describe()} was cancelled", outcome=Outcome.MAY_HAVE_RUN)
+            )
+            raise
+        except Exception as error:  # noqa: BLE001  the sender gets it
+            sender.fail(context._grain_error("forget", error, is_told=True))
+        else:
+            sender.reply(GrainForgotten())
+        finally:
+            context.deactivate()
+
+    async def _end(self, message: Stopped | Restarting) -> None:
+        self.warn_of_unsaved_state()
+        hook = self._hook(message)
+        try:
+            if hook is not None:
+                await hook()
+        finally:
+            resources, self._resources = self._resources, None
+            if resources is not None:
+                await resources.aclose()
+
+    async def _forget(self, context: TypedCell, message: ForgetGrain) -> GrainForgotten | None:
+        assert self._grain is not None
+        try:
+            if not message.if_unused:  # an active grain is in use
+                await GrainBase.forget(self._grain)
+        except BaseException as error:  # noqa: BLE001  the operator gets it
+            self._fail_message(context, error)
+            return None
+        return GrainForgotten()
+
+    async def _on_message(self, context: TypedCell, message: Any) -> Any:
+        if self._grain is not None and _may_wait(type(self._grain).on_receive):
+            CURRENT_TURN.set(mailbox_turn(context))  # tells the tasks of this turn from those of earlier ones
+        try:
+            work = self._on_receive(context, message)
+            limit_s = self._kind.turn_timeout_s
+            answer = await (work if limit_s is None else limited(work, limit_s))
+            return context.system.copy_to_travel(answer)
+        except BaseException as error:  # noqa: BLE001 - whatever `on_receive` raises is for the sender
+            self._fail_message(context, error)
+            return None
+
+
+@lru_cache(maxsize=1024)
+def _may_wait(on_receive: Callable[..., Any]) -> bool:
+    """True if other tasks may run during its turns. Only these turns are marked, because that takes time."""
+    return handling_of(on_receive) is not Handling.ASYNC_CANNOT_WAIT
+
+
+class MethodHandler:
+    """Way in which one grain class handles one method, for one class of call messages."""
+
+    def __init__(
+        self,
+        method: GrainMethod,
+        invoke: Callable[[Any, Any], Any],
+        *,
+        later: bool,
+        waits: bool,
+        is_cancellable: bool = False,
+    ) -> None:
+        self.method = method
+        self.oneway = method.oneway
+        self.answers_later = later
+        """The method takes `respond` and `on_error` and answers with them; what it returns is no answer."""
+        self.waits = waits
+        self.is_cancellable = is_cancellable
+        self.is_simple = (
+            method.mode is TurnMode.EXCLUSIVE and not method.is_stream and not method.oneway and not self.answers_later
+        )
+        """The method runs alone, answers by what it returns, and needs nothing else."""
+        self.invoke = invoke
+        """`invoke(grain, call)` calls the method with the call's arguments. InvalidValue when they don't fit."""
+        self.own_invoke = invoke
+        """`invoke` without what `interceptor.begin_around` has put around it."""
+        self.temporary: tuple[Around, ...] = ()
+        """The code that `begin_around` has put around it."""
+        self.bare_results = method.bare_results
+
+
+def later_form(method: GrainMethod, cls: type[GrainBase]) -> Callable[..., Any] | None:
+    """The `_reenter` form of a method, which answers later: if a generated base offers it and `cls` overrides it."""
+    name = f"{method.attribute}_reenter"
+    for owner in cls.__mro__:
+        form: Callable[..., Any] | None = vars(owner).get(name)
+        if form is not None:
+            offered = any(getattr(vars(base).get(name), "__dbgrains_default__", False) for base in cls.__mro__)
+            return form if offered and not getattr(form, "__dbgrains_default__", False) else None
+    return None
+
+
+def handlers_of(methods: Iterable[GrainMethod], cls: type[GrainBase]) -> Mapping[type, MethodHandler]:
+    """The handlers of a grain class, by the class of the call message. ConfigError when `cls` lacks a method."""
+    handlers: dict[type, MethodHandler] = {}
+    for method in methods:
+        function = getattr(cls, method.attribute, None)
+        if not callable(function):
+            raise ConfigError(f"{cls.__module__}.{cls.__qualname__} has no method {method.attribute!r}")
+        later = later_form(method, cls)
+        waits = True
+        if not method.is_stream and later is None:
+            handling = handling_of(function)
+            waits = handling is not Handling.ASYNC_CANNOT_WAIT
+            function = awaitable(function) if handling is Handling.PLAIN else function
+        # A `_reenter` form needs `respond` and `on_error` as well: see `_call_deferred`.
+        called = function if later is None else partial(partial, later)
+        is_cancellable = "cancellable" in getattr(function, "__dbgrains__", ())
+        for call_class, invoke in method.invokers(called):
+            handlers[call_class] = MethodHandler(
+                method, invoke, later=later is not None, waits=waits, is_cancellable=is_cancellable
+            )
+    return handlers
+
+
+def _accepted(context: TypedCell, method: GrainMethod) -> object:
+    """The result of a one-way method. It is no answer for the sender of a message that the method has applied."""
+    return None if context.has_applied else method.accepted

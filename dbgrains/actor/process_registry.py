@@ -1,0 +1,121 @@
+"""Registry: finds the process for a PID.
+
+The system generates ids (`$1`, `$2`, ...), or the user chooses them. A namespace such as `@grain` lets another layer
+find the processes for all ids below it, without a registry entry for each.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import TYPE_CHECKING, TypeAlias
+
+from dbgrains.actor.pid import LOCAL_ADDRESS, PID
+from dbgrains.actor.process import Process
+from dbgrains.errors import InvalidIdentityError, NameTakenError
+from dbgrains.model.identity import check_name
+
+if TYPE_CHECKING:
+    from dbgrains.actor.dead_letter import DeadLetters
+
+Finder: TypeAlias = Callable[[], Process | None]
+"""Returns the process of one id. Each call may return another process, or None."""
+
+FinderOf: TypeAlias = Callable[[str], Finder | None]
+"""Returns a finder for the rest of an id; None if the id does not belong to the namespace (an actor's child)."""
+
+
+class ProcessRegistry:
+    """Processes of one system that can be reached by a PID."""
+
+    def __init__(self, dead_letters: DeadLetters) -> None:
+        self._dead_letters = dead_letters
+        self._processes: dict[str, Process] = {}
+        self._namespaces: dict[str, FinderOf] = {}
+        self._last_id = 0
+        self.address = LOCAL_ADDRESS
+        """Address of this system. PIDs with it, or with LOCAL_ADDRESS, are local."""
+        self.member_id = ""
+        """Member id in local PIDs; empty while there is no address."""
+        self.member_ids: set[str] = set()
+        """Member ids that this process has had so far. A local PID may contain an earlier one."""
+        self.remote: Callable[[PID], Process] | None = None
+        """Returns the process for a PID of another process. Set by the remote layer."""
+
+    def next_id(self) -> str:
+        self._last_id += 1
+        return f"${self._last_id}"
+
+    def get(self, id: str) -> Process | None:
+        process = self._processes.get(id)
+        if process is None and (finder := self._finder_in_namespace(id)) is not None:
+            return finder()
+        return process
+
+    def finder(self, id: str) -> Finder:
+        """Return a function that does `get(id)`, for frequent use. Valid until its namespace is removed."""
+        return self._finder_in_namespace(id) or partial(self.get if id.startswith("@") else self._processes.get, id)
+
+    def add(self, id: str, process: Process) -> None:
+        """Register `process`. Raises NameTakenError if the id is taken."""
+        if id in self._processes:
+            raise NameTakenError(f"actor name {id!r} is taken by {self._processes[id]!r}; it is free once that stopped")
+        self._processes[id] = process
+
+    def remove(self, id: str) -> None:
+        self._processes.pop(id, None)
+
+    def add_namespace(self, namespace: str, finder_of: FinderOf) -> None:
+        """Find ids `<namespace>/<rest>` with `finder_of(rest)()`. `namespace` begins with @."""
+        if not namespace.startswith("@") or "/" in namespace:
+            raise InvalidIdentityError(f"namespace: got {namespace!r}; expected a name that begins with @, without /")
+        self._namespaces[namespace] = finder_of
+
+    def remove_namespace(self, namespace: str) -> None:
+        self._namespaces.pop(namespace, None)
+
+    def _finder_in_namespace(self, id: str) -> Finder | None:
+        if not id.startswith("@"):
+            return None
+        namespace, _, rest = id.partition("/")
+        finder_of = self._namespaces.get(namespace)
+        return finder_of(rest) if finder_of is not None else None
+
+    def is_local(self, pid: PID) -> bool:
+        """True if `pid` belongs to this process, in any of its spellings."""
+        address = pid.address
+        return address == LOCAL_ADDRESS or (
+            address == self.address and (not pid.member_id or pid.member_id in self.member_ids)
+        )
+
+    def resolve(self, pid: PID) -> Process:
+        """Return the process that takes messages for `pid`. If there is none, they become dead letters."""
+        process: Process | None
+        if pid.address == LOCAL_ADDRESS and (process := self._processes.get(pid.id)) is not None:
+            return process
+        if self.is_local(pid):
+            process = self.get(pid.id)
+            if process is not None:
+                return process
+        elif self.remote is not None and pid.address != self.address:
+            return self.remote(pid)
+        return self._dead_letters.process_for(pid)
+
+    def local_processes(self) -> list[Process]:
+        return list(self._processes.values())
+
+    def __len__(self) -> int:
+        return len(self._processes)
+
+    def __repr__(self) -> str:
+        return f"Registry({len(self)} processes, {len(self._namespaces)} namespaces)"
+
+
+def check_actor_name(name: object) -> str:
+    """Return `name` if a user may give it to an actor: the rules of identities, and no $ or @ at the beginning."""
+    checked = check_name("actor name", name)
+    if checked[0] in "$@":
+        raise InvalidIdentityError(
+            f"actor name: got {checked!r:.80}; names that begin with $ or @ belong to the system"
+        )
+    return checked

@@ -1,0 +1,21 @@
+"""Routers: one PID for many actors. Start with `routers`."""
+
+from __future__ import annotations
+
+from dbgrains.actor.router.routers import AddRoutee, BroadcastMessage, GetRoutees, RemoveRoutee, RouteeList, group, pool
+from dbgrains.actor.router.strategies import Broadcast, ConsistentHash, RandomChoice, RoundRobin, Strategy
+
+__all__ = [
+    "AddRoutee",
+    "Broadcast",
+    "BroadcastMessage",
+    "ConsistentHash",
+    "GetRoutees",
+    "RandomChoice",
+    "RemoveRoutee",
+    "RoundRobin",
+    "RouteeList",
+    "Strategy",
+    "group",
+    "pool",
+]

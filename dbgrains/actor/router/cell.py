@@ -1,0 +1,320 @@
+"""RouterCell: passes each message on to a routee at the moment when it is posted.
+
+A message needs no turn and no queue of the router: the step that posts it chooses the routee and posts to that.
+Messages for the router itself (management messages, PoisonPill, system messages) are turns of the actor in `router`.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from dbgrains.actor.actor_cell import ActorCell
+from dbgrains.actor.dead_letter import DeadLetterProcess
+from dbgrains.actor.future import Future
+from dbgrains.actor.mailbox import Queued
+from dbgrains.actor.messages import STARTS_AND_ENDS, PoisonPill, Terminated
+from dbgrains.actor.pid import PID
+from dbgrains.actor.process import Headers, Keeper, Process, ReplyTo, Sender
+from dbgrains.actor.props import SpawnCall
+from dbgrains.actor.router.strategies import Broadcast, Routees, Strategy
+from dbgrains.actor.scheduler.workers import Waiting
+from dbgrains.actor.turn import ALWAYS_BOX, ENDED, SCHEDULED, SUSPENDED, SYSTEM, UNSTARTED
+from dbgrains.actor.turns import TurnCell
+from dbgrains.actor.watching import may_be_of_one_process
+from dbgrains.errors import (
+    DbgrainsError,
+    MessageError,
+    NoReplyError,
+    NotHereError,
+    Outcome,
+    QueueTimeoutError,
+    RequestError,
+    RequestTimeoutError,
+)
+from dbgrains.serialization.message_copy import copied
+from dbgrains.util.failure_text import repr_of
+
+
+class RouterManagement:
+    """Base class of messages for the router itself, not for its routees."""
+
+    __slots__ = ()
+
+
+class RetirePool(RouterManagement):
+    """PoisonPill of a pool: poison the routees, and stop when the last one has stopped."""
+
+    __slots__ = ()
+
+
+class CatchUp(RouterManagement):
+    """Answered when the router has dealt with all messages before it."""
+
+    __slots__ = ()
+
+
+_FOR_ROUTERS: Final = (RouterManagement, PoisonPill, *STARTS_AND_ENDS)
+_NOT_READY: Final = UNSTARTED | SCHEDULED | ENDED | SYSTEM | SUSPENDED
+
+
+class RouterCell(ActorCell):
+    """Cell of a router: passes messages on to the routees."""
+
+    __slots__ = ("_catching_up", "_count", "_owns_routees", "_strategy", "is_retiring", "posted_end", "routees")
+
+    def __init__(self, call: SpawnCall, strategy: Strategy, *, owns_routees: bool) -> None:
+        super().__init__(call.system, call.props, call.id, call.parent)
+        self._status |= ALWAYS_BOX  # most messages are for routees, so none runs in the step that posts it
+        self._strategy = strategy
+        self._owns_routees = owns_routees
+        self._count = 0
+        self._catching_up = 0
+        """Senders in `_catch_up`. They go on a moment after their answer, and no later one may overtake them."""
+        self.is_retiring = False
+        """True once a pool has poisoned its routees. It stays so after a restart."""
+        self.posted_end: Terminated | None = None
+        """The last `Terminated` that an actor has sent to the router. It is for the routees, like other messages."""
+        self.routees = Routees()
+        """Present routees. Replaced as a whole. A routee that is found to have stopped is removed at once."""
+
+    def describe(self) -> str:
+        return f"router {self.id}"
+
+    @property
+    def broadcasts(self) -> bool:
+        """True if each message goes to all routees."""
+        return isinstance(self._strategy, Broadcast)
+
+    # --- posting ------------------------------------------------------------------------------------------
+
+    def post_user(
+        self,
+        message: object,
+        sender: Sender = None,
+        headers: Headers | None = None,
+        deadline: float | None = None,
+    ) -> None:
+        if self._needs_turn(message):
+            if isinstance(message, STARTS_AND_ENDS):  # another actor has passed on its own start or end
+                return
+            if isinstance(message, PoisonPill) and self._owns_routees:
+                message = RetirePool()
+            super().post_user(message, sender, headers, deadline)
+        else:
+            self.route(message, sender, headers, deadline)
+
+    async def post_user_waiting(
+        self,
+        message: object,
+        sender: Sender = None,
+        headers: Headers | None = None,
+        deadline: float | None = None,
+    ) -> None:
+        """Wait for room in the mailbox of the chosen routee. A message for all routees does not wait."""
+        may_pass = not self._needs_turn(message)
+        if (
+            (not may_pass or self._catching_up)
+            and deadline is not None
+            and not isinstance(sender, ReplyTo)
+            and not isinstance(message, _FOR_ROUTERS)
+        ):
+            may_pass = await self._catch_up(deadline)  # a turn of the router could not wait for room
+        chosen = self._choose(message) if may_pass else None
+        if isinstance(chosen, TurnCell):
+            self._count += 1
+            await chosen.post_user_waiting(message, sender, headers, deadline)
+        elif isinstance(chosen, Process):
+            self._count += 1
+            self._post_to(chosen, message, sender, headers, deadline)
+        else:
+            self.post_user(message, sender, headers, deadline)
+
+    async def _catch_up(self, deadline: float) -> bool:
+        """Wait until the router has dealt with the messages that wait for it now. True if it may pass on the next."""
+        answer = Future(self._system, self, CatchUp, deadline - self._system.now())
+        super().post_user(CatchUp(), answer, None, deadline)
+        self._catching_up += 1
+        try:
+            await answer
+        except RequestTimeoutError as error:
+            raise QueueTimeoutError(f"{self.describe()} was not ready in time; nothing was sent") from error
+        except DbgrainsError:
+            return False
+        finally:
+            self._catching_up -= 1
+        return not self._is_shut()
+
+    def _run_message(self, item: Queued) -> Waiting | None:
+        if isinstance(item[0], Terminated):
+            self.posted_end = item[0]
+        return super()._run_message(item)
+
+    def _needs_turn(self, message: object) -> bool:
+        """True if `message` is for the router's actor, or has to wait behind such a message."""
+        return (
+            bool(self._status & _NOT_READY)
+            or bool(self.box)
+            or isinstance(message, _FOR_ROUTERS)
+            or self._is_shut()  # passing a message on needs the permission to act
+        )
+
+    def _refuse(self, item: Queued) -> None:
+        """Make no dead letter of a message that no user has sent."""
+        message, sender, _, _ = item
+        if not isinstance(message, CatchUp | RetirePool):
+            super()._refuse(item)
+        elif isinstance(sender, ReplyTo):
+            sender.fail(self.refusal())
+
+    # --- choosing -----------------------------------------------------------------------------------------
+
+    def route(self, message: object, sender: Sender, headers: Headers | None, deadline: float | None) -> None:
+        chosen = self._choose(message)
+        self._count += 1
+        if isinstance(chosen, Process):
+            self._post_to(chosen, message, sender, headers, deadline)
+        elif isinstance(chosen, Routees):
+            self.broadcast(message, sender, headers, deadline)
+        else:
+            self._system.dead_letters.add(self.self, message, sender, headers, chosen)
+
+    def _choose(self, message: object) -> Process | Routees | RequestError:
+        """Return the receiver of `message`: one process, all routees, or the error if there is none."""
+        system = self._system
+        while pids := self.routees.pids:
+            try:
+                chosen = self._strategy.choose(message, self.routees, self._count, system.random)
+            except MessageError as error:
+                return error
+            except Exception as error:  # noqa: BLE001 - users' code, and posting must not raise
+                failed = MessageError(f"{self.describe()}: {self._strategy!r} raised {repr_of(error)}")
+                failed.__cause__ = error
+                return failed
+            if isinstance(chosen, Routees):
+                return chosen
+            process = system.registry.resolve(chosen)
+            if chosen not in pids or not isinstance(process, DeadLetterProcess):
+                return process
+            self.routees = self.routees.without(chosen)
+        return NotHereError(f"{self.describe()} has no routees; nothing was run")
+
+    def broadcast(self, message: object, sender: Sender, headers: Headers | None, deadline: float | None) -> None:
+        """Send `message` to all routees.
+
+        The first answer to a request counts. The request fails only if all routees fail. For another message that
+        can't travel to a routee, MessageError is raised when all others have got it.
+        """
+        processes = [self._system.registry.resolve(pid) for pid in self.routees.pids]
+        living = [process for process in processes if not isinstance(process, DeadLetterProcess)]
+        if not living:
+            error = NotHereError(f"{self.describe()} has no routees; nothing was run")
+            self._system.dead_letters.add(self.self, message, sender, headers, error)
+        elif isinstance(sender, ReplyTo) and len(living) > 1:
+            request = _SharedRequest(self, sender, len(living))
+            for process in living:
+                self._post_to(process, copied(message), _Share(request, deadline), headers, deadline)
+        else:
+            refused: MessageError | None = None
+            for process in living:
+                try:
+                    self._post_to(process, copied(message), sender, headers, deadline)
+                except MessageError as error:
+                    refused = error
+            if refused is not None:
+                raise refused
+
+    @staticmethod
+    def _post_to(
+        process: Process, message: object, sender: Sender, headers: Headers | None, deadline: float | None
+    ) -> None:
+        process.post_user(message, sender, headers, deadline)
+        if isinstance(sender, ReplyTo) and not isinstance(process, TurnCell):
+            sender.kept(None)  # an actor of another process may answer, or never do
+
+    # --- the list -----------------------------------------------------------------------------------------
+
+    def add_routee(self, pid: PID) -> None:
+        """Add `pid` to the routees, unless the same actor is there already in another spelling."""
+        if self._spellings_of(pid) == ():
+            self.routees = self.routees.with_added(pid)
+
+    def remove_routee(self, pid: PID) -> None:
+        for spelling in self._spellings_of(pid):
+            self.routees = self.routees.without(spelling)
+
+    def _spellings_of(self, pid: PID) -> tuple[PID, ...]:
+        address, _ = key = self._key_of(pid)
+        here = (one for one in self.routees.pids if self._key_of(one) == key)
+        return tuple(one for one in here if not address or may_be_of_one_process(one, pid))
+
+    def __repr__(self) -> str:
+        return f"RouterCell({self.id}, {self._strategy!r}, {self.routees!r})"
+
+
+class _SharedRequest:
+    """Request that was sent to several routees."""
+
+    __slots__ = ("error", "is_answered", "pending", "router", "sender")
+
+    def __init__(self, router: RouterCell, sender: ReplyTo, pending: int) -> None:
+        self.router = router
+        self.sender = sender
+        self.pending = pending
+        self.is_answered = False
+        self.error: DbgrainsError | None = None
+        """The error of the routee that came furthest. "Not started" is true only if it is true for all of them."""
+
+
+def _progress_of(error: DbgrainsError) -> tuple[bool, ...]:
+    """Larger for a routee that came further with the request."""
+    return isinstance(error, NoReplyError), error.outcome is Outcome.RAN, error.outcome is Outcome.MAY_HAVE_RUN
+
+
+class _Share(ReplyTo):
+    """Sender that one routee sees for such a request."""
+
+    __slots__ = ("_answered", "_request", "deadline")
+
+    def __init__(self, request: _SharedRequest, deadline: float | None) -> None:
+        self.deadline = deadline
+        self._request = request
+        self._answered = False
+
+    def reply(self, message: object, headers: Headers | None = None) -> None:
+        if not self._answered:
+            self._answered = self._request.is_answered = True
+            self._request.sender.reply(copied(message), headers)  # perhaps after the turn
+
+    def fail(self, error: DbgrainsError) -> None:
+        if self._answered:
+            return
+        self._answered = True
+        request = self._request
+        request.pending -= 1
+        if error.outcome in (Outcome.NOT_STARTED, Outcome.REJECTED):  # the answer of another routee may hide it
+            system, about = request.router.system, {"router": request.router.id, "text": str(error)}
+            system.summary.warning("a routee did not get a broadcast", about, error=type(error).__name__)
+        furthest = request.error = max(error, request.error or error, key=_progress_of)
+        if request.pending == 0:
+            if isinstance(furthest, NoReplyError):
+                request.sender.no_reply(lambda: furthest)
+            else:
+                request.sender.fail(furthest)
+
+    def kept(self, by: Keeper | None) -> None:
+        self._request.sender.kept(by)
+
+    def pid(self) -> PID:
+        return self._request.sender.pid()
+
+    @property
+    def abandoned(self) -> bool:
+        return self._request.sender.abandoned
+
+    @property
+    def is_answered(self) -> bool:
+        return self._request.is_answered or self._request.sender.is_answered
+
+    @property
+    def hides_errors(self) -> bool:
+        return True

@@ -1,0 +1,1 @@
+"""Decides where and when turns run: inline, or on reusable worker tasks, within a time budget."""

@@ -1,0 +1,348 @@
+"""Supervision: decides what happens to an actor that failed.
+
+The failed actor is suspended: its messages wait. A strategy decides to
+
+- resume it: go on with the next message,
+- restart it with a new instance,
+- stop it, or
+- escalate: its parent counts as failed instead.
+
+The strategy comes from the parent. An actor without a parent has a guardian, which uses the strategy in the actor's
+Props or the default.
+
+An actor with a method `handle_failure` is the strategy for its own children. It decides between its turns. So a turn
+that has seen a child fail must not send it another request and wait: the child stays suspended until that turn has
+ended. Strategies in Props decide at once.
+
+`lifecycle` carries the decisions out.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from enum import Enum
+from types import CoroutineType
+from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias
+
+from dbgrains.actor.messages import STARTED
+from dbgrains.actor.pid import PID
+from dbgrains.actor.process import Headers, Sender
+from dbgrains.actor.turn import SharedRequest
+from dbgrains.config import check_count, check_function, check_positive
+from dbgrains.errors import ConfigError
+from dbgrains.logger import get_logger
+from dbgrains.util.failure_text import repr_of
+from dbgrains.util.limits import Failures, RestartPolicy, backoff_s
+
+if TYPE_CHECKING:
+    from dbgrains.actor.lifecycle import LivingCell
+    from dbgrains.actor.system import ActorSystem
+
+_log = get_logger(__name__)
+
+
+class Directive(Enum):
+    """Decision about an actor that failed."""
+
+    RESUME = "resume"
+    """Go on with the next message. The actor keeps its state."""
+
+    RESTART = "restart"
+    """Replace the actor by a new instance. Its queue is kept; the message that failed is not run again."""
+
+    STOP = "stop"
+
+    ESCALATE = "escalate"
+    """Let the supervisor fail itself, so that its own supervisor decides."""
+
+
+Decider: TypeAlias = Callable[[BaseException], Directive]
+
+
+def always_restart(reason: BaseException) -> Directive:
+    """Restart after every error: the default decider."""
+    return Directive.RESTART
+
+
+@dataclass(slots=True)
+class ChildStats:
+    """Earlier failures of one actor. A strategy may change this object."""
+
+    failures: Failures = field(default_factory=Failures)
+    attempts: int = 0
+    """Restarts in a row, for strategies with growing pauses."""
+    failed_starts: int = 0
+    runs_since: float | None = None
+    """Time at which the last restart was due, in `Clock.now` time, for strategies that pause before a restart."""
+
+
+class Supervisor(Protocol):
+    """Operations for a strategy: on the children of an actor, or on the actors of a guardian."""
+
+    @property
+    def children(self) -> Sequence[PID]: ...
+
+    def now(self) -> float: ...
+
+    @property
+    def random(self) -> random.Random: ...
+
+    def resume_children(self, *children: PID) -> None: ...
+
+    def restart_children(self, reason: BaseException, *children: PID, after_s: float = 0.0) -> None:
+        """Restart children, at once or after a pause. Their messages wait meanwhile."""
+
+    def stop_children(self, *children: PID) -> None: ...
+
+    def escalate_failure(self, reason: BaseException, message: object) -> None: ...
+
+
+class SupervisorStrategy(Protocol):
+    """Decides about a child that failed on `message`."""
+
+    def handle_failure(
+        self, supervisor: Supervisor, child: PID, stats: ChildStats, reason: BaseException, message: object
+    ) -> None: ...
+
+
+class OneForOne:
+    """Apply the decider's directive to the child that failed. Too many restarts within the window stop it."""
+
+    def __init__(
+        self,
+        decider: Decider = always_restart,
+        *,
+        retries_max: int | None = 10,
+        window_s: float | None = 10.0,
+    ) -> None:
+        check_function("decider", decider, "the exception and returns a Directive", may_wait=False)
+        if retries_max is not None:
+            check_count("retries_max", retries_max, minimum=0)
+        if window_s is not None:
+            check_positive("window_s", window_s)
+        self._decider = decider
+        self._policy = RestartPolicy(retries_max, window_s)
+
+    def handle_failure(
+        self, supervisor: Supervisor, child: PID, stats: ChildStats, reason: BaseException, message: object
+    ) -> None:
+        affected = self._affected(supervisor, child)
+        match self._decider(reason):
+            case Directive.RESUME:
+                supervisor.resume_children(child)
+            case Directive.RESTART:
+                again, stats.failures = self._policy.after_failure(stats.failures, supervisor.now())
+                if again:
+                    supervisor.restart_children(reason, *affected)
+                else:
+                    supervisor.stop_children(*affected)
+            case Directive.STOP:
+                supervisor.stop_children(*affected)
+            case Directive.ESCALATE:
+                supervisor.escalate_failure(reason, message)
+            case other:
+                raise TypeError(f"the decider returned {other!r:.80}; expected a Directive")
+
+    def _affected(self, supervisor: Supervisor, child: PID) -> Sequence[PID]:
+        return (child,)
+
+    def __repr__(self) -> str:
+        return f"{type(self).__name__}({self._policy})"
+
+
+class AllForOne(OneForOne):
+    """Apply restarts and stops to all children when one of them fails. Otherwise like OneForOne."""
+
+    def _affected(self, supervisor: Supervisor, child: PID) -> Sequence[PID]:
+        return supervisor.children
+
+
+class AlwaysRestart:
+    """Restart at once, without a limit. An actor that fails to start is tried again after growing pauses."""
+
+    def handle_failure(
+        self, supervisor: Supervisor, child: PID, stats: ChildStats, reason: BaseException, message: object
+    ) -> None:
+        supervisor.restart_children(reason, child)
+
+    def __repr__(self) -> str:
+        return "AlwaysRestart()"
+
+
+class ExponentialBackoff:
+    """Restart after a pause that doubles with each failure in a row, up to `max_s`, with jitter.
+
+    After `reset_after_s` without a failure the next pause is `first_s` again.
+    """
+
+    def __init__(
+        self, *, first_s: float = 0.1, max_s: float = 30.0, jitter: float = 0.5, reset_after_s: float = 60.0
+    ) -> None:
+        check_positive("first_s", first_s)
+        check_positive("max_s", max_s)
+        check_positive("reset_after_s", reset_after_s)
+        if jitter != 0:
+            check_positive("jitter", jitter, maximum=1)
+        if max_s < first_s:
+            raise ConfigError(f"max_s: got {max_s!r}; expected at least first_s ({first_s!r})")
+        self._first_s = first_s
+        self._max_s = max_s
+        self._jitter = jitter
+        self._reset_after_s = reset_after_s
+
+    def handle_failure(
+        self, supervisor: Supervisor, child: PID, stats: ChildStats, reason: BaseException, message: object
+    ) -> None:
+        now = supervisor.now()
+        if stats.runs_since is not None and now - stats.runs_since >= self._reset_after_s:
+            stats.attempts = 0
+        pause_s = backoff_s(
+            stats.attempts,
+            first_s=self._first_s,
+            max_s=self._max_s,
+            jitter=self._jitter,
+            random=supervisor.random.random(),
+        )
+        stats.attempts += 1
+        stats.runs_since = now + pause_s
+        supervisor.restart_children(reason, child, after_s=pause_s)
+
+    def __repr__(self) -> str:
+        return f"ExponentialBackoff({self._first_s:g} s to {self._max_s:g} s)"
+
+
+DEFAULT_STRATEGY: Final[SupervisorStrategy] = OneForOne()
+"""Restart up to ten times in ten seconds, then stop."""
+
+
+@dataclass(frozen=True, slots=True)
+class Failure:
+    """System message to a parent that decides itself: `child` failed on `message`."""
+
+    child: LivingCell
+    reason: BaseException
+    message: object
+
+
+@dataclass(frozen=True, slots=True)
+class Escalated:
+    """System message of an actor to itself: fail with the error of a child."""
+
+    reason: BaseException
+    message: object
+
+
+@dataclass(frozen=True, slots=True)
+class Restart:
+    """System message: replace the actor by a new instance."""
+
+    reason: BaseException
+
+
+@dataclass(frozen=True, slots=True)
+class Resume:
+    """System message: go on with the next message."""
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Continuation:
+    """Turn that `reenter_after` has asked for."""
+
+    callback: Any
+    done: asyncio.Future[Any]
+    message: object
+    sender: Sender
+    headers: Headers | None
+    is_tie: bool = True
+    """False if it doesn't matter when the actor ends before this turn."""
+    request: SharedRequest | None = None
+    """None if the message has no sender."""
+
+
+class Supervising:
+    """Operations on children that every Supervisor shares. A subclass finds their cells."""
+
+    __slots__ = ()
+
+    _system: ActorSystem
+
+    def _cells_of(self, pids: Sequence[PID]) -> list[LivingCell]:
+        raise NotImplementedError
+
+    def now(self) -> float:
+        return self._system.clock.now()
+
+    @property
+    def random(self) -> random.Random:
+        return self._system.random
+
+    def resume_children(self, *children: PID) -> None:
+        """Let children that failed go on."""
+        for cell in self._cells_of(children):
+            cell.post_system(Resume())
+
+    def restart_children(self, reason: BaseException, *children: PID, after_s: float = 0.0) -> None:
+        """Replace children by new instances, at once or after a pause."""
+        for cell in self._cells_of(children):
+            cell.restart(reason, after_s)
+
+    def stop_children(self, *children: PID) -> None:
+        for cell in self._cells_of(children):
+            cell.stop_cell()
+
+
+class Guardian(Supervising):
+    """Supervisor of actors without a parent. Actors with the same strategy object count as siblings."""
+
+    def __init__(self, cell: LivingCell) -> None:
+        self._system = cell._system
+        self._strategy: SupervisorStrategy = cell.props.guardian or DEFAULT_STRATEGY
+        self._first = cell
+
+    def handle(self, cell: LivingCell, reason: BaseException, message: object) -> None:
+        """Let the strategy decide about `cell`, which failed."""
+        apply_strategy(self._strategy, self, cell, reason, message)
+
+    def _cells(self) -> list[LivingCell]:
+        own = self._first.props.guardian
+        if own is None:
+            return [self._first]
+        siblings: list[LivingCell] = [cell for cell in self._system.root_cells() if cell.props.guardian is own]
+        return siblings if self._first in siblings else [self._first, *siblings]
+
+    @property
+    def children(self) -> Sequence[PID]:
+        return [cell.self for cell in self._cells()]
+
+    def escalate_failure(self, reason: BaseException, message: object) -> None:
+        _log.error("failure escalated beyond the root: the actor is stopped", actor=self._first.describe())
+        self._first.stop_cell()
+
+    def _cells_of(self, pids: Sequence[PID]) -> list[LivingCell]:
+        ids = {pid.id for pid in pids}
+        return [cell for cell in self._cells() if cell.id in ids]
+
+
+def apply_strategy(
+    strategy: SupervisorStrategy, supervisor: Supervisor, child: LivingCell, reason: BaseException, message: object
+) -> None:
+    """Let `strategy` decide about `child`. If the strategy raises an error, the child is stopped."""
+    rare = child._rare_state()
+    if rare.stats is None:
+        rare.stats = ChildStats()
+    rare.stats.failed_starts = rare.stats.failed_starts + 1 if message is STARTED else 0
+    try:
+        answer: object = strategy.handle_failure(supervisor, child.self, rare.stats, reason, message)  # type: ignore[func-returns-value]
+        if answer is not None:
+            if isinstance(answer, CoroutineType):
+                answer.close()
+            raise TypeError(
+                f"handle_failure returned {type(answer).__name__}, which is ignored; expected a plain def that "
+                "tells its supervisor what to do"
+            )
+    except Exception as error:  # noqa: BLE001 - users' code; without a decision the child would wait for ever
+        _log.error("supervisor strategy failed: the actor is stopped", actor=child.describe(), error=repr_of(error))
+        child.stop_cell()

@@ -1,0 +1,163 @@
+"""HttpApi: calls to the HTTP API of a registry, with one deadline, and errors that say what helps.
+
+The only module that imports aiohttp, which is an optional dependency: import it when a provider is made, not before.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import ssl
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from typing import Any, Final, TypeVar
+
+import aiohttp
+import msgspec
+from aiohttp.abc import AbstractResolver, ResolveResult
+
+from dbgrains.errors import StorageConfigError, StorageError, StorageUnavailableError
+from dbgrains.remote.transport.dialing import addresses_of
+from dbgrains.util.reading_timeout import ReadingTimeout
+
+ANSWER_BYTES_MAX: Final = 64 * 1024 * 1024
+"""Largest answer that is read. Thousands of members need a few megabytes."""
+
+SHOWN_CHARACTERS: Final = 200
+"""Largest part of an unexpected answer that an error text shows."""
+
+T = TypeVar("T")
+
+
+@dataclass(frozen=True, slots=True)
+class Answer:
+    """The answer to a call. `call` names the call, for error texts."""
+
+    call: str
+    status: int
+    body: bytes
+
+    @property
+    def is_success(self) -> bool:
+        return 200 <= self.status < 300
+
+    def read(self, type: type[T]) -> T:
+        """The decoded JSON; StorageConfigError if it is something else, such as the page of a proxy."""
+        try:
+            return msgspec.json.decode(self.body, type=type)
+        except (msgspec.MsgspecError, UnicodeDecodeError) as error:
+            raise self.unexpected() from error
+
+    def unexpected(self) -> StorageConfigError:
+        """The error for an answer that the API does not give."""
+        return StorageConfigError(
+            f"{self.call}: got status {self.status} with {self.text!r}, which is no answer of this API. Is the address "
+            "right, and is there a proxy or a login page in between?"
+        )
+
+    @property
+    def text(self) -> str:
+        """The beginning of the body, on one line."""
+        return " ".join(self.body[: 4 * SHOWN_CHARACTERS].decode(errors="replace").split())[:SHOWN_CHARACTERS]
+
+
+class HttpApi:
+    """One server. `headers` are asked for with each call, because tokens change; they are never shown.
+
+    `server_name` is the name in its certificate if that isn't the host of the URL.
+    """
+
+    def __init__(
+        self,
+        url: str,
+        *,
+        timeout_s: float,
+        headers: Callable[[], Mapping[str, str]],
+        tls: ssl.SSLContext | None = None,
+        server_name: str | None = None,
+    ) -> None:
+        self._url = url.rstrip("/")
+        self._server_name = server_name
+        self._headers = headers
+        self._timeout_s = timeout_s
+        self._session = aiohttp.ClientSession(
+            connector=aiohttp.TCPConnector(limit=2, ssl=True if tls is None else tls, resolver=_Names(timeout_s)),
+            timeout=aiohttp.ClientTimeout(total=None),  # `call` has the limit
+            cookie_jar=aiohttp.DummyCookieJar(),
+        )
+
+    async def close(self) -> None:
+        await self._session.close()
+
+    async def call(self, method: str, path: str, body: object = None, **query: str) -> Answer:
+        """Any answer of the server, except that it is not able to answer now.
+
+        Raises StorageUnavailableError when there is no answer, and for the statuses 429 and 5xx.
+        """
+        call = f"{method} {self._url}{path}"
+        data = None if body is None else msgspec.json.encode(body)
+        headers = self._headers()
+        try:
+            async with (
+                ReadingTimeout(asyncio.get_running_loop().time() + self._timeout_s),
+                self._session.request(
+                    method,
+                    self._url + path,
+                    params=query,
+                    data=data,
+                    headers=headers,
+                    allow_redirects=False,
+                    server_hostname=self._server_name,
+                ) as response,
+            ):
+                answer = Answer(call, response.status, await _read_body(response, call))
+        except StorageError:  # from `_read_body`; some are ValueErrors
+            raise
+        except aiohttp.ClientConnectorCertificateError as error:
+            raise StorageConfigError(
+                f"{self._url}: its certificate is not trusted: {error.certificate_error}"
+            ) from error
+        except aiohttp.ClientConnectorSSLError as error:
+            raise StorageConfigError(f"{self._url}: no TLS connection: {error}. Does it speak TLS there?") from error
+        except TimeoutError as error:
+            raise StorageUnavailableError(f"{call}: no answer within {self._timeout_s:g} s") from error
+        except (aiohttp.ClientError, OSError) as error:
+            raise StorageUnavailableError(f"{call}: {str(error) or type(error).__name__}") from error
+        except ValueError as error:  # the token has a line break, for instance
+            raise StorageConfigError(f"{call}: the request can't be made: {type(error).__name__}") from error
+        if answer.status == 429 or answer.status >= 500:
+            raise StorageUnavailableError(f"{call}: status {answer.status}: {answer.text}")
+        return answer
+
+    def __repr__(self) -> str:
+        return f"HttpApi({self._url})"
+
+
+async def _read_body(response: aiohttp.ClientResponse, call: str) -> bytes:
+    body = bytearray()
+    async for chunk in response.content.iter_any():
+        body += chunk
+        if len(body) > ANSWER_BYTES_MAX:
+            raise StorageConfigError(f"{call}: the answer has more than {ANSWER_BYTES_MAX} bytes")
+    return bytes(body)
+
+
+class _Names(AbstractResolver):
+    """Looks names up in threads of the members' own; aiohttp would wait for the application's."""
+
+    def __init__(self, timeout_s: float) -> None:
+        self._timeout_s = timeout_s
+
+    async def resolve(
+        self, host: str, port: int = 0, family: socket.AddressFamily = socket.AF_INET
+    ) -> list[ResolveResult]:
+        found = await addresses_of(host, port, timeout_s=self._timeout_s)
+        return [_result(host, port, of, address) for of, address in found if family in (of, socket.AF_UNSPEC)]
+
+    async def close(self) -> None:
+        """Do nothing: lookups end by themselves."""
+
+
+def _result(host: str, port: int, family: socket.AddressFamily, address: Any) -> ResolveResult:
+    flags = socket.AI_NUMERICHOST | socket.AI_NUMERICSERV
+    return ResolveResult(hostname=host, host=address[0], port=port, family=family, proto=0, flags=flags)

@@ -1,0 +1,263 @@
+"""KubernetesProvider: members find each other through Lease objects of a Kubernetes namespace.
+
+There is one Lease per member and one for the list: `kubectl get leases -l dbgrains.io/cluster=shop`. What they hold,
+and when a member is dead, is in `dbgrains.registry`. Pods are neither read nor changed. A Lease has no owner reference:
+Kubernetes would delete it with its pod, and a pod that is deleted on a node that can't be reached may still run.
+"""
+
+from __future__ import annotations
+
+import importlib
+import os
+import re
+import ssl
+from collections.abc import Mapping
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from dbgrains.backends.discovery.kv_provider import RegistryProvider
+from dbgrains.backends.discovery.kv_rules import LIST, Entry
+from dbgrains.config.checks import check_installed
+from dbgrains.errors import ConfigError, StorageAuthError, StorageConfigError, StorageError, StorageUnavailableError
+from dbgrains.remote.transport.certificates import trusting
+
+if TYPE_CHECKING:
+    from dbgrains.backends.discovery.http import Answer, HttpApi
+
+SERVICE_ACCOUNT: Final = Path("/var/run/secrets/kubernetes.io/serviceaccount")
+"""Folder in which a pod finds the token of its service account."""
+
+LABEL: Final = "dbgrains.io/cluster"
+
+DATA: Final = "dbgrains.io/data"
+"""Annotation with the data of an entry."""
+
+NAME: Final = "dbgrains.io/name"
+"""Annotation with the name of an entry. Names of objects can't hold upper case."""
+
+VERBS: Final = ("list", "create", "update", "delete")
+"""Rights on leases that members need. Clients only list them."""
+
+NAMESPACED: Final = "/apis/coordination.k8s.io/v1/namespaces"
+
+
+class KubernetesProvider(RegistryProvider):
+    """The provider for Kubernetes: registers this member and reports the list of members.
+
+    In a pod it needs no argument: Kubernetes gives each pod the address of its API, a token and the name of the
+    namespace. Members of one cluster must use the same `namespace`. The token in `token_path` is read for each call,
+    because Kubernetes replaces it; `ca_path` has the authority of the API server. None: those of the service account.
+
+    Renewal interval, ttl and timeout are those of the cluster's `LeaseConfig`.
+    """
+
+    def __init__(
+        self,
+        url: str | None = None,
+        *,
+        namespace: str | None = None,
+        token_path: str | Path | None = None,
+        ca_path: str | Path | None = None,
+    ) -> None:
+        super().__init__(LeaseRegistry(url, namespace=namespace, token_path=token_path, ca_path=ca_path))
+
+
+class LeaseRegistry:
+    """The leases of one cluster, as a `Registry`. The arguments are those of `KubernetesProvider`."""
+
+    def __init__(
+        self,
+        url: str | None = None,
+        *,
+        namespace: str | None = None,
+        token_path: str | Path | None = None,
+        ca_path: str | Path | None = None,
+    ) -> None:
+        check_installed("KubernetesProvider", "aiohttp", extra="kubernetes")
+        # Now, and not in `open`: the port of the member is open then, and an import holds up the event loop.
+        importlib.import_module("dbgrains.backends.discovery.http")
+        self._url = _url_in_pod() if url is None else url.rstrip("/")
+        if not re.match(r"https?://[^/@]+(/.*)?$", self._url):
+            raise ConfigError(
+                "KubernetesProvider: got a url that can't be used; expected https://host:6443 without credentials"
+            )
+        self._namespace = _namespace_of_pod() if namespace is None else namespace
+        self._token_path = Path(token_path or SERVICE_ACCOUNT / "token")
+        self._ca_path = Path(ca_path or SERVICE_ACCOUNT / "ca.crt")
+        self._leases = f"{NAMESPACED}/{self._namespace}/leases"
+        self._cluster = ""
+        self._api: HttpApi | None = None
+
+    async def open(self, cluster: str, timeout_s: float) -> None:
+        from dbgrains.backends.discovery.http import HttpApi
+
+        if not re.fullmatch(r"[a-z0-9]([a-z0-9.-]{0,61}[a-z0-9])?", cluster) or re.search(r"\.[.-]|-\.", cluster):
+            raise ConfigError(
+                f"cluster name {cluster!r}: KubernetesProvider names objects after it; expected at most 63 of a-z 0-9 "
+                ". -, with a letter or digit at both ends and beside each dot"
+            )
+        self._cluster = cluster
+        self._api = HttpApi(self._url, timeout_s=timeout_s, headers=self._headers, tls=self._tls())
+
+    async def close(self) -> None:
+        api, self._api = self._api, None
+        if api is not None:
+            await api.close()
+
+    async def read(self) -> Mapping[str, Entry]:
+        answer = await self._call("GET", self._leases, labelSelector=f"{LABEL}={self._cluster}")
+        if not answer.is_success:
+            raise answer.unexpected()
+        found = [lease.metadata for lease in answer.read(_LeaseList).items]
+        return {
+            about.annotations[NAME]: Entry(about.version, about.annotations.get(DATA, "").encode())
+            for about in found
+            if NAME in about.annotations
+        }
+
+    async def write(self, name: str, data: bytes, version: str) -> str:
+        metadata: dict[str, object] = {
+            "name": self._object_name(name),
+            "labels": {LABEL: self._cluster},
+            "annotations": {NAME: name, DATA: data.decode()},
+        }
+        lease = {
+            "apiVersion": "coordination.k8s.io/v1",
+            "kind": "Lease",
+            "metadata": metadata,
+            "spec": {"holderIdentity": name},
+        }
+        if version:
+            # PUT would create a Lease that is gone, although a resourceVersion is given. With the uid it is a conflict.
+            metadata["uid"], metadata["resourceVersion"] = version.split("/")
+            answer = await self._call("PUT", f"{self._leases}/{metadata['name']}", lease)
+        else:
+            answer = await self._call("POST", self._leases, lease)
+            if answer.status == 404:
+                reason = answer.read(_Status).message
+                raise StorageConfigError(f"kubernetes {self._url}: {reason}. Is namespace={self._namespace!r} right?")
+        return answer.read(_Lease).metadata.version if answer.is_success else ""
+
+    async def delete(self, name: str, version: str) -> bool:
+        uid, number = version.split("/")
+        options = {
+            "apiVersion": "v1",
+            "kind": "DeleteOptions",
+            "preconditions": {"uid": uid, "resourceVersion": number},
+        }
+        return (await self._call("DELETE", f"{self._leases}/{self._object_name(name)}", options)).is_success
+
+    async def check_rights(self) -> None:
+        """Raise StorageError if the service account lacks a right that members need. Changes nothing."""
+        about = {"namespace": self._namespace, "group": "coordination.k8s.io", "resource": "leases"}
+        for verb in VERBS:
+            review = {
+                "apiVersion": "authorization.k8s.io/v1",
+                "kind": "SelfSubjectAccessReview",
+                "spec": {"resourceAttributes": {**about, "verb": verb}},
+            }
+            answer = await self._call("POST", "/apis/authorization.k8s.io/v1/selfsubjectaccessreviews", review)
+            if answer.is_success and not answer.read(_Review).status.allowed:
+                raise self._lacks_right(f"the service account may not {verb} leases")
+
+    def _object_name(self, name: str) -> str:
+        """The last part of a member's id is unique."""
+        return f"dbgrains-{self._cluster}" + ("" if name == LIST else f"-{name.rpartition('.')[2].lower()}")
+
+    async def _call(self, method: str, path: str, body: object = None, **query: str) -> Answer:
+        if self._api is None:
+            raise StorageUnavailableError(f"kubernetes {self._url}: the connection is closed")
+        answer = await self._api.call(method, path, body, **query)
+        if answer.status == 401:
+            raise StorageAuthError(f"kubernetes {self._url}: it does not accept the token of {self._token_path}")
+        if answer.status == 403:
+            raise self._lacks_right(answer.read(_Status).message)
+        if not answer.is_success and answer.status not in (404, 409):
+            raise answer.unexpected()
+        return answer
+
+    def _lacks_right(self, reason: str) -> StorageError:
+        return StorageConfigError(
+            f"kubernetes {self._url}: {reason}. The pod's service account needs a Role in namespace "
+            f"{self._namespace!r}: apiGroups coordination.k8s.io, resources leases, verbs {' '.join(VERBS)}; for a "
+            "client list"
+        )
+
+    def _headers(self) -> Mapping[str, str]:
+        try:
+            token = self._token_path.read_text(encoding="utf-8").strip()
+        except OSError as error:
+            raise StorageConfigError(
+                f"kubernetes: no token: {error}. Does the pod mount that of its service account?"
+            ) from error
+        return {"Authorization": f"Bearer {token}", "Content-Type": "application/json"}
+
+    def _tls(self) -> ssl.SSLContext | None:
+        if not self._url.startswith("https:"):
+            return None
+        try:
+            return trusting(self._ca_path)
+        except (OSError, ValueError) as error:  # ssl.SSLError is an OSError
+            raise StorageConfigError(f"kubernetes: the authority in {self._ca_path} can't be used: {error}") from error
+
+    def __repr__(self) -> str:
+        return f"{self._url}, namespace {self._namespace}"
+
+
+class _Metadata(msgspec.Struct, frozen=True, rename="camel"):
+    uid: str
+    resource_version: str
+    annotations: dict[str, str] = {}
+
+    @property
+    def version(self) -> str:
+        """The uid changes when an object is made anew, the other number with each change."""
+        return f"{self.uid}/{self.resource_version}"
+
+
+class _Lease(msgspec.Struct, frozen=True):
+    metadata: _Metadata
+
+
+class _LeaseList(msgspec.Struct, frozen=True):
+    items: list[_Lease]
+
+
+class _Allowed(msgspec.Struct, frozen=True):
+    allowed: bool
+
+
+class _Review(msgspec.Struct, frozen=True):
+    """Answer to the question whether a call is permitted."""
+
+    status: _Allowed
+
+
+class _Status(msgspec.Struct, frozen=True):
+    """Object that the API sends instead of an answer."""
+
+    message: str
+
+
+def _url_in_pod() -> str:
+    host = os.environ.get("KUBERNETES_SERVICE_HOST")
+    if not host:
+        raise ConfigError(
+            "KubernetesProvider: KUBERNETES_SERVICE_HOST is not set, so this process runs in no pod. Outside of "
+            "Kubernetes give url, namespace, token_path and ca_path"
+        )
+    port = os.environ.get("KUBERNETES_SERVICE_PORT", "443")
+    return f"https://[{host}]:{port}" if ":" in host else f"https://{host}:{port}"
+
+
+def _namespace_of_pod() -> str:
+    path = SERVICE_ACCOUNT / "namespace"
+    try:
+        return path.read_text(encoding="utf-8").strip()
+    except OSError as error:
+        raise ConfigError(
+            f"KubernetesProvider: no namespace: {error}. Give namespace=..., or let the pod mount the token of its "
+            "service account"
+        ) from error

@@ -1,0 +1,649 @@
+"""MemoryDatabase: a database in memory for `MemoryIdentityStorage`, with the failures of a real one.
+
+Its clock can be stepped. A restart or a promotion can lose the newest data, and changes the history id. Requests and
+replies pass two hooks, which may delay or lose them.
+
+`MemoryShard` has the rules for leases and records: those of the Lua scripts in `lua/identity/`, in Python. Read the
+two side by side; a test runs both on the same operations and compares replies and contents. Times are microseconds of
+the database's clock.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import time
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Final, TypeVar
+
+from dbgrains.errors import StorageUnavailableError
+from dbgrains.interfaces.state_index import IndexWrite, lacks
+from dbgrains.interfaces.state_store import StoredValues, Write
+from dbgrains.lookups.db.storage import (
+    Claimed,
+    ClaimReply,
+    Held,
+    LeaseCode,
+    LeaseReply,
+    NoLease,
+    Quarantined,
+    ReassertCode,
+    Record,
+    SaveCode,
+    SaveReply,
+    StaleRequest,
+    SweepCode,
+    SweepReply,
+)
+from dbgrains.reminders.memory import ReminderTable
+from dbgrains.reminders.store import QUEUES_MIN
+from dbgrains.state.memory import MapRecord, MemoryIndexes, StateRecord
+
+SWEEP_BATCH: Final = 64
+
+PAGE: Final = 256
+
+T = TypeVar("T")
+
+Hook = Callable[[str], Awaitable[None]]
+
+
+class MemoryDatabase:
+    """A database that several storages connect to.
+
+    `clock` gives seconds since 1970; `seed` determines the history ids. Use it from one thread only.
+    """
+
+    def __init__(self, clock: Callable[[], float] = time.time, *, seed: int = 0) -> None:
+        self._clock = clock
+        self._seed = seed
+        self._offset_us = 0
+        self._restarts = 0
+        self._data = _Data()
+        self._running = asyncio.Event()
+        self._running.set()
+        self.failure: Exception | None = None
+        """Error that every operation raises while it is set. No operation has an effect then."""
+        self.on_request: Hook | None = None
+        """Awaited with the verb before an operation. It may wait (a delay) or raise (the request is lost)."""
+        self.on_reply: Hook | None = None
+        """Awaited with the verb after an operation took effect. It may wait or raise (the reply is lost)."""
+        self.history_readable = True
+        """True if storages can read the history id. Without it they don't notice restarts, as behind some proxies."""
+
+    @property
+    def now_us(self) -> int:
+        return round(self._clock() * 1_000_000) + self._offset_us
+
+    @property
+    def history_id(self) -> str:
+        """An id that changes with each restart and promotion; empty when it cannot be read."""
+        if not self.history_readable:
+            return ""
+        return hashlib.sha1(f"{self._seed}/{self._restarts}".encode(), usedforsecurity=False).hexdigest()
+
+    def step_clock(self, seconds: float) -> None:
+        """Set the clock of the database forward or back."""
+        self._offset_us += round(seconds * 1_000_000)
+
+    def flush(self) -> None:
+        self._data = _Data()
+
+    def snapshot(self) -> MemorySnapshot:
+        return MemorySnapshot(self._data.copy())
+
+    def restart(self, lose_after: MemorySnapshot | None = None) -> None:
+        """Restart with what is held, or without what was written after the snapshot."""
+        if lose_after is not None:
+            self._data = lose_after.data.copy()
+        self._restarts += 1
+
+    def promote(self, lose_after: MemorySnapshot | None = None, *, seed: int | None = None) -> MemoryDatabase:
+        """Make a replica of this database the new primary, and return it.
+
+        This one goes on serving the storages that are still connected to it.
+        """
+        replica = MemoryDatabase(self._clock, seed=self._seed + 1 if seed is None else seed)
+        replica._offset_us = self._offset_us
+        replica._data = (self._data if lose_after is None else lose_after.data).copy()
+        replica.history_readable = self.history_readable
+        return replica
+
+    def stall(self) -> None:
+        """Answer nothing until `resume`. Requests that come meanwhile take effect then, if their callers still wait."""
+        self._running.clear()
+
+    def resume(self) -> None:
+        self._running.set()
+
+    @property
+    def moment(self) -> Moment:
+        return Moment(self.now_us, self.history_id)
+
+    def shard(self, cluster: str, shard: int) -> MemoryShard:
+        return self._data.shards.setdefault((cluster, shard), MemoryShard())
+
+    def reminders(self, cluster: str) -> ReminderTable:
+        return self._data.reminders.setdefault(cluster, ReminderTable(QUEUES_MIN))
+
+    def layout(self, cluster: str, shards: int) -> int:
+        """The number of shards of a cluster; the first call for a cluster decides it."""
+        return self._data.layouts.setdefault(cluster, shards)
+
+    async def perform(self, verb: str, step: Callable[[], T], timeout_s: float) -> T:
+        """Run one atomic step as a server would: perhaps later, perhaps without an answer."""
+        if self._running.is_set() and self.on_request is None and self.on_reply is None:
+            await asyncio.sleep(0)
+            return self._perform_now(step)
+        try:
+            async with asyncio.timeout(timeout_s):
+                if self.on_request is not None:
+                    await self.on_request(verb)
+                await self._running.wait()
+                result = self._perform_now(step)
+                if self.on_reply is not None:
+                    await self.on_reply(verb)
+                return result
+        except TimeoutError as error:
+            raise StorageUnavailableError(f"memory: {verb} had no answer within {timeout_s:g} s") from error
+
+    def _perform_now(self, step: Callable[[], T]) -> T:
+        if self.failure is not None:
+            raise self.failure
+        return step()
+
+    def __repr__(self) -> str:
+        state = "stalled" if not self._running.is_set() else "failing" if self.failure else "ready"
+        return f"MemoryDatabase({state}, shards={len(self._data.shards)})"
+
+
+@dataclass(frozen=True, slots=True)
+class MemorySnapshot:
+    """The contents of a database at one moment, for a restart that loses what was written later."""
+
+    data: _Data
+
+
+@dataclass(slots=True)
+class _Data:
+    shards: dict[tuple[str, int], MemoryShard] = field(default_factory=dict)
+    layouts: dict[str, int] = field(default_factory=dict)
+    reminders: dict[str, ReminderTable] = field(default_factory=dict)
+
+    def copy(self) -> _Data:
+        return _Data(
+            {at: shard.copy() for at, shard in self.shards.items()},
+            dict(self.layouts),
+            {cluster: table.copy() for cluster, table in self.reminders.items()},
+        )
+
+
+class MemoryShard:
+    """Leases, records and grain states of one shard.
+
+    Each method is one atomic step, as a Lua script is.
+    """
+
+    def __init__(self) -> None:
+        self.history: ShardHistory | None = None
+        self.view = 0
+        self.leases: dict[str, Lease] = {}
+        self.records: dict[str, ActivationRecord] = {}
+        self.indexes: dict[str, Index] = {}
+        self.states: dict[str, StateRecord] = {}
+        self.indexes_of_states = MemoryIndexes()
+
+    def copy(self) -> MemoryShard:
+        """Copy everything. Simulations make millions of copies; `replace` and `copy` take six times as long."""
+        twin = MemoryShard()
+        twin.history = None if self.history is None else replace(self.history)
+        twin.view = self.view
+        twin.leases = {
+            member: Lease(lease.ends, lease.ttl, lease.killed, lease.nonce, lease.address)
+            for member, lease in self.leases.items()
+        }
+        twin.records = {
+            key: ActivationRecord(record.owner, record.token, record.request, record.forgotten)
+            for key, record in self.records.items()
+        }
+        twin.indexes = {member: Index(dict(index.entries), index.last) for member, index in self.indexes.items()}
+        twin.states = {key: state.copy() for key, state in self.states.items()}
+        twin.indexes_of_states = self.indexes_of_states.copy()
+        return twin
+
+    # -- leases
+
+    def join(self, at: Moment, terms: Terms, member: str, nonce: str, address: str, token_seen: int) -> LeaseReply:
+        # Its own settings may be others, which the members refuse.
+        history = self._begin(at, terms if self.history is None else self.history.terms or terms)
+        row = self.leases.get(member)
+        if row is not None and row.nonce != nonce:
+            return self._answer(LeaseCode.DUPLICATE, at, 0, history)
+        if row is not None and row.killed:
+            return self._answer(LeaseCode.KILLED, at, row.ends, history)
+        history.token = max(history.token, token_seen)
+        if row is None:
+            self.view += 1
+        self.leases[member] = Lease(at.now + terms.ttl, terms.ttl, False, nonce, address)
+        return self._answer(LeaseCode.OK, at, at.now + terms.ttl, history)
+
+    def renew(
+        self,
+        at: Moment,
+        terms: Terms,
+        member: str,
+        nonce: str,
+        token_seen: int,
+        generation: int,
+        more: bool,
+    ) -> LeaseReply:
+        history = self._begin(at, terms)
+        history.terms = terms
+        if history.generation != generation:
+            self._keep_closed(at, terms, history)
+        row = self.leases.get(member)
+        if row is None:
+            code = LeaseCode.SWEPT if history.generation == generation else LeaseCode.LOST_DATA
+            return self._answer(code, at, 0, history)
+        if row.nonce != nonce:
+            return self._answer(LeaseCode.DUPLICATE, at, 0, history)
+        if row.killed:
+            return self._answer(LeaseCode.KILLED, at, row.ends, history)
+        if row.ends <= at.now:
+            code = LeaseCode.REVIVED
+        elif history.generation != generation:
+            code = LeaseCode.REGEN
+        else:
+            code = LeaseCode.OK
+        history.token = max(history.token, token_seen)
+        row.ends, row.ttl = at.now + terms.ttl, terms.ttl
+        if more and at.now < history.closed_until < row.ends and at.now < history.closed_at + 3 * terms.quarantine:
+            history.closed_until = row.ends
+        if history.gap_until > at.now and not self._missing_member(history):
+            history.gap_until = 0
+        return self._answer(code, at, row.ends, history)
+
+    def leave(self, at: Moment, member: str, nonce: str) -> bool:
+        row = self.leases.get(member)
+        if row is None or row.nonce != nonce:
+            return False
+        if not self._listed(member):
+            del self.leases[member]
+            self.view += 1
+        else:
+            self._end(at, row)
+        return True
+
+    def kill(self, at: Moment, members: Sequence[str], view: int | None) -> list[float] | None:
+        if view is not None and view != self.view:
+            return None
+        left, changed = [], False
+        for member in members:
+            row = self.leases.get(member)
+            if row is not None and not row.killed:
+                row.killed = changed = True
+            left.append(max(row.ends - at.now, 0) / 1e6 if row is not None else 0.0)
+        self.view += changed
+        return left
+
+    def retire(self, at: Moment, member: str, nonce: str) -> bool:
+        row = self.leases.get(member)
+        if row is None or row.nonce != nonce:
+            return False
+        self._end(at, row)
+        return True
+
+    def expired_members(self, at: Moment, grace: int) -> list[str]:
+        return [member for member, row in self.leases.items() if row.ends + grace < at.now]
+
+    # -- records
+
+    def claim(
+        self,
+        at: Moment,
+        terms: Terms,
+        member: str,
+        nonce: str,
+        claims: Sequence[tuple[str, int]],
+        generation: int,
+    ) -> list[ClaimReply]:
+        history = self._continue(at, terms)
+        if history is None or history.generation != generation or not self._may_act(at, member, nonce):
+            return [NoLease()] * len(claims)
+        return [self._claim_one(at, history, member, key, request) for key, request in claims]
+
+    def _claim_one(self, at: Moment, history: ShardHistory, member: str, key: str, request: int) -> ClaimReply:
+        record = self.records.get(key)
+        if record is not None and record.owner == member:
+            if record.request == request:
+                return Claimed(record.token, member)
+            if record.request > request:
+                return StaleRequest(record.token)
+        elif record is not None and self._is_running(at, record.owner):
+            row = self.leases[record.owner]
+            return Held(record.token, record.owner, row.address, (row.ends - at.now) / 1e6)
+        if at.now < history.opens:
+            return Quarantined((history.opens - at.now) / 1e6)
+        history.token = max(history.token + 1, at.now)
+        self._own(member, key, history.token, request)
+        return Claimed(history.token, record.owner if record is not None else "")
+
+    def lookup(self, at: Moment, keys: Sequence[str]) -> list[Record | None]:
+        found: list[Record | None] = []
+        for key in keys:
+            record = self.records.get(key)
+            if record is None:
+                found.append(None)
+                continue
+            row = self.leases.get(record.owner)
+            address = row.address if row is not None else ""
+            age_s = None if row is None else max(0, at.now - (row.ends - row.ttl)) / 1e6
+            live = self._is_running(at, record.owner)
+            found.append(Record(record.owner, record.token, address, live, lease_age_s=age_s))
+        return found
+
+    def release(self, member: str, tokens: Sequence[tuple[str, int]]) -> int:
+        released = 0
+        for key, token in tokens:
+            record = self.records.get(key)
+            is_ours = record is not None and record.owner == member
+            if is_ours and record is not None and record.token == token:
+                del self.records[key]
+                released += 1
+                is_ours = False
+            if not is_ours:
+                self._unlist(member, key)
+        return released
+
+    def reassert(
+        self,
+        at: Moment,
+        terms: Terms,
+        member: str,
+        nonce: str,
+        request: int,
+        tokens: Sequence[tuple[str, int]],
+        generation: int,
+        restore: bool,
+    ) -> list[ReassertCode] | None:
+        history = self._continue(at, terms)
+        if history is None or history.generation != generation or not self._may_act(at, member, nonce):
+            return None
+        restore = restore and at.now < history.closed_until
+        return [self._reassert_one(at, history, member, request, key, token, restore) for key, token in tokens]
+
+    def _reassert_one(
+        self, at: Moment, history: ShardHistory, member: str, request: int, key: str, token: int, restore: bool
+    ) -> ReassertCode:
+        record = self.records.get(key)
+        if record is not None and (record.owner, record.token) == (member, token):
+            return ReassertCode.MINE
+        if not restore:
+            return ReassertCode.LOST
+        if record is not None and record.owner != member and self._is_running(at, record.owner):
+            return ReassertCode.BUSY
+        if record is not None and record.token >= token:
+            return ReassertCode.LOST
+        history.token = max(history.token, token)
+        self._own(member, key, token, request)
+        return ReassertCode.RESTORED
+
+    def records_of(self, member: str, cursor: int) -> tuple[int, list[tuple[str, int]]]:
+        index = self.indexes.get(member)
+        later = [(key, n) for key, n in index.entries.items() if n > cursor] if index is not None else []
+        page = later[:PAGE]
+        owned = [
+            (key, record.token)
+            for key, _ in page
+            if (record := self.records.get(key)) is not None and record.owner == member
+        ]
+        return (page[-1][1] if len(later) > PAGE else 0), owned
+
+    def sweep(self, at: Moment, terms: Terms, owner: str, grace: int) -> SweepReply:
+        history = self._continue(at, terms)
+        if history is None or at.now < history.opens + grace:
+            return SweepReply(SweepCode.QUARANTINED)
+        row = self.leases.get(owner)
+        if row is not None and row.ends + grace > at.now:
+            return SweepReply(SweepCode.ALIVE)
+        deleted = 0
+        for key in self._listed(owner)[:SWEEP_BATCH]:
+            record = self.records.get(key)
+            if record is not None and record.owner == owner:
+                del self.records[key]
+                deleted += 1
+            self._unlist(owner, key)
+        left = len(self._listed(owner))
+        if left == 0 and self.leases.pop(owner, None) is not None:
+            self.view += 1
+        return SweepReply(SweepCode.DONE, deleted, left)
+
+    # -- states
+
+    def open(self, key: str) -> StoredValues:
+        return (self.states.get(key) or StateRecord()).opened()
+
+    def write(
+        self, at: Moment, reminders: ReminderTable, key: str, member: str, token: int, version: int, write: Write
+    ) -> SaveReply:
+        if (refusal := self._refusal(key, member, token)) is not None:
+            return refusal
+        grant = self.records[key]
+        if grant.forgotten is not None and grant.forgotten[0] == token:
+            is_repeated = grant.forgotten[1] == write.id
+            return SaveReply(SaveCode.OK) if is_repeated else SaveReply(SaveCode.FENCED, owner=member)
+        record = self._state(key)
+        before, now = record.version, at.now + reminders.passed_us
+        reply = record.write(
+            token, version, write, lambda: reminders.write(now, key, write.reminders, clears=write.forgets)
+        )
+        if write.forgets and reply.code is SaveCode.OK:
+            self.indexes_of_states.remove(key, record)
+            del self.states[key]
+            grant.forgotten = token, write.id
+        elif record.version != before:
+            self.indexes_of_states.change(key, record, write.index)
+        return reply
+
+    def map(self, key: str, name: str) -> MapRecord:
+        return (self.states.get(key) or StateRecord()).map(name)
+
+    def not_indexed(self, kind: str, versions: str) -> tuple[int, list[str]]:
+        records = [(key.partition("/")[2], state) for key, state in self.states.items() if key.startswith(f"{kind}/")]
+        return len(records), [identity for identity, state in records if lacks(state.index_versions, versions)]
+
+    def add_to_indexes(self, key: str, version: int, index: IndexWrite) -> bool:
+        state = self.states.get(key)
+        if state is None or state.version != version:
+            return False
+        self.indexes_of_states.change(key, state, index)
+        return True
+
+    def complete(self, at: Moment, kind: str, versions: Mapping[str, str], members: Collection[str]) -> str:
+        for member in self.leases:
+            if member not in members and self._is_running(at, member):
+                return member
+        self.indexes_of_states.complete |= {(kind, name): version for name, version in versions.items()}
+        return ""
+
+    def _refusal(self, key: str, member: str, token: int) -> SaveReply | None:
+        """The answer to a writer whose token is not the record's; None if it is."""
+        record = self.records.get(key)
+        if record is not None and (record.owner, record.token) == (member, token):
+            return None
+        return SaveReply(SaveCode.FENCED, owner=record.owner if record is not None else "")
+
+    def _state(self, key: str) -> StateRecord:
+        return self.states.setdefault(key, StateRecord())
+
+    # -- the guard
+
+    def _begin(self, at: Moment, terms: Terms) -> ShardHistory:
+        history = self._continue(at, terms)
+        if history is None:
+            history = self.history = ShardHistory(
+                generation=at.now,
+                id=at.history_id or "?",
+                token=at.now,
+                closed_until=at.now + terms.quarantine,
+                closed_at=at.now,
+                last=at.now,
+            )
+        return history
+
+    def _continue(self, at: Moment, terms: Terms) -> ShardHistory | None:
+        history = self.history
+        if history is None:
+            return None
+        if at.history_id and at.history_id != history.id:
+            opens, since = at.now + terms.quarantine, max(history.last, history.closed_until)
+            history.generation = max(history.generation + 1, at.now)
+            history.token = max(history.token, since) + max(
+                opens - since, terms.quarantine if at.now < history.last else 0
+            )
+            history.closed_until, history.closed_at, history.id = opens, at.now, at.history_id
+        elif at.now - history.last > terms.gap:
+            if history.gap_until <= at.now:
+                history.gap_began = history.last
+            history.gap_until, history.gap_noticed = at.now + terms.quarantine, at.now
+            if history.last < history.closed_until:
+                history.closed_until = at.now + (history.closed_until - history.last)
+        if at.now < history.last:
+            for row in self.leases.values():
+                row.ends = min(row.ends, at.now + row.ttl)
+            history.closed_until = min(history.closed_until, at.now + terms.quarantine)
+            history.gap_until = min(history.gap_until, at.now + terms.quarantine)
+        history.last = at.now
+        return history
+
+    def _keep_closed(self, at: Moment, terms: Terms, history: ShardHistory) -> None:
+        """Make sure that the closure is as long as a member from before the break wants it."""
+        opens = min(history.closed_at, at.now) + terms.quarantine
+        if at.now < history.closed_until < opens:
+            history.token += opens - history.closed_until
+            history.closed_until = opens
+
+    # -- helpers
+
+    def _answer(self, code: LeaseCode, at: Moment, ends: int, history: ShardHistory) -> LeaseReply:
+        return LeaseReply(
+            code,
+            now=at.now / 1e6,
+            expires_at=ends / 1e6,
+            open_at=history.opens / 1e6,
+            generation=history.generation,
+            token_floor=history.token,
+            view=self.view,
+            waits_for=self._missing_member(history) if history.gap_until > max(at.now, history.closed_until) else "",
+        )
+
+    def _missing_member(self, history: ShardHistory) -> str:
+        """A member that was alive before the gap and has not renewed after it. The gap is over once there is none."""
+        for member, row in self.leases.items():
+            if row.ends > history.gap_began and row.ends - row.ttl < history.gap_noticed:
+                return member
+        return ""
+
+    def _is_running(self, at: Moment, member: str) -> bool:
+        row = self.leases.get(member)
+        return row is not None and row.ends > at.now
+
+    def _may_act(self, at: Moment, member: str, nonce: str) -> bool:
+        row = self.leases.get(member)
+        return row is not None and row.ends > at.now and row.nonce == nonce and not row.killed
+
+    def _end(self, at: Moment, row: Lease) -> None:
+        if not row.killed or row.ends > at.now:
+            row.ends, row.killed = min(row.ends, at.now), True
+            self.view += 1
+
+    def _own(self, member: str, key: str, token: int, request: int) -> None:
+        known = self.records.get(key)
+        self.records[key] = ActivationRecord(member, token, request, None if known is None else known.forgotten)
+        self.indexes.setdefault(member, Index()).add(key)
+
+    def _listed(self, member: str) -> list[str]:
+        index = self.indexes.get(member)
+        return list(index.entries) if index is not None else []
+
+    def _unlist(self, member: str, key: str) -> None:
+        index = self.indexes.get(member)
+        if index is not None:
+            index.entries.pop(key, None)
+            if not index.entries:
+                del self.indexes[member]
+
+
+@dataclass(frozen=True, slots=True)
+class Terms:
+    """Lease times of a member, in microseconds."""
+
+    ttl: int
+    gap: int
+    quarantine: int
+
+
+@dataclass(frozen=True, slots=True)
+class Moment:
+    """Time and history id of the database during a step."""
+
+    now: int
+    history_id: str
+    """Empty when it cannot be read."""
+
+
+@dataclass(slots=True)
+class Lease:
+    """The lease of a member. It is kept after its end, until the member is swept."""
+
+    ends: int
+    ttl: int
+    killed: bool
+    nonce: str
+    address: str
+
+
+@dataclass(slots=True)
+class ActivationRecord:
+    """The owner of an identity, with its token and the number of the request that was granted."""
+
+    owner: str
+    token: int
+    request: int
+    forgotten: tuple[int, str] | None = None
+    """The token of the activation that has forgotten the grain, and the id of that write. It writes no more."""
+
+
+@dataclass(slots=True)
+class ShardHistory:
+    """The history of a shard: what it knows about restarts, gaps and the largest token."""
+
+    generation: int
+    id: str
+    token: int
+    closed_until: int
+    closed_at: int
+    last: int
+    gap_until: int = 0
+    gap_began: int = 0
+    gap_noticed: int = 0
+    terms: Terms | None = None
+    """The settings of the members, by which a process that joins judges this history."""
+
+    @property
+    def opens(self) -> int:
+        return max(self.closed_until, self.gap_until)
+
+
+@dataclass(slots=True)
+class Index:
+    """Keys of the records that a member has claimed, in the order of its claims."""
+
+    entries: dict[str, int] = field(default_factory=dict)
+    last: int = 0
+
+    def add(self, key: str) -> None:
+        if key not in self.entries:
+            self.last += 1
+            self.entries[key] = self.last

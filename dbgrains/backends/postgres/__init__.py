@@ -1,0 +1,1 @@
+"""PostgreSQL: state, indexes, reminders and topics. Start with `state`; `pool` manages the connections."""

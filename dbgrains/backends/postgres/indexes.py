@@ -1,0 +1,202 @@
+"""PostgresIndexes: finds grains by their declared states in PostgreSQL; a part of `PostgresStateStore`.
+
+A row of `dbgrains_index_entries` is the entry of one grain in one index, and changes in the transaction that saves the
+states. `dbgrains_indexes` has the indexes that are complete. `dbgrains/interfaces/state_index` explains both.
+
+Members of e41f445 write state without maintaining indexes. A member that sees one marks the indexes as incomplete.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Collection, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Final
+
+from dbgrains.errors import StorageConfigError
+from dbgrains.interfaces.state_index import INDEX_LABEL, Index, IndexWrite, entry_of, lacks, versions_in
+from dbgrains.interfaces.state_store import SCAN_MAX, FencedContext, KeyRange
+from dbgrains.logger import get_logger
+from dbgrains.membership.member_list import TopologyChanged
+from dbgrains.model.identity import encoded
+from dbgrains.util.tasks import TaskSet
+
+if TYPE_CHECKING:
+    from dbgrains.backends.postgres.pool import PostgresPool
+    from dbgrains.cluster.cluster import Cluster
+    from dbgrains.model.topology import Member
+
+INDEX_TABLES: Final = {
+    "dbgrains_index_entries": """
+CREATE TABLE IF NOT EXISTS dbgrains_index_entries (
+    cluster text, grain text, name text, entry bytea NOT NULL, PRIMARY KEY (cluster, grain, name)
+)""",
+    "dbgrains_index_order": """
+CREATE INDEX IF NOT EXISTS dbgrains_index_order ON dbgrains_index_entries (cluster, entry)
+""",
+    "dbgrains_indexes": """
+CREATE TABLE IF NOT EXISTS dbgrains_indexes (
+    cluster text, kind text, name text, version text NOT NULL, PRIMARY KEY (cluster, kind, name)
+)""",
+}
+
+PUT_ENTRIES: Final = """
+INSERT INTO dbgrains_index_entries AS known SELECT $1, $2, * FROM unnest($3::text[], $4::bytea[])
+ON CONFLICT (cluster, grain, name) DO UPDATE SET entry = excluded.entry WHERE known.entry <> excluded.entry
+"""
+
+REMOVE_ENTRIES: Final = (
+    "DELETE FROM dbgrains_index_entries WHERE cluster = $1 AND grain = $2 AND name = ANY($3::text[])"
+)
+
+REMOVE_GRAIN: Final = "DELETE FROM dbgrains_index_entries WHERE cluster = $1 AND grain = $2"
+
+_COMPLETE: Final = """
+INSERT INTO dbgrains_indexes SELECT $1, $2, * FROM unnest($3::text[], $4::text[])
+ON CONFLICT (cluster, kind, name) DO UPDATE SET version = excluded.version
+"""
+
+_KEEP: Final = "DELETE FROM dbgrains_indexes WHERE cluster = $1 AND kind = $2 AND version <> ALL($3::text[])"
+
+_PART: Final = 10_000
+"""Rows that one statement scans, so that no statement times out on a large table."""
+
+_COUNT_PART: Final = 100_000
+
+_VERSION: Final = "SELECT version FROM dbgrains_indexes WHERE cluster = $1 AND kind = $2 AND name = $3"
+
+_RANGE: Final = "SELECT entry FROM dbgrains_index_entries WHERE cluster = $1 AND entry >= $4 AND entry < $5"
+
+_COUNT: Final = f"""
+SELECT ({_VERSION}),
+    (SELECT count(*) FROM ({_RANGE} ORDER BY entry LIMIT {_COUNT_PART}) AS part),
+    ({_RANGE} ORDER BY entry OFFSET {_COUNT_PART} LIMIT 1)
+"""
+
+_NOT_INDEXED: Final = f"""
+SELECT count(*), max(grain), count(*) FILTER (WHERE is_of_kind), array_agg(grain) FILTER (
+    WHERE is_of_kind AND EXISTS (SELECT FROM unnest($4::text[]) AS version WHERE strpos(write_id, '~' || version) = 0)
+)
+FROM (
+    SELECT grain, write_id, starts_with(grain, $3) AND version > 0 AS is_of_kind FROM dbgrains_grains
+    WHERE cluster = $1 AND grain > $2 ORDER BY grain LIMIT {_PART}
+) AS part
+"""
+
+_ADD: Final = """
+UPDATE dbgrains_grains SET write_id = split_part(write_id, '~', 1) || $4
+WHERE cluster = $1 AND grain = $2 AND version = $3
+"""
+
+log = get_logger(__name__)
+
+
+class PostgresIndexes:
+    """The part of a `PostgresStateStore` that makes it an `IndexedStore`."""
+
+    pool: PostgresPool
+    _cluster: str
+
+    def __init__(self) -> None:
+        self._kept: set[tuple[str, str]] = set()
+        """Kinds for which `keep_indexes` has been done, with the versions of their indexes."""
+        self._noting = TaskSet(log, "the indexes of states were not marked")
+
+    def _place(self, activation: FencedContext) -> tuple[str, str]:
+        raise NotImplementedError
+
+    async def find(self, index: Index, entries: KeyRange, count: int) -> Sequence[bytes] | None:
+        return await self._find(index, entries, count, "ASC")
+
+    async def find_descending(self, index: Index, entries: KeyRange, count: int) -> Sequence[bytes] | None:
+        return await self._find(index, entries, count, "DESC")
+
+    async def count_entries(self, index: Index, entries: KeyRange) -> int | None:
+        total, first = 0, entries.first
+        while True:
+            version, count, first = await self._query_range(_COUNT, index, KeyRange(first, entries.until))
+            if version != index.version:
+                return None
+            total += int(count)
+            if first is None:
+                return total
+
+    async def _find(self, index: Index, entries: KeyRange, count: int, order: str) -> Sequence[bytes] | None:
+        query = f"SELECT ({_VERSION}), ARRAY({_RANGE} ORDER BY entry {order} LIMIT {min(count, SCAN_MAX):d})"
+        version, found = await self._query_range(query, index, entries)
+        return found if version == index.version else None
+
+    async def _query_range(self, query: str, index: Index, entries: KeyRange) -> Any:
+        until = index.end if entries.until is None else entries.until
+        async with self.pool.connection() as connection:
+            return await connection.fetchrow(query, self._cluster, index.kind, index.name, entries.first, until)
+
+    async def keep_indexes(self, activation: FencedContext, versions: str) -> None:
+        kind = encoded(activation.cluster_identity.kind)
+        if (kind, versions) not in self._kept:
+            await self.note_writer(kind, versions)
+            self._kept.add((kind, versions))
+
+    async def not_indexed(self, kind: str, versions: str) -> AsyncIterator[tuple[int, Sequence[str]]]:
+        prefix, wanted = f"{kind}/", sorted(versions_in(versions))
+        # Only a bytewise collation keeps the rows of a kind together. With any other, all rows must be scanned.
+        async with self.pool.connection() as connection:
+            is_bytewise = await connection.fetchval("SELECT 'a'::text > 'B'::text")
+        last = prefix if is_bytewise else ""
+        while True:
+            async with self.pool.connection() as connection:
+                scanned, last, count, missing = await connection.fetchrow(
+                    _NOT_INDEXED, self._cluster, last, prefix, wanted
+                )
+            yield count, [grain.partition("/")[2] for grain in missing or ()]
+            if scanned < _PART or (is_bytewise and not last.startswith(prefix)):
+                return
+
+    async def add_to_indexes(self, record: FencedContext, version: int, index: IndexWrite) -> bool:
+        place = self._place(record)
+        async with self.pool.transaction() as connection:
+            done = await connection.execute(_ADD, *place, version, index.versions)
+            if done == "UPDATE 0":
+                return False
+            await change_entries(connection, place, index)
+        return True
+
+    async def complete(self, kind: str, versions: Mapping[str, str], members: Collection[str]) -> str:
+        async with self.pool.connection() as connection:
+            await connection.execute(_COMPLETE, self._cluster, kind, list(versions), list(versions.values()))
+        return ""
+
+    # --- members that keep no indexes ---------------------------------------------------------------------
+
+    async def watch_members(self, cluster: Cluster) -> None:
+        """Note from now on which members write without the indexes that this one keeps."""
+        kept = {name: kind.index_versions for name, kind in cluster.kinds.items() if kind.index_versions}
+        if not kept:
+            return
+        if self.pool.lacks:
+            raise StorageConfigError(f"{self!r}: {', '.join(kept)}: find needs indexes. {self.pool.lacks}")
+
+        def look(members: Sequence[Member]) -> None:
+            for member in members:
+                for kind in member.kinds & kept.keys():
+                    others = member.labels.get(f"{INDEX_LABEL}{kind}", "")
+                    if lacks(others, kept[kind]):
+                        self._noting.spawn(
+                            self.note_writer(encoded(kind), others), "dbgrains indexes of an older member"
+                        )
+
+        look(cluster.members)
+        cluster.system.event_stream.subscribe(TopologyChanged, lambda change: look(change.joined))
+
+    async def note_writer(self, kind: str, versions: str) -> None:
+        """Note that grains of a kind are written by a program that keeps these indexes only."""
+        if not self.pool.lacks:
+            async with self.pool.connection() as connection:
+                await connection.execute(_KEEP, self._cluster, kind, list(versions_in(versions)))
+
+
+async def change_entries(connection: Any, place: tuple[str, str], index: IndexWrite) -> None:
+    """Change what a grain has in the indexes of its kind, in the transaction of the connection."""
+    kept = {name: entry_of(place[1], name, value) for name, value in index.values.items() if value is not None}
+    if kept:
+        await connection.execute(PUT_ENTRIES, *place, list(kept), list(kept.values()))
+    if removed := [name for name, value in index.values.items() if value is None]:
+        await connection.execute(REMOVE_ENTRIES, *place, removed)

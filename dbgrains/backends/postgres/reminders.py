@@ -1,0 +1,326 @@
+"""PostgresReminderStore: reminders in PostgreSQL, beside the declared states of a `PostgresStateStore`.
+
+    states = PostgresStateStore("postgresql://localhost/shop")
+    Cluster(..., extensions=[states, Reminders(states.reminder_store())])
+
+Each reminder is a row of `dbgrains_reminders`. So a transaction that writes the state of a grain can write its
+reminders, too.
+
+A queue is read forwards, and a reminder must never appear behind the place up to which it was read. But transactions
+end in another order than they begin in. So one at a time works on a queue: it locks the queue, and reads the clock
+after that. A transaction with states does so at its end, when nothing but its commit is left.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import zlib
+from collections.abc import AsyncIterator, Mapping, Sequence
+from contextlib import asynccontextmanager
+from typing import TYPE_CHECKING, Any, Final
+
+from dbgrains.backends.postgres.pool import IDLE_S
+from dbgrains.errors import ConfigError
+from dbgrains.interfaces.state_store import ReminderWrite
+from dbgrains.model.identity import shard_of
+from dbgrains.reminders.store import PAGE_MAX, QUEUES_MIN, DuePage, ListPage, Place, ReminderChange, StoredReminder
+from dbgrains.reminders.store_clock import StoreClock
+
+if TYPE_CHECKING:
+    from dbgrains.backends.postgres.state import PostgresStateStore
+
+QUEUES: Final = QUEUES_MIN
+"""Number of queues. It can't change: the rows have the numbers of theirs."""
+
+POLL_S: Final = 0.25
+"""Interval at which a queue is looked at, because other members write to it."""
+
+PAUSE_S: Final = 0.04
+
+REMINDER_TABLES: Final = {
+    "dbgrains_reminders": """
+CREATE TABLE IF NOT EXISTS dbgrains_reminders (
+    cluster text, grain text COLLATE "C", name text COLLATE "C", queue int NOT NULL, version bigint NOT NULL,
+    due_us bigint NOT NULL, at_us bigint NOT NULL, failed boolean NOT NULL, plan text NOT NULL, progress text NOT NULL,
+    PRIMARY KEY (cluster, grain, name)
+)""",
+    "dbgrains_reminders_queue": """
+CREATE INDEX IF NOT EXISTS dbgrains_reminders_queue
+    ON dbgrains_reminders (cluster, queue, failed, at_us, grain, name)""",
+}
+
+_NOW: Final = "SELECT (extract(epoch FROM clock_timestamp()) * 1000000)::bigint"
+
+_LOCK: Final = "SELECT set_config('lock_timeout', $3, true), pg_advisory_xact_lock($1, $2)"
+"""The server limits the wait. Else each waiting connection of a frozen member would get the lock, and keep it for
+`IDLE_S`."""
+
+_ENTRY: Final = "grain, name, version, due_us, plan, progress"
+
+_ONE: Final = f"SELECT {_ENTRY}, failed FROM dbgrains_reminders WHERE cluster = $1 AND grain = $2 AND name = $3"
+
+_OF_GRAIN: Final = f"SELECT {_ENTRY} FROM dbgrains_reminders WHERE cluster = $1 AND grain = $2"
+
+_BY_NAMES: Final = f"{_OF_GRAIN} AND name = ANY($3::text[])"
+
+_COUNT: Final = "SELECT count(*) FROM dbgrains_reminders WHERE cluster = $1 AND grain = $2"
+
+_PUT: Final = """
+INSERT INTO dbgrains_reminders AS known (cluster, grain, name, queue, version, due_us, at_us, failed, plan, progress)
+VALUES ($1, $2, $3, $4, $5, $6, $7, false, $8, $9)
+ON CONFLICT (cluster, grain, name) DO UPDATE SET version = greatest(known.version + 1, excluded.version),
+    due_us = excluded.due_us, at_us = excluded.at_us, failed = false, plan = excluded.plan, progress = excluded.progress
+RETURNING version
+"""
+
+_REMOVE: Final = "DELETE FROM dbgrains_reminders WHERE cluster = $1 AND grain = $2 AND name = $3"
+
+_REMOVE_MANY: Final = """
+DELETE FROM dbgrains_reminders
+WHERE cluster = $1 AND (grain, name) IN (SELECT * FROM unnest($2::text[], $3::text[]))
+"""
+
+_DUE: Final = f"""
+SELECT at_us, {_ENTRY} FROM dbgrains_reminders
+WHERE cluster = $1 AND queue = $2 AND NOT failed AND at_us < $3 AND (at_us, grain, name) > ($4, $5, $6)
+ORDER BY at_us, grain, name LIMIT $7
+"""
+
+_NEXT: Final = (
+    "SELECT min(at_us) FROM dbgrains_reminders WHERE cluster = $1 AND queue = $2 AND NOT failed AND at_us >= $3"
+)
+
+_FIRST: Final = f"{_NOW}, min(at_us) FROM dbgrains_reminders WHERE cluster = $1 AND NOT failed"
+
+_CHANGE: Final = """
+UPDATE dbgrains_reminders AS known SET version = known.version + 1, due_us = made.due_us,
+    at_us = greatest(made.at_us, $8), failed = made.at_us IS NULL, plan = made.plan, progress = made.progress
+FROM unnest($2::text[], $3::text[], $4::bigint[], $5::bigint[], $6::bigint[], $7::text[], $9::text[])
+    AS made (grain, name, version, due_us, at_us, plan, progress)
+WHERE cluster = $1 AND known.grain = made.grain AND known.name = made.name AND known.version = made.version
+"""
+
+_END: Final = """
+DELETE FROM dbgrains_reminders AS known
+USING unnest($2::text[], $3::text[], $4::bigint[]) AS made (grain, name, version)
+WHERE cluster = $1 AND known.grain = made.grain AND known.name = made.name AND known.version = made.version
+"""
+
+_PAGE: Final = f"""
+SELECT {_ENTRY} FROM dbgrains_reminders WHERE cluster = $1 AND queue = $2 AND failed = $3
+ORDER BY at_us, grain, name OFFSET $4 LIMIT {PAGE_MAX}
+"""
+
+_USED: Final = """
+SELECT queue FROM unnest($2::int[]) AS asked (queue)
+WHERE EXISTS (SELECT FROM dbgrains_reminders AS known WHERE cluster = $1 AND known.queue = asked.queue AND NOT failed)
+"""
+
+
+class PostgresReminderStore:
+    """Reminders in the database of `states`, which makes it: `PostgresStateStore.reminder_store()`."""
+
+    def __init__(self, states: PostgresStateStore) -> None:
+        self.states = states
+        self._cluster = ""
+        self._clock = StoreClock()
+        self._waiting: set[asyncio.Future[None]] = set()
+
+    @property
+    def queues(self) -> int:
+        return QUEUES
+
+    @property
+    def now_us(self) -> int:
+        return self._clock.now_us + self.states.passed_us
+
+    @property
+    def has_clock_per_member(self) -> bool:
+        return True
+
+    def pass_time(self, microseconds: int) -> None:
+        """Set the clock of the reminders forward, for this member alone. The server's clock stays as it is."""
+        self.states.passed_us += microseconds
+        for waiting in self._waiting:
+            waiting.cancel()
+
+    async def next_us(self) -> int | None:
+        async with self.states.pool.connection() as connection:
+            note_answer = self._clock.begin_request()
+            server_us, first_us = await connection.fetchrow(_FIRST, self._cluster)
+        note_answer(server_us)
+        return None if first_us is None else int(first_us)
+
+    async def start(self, cluster: str) -> None:
+        if self.states.cluster != cluster:
+            raise ConfigError(
+                f"reminders of cluster {cluster!r}: {self.states!r} is no extension of it; expected "
+                "extensions=[states, Reminders(states.reminder_store())]"
+            )
+        self._cluster = cluster
+        await self.used([0])
+
+    async def stop(self) -> None:
+        """Do nothing: the connections belong to the states."""
+
+    async def set(
+        self, grain: str, name: str, plan: str, progress: str = "{}", *, due_us: int | None, delay_us: int, keep: bool
+    ) -> StoredReminder:
+        async with self._queue(shard_of(grain, QUEUES)) as (connection, now_us):
+            known = await connection.fetchrow(_ONE, self._cluster, grain, name) if keep else None
+            if known is not None and known["plan"] == plan and not known["failed"]:
+                return _entry(known)
+            due_us = now_us + delay_us if due_us is None else due_us
+            change = ReminderWrite(due_us, due_us, plan, progress)
+            version = await _put(connection, self._cluster, grain, name, change, now_us)
+        return StoredReminder(grain, name, version, due_us, plan, progress)
+
+    async def add(
+        self, grain: str, name: str, plan: str, progress: str = "{}", *, due_us: int | None, delay_us: int
+    ) -> StoredReminder:
+        async with self._queue(shard_of(grain, QUEUES)) as (connection, now_us):
+            if (known := await connection.fetchrow(_ONE, self._cluster, grain, name)) is not None:
+                return _entry(known)
+            due_us = now_us + delay_us if due_us is None else due_us
+            change = ReminderWrite(due_us, due_us, plan, progress)
+            version = await _put(connection, self._cluster, grain, name, change, now_us)
+        return StoredReminder(grain, name, version, due_us, plan, progress)
+
+    async def cancel(self, grain: str, name: str) -> bool:
+        async with self.states.pool.transaction() as connection:  # if the request is late, no COMMIT follows it
+            return str(await connection.execute(_REMOVE, self._cluster, grain, name)) != "DELETE 0"
+
+    async def get(self, grain: str, name: str) -> StoredReminder | None:
+        async with self.states.reading((self._cluster, grain)) as connection:
+            row = await connection.fetchrow(_ONE, self._cluster, grain, name)
+        return None if row is None else _entry(row)
+
+    async def of_grain(self, grain: str) -> Sequence[StoredReminder]:
+        async with self.states.reading((self._cluster, grain)) as connection:
+            return [_entry(row) for row in await connection.fetch(_OF_GRAIN, self._cluster, grain)]
+
+    async def count(self, grain: str) -> int:
+        async with self.states.reading((self._cluster, grain)) as connection:
+            return int(await connection.fetchval(_COUNT, self._cluster, grain))
+
+    async def due(self, queue: int, place: Place, count: int) -> DuePage:
+        # No grain and no name is empty: with two empty texts all reminders of the moment follow.
+        last = ("", "") if place.last is None else place.last
+        async with self._queue(queue) as (connection, now_us):
+            rows = await connection.fetch(_DUE, self._cluster, queue, now_us, place.at_us, *last, count)
+            is_full = len(rows) == count
+            next_us = None if is_full else await connection.fetchval(_NEXT, self._cluster, queue, now_us)
+        return DuePage(now_us, [(row["at_us"], _entry(row)) for row in rows], next_us, is_full)
+
+    async def change(self, queue: int, changes: Sequence[ReminderChange]) -> None:
+        kept = [(change, change.after) for change in changes if change.after is not None]
+        ended = [change.before for change in changes if change.after is None]
+        async with self._queue(queue) as (connection, now_us):
+            if kept:
+                await connection.execute(
+                    _CHANGE,
+                    self._cluster,
+                    [change.before.grain for change, _ in kept],
+                    [change.before.name for change, _ in kept],
+                    [change.before.version for change, _ in kept],
+                    [after.due_us for _, after in kept],
+                    [change.at_us for change, _ in kept],
+                    [after.plan for _, after in kept],
+                    now_us,
+                    [after.progress for _, after in kept],
+                )
+            if ended:
+                of_each = ([one.grain for one in ended], [one.name for one in ended], [one.version for one in ended])
+                await connection.execute(_END, self._cluster, *of_each)
+
+    async def page(self, queue: int, begin: int, *, failed: bool) -> ListPage:
+        async with self.states.pool.connection() as connection:
+            rows = await connection.fetch(_PAGE, self._cluster, queue, failed, begin)
+        return ListPage([_entry(row) for row in rows], begin + PAGE_MAX if len(rows) == PAGE_MAX else 0)
+
+    async def used(self, queues: Sequence[int]) -> Sequence[int]:
+        async with self.states.pool.connection() as connection:
+            note_answer = self._clock.begin_request()
+            note_answer(await connection.fetchval(_NOW))
+            return [row["queue"] for row in await connection.fetch(_USED, self._cluster, queues)]
+
+    def grains(self, kind: str) -> AsyncIterator[Sequence[str]]:
+        """All grains of a kind, or of all kinds (''), that have reminders."""
+        return self.states.names("dbgrains_reminders", kind)
+
+    async def wait(self, queue: int, seconds: float) -> None:
+        waiting: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._waiting.add(waiting)
+        try:
+            await asyncio.wait((waiting,), timeout=min(max(seconds, PAUSE_S), POLL_S))
+        finally:
+            self._waiting.discard(waiting)
+
+    @asynccontextmanager
+    async def _queue(self, queue: int) -> AsyncIterator[tuple[Any, int]]:
+        """A transaction that has the queue for itself, and the time of the reminders."""
+        async with self.states.pool.transaction() as connection:
+            note_answer = self._clock.begin_request()
+            server_us = await _lock(connection, self._cluster, queue)
+            note_answer(server_us)
+            yield connection, server_us + self.states.passed_us
+
+    def __repr__(self) -> str:
+        return f"PostgresReminderStore(cluster={self._cluster!r})"
+
+
+async def write_with_states(
+    states: PostgresStateStore,
+    connection: Any,
+    grain: str,
+    changes: Mapping[str, ReminderWrite],
+    *,
+    clears: bool = False,
+    done_calls: Sequence[tuple[str, str]] = (),
+) -> bool:
+    """Change reminders of a grain in the transaction of `connection`. False, and no change, when one is outdated.
+
+    `clears`: all others are removed, except calls that are due. `done_calls` are removed too: see `Write`.
+    """
+    cluster = states.cluster
+    now_us = 0
+    holders = {grain, *(holder for holder, _ in done_calls)}
+    for queue in sorted({shard_of(holder, QUEUES) for holder in holders}):  # in one order, so that none deadlock
+        now_us = await _lock(connection, cluster, queue) + states.passed_us
+    if clears:
+        rows = await connection.fetch(_OF_GRAIN, cluster, grain)
+    else:
+        rows = await connection.fetch(_BY_NAMES, cluster, grain, list(changes))
+    versions = {row["name"]: row["version"] for row in rows}
+    if any(change.before not in (None, versions.get(name)) for name, change in changes.items()):
+        return False
+    cleared = [(grain, one.name) for one in map(_entry, rows if clears else ()) if not one.is_due_call(now_us)]
+    if removed := [*cleared, *done_calls]:
+        await connection.execute(_REMOVE_MANY, cluster, *zip(*removed, strict=True))
+    for name, change in changes.items():
+        if change.at_us is None:
+            await connection.execute(_REMOVE, cluster, grain, name)
+        else:
+            await _put(connection, cluster, grain, name, change, now_us)
+    return True
+
+
+async def _lock(connection: Any, cluster: str, queue: int) -> int:
+    """Keep other transactions from a queue until this one ends. Returns the time after that."""
+    number = zlib.crc32(f"dbgrains reminders of {cluster}".encode()) - 2**31
+    await connection.execute(_LOCK, number, queue, f"{IDLE_S / 2}s")
+    return int(await connection.fetchval(_NOW))
+
+
+async def _put(connection: Any, cluster: str, grain: str, name: str, change: ReminderWrite, now_us: int) -> int:
+    """Write a reminder, and have it looked at at `change.at_us`, but not before now. Returns its version."""
+    at_us, queue = max(change.at_us or 0, now_us), shard_of(grain, QUEUES)
+    return int(
+        await connection.fetchval(
+            _PUT, cluster, grain, name, queue, now_us, change.due_us, at_us, change.plan, change.progress
+        )
+    )
+
+
+def _entry(row: Any) -> StoredReminder:
+    return StoredReminder(row["grain"], row["name"], row["version"], row["due_us"], row["plan"], row["progress"])

@@ -1,0 +1,655 @@
+"""PostgresStateStore: declared states of grains in PostgreSQL, in transactions that an application may share.
+
+    cluster = Cluster(..., extensions=[PostgresStateStore("postgresql://localhost/shop")])
+
+    async with atomic(self) as step:
+        connection = await step.connection()
+        await connection.execute("INSERT INTO outbox (event) VALUES ($1)", "booked")
+        await self.sold.save(self.sold.value + 1)
+
+The row of a grain in `dbgrains_grains` has the largest token that has opened it. A write first locks that row and
+compares token and version. So no other activation writes until the transaction ends, and nothing that a fenced
+activation does in it is committed. No lease is read here: any identity lookup will do.
+
+Start reading with `PostgresStateStore.write`. `PostgresTransaction` has the rules. `postgres_reminders` keeps reminders
+in the same database.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Mapping, Sequence
+from contextlib import asynccontextmanager, suppress
+from dataclasses import replace
+from inspect import signature
+from typing import TYPE_CHECKING, Any, Final
+
+from dbgrains.activation.atomic_step import ATOMIC_STEP
+from dbgrains.backends.postgres.indexes import INDEX_TABLES, REMOVE_GRAIN, PostgresIndexes, change_entries
+from dbgrains.backends.postgres.pool import PostgresPool, may_be_committed
+from dbgrains.backends.postgres.reminders import REMINDER_TABLES, PostgresReminderStore, write_with_states
+from dbgrains.config import check_count, check_positive
+from dbgrains.config.checks import check_installed, check_text
+from dbgrains.errors import ConfigError, DbgrainsError, StorageUnavailableError
+from dbgrains.interfaces.state_index import entry_of, split_write_id
+from dbgrains.interfaces.state_store import (
+    PAGE_BYTES,
+    SCAN_MAX,
+    FencedContext,
+    KeyRange,
+    MapWrite,
+    SaveCode,
+    SaveReply,
+    StoredValues,
+    Write,
+)
+from dbgrains.model.identity import encoded, key_form
+from dbgrains.util.tasks import new_task
+
+if TYPE_CHECKING:
+    from dbgrains.cluster.cluster import Cluster
+
+EMPTY_ROWS_S: Final = 60.0
+"""Time between two looks for rows without anything stored. No write is under way for so long."""
+
+PIECE: Final = 50_000
+"""Entries of a map that one statement deletes or counts, so that maps of millions need no longer answer than others."""
+
+_TABLES: Final = {
+    "dbgrains_grains": """
+CREATE TABLE IF NOT EXISTS dbgrains_grains (
+    cluster text, grain text, token bigint NOT NULL, version bigint NOT NULL DEFAULT 0,
+    write_id text NOT NULL DEFAULT '', PRIMARY KEY (cluster, grain)
+)""",
+    "dbgrains_values": """
+CREATE TABLE IF NOT EXISTS dbgrains_values (
+    cluster text, grain text, name text, value bytea NOT NULL, PRIMARY KEY (cluster, grain, name)
+)""",
+    "dbgrains_entries": """
+CREATE TABLE IF NOT EXISTS dbgrains_entries (
+    cluster text, grain text, name text, key bytea, value bytea NOT NULL, PRIMARY KEY (cluster, grain, name, key)
+)""",
+}
+
+_OPEN: Final = """
+INSERT INTO dbgrains_grains AS known (cluster, grain, token) VALUES ($1, $2, $3)
+ON CONFLICT (cluster, grain) DO UPDATE SET token = greatest(known.token, excluded.token)
+RETURNING token, version, write_id
+"""
+
+_OPEN_STORED: Final = """
+UPDATE dbgrains_grains SET token = greatest(token, $3) WHERE cluster = $1 AND grain = $2
+RETURNING token, version, write_id
+"""
+
+_DELETE_EMPTY: Final = """
+DELETE FROM dbgrains_grains AS known USING unnest($2::text[], $3::bigint[]) AS found (grain, token)
+WHERE cluster = $1 AND known.grain = found.grain AND known.token = found.token AND version = 0
+"""
+
+_PIECE_END: Final = f"""
+SELECT grain FROM dbgrains_grains WHERE cluster = $1 AND grain > $2 ORDER BY grain OFFSET {PIECE} LIMIT 1
+"""
+
+_GET_EMPTY: Final = f"""
+SELECT grain, token FROM dbgrains_grains
+WHERE cluster = $1 AND grain > $2 AND (grain <= $3 OR $3 = '') AND version = 0 LIMIT {PIECE}
+"""
+
+_NEXT_MAP: Final = "SELECT min(name) FROM dbgrains_entries WHERE cluster = $1 AND grain = $2 AND name > $3"
+
+_SET_FORGOTTEN: Final = """
+UPDATE dbgrains_grains SET token = token + 1, version = 0, write_id = $3 WHERE cluster = $1 AND grain = $2
+"""
+
+_GET_VERSION: Final = "SELECT version, write_id FROM dbgrains_grains WHERE cluster = $1 AND grain = $2"
+
+_GET_TOKEN: Final = "SELECT token FROM dbgrains_grains WHERE cluster = $1 AND grain = $2"
+
+_GET_VALUES: Final = """
+WITH RECURSIVE maps (name) AS (
+    SELECT min(name) FROM dbgrains_entries WHERE cluster = $1 AND grain = $2
+    UNION ALL
+    SELECT (SELECT min(name) FROM dbgrains_entries WHERE cluster = $1 AND grain = $2 AND name > maps.name)
+    FROM maps WHERE maps.name IS NOT NULL
+)
+SELECT name, value FROM dbgrains_values WHERE cluster = $1 AND grain = $2
+UNION ALL SELECT name, NULL FROM maps WHERE name IS NOT NULL
+"""
+"""The values of a grain, and a row without a value for each of its maps. Each map costs one index probe."""
+
+_SAMPLE_GRAINS: Final = """
+SELECT DISTINCT ON (split_part(grain, '/', 1)) grain
+FROM (SELECT grain, version FROM dbgrains_grains WHERE cluster = $1 LIMIT 10000) AS sample WHERE version > 0
+"""
+
+_SET_VERSION: Final = "UPDATE dbgrains_grains SET version = $3, write_id = $4 WHERE cluster = $1 AND grain = $2"
+
+_PUT_VALUES: Final = """
+INSERT INTO dbgrains_values SELECT $1, $2, * FROM unnest($3::text[], $4::bytea[])
+ON CONFLICT (cluster, grain, name) DO UPDATE SET value = excluded.value
+"""
+
+_SAVED: Final = """
+WITH saved AS (
+    UPDATE dbgrains_grains SET version = $4 + 1, write_id = $5
+    WHERE cluster = $1 AND grain = $2 AND token = $3 AND version = $4 RETURNING version
+)"""
+
+_INDEXED: Final = """, indexed AS (
+    INSERT INTO dbgrains_index_entries AS known
+    SELECT $1, $2, made.* FROM saved, unnest($8::text[], $9::bytea[]) AS made
+    ON CONFLICT (cluster, grain, name) DO UPDATE SET entry = excluded.entry WHERE known.entry <> excluded.entry
+)"""
+
+_SAVE_VALUES: Final = """
+INSERT INTO dbgrains_values SELECT $1, $2, made.* FROM saved, unnest($6::text[], $7::bytea[]) AS made
+ON CONFLICT (cluster, grain, name) DO UPDATE SET value = excluded.value
+"""
+
+_SAVED_FIRST: Final = """
+WITH saved AS (
+    INSERT INTO dbgrains_grains AS known (cluster, grain, token, version, write_id) VALUES ($1, $2, $3, $4 + 1, $5)
+    ON CONFLICT (cluster, grain) DO UPDATE SET token = excluded.token, version = 1, write_id = excluded.write_id
+    WHERE known.version = 0 AND known.token <= excluded.token RETURNING version
+)"""
+
+_SAVE: Final = _SAVED + _SAVE_VALUES
+
+_SAVE_FIRST: Final = _SAVED_FIRST + _SAVE_VALUES
+
+_SAVE_WITH_INDEX: Final = _SAVED + _INDEXED + _SAVE_VALUES
+
+_SAVE_FIRST_WITH_INDEX: Final = _SAVED_FIRST + _INDEXED + _SAVE_VALUES
+
+_REMOVE_VALUES: Final = "DELETE FROM dbgrains_values WHERE cluster = $1 AND grain = $2 AND name = ANY($3::text[])"
+
+_MAP: Final = "cluster = $1 AND grain = $2 AND name = $3"
+
+_PUT_ENTRIES: Final = """
+INSERT INTO dbgrains_entries SELECT $1, $2, $3, * FROM unnest($4::bytea[], $5::bytea[])
+ON CONFLICT (cluster, grain, name, key) DO UPDATE SET value = excluded.value
+"""
+
+
+class PostgresStateStore(PostgresIndexes):
+    """Keeps the declared states of a cluster's grains in PostgreSQL 12 or newer. Needs `dbgrains[postgres]`.
+
+    `dsn` and `options` are for `asyncpg.create_pool`. The tables, whose names begin with `dbgrains_`, are created where
+    the connection finds its schema, unless they are there. `timeout_s` limits each statement. `connections` is the
+    largest number of connections of this member.
+    """
+
+    forgets_grains = True
+
+    def __init__(self, dsn: str, *, timeout_s: float = 5.0, connections: int = 10, **options: Any) -> None:
+        super().__init__()
+        check_installed("PostgresStateStore", "asyncpg", extra="postgres")
+        _check_options(options)
+        self._cluster = ""
+        self._is_alone = False
+        """True if no other process has grains of this cluster."""
+        self._added: dict[str, int] = {}
+        """Numbers that are added to the tokens of grains: see `token_of`."""
+        self.pool = PostgresPool(
+            check_text("PostgresStateStore: dsn", dsn),
+            _TABLES | REMINDER_TABLES,
+            timeout_s=check_positive("timeout_s", timeout_s),
+            connections=check_count("connections", connections),
+            options=options,
+            name="PostgresStateStore",
+            optional=INDEX_TABLES,
+        )
+        self._empty = _EmptyRows(self)
+        self.passed_us = 0
+        """Time that `Reminders.pass_time` has added to the server's clock, for the reminders in this database."""
+
+    def reminder_store(self) -> PostgresReminderStore:
+        """The place for reminders in this database: `Reminders(states.reminder_store())`.
+
+        Reminders can then be set, cancelled and acknowledged in one step with states.
+        """
+        return PostgresReminderStore(self)
+
+    @property
+    def cluster(self) -> str:
+        """Name of the cluster whose states are kept; empty before it has this extension."""
+        return self._cluster
+
+    # --- as an extension ----------------------------------------------------------------------------------
+
+    def attach(self, cluster: Cluster) -> tuple[()]:
+        """Keep the states of this cluster. It adds no kinds."""
+        self.serve(cluster.name)
+        cluster.states = self
+        return ()
+
+    def serve(self, cluster: str) -> None:
+        """Keep the states of the cluster with this name."""
+        if self._cluster:
+            raise ConfigError(f"{self!r} belongs to cluster {self._cluster!r} already; make another one")
+        self._cluster = cluster
+
+    async def start(self, cluster: Cluster) -> None:
+        """Connect, and create the tables. Grains that start earlier do that."""
+        self._is_alone = cluster.provider is None
+        await self.pool.open()
+        self._empty.begin()
+        await self.watch_members(cluster)
+
+    async def stop(self) -> None:
+        """Do nothing yet: the grains save when they end."""
+
+    async def detach(self) -> None:
+        """Disconnect, after the grains have ended."""
+        await self._empty.close()
+        await self._noting.close()
+        await self.pool.close()
+
+    # --- the store ----------------------------------------------------------------------------------------
+
+    async def open(self, activation: FencedContext) -> StoredValues:
+        place = self._place(activation)
+        async with self.pool.connection() as connection:
+            # Older activations that write now are waited for, and later ones find the larger token. Where nothing is
+            # stored no row is made: strangers may ask for any number of names.
+            known = await connection.fetchrow(_OPEN_STORED, *place, self.token_of(activation))
+            if known is None:
+                return StoredValues(0, {})
+            token, version, write_id = known
+            if self._is_alone and token > self.token_of(activation):
+                self._added[place[1]] = token + 1 - activation.token
+                await connection.fetchrow(_OPEN_STORED, *place, self.token_of(activation))
+            rows = await connection.fetch(_GET_VALUES, *place) if version else ()
+        return _stored_values(version, rows, write_id)
+
+    async def look(self, identity: FencedContext) -> StoredValues:
+        place = self._place(identity)
+        async with self.pool.connection() as connection:
+            known = await connection.fetchrow(_GET_VERSION, *place)
+            rows = await connection.fetch(_GET_VALUES, *place)
+        version, write_id = known or (0, "")
+        return _stored_values(version, rows, write_id)
+
+    async def sample_grains(self) -> Sequence[str]:
+        """One stored grain of each kind that occurs in a sample of the table."""
+        async with self.pool.connection() as connection:
+            return [grain for (grain,) in await connection.fetch(_SAMPLE_GRAINS, self._cluster)]
+
+    async def stored_token(self, grain: str) -> int:
+        """The largest token with which the grain was opened or written; 0 if nothing is stored."""
+        async with self.pool.connection() as connection:
+            return await connection.fetchval(_GET_TOKEN, self.cluster, grain) or 0
+
+    async def write(self, activation: FencedContext, version: int, write: Write) -> SaveReply:
+        if await self._save_at_once(activation, version, write):
+            return SaveReply(SaveCode.OK, version=version + 1)
+        transaction = await self._begin(activation, "read_committed")
+        try:
+            reply = await transaction.write(version, write)
+        except BaseException:
+            await transaction.end(commits=False)
+            raise
+        await transaction.end(commits=reply.code is SaveCode.OK)
+        if write.forgets and reply.code is SaveCode.OK:
+            self._empty.add(self._place(activation)[1], self.token_of(activation) + 1)
+        return reply
+
+    async def _save_at_once(self, activation: FencedContext, version: int, write: Write) -> bool:
+        """Save by one statement, if there are only values. False: nothing is written, for a reason that `write` finds.
+
+        So thousands of grains can save at the same moment, and no lock outlasts a member that stands still.
+        """
+        values = list(write.values.values())
+        if not values or None in values or write.maps or write.reminders or write.forgets:
+            return False
+        place = self._place(activation)
+        save, indexed = _SAVE if version else _SAVE_FIRST, list[object]()
+        if write.index is not None and write.index.values:
+            if None in write.index.values.values():
+                return False
+            save = _SAVE_WITH_INDEX if version else _SAVE_FIRST_WITH_INDEX
+            entries = [entry_of(place[1], name, value or b"") for name, value in write.index.values.items()]
+            indexed = [list(write.index.values), entries]
+        async with self.pool.connection() as connection:
+            if not self.pool.reads_committed:
+                return False
+            try:
+                with self.pool.translated(connection):
+                    token = self.token_of(activation)
+                    done = await connection.execute(
+                        save, *place, token, version, _stored_id(write), list(write.values), values, *indexed
+                    )
+            except StorageUnavailableError as error:
+                error.was_sent = may_be_committed(error)  # the statement commits by itself
+                raise
+        return done != "INSERT 0 0"  # type: ignore[no-any-return]
+
+    async def begin(self, activation: FencedContext) -> PostgresTransaction:
+        """Begin a transaction in which states are written, and whatever else is to take effect with them.
+
+        It has the isolation that the application has chosen for its database.
+        """
+        return await self._begin(activation, None)
+
+    async def _begin(self, activation: FencedContext, isolation: str | None) -> PostgresTransaction:
+        connection = await self.pool.take()
+        try:
+            with self.pool.translated(connection):
+                transaction = connection.transaction(isolation=isolation)
+                await transaction.start()
+                await self.pool.limit_idle_time(connection)
+        except BaseException:
+            await self.pool.give_back(connection)
+            raise
+        return PostgresTransaction(self, connection, transaction, self._place(activation), self.token_of(activation))
+
+    def keeps(self, reminders: Any) -> bool:
+        """True if the reminders in this ReminderStore are kept where the states are."""
+        return isinstance(reminders, PostgresReminderStore) and reminders.states is self
+
+    async def read(self, activation: FencedContext, name: str, keys: Sequence[bytes]) -> Sequence[bytes | None]:
+        place = self._place(activation)
+        async with self.reading(place) as connection:
+            rows = await connection.fetch(
+                f"SELECT key, value FROM dbgrains_entries WHERE {_MAP} AND key = ANY($4::bytea[])", *place, name, keys
+            )
+        found = dict(rows)
+        return [found.get(key) for key in keys]
+
+    async def scan(
+        self, activation: FencedContext, name: str, key_range: KeyRange, count: int, *, backwards: bool = False
+    ) -> Sequence[tuple[bytes, bytes]]:
+        place = self._place(activation)
+        within, arguments = _within(key_range)
+        order = f"ORDER BY key {'DESC' if backwards else 'ASC'}"
+        found = f"SELECT key, value FROM dbgrains_entries WHERE {within} {order} LIMIT {min(count, SCAN_MAX)}"
+        size = f"sum(octet_length(value)) OVER ({order}) - octet_length(value) AS size_before"
+        async with self.reading(place) as connection:
+            rows = await connection.fetch(
+                f"SELECT key, value FROM (SELECT key, value, {size} FROM ({found}) AS found) AS page "
+                f"WHERE size_before < {PAGE_BYTES} {order}",
+                *place,
+                name,
+                *arguments,
+            )
+        return [(key, value) for key, value in rows]
+
+    async def count(self, activation: FencedContext, name: str, key_range: KeyRange) -> int:
+        place, found = self._place(activation), 0
+        async with self.reading(place) as connection:
+            async for piece in _pieces(connection, (*place, name), key_range):
+                if piece.until != key_range.until:
+                    found += PIECE
+                    continue
+                within, arguments = _within(piece)
+                query = f"SELECT count(*) FROM dbgrains_entries WHERE {within}"
+                found += int(await connection.fetchval(query, *place, name, *arguments))
+        return found
+
+    # --- for commands -------------------------------------------------------------------------------------
+
+    async def names(self, table: str, kind: str) -> AsyncIterator[Sequence[str]]:
+        """The grains of a kind, or of all kinds (''), in one of the tables."""
+        prefix, last = kind and f"{encoded(kind)}/", ""
+        while True:
+            async with self.pool.connection() as connection:
+                rows = await connection.fetch(
+                    f"SELECT DISTINCT grain FROM {table} "
+                    "WHERE cluster = $1 AND grain > $3 AND left(grain, length($2)) = $2 "
+                    f"ORDER BY grain LIMIT {SCAN_MAX}",
+                    self._cluster,
+                    prefix,
+                    last,
+                )
+            if rows:
+                yield [row["grain"] for row in rows]
+            if len(rows) < SCAN_MAX:  # an empty page may never come, if names of new grains ascend
+                return
+            last = rows[-1]["grain"]
+
+    async def maps_of(self, grain: str) -> Sequence[str]:
+        """Names of the maps and lists in which a grain has entries."""
+        found: list[str] = []
+        async with self.pool.connection() as connection:
+            while (
+                name := await connection.fetchval(_NEXT_MAP, self._cluster, grain, found[-1] if found else "")
+            ) is not None:
+                found.append(name)
+        return found
+
+    # --- details ------------------------------------------------------------------------------------------
+
+    def _place(self, activation: FencedContext) -> tuple[str, str]:
+        identity = activation.cluster_identity
+        return self._cluster, key_form(identity.kind, identity.identity)
+
+    def token_of(self, activation: FencedContext) -> int:
+        """The token under which an activation writes.
+
+        In a cluster of one process tokens may begin anew with each start, or come from a clock that was wrong. A larger
+        one in the table is then an earlier process's, and ours count on from it.
+        """
+        if not self._added:
+            return activation.token
+        return activation.token + self._added.get(self._place(activation)[1], 0)
+
+    @asynccontextmanager
+    async def reading(self, place: tuple[str, str]) -> AsyncIterator[Any]:
+        """A connection to read what belongs to a grain: within an atomic step of it, that of the step.
+
+        Otherwise steps that hold all connections would wait for one more each.
+        """
+        step = ATOMIC_STEP.get()
+        transaction = None if step is None else step.transaction
+        if isinstance(transaction, PostgresTransaction) and transaction.place == place:
+            async with transaction.reading:
+                with self.pool.translated(transaction.connection):
+                    yield transaction.connection
+        else:
+            async with self.pool.connection() as connection:
+                yield connection
+
+    def __repr__(self) -> str:
+        return f"PostgresStateStore(cluster={self._cluster!r})"
+
+
+def _check_options(options: Mapping[str, Any]) -> None:
+    import asyncpg
+
+    known = signature(asyncpg.create_pool).parameters.keys() | signature(asyncpg.connect).parameters.keys()
+    if unknown := sorted(options.keys() - known):
+        raise ConfigError(f"PostgresStateStore: got {', '.join(unknown)}, which asyncpg.create_pool does not take")
+
+
+class _EmptyRows:
+    """Rows of grains for which nothing is stored: they were forgotten, or members of an earlier version have made them.
+
+    Such a row keeps older activations from writing, so it is deleted when it was found empty twice, a minute apart.
+    Each member looks through the table for them, a piece at a time: the one that has left them may be gone.
+    """
+
+    def __init__(self, store: PostgresStateStore) -> None:
+        self._store = store
+        self._found: dict[str, int] = {}
+        """The token in each row that was found lately."""
+        self._last = ""
+        """The last grain that was looked at; empty to begin with the first one."""
+        self._looking: asyncio.Task[None] | None = None
+
+    def begin(self) -> None:
+        self._looking = new_task(self._look_for_ever(), name="dbgrains empty rows")
+
+    async def close(self) -> None:
+        if self._looking is not None:
+            self._looking.cancel()
+            await asyncio.wait((self._looking,))
+            self._looking = None
+
+    def add(self, grain: str, token: int) -> None:
+        self._found[grain] = token
+
+    async def _look_for_ever(self) -> None:
+        while True:
+            before, self._found = self._found, {}
+            await asyncio.sleep(EMPTY_ROWS_S)
+            with suppress(DbgrainsError):  # they are found again
+                await self._delete(before)
+                await self._look()
+
+    async def _delete(self, found: Mapping[str, int]) -> None:
+        grains = list(found)
+        for first in range(0, len(grains), SCAN_MAX):
+            some = grains[first : first + SCAN_MAX]
+            async with self._store.pool.connection() as connection:
+                await connection.execute(_DELETE_EMPTY, self._store.cluster, some, [found[grain] for grain in some])
+
+    async def _look(self) -> None:
+        """Look at the next piece of the table."""
+        place = self._store.cluster, self._last
+        async with self._store.pool.connection() as connection:
+            last = await connection.fetchval(_PIECE_END, *place) or ""
+            rows = await connection.fetch(_GET_EMPTY, *place, last)
+        self._found.update(rows)
+        self._last = last
+
+
+class PostgresTransaction:
+    def __init__(
+        self, states: PostgresStateStore, connection: Any, transaction: Any, place: tuple[str, str], token: int
+    ) -> None:
+        self._states = states
+        self._pool = states.pool
+        self._transaction = transaction
+        self.place = place
+        """The cluster, and the grain whose state this is."""
+        self._token = token
+        self.reading = asyncio.Lock()
+        """Held while something is read by the connection, which does one thing at a time."""
+        self.connection = connection
+        """The `asyncpg.Connection`, for statements of the application."""
+
+    async def check(self, version: int) -> SaveReply:
+        """Lock the grain's row until the transaction ends. The answer is that to a write over `version`."""
+        with self._pool.translated(self.connection):
+            token, found, _ = await self.connection.fetchrow(_OPEN, *self.place, self._token)
+        if token != self._token:
+            return SaveReply(SaveCode.FENCED)
+        return SaveReply(SaveCode.OK if found == version else SaveCode.CONFLICT, version=found)
+
+    async def write(self, version: int, write: Write) -> SaveReply:
+        """Change values and maps, if the grain has this version and no newer activation has opened it."""
+        with self._pool.translated(self.connection):
+            token, found, write_id = await self.connection.fetchrow(_OPEN, *self.place, self._token)
+            if token != self._token:
+                is_repeated = write.forgets and write_id == write.id
+                return SaveReply(SaveCode.OK if is_repeated else SaveCode.FENCED)
+            if found != version:
+                is_repeated = found == version + 1 and split_write_id(write_id)[0] == write.id
+                return SaveReply(SaveCode.OK if is_repeated else SaveCode.CONFLICT, version=found)
+            if write.forgets:
+                return await self._forget(write)
+            await self.connection.execute(_SET_VERSION, *self.place, version + 1, _stored_id(write))
+            await self._change(write.values, _PUT_VALUES, _REMOVE_VALUES)
+            for name, change in write.maps.items():
+                await self._change_map(name, change)
+            if write.index is not None:
+                await change_entries(self.connection, self.place, write.index)
+            if write.reminders and not await write_with_states(
+                self._states, self.connection, self.place[1], write.reminders
+            ):
+                return SaveReply(SaveCode.OUTDATED, version=found)
+        return SaveReply(SaveCode.OK, version=version + 1)
+
+    async def _forget(self, write: Write) -> SaveReply:
+        """Remove all that is stored. The row stays for a while, with a token by which this activation can't write."""
+        name = ""
+        while (name := await self.connection.fetchval(_NEXT_MAP, *self.place, name)) is not None:
+            await self._change_map(name, MapWrite(clears=True))
+        await self.connection.execute("DELETE FROM dbgrains_values WHERE cluster = $1 AND grain = $2", *self.place)
+        if not self._pool.lacks:
+            await self.connection.execute(REMOVE_GRAIN, *self.place)
+        await self.connection.execute(_SET_FORGOTTEN, *self.place, write.id)
+        is_done = await write_with_states(
+            self._states, self.connection, self.place[1], write.reminders, clears=True, done_calls=write.done_calls
+        )
+        return SaveReply(SaveCode.OK if is_done else SaveCode.OUTDATED)
+
+    async def begin_part(self) -> Any:
+        savepoint = self.connection.transaction()
+        with self._pool.translated(self.connection):
+            await savepoint.start()
+        return savepoint
+
+    async def end_part(self, part: Any, *, commits: bool) -> None:
+        """Keep what was done since the savepoint, or undo it."""
+        with self._pool.translated(self.connection):
+            await (part.commit() if commits else part.rollback())
+
+    async def end(self, *, commits: bool) -> None:
+        """Commit what was done, or undo it, and give the connection back. To undo it does not fail."""
+        try:
+            if commits:
+                try:
+                    with self._pool.translated(self.connection):
+                        await self._transaction.commit()
+                except StorageUnavailableError as error:
+                    error.was_sent = may_be_committed(error)
+                    raise
+            else:
+                with suppress(DbgrainsError), self._pool.translated(self.connection):  # the server undoes it as well
+                    await self._transaction.rollback()
+        finally:
+            await self._pool.give_back(self.connection, resets=True)
+
+    async def _change_map(self, name: str, change: MapWrite) -> None:
+        place = (*self.place, name)
+        if change.clears:
+            async for piece in _pieces(self.connection, place, KeyRange()):
+                within, arguments = _within(piece)
+                await self.connection.execute(f"DELETE FROM dbgrains_entries WHERE {within}", *place, *arguments)
+        if change.drops_before is not None:
+            await self.connection.execute(
+                f"DELETE FROM dbgrains_entries WHERE {_MAP} AND key < coalesce((SELECT key FROM dbgrains_entries "
+                f"WHERE {_MAP} AND key < $4 ORDER BY key OFFSET {change.drops_max} LIMIT 1), $4)",
+                *place,
+                change.drops_before,
+            )
+        removes = f"DELETE FROM dbgrains_entries WHERE {_MAP} AND key = ANY($4::bytea[])"
+        await self._change(change.entries, _PUT_ENTRIES, removes, name)
+
+    async def _change(self, changes: Mapping[Any, bytes | None], puts: str, removes: str, *name: str) -> None:
+        if kept := {key: value for key, value in changes.items() if value is not None}:
+            await self.connection.execute(puts, *self.place, *name, list(kept), list(kept.values()))
+        if removed := [key for key, value in changes.items() if value is None]:
+            await self.connection.execute(removes, *self.place, *name, removed)
+
+
+def _stored_values(version: int, rows: Sequence[Any], write_id: str) -> StoredValues:
+    values = {name: value for name, value in rows if value is not None}
+    return StoredValues(version, values, *split_write_id(write_id), [name for name, value in rows if value is None])
+
+
+def _stored_id(write: Write) -> str:
+    return write.id if write.index is None else write.id + write.index.versions
+
+
+def _within(key_range: KeyRange) -> tuple[str, tuple[bytes, ...]]:
+    """The condition for the entries of a range of keys, and its arguments."""
+    if key_range.until is None:
+        return f"{_MAP} AND key >= $4", (key_range.first,)
+    return f"{_MAP} AND key >= $4 AND key < $5", (key_range.first, key_range.until)
+
+
+async def _pieces(connection: Any, place: tuple[str, str, str], key_range: KeyRange) -> AsyncIterator[KeyRange]:
+    """Split a range of a map's keys into ranges of `PIECE` entries, and a last one that may have fewer."""
+    first = key_range.first
+    while True:
+        within, arguments = _within(replace(key_range, first=first))
+        until = await connection.fetchval(
+            f"SELECT key FROM dbgrains_entries WHERE {within} ORDER BY key OFFSET {PIECE} LIMIT 1", *place, *arguments
+        )
+        yield replace(key_range, first=first, until=key_range.until if until is None else until)
+        if until is None:
+            return
+        first = until

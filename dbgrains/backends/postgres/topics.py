@@ -1,0 +1,397 @@
+"""PostgresSubscriberStore: subscribers of topics in PostgreSQL, and the messages that topics keep.
+
+    Topics(PostgresSubscriberStore("postgresql://localhost/shop"), keep={"orders": timedelta(days=7)})
+
+The row of a topic in `dbgrains_topics` has the epoch of its present activation. Each change reads it with a lock that
+lets other changes go on, and that `open` waits for. So nothing is written under an older epoch.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any, Final, NamedTuple
+
+from dbgrains.backends.postgres.pool import PostgresPool, may_be_committed
+from dbgrains.config import check_count, check_positive
+from dbgrains.config.checks import check_installed, check_text
+from dbgrains.errors import ConfigError, StorageCorruptError, StorageUnavailableError
+from dbgrains.model.identity import check_cluster_name, check_topic
+from dbgrains.pubsub.message_log import Changed, LogSummary, StoredBatch
+from dbgrains.pubsub.rules import Position
+from dbgrains.pubsub.subscriber_store import OpenedTopic
+from dbgrains.pubsub.subscription import TopicSubscription, subscription_of
+
+TABLES: Final = {
+    "dbgrains_topics": """
+CREATE TABLE IF NOT EXISTS dbgrains_topics (
+    cluster text, topic text COLLATE "C", epoch bigint NOT NULL, sequence bigint NOT NULL DEFAULT 0,
+    is_active boolean NOT NULL DEFAULT false, PRIMARY KEY (cluster, topic)
+)""",
+    "dbgrains_subscribers": """
+CREATE TABLE IF NOT EXISTS dbgrains_subscribers (
+    cluster text, topic text COLLATE "C", subscriber text COLLATE "C", guarantee text NOT NULL,
+    PRIMARY KEY (cluster, topic, subscriber)
+)""",
+    "dbgrains_positions": """
+CREATE TABLE IF NOT EXISTS dbgrains_positions (
+    cluster text, topic text COLLATE "C", subscriber text COLLATE "C", epoch bigint NOT NULL, sequence bigint NOT NULL,
+    PRIMARY KEY (cluster, topic, subscriber)
+)""",
+    "dbgrains_messages": """
+CREATE TABLE IF NOT EXISTS dbgrains_messages (
+    cluster text, topic text COLLATE "C", epoch bigint, sequence bigint, count int NOT NULL, at_ms bigint NOT NULL,
+    data bytea NOT NULL, PRIMARY KEY (cluster, topic, epoch, sequence)
+)""",
+}
+
+TRIMMED_AT_ONCE: Final = 1_000
+
+READ_AT_ONCE: Final = 1_000
+
+MEASURED_AT_ONCE: Final = 20_000
+"""Rows whose sizes one statement adds up. A log may have millions, which would take longer than a statement may."""
+
+MEASURED_LOGS_MAX: Final = 10_000
+"""Logs whose sizes a member remembers."""
+
+_OF_TOPIC: Final = "cluster = $1 AND topic = $2"
+
+_LOCKED: Final = f"known AS (SELECT epoch FROM dbgrains_topics WHERE {_OF_TOPIC} FOR SHARE)"
+"""The epoch of a topic, which stays as it is until the transaction ends."""
+
+_OPEN: Final = """
+INSERT INTO dbgrains_topics AS known (cluster, topic, epoch)
+VALUES ($1, $2, (extract(epoch FROM clock_timestamp()) * 1000)::bigint)
+ON CONFLICT (cluster, topic) DO UPDATE SET epoch = greatest(known.epoch + 1, excluded.epoch)
+RETURNING epoch, sequence
+"""
+
+_REMOVE: Final = f"DELETE FROM dbgrains_subscribers WHERE {_OF_TOPIC} AND subscriber = ANY($3::text[])"
+
+_ADD: Final = """
+INSERT INTO dbgrains_subscribers SELECT $1, $2, * FROM unnest($3::text[], $4::text[])
+ON CONFLICT (cluster, topic, subscriber) DO UPDATE SET guarantee = excluded.guarantee
+"""
+
+_APPEND: Final = f"""
+WITH {_LOCKED}, added AS (
+    INSERT INTO dbgrains_messages
+    SELECT $1, $2, $4::bigint, $5::bigint, $6::int, $7::bigint, $8::bytea FROM known WHERE known.epoch = $3
+    ON CONFLICT DO NOTHING
+)
+SELECT epoch FROM known
+"""
+
+_MOVE: Final = f"""
+WITH {_LOCKED}, moved AS (
+    INSERT INTO dbgrains_positions
+    SELECT $1, $2, made.* FROM known, unnest($4::text[], $5::bigint[], $6::bigint[]) AS made WHERE known.epoch = $3
+    ON CONFLICT (cluster, topic, subscriber) DO UPDATE SET epoch = excluded.epoch, sequence = excluded.sequence
+), removed AS (
+    DELETE FROM dbgrains_positions USING known
+    WHERE {_OF_TOPIC} AND subscriber = ANY($7::text[]) AND known.epoch = $3
+)
+SELECT epoch FROM known
+"""
+
+_TRIM: Final = f"""
+WITH {_LOCKED}, last AS (
+    SELECT epoch, sequence FROM dbgrains_messages WHERE {_OF_TOPIC} ORDER BY epoch DESC, sequence DESC LIMIT 1
+), oldest AS (
+    SELECT epoch, sequence, at_ms, octet_length(data) AS size FROM dbgrains_messages WHERE {_OF_TOPIC}
+    ORDER BY epoch, sequence LIMIT {TRIMMED_AT_ONCE}
+), sized AS (
+    SELECT *, sum(size) OVER (ORDER BY epoch, sequence) - size AS size_before FROM oldest
+), old AS (
+    SELECT sized.epoch, sized.sequence FROM sized, last, known
+    WHERE known.epoch = $3 AND (sized.epoch, sized.sequence) < (last.epoch, last.sequence)
+        AND (at_ms < $4 OR size_before < $5::bigint)
+), removed AS (
+    DELETE FROM dbgrains_messages WHERE {_OF_TOPIC} AND epoch = ANY(ARRAY(SELECT DISTINCT epoch FROM old))
+        AND sequence BETWEEN (SELECT min(sequence) FROM old) AND (SELECT max(sequence) FROM old)
+    RETURNING octet_length(data) AS size
+)
+SELECT count(*), sum(size) FROM removed
+"""
+"""Removes the oldest rows: those from before the moment $4, and at least $5 bytes.
+
+They are deleted as a range of numbers, which grow through all epochs of a log. A join can run out of time when the
+statistics of the table are missing or old.
+"""
+
+_READ: Final = f"""
+SELECT epoch, sequence, count, at_ms, data FROM (
+    SELECT *, sum(octet_length(data)) OVER (ORDER BY epoch, sequence) AS size,
+        row_number() OVER (ORDER BY epoch, sequence) AS place
+    FROM (
+        SELECT * FROM dbgrains_messages WHERE {_OF_TOPIC} AND (epoch, sequence) > ($3, $4)
+        ORDER BY epoch, sequence LIMIT {READ_AT_ONCE}
+    ) AS next
+) AS page WHERE size <= $5 OR place = 1 ORDER BY epoch, sequence
+"""
+
+_FIND: Final = f"""
+SELECT epoch, sequence FROM dbgrains_messages WHERE {_OF_TOPIC} AND at_ms < $3
+ORDER BY epoch DESC, sequence DESC LIMIT 1
+"""
+
+_ENDS: Final = f"""
+SELECT first.epoch, first.sequence, first.count, last.epoch, last.sequence, last.at_ms,
+    EXISTS (SELECT FROM dbgrains_messages WHERE {_OF_TOPIC} AND epoch = $3 AND sequence = $4)
+FROM (SELECT * FROM dbgrains_messages WHERE {_OF_TOPIC} ORDER BY epoch, sequence LIMIT 1) AS first,
+    (SELECT * FROM dbgrains_messages WHERE {_OF_TOPIC} ORDER BY epoch DESC, sequence DESC LIMIT 1) AS last
+"""
+
+_MEASURE: Final = f"""
+SELECT max(ARRAY[epoch, sequence]), sum(size) FROM (
+    SELECT epoch, sequence, octet_length(data) AS size FROM dbgrains_messages
+    WHERE {_OF_TOPIC} AND (epoch, sequence) > ($3, $4) ORDER BY epoch, sequence LIMIT {MEASURED_AT_ONCE}
+) AS next
+"""
+
+
+class _Measured(NamedTuple):
+    """The size of the oldest rows of a log. It is right for as long as the log begins with `first` and has `last`."""
+
+    first: Position
+    last: Position
+    size_bytes: int
+
+
+_NOTHING: Final = _Measured(Position(0, 0), Position(0, 0), 0)
+
+
+class PostgresSubscriberStore:
+    """The SubscriberStore of a cluster in PostgreSQL 12 or newer. Needs `dbgrains[postgres]`.
+
+    `dsn` and `options` are for `asyncpg.create_pool`. `timeout_s` limits each statement. `connections` is the largest
+    number of connections of this member.
+    """
+
+    can_open_early: Final = True
+    """True if `Topics.open` may start the store before the other extensions."""
+
+    def __init__(self, dsn: str, *, timeout_s: float = 5.0, connections: int = 4, **options: Any) -> None:
+        check_installed("PostgresSubscriberStore", "asyncpg", extra="postgres")
+        self._cluster = ""
+        self._pool: PostgresPool | None = None
+        self._dsn = check_text("PostgresSubscriberStore: dsn", dsn)
+        self._timeout_s = check_positive("timeout_s", timeout_s)
+        self._connections = check_count("connections", connections)
+        self._options = options
+        self.log = PostgresMessageLog(self)
+        """The messages that topics keep."""
+
+    async def start(self, cluster: str) -> None:
+        if self._pool is not None:
+            raise ConfigError("postgres: this subscriber store is started already; one store serves one cluster")
+        self._cluster = check_cluster_name(cluster)
+        self._pool = PostgresPool(
+            self._dsn,
+            TABLES,
+            timeout_s=self._timeout_s,
+            connections=self._connections,
+            options=self._options,
+            name="PostgresSubscriberStore",
+        )
+        try:
+            await self._pool.open()
+        except BaseException:
+            await self.stop()
+            raise
+
+    async def stop(self) -> None:
+        pool, self._pool = self._pool, None
+        if pool is not None:
+            await pool.close()
+
+    @property
+    def pool(self) -> PostgresPool:
+        if self._pool is None:
+            raise ConfigError("postgres: the subscriber store is not running")
+        return self._pool
+
+    def place(self, topic: str) -> tuple[str, str]:
+        """The first two columns of a topic's rows."""
+        return self._cluster, check_topic(topic)
+
+    async def open(self, topic: str) -> OpenedTopic:
+        place = self.place(topic)
+        async with self.pool.transaction() as connection:
+            epoch, sequence = await connection.fetchrow(_OPEN, *place)
+            await connection.execute(f"UPDATE dbgrains_topics SET sequence = 0 WHERE {_OF_TOPIC}", *place)
+            rows = await connection.fetch(
+                f"SELECT subscriber, guarantee FROM dbgrains_subscribers WHERE {_OF_TOPIC}", *place
+            )
+        try:
+            return OpenedTopic(epoch, tuple(subscription_of(key, guarantee) for key, guarantee in rows), sequence)
+        except ValueError as error:
+            raise StorageCorruptError(f"postgres: dbgrains_subscribers of topic {topic!r}: {error}") from error
+
+    async def change(
+        self, topic: str, epoch: int, added: Sequence[TopicSubscription], removed: Sequence[TopicSubscription]
+    ) -> Changed:
+        place = self.place(topic)
+        async with self.pool.transaction() as connection:
+            found = await connection.fetchval(f"WITH {_LOCKED} SELECT epoch FROM known", *place)
+            if found == epoch:
+                if removed:
+                    await connection.execute(_REMOVE, *place, [one.key for one in removed])
+                await self._add(connection, place, added)
+        return changed(found, epoch)
+
+    @staticmethod
+    async def _add(connection: Any, place: tuple[str, str], added: Sequence[TopicSubscription]) -> None:
+        last = {one.key: one.guarantee for one in added}
+        if last:
+            await connection.execute(_ADD, *place, list(last), list(last.values()))
+
+    async def find_missing(self, topic: str, subscriptions: Sequence[TopicSubscription]) -> Sequence[int]:
+        async with self.pool.connection() as connection:
+            rows = await connection.fetch(
+                f"SELECT subscriber, guarantee FROM dbgrains_subscribers WHERE {_OF_TOPIC} AND subscriber = ANY($3)",
+                *self.place(topic),
+                [one.key for one in subscriptions],
+            )
+        known = dict(rows)
+        return [place for place, one in enumerate(subscriptions) if known.get(one.key) != one.guarantee]
+
+    async def restore(self, topic: str, epoch: int, subscriptions: Sequence[TopicSubscription]) -> Changed:
+        place = self.place(topic)
+        async with self.pool.transaction() as connection:
+            await connection.execute(
+                "INSERT INTO dbgrains_topics (cluster, topic, epoch) VALUES ($1, $2, $3) ON CONFLICT DO NOTHING",
+                *place,
+                epoch,
+            )
+            found = await connection.fetchval(f"WITH {_LOCKED} SELECT epoch FROM known", *place)
+            if found == epoch:
+                await connection.execute(f"DELETE FROM dbgrains_subscribers WHERE {_OF_TOPIC}", *place)
+                await self._add(connection, place, subscriptions)
+        return changed(found, epoch)
+
+    async def close(self, topic: str, epoch: int, sequence: int) -> None:
+        async with self.pool.connection() as connection:
+            await connection.execute(
+                f"UPDATE dbgrains_topics SET sequence = $4 WHERE {_OF_TOPIC} AND epoch = $3",
+                *self.place(topic),
+                epoch,
+                sequence,
+            )
+
+    def __repr__(self) -> str:
+        return f"PostgresSubscriberStore(cluster={self._cluster!r})"
+
+
+class PostgresMessageLog:
+    """The MessageLog beside the lists of a PostgresSubscriberStore."""
+
+    def __init__(self, store: PostgresSubscriberStore) -> None:
+        self._store = store
+        self._measured: dict[str, _Measured] = {}
+        """Sizes by topic, so that only new rows have to be measured. The one that was used last is at the end."""
+
+    async def append(self, topic: str, epoch: int, batch: StoredBatch, keep_s: float) -> Changed:
+        last = batch.last
+        try:
+            found = await self._value(
+                _APPEND, topic, epoch, last.epoch, last.sequence, batch.count, batch.at_ms, batch.data
+            )
+        except StorageUnavailableError as error:
+            error.was_sent = may_be_committed(error)  # the statement commits by itself
+            raise
+        return changed(found, epoch)
+
+    async def trim(self, topic: str, epoch: int, before_ms: int, bytes_max: int) -> bool:
+        summary, measured = await self._measure(topic)
+        if summary is None:
+            return False
+        [(count, size_bytes)] = await self._rows(_TRIM, topic, epoch, before_ms, measured.size_bytes - bytes_max)
+        if count and (ends := await self._rows(_ENDS, topic, 0, 0)):
+            self._remember(topic, _Measured(Position(*ends[0][:2]), measured.last, measured.size_bytes - size_bytes))
+        return bool(count == TRIMMED_AT_ONCE or measured.last < summary.last)
+
+    async def read(self, topic: str, after: Position, bytes_max: int) -> Sequence[StoredBatch]:
+        rows = await self._rows(_READ, topic, after.epoch, after.sequence, bytes_max)
+        return [
+            StoredBatch(Position(epoch, sequence), count, at_ms, data) for epoch, sequence, count, at_ms, data in rows
+        ]
+
+    async def find(self, topic: str, at_ms: int) -> Position:
+        rows = await self._rows(_FIND, topic, at_ms)
+        return Position(*rows[0]) if rows else Position(0, 0)
+
+    async def look(self, topic: str) -> LogSummary | None:
+        summary, _ = await self._measure(topic)
+        return summary
+
+    async def _measure(self, topic: str) -> tuple[LogSummary | None, _Measured]:
+        """Measure some more rows. Until all are measured, the size in the summary is an estimate."""
+        measured = self._measured.get(topic, _NOTHING)
+        ends = await self._rows(_ENDS, topic, measured.last.epoch, measured.last.sequence)
+        if not ends:
+            return None, _NOTHING
+        first_epoch, first_sequence, count, last_epoch, last_sequence, at_ms, has_measured_last = ends[0]
+        first, last = Position(first_epoch, first_sequence), Position(last_epoch, last_sequence)
+        if measured.first != first or not has_measured_last:
+            measured = _NOTHING
+        if measured.last < last:
+            [(until, size_bytes)] = await self._rows(_MEASURE, topic, measured.last.epoch, measured.last.sequence)
+            if until is not None:
+                measured = _Measured(first, Position(*until), measured.size_bytes + size_bytes)
+        self._remember(topic, measured)
+        before = first_sequence - count
+        size_bytes = measured.size_bytes
+        if before < measured.last.sequence < last_sequence:
+            size_bytes = size_bytes * (last_sequence - before) // (measured.last.sequence - before)
+        return LogSummary(before + 1, last, at_ms, size_bytes), measured
+
+    def _remember(self, topic: str, measured: _Measured) -> None:
+        self._measured.pop(topic, None)
+        self._measured[topic] = measured
+        if len(self._measured) > MEASURED_LOGS_MAX:
+            del self._measured[next(iter(self._measured))]
+
+    async def note_active(self, topic: str, is_active: bool) -> None:
+        await self._rows(f"UPDATE dbgrains_topics SET is_active = $3 WHERE {_OF_TOPIC}", topic, is_active)
+
+    async def active(self) -> Sequence[str]:
+        async with self._store.pool.connection() as connection:
+            cluster, _ = self._store.place("any")
+            rows = await connection.fetch("SELECT topic FROM dbgrains_topics WHERE cluster = $1 AND is_active", cluster)
+        return [topic for (topic,) in rows]
+
+    async def positions(self, topic: str) -> Mapping[str, Position]:
+        rows = await self._rows(f"SELECT subscriber, epoch, sequence FROM dbgrains_positions WHERE {_OF_TOPIC}", topic)
+        return {key: Position(epoch, sequence) for key, epoch, sequence in rows}
+
+    async def move(self, topic: str, epoch: int, positions: Mapping[str, Position | None], keep_s: float) -> Changed:
+        moved = {key: position for key, position in positions.items() if position is not None}
+        found = await self._value(
+            _MOVE,
+            topic,
+            epoch,
+            list(moved),
+            [position.epoch for position in moved.values()],
+            [position.sequence for position in moved.values()],
+            [key for key in positions if key not in moved],
+        )
+        return changed(found, epoch)
+
+    async def _rows(self, query: str, topic: str, *arguments: Any) -> Any:
+        async with self._store.pool.connection() as connection:
+            return await connection.fetch(query, *self._store.place(topic), *arguments)
+
+    async def _value(self, query: str, topic: str, *arguments: Any) -> Any:
+        rows = await self._rows(query, topic, *arguments)
+        return rows[0][0] if rows else None
+
+    def __repr__(self) -> str:
+        return f"PostgresMessageLog({self._store!r})"
+
+
+def changed(found: int | None, epoch: int) -> Changed:
+    """The outcome of a change under `epoch`, when `found` is that of the present activation."""
+    if found is None:
+        return Changed.LOST
+    return Changed.DONE if found == epoch else Changed.FENCED

@@ -1,0 +1,714 @@
+"""ScriptClient: runs Lua scripts on Redis, each before a deadline. Start reading with `RedisClient`, for one server.
+
+A caller never runs redis-py itself. It leaves a command in a `CommandQueue` and awaits a plain future; tasks of the
+queue talk to the server. So a cancelled caller can't leave half a reply in a connection, and a command ends at its
+deadline, whatever the connection does. Commands before it in the queue don't count, as long as they are answered.
+
+A client has three queues, each with connections of its own, so that one sort of command never waits for another:
+
+    leases      renewals: sent also while the breaker is open, and their outcome opens and closes the breaker
+    rest        everything else: fails at once while the server is known not to answer
+    confirmed   writes that a replica must confirm: has no connection until the first of them
+
+Scripts are files, which `load_scripts` reads. Sentinels and Redis Clusters have clients of their own: see `sentinel`
+and `cluster`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import re
+from collections import deque
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from dataclasses import dataclass
+from functools import cache
+from pathlib import Path
+from types import MappingProxyType
+from typing import Any, Final, NamedTuple, Protocol, TypeAlias
+
+from redis import exceptions as redis_errors
+from redis.asyncio import Redis
+
+from dbgrains.backends.redis.client.acl import OLDEST, known_to
+from dbgrains.backends.redis.client.connection import connection_to, silence_s
+from dbgrains.backends.redis.client.errors import (
+    FAILURES,
+    NO_CONNECTION,
+    as_outside_of_scripts,
+    is_missing_script,
+    translated,
+)
+from dbgrains.backends.redis.client.url import RedisTarget
+from dbgrains.errors import DbgrainsError, StorageError, StorageUnavailableError
+from dbgrains.logger import get_logger
+from dbgrains.util.limits import Breaker
+from dbgrains.util.own_loop import check_own_loop
+from dbgrains.util.reading_timeout import ROUNDS, ReadingTimeout
+from dbgrains.util.tasks import TaskSet, new_task
+
+START_ATTEMPTS: Final = 3
+
+_READ_ONLY_SCRIPTS_SINCE: Final = (7, 0)
+
+_CONFIRMATION: Final = 0.6
+"""Share of an operation's time that replicas get to confirm a write."""
+
+_PIPELINE_WEIGHT_MAX: Final = 512
+
+_PIPELINE_BYTES_MAX: Final = 1_000_000
+"""Size from which on a pipeline takes no more commands: their replies come together, after the last one."""
+
+_GRACE: Final = 0.05
+"""Share of the timeout by which the timer of a command is later than its deadline."""
+
+_BYTES_PER_S: Final = 10_000_000
+"""Least speed at which a command must reach its server. A value of 30 MB gets three seconds more than others."""
+
+_ASKING: Final = ("ASKING",)
+
+_INCLUDE: Final = re.compile(r"^-- include (\S+)$", re.MULTILINE)
+
+_READS_ONLY: Final = "-- reads only"
+
+_EMPTIES: Final = re.compile(r"^-- may empty and use again KEYS\[(\d+)\] and later ones$", re.MULTILINE)
+
+ClientFactory: TypeAlias = Callable[[], Redis]
+"""Makes a redis-py client with at most one connection and without retries; each call makes another one."""
+
+Check: TypeAlias = Callable[["RedisClient"], Awaitable[None]]
+"""Checks one server; raises the reason why it can't be used."""
+
+log = get_logger(__name__)
+
+
+class ScriptClient(Protocol):
+    """Runs scripts, wherever the servers are. Raises only subclasses of StorageError."""
+
+    def start(self) -> None: ...
+
+    async def stop(self) -> None: ...
+
+    async def connect(self, check: Check) -> None:
+        """Find the servers and have `check` look at each.
+
+        A server that is found later is checked then; what is wrong with it is logged.
+        """
+
+    async def run(
+        self,
+        script: Script,
+        keys: Sequence[str | bytes],
+        arguments: Sequence[str | bytes | int] = (),
+        *,
+        weight: int = 1,
+        lease: bool = False,
+    ) -> Any:
+        """The script's reply. `weight` is how many records it handles; with `lease` it uses the queue of renewals."""
+
+    async def run_confirmed(
+        self, script: Script, keys: Sequence[str | bytes], arguments: Sequence[str | bytes | int] = (), weight: int = 1
+    ) -> Any:
+        """The script's reply, once a replica has everything that the script wrote or read.
+
+        StorageUnavailableError if no replica confirms in time. The script has run on the primary in that case.
+        """
+
+    async def command(self, *words: str | bytes | int, lease: bool = False) -> Any:
+        """The reply to a plain command whose second word is its key."""
+
+    def primaries(self) -> Sequence[RedisClient]:
+        """A client for each server that has keys."""
+
+
+class RedisClient:
+    """The ScriptClient of one server.
+
+    `needed` names the permissions to grant, for the error text when one is missing. `in_cluster`: the server is a node
+    of a Redis Cluster.
+    """
+
+    def __init__(
+        self,
+        target: RedisTarget,
+        *,
+        timeout_s: float,
+        needed: str,
+        connections: int = 3,
+        factory: ClientFactory | None = None,
+        in_cluster: bool = False,
+    ) -> None:
+        self.target = target
+        self.in_cluster = in_cluster
+        self.primary_may_move = in_cluster
+        """True if the primary may be elsewhere in a moment, so that meeting a replica is no wrong setting."""
+        self.version = OLDEST
+        """Version of the server; the oldest supported one until it is known."""
+        self._timeout_s = timeout_s
+        self._needed = needed
+        self._breaker = Breaker()
+        self._last_failure = ""
+        connect = factory or self._connect
+        wait = ("WAIT", 1, max(1, round(timeout_s * _CONFIRMATION * 1000)))
+        # Two connections: where packets get lost, one may stand still for as long as a lease lasts, and beginning a new
+        # one takes several packets.
+        self._lease_queue = CommandQueue("leases", connect, self._record_outcome, connections=2, timeout_s=timeout_s)
+        self._rest_queue = CommandQueue(
+            "rest", connect, self._record_outcome, connections=connections, timeout_s=timeout_s
+        )
+        self._confirmed_queue = CommandQueue(
+            "confirmed", connect, self._record_outcome, connections=1, timeout_s=timeout_s, follow_up=wait
+        )
+        self._queues = (self._lease_queue, self._rest_queue, self._confirmed_queue)
+
+    @property
+    def can_run_read_only(self) -> bool:
+        """True if scripts that only read may be sent as such."""
+        return self.version >= _READ_ONLY_SCRIPTS_SINCE
+
+    @property
+    def is_away(self) -> bool:
+        """True if the server is known not to answer."""
+        return self._breaker.is_open
+
+    def start(self) -> None:
+        for queue in self._queues:
+            queue.start()
+
+    async def stop(self) -> None:
+        await asyncio.gather(*(queue.stop() for queue in self._queues))
+
+    async def connect(self, check: Check) -> None:
+        """Wait until the server answers, and check it. Tried a few times, because the server may be starting."""
+        for attempt in range(1, START_ATTEMPTS + 1):
+            try:
+                await self.command("PING", lease=True)
+                await check(self)
+            except StorageUnavailableError as error:
+                if attempt == START_ATTEMPTS:
+                    text = f"{error} (attempt {attempt}/{START_ATTEMPTS})"
+                    raise StorageUnavailableError(text, retry_after_s=error.retry_after_s) from error
+                await asyncio.sleep(self._timeout_s / 2)
+            else:
+                return
+
+    async def run(
+        self,
+        script: Script,
+        keys: Sequence[str | bytes],
+        arguments: Sequence[str | bytes | int] = (),
+        *,
+        weight: int = 1,
+        lease: bool = False,
+    ) -> Any:
+        """The script's reply. `weight` is how many records it handles; with `lease` it uses the queue of renewals."""
+        return await self._send(self.script_command(script, keys, arguments, weight=weight), lease=lease)
+
+    async def run_confirmed(
+        self, script: Script, keys: Sequence[str | bytes], arguments: Sequence[str | bytes | int] = (), weight: int = 1
+    ) -> Any:
+        command = self.script_command(*with_marker(script, keys), arguments, weight=weight)
+        return self.confirmation(await self.exchange(command, confirmed=True))
+
+    async def command(self, *words: str | bytes | int, lease: bool = False) -> Any:
+        return await self._send(Command(words), lease=lease)
+
+    def primaries(self) -> Sequence[RedisClient]:
+        return (self,)
+
+    def script_command(
+        self,
+        script: Script,
+        keys: Sequence[str | bytes],
+        arguments: Sequence[str | bytes | int] = (),
+        *,
+        weight: int = 1,
+        asking: bool = False,
+    ) -> Command:
+        rest = (len(keys), *keys, *arguments)
+        by_hash, by_text = ("EVALSHA", "EVAL")
+        if script.reads_only and self.can_run_read_only:
+            by_hash, by_text = ("EVALSHA_RO", "EVAL_RO")
+        if asking:  # in full at once: a second attempt would need another ASKING
+            return Command((by_text, script.text, *rest), weight=weight, asking=True)
+        return Command((by_hash, script.sha, *rest), (by_text, script.text, *rest), weight=weight)
+
+    async def exchange(self, command: Command, *, lease: bool = False, confirmed: bool = False) -> Any:
+        """Send a command. An error reply is returned as an exception object; raises when there is no reply."""
+        if not lease:
+            self._breaker, wait_s = self._breaker.admit(asyncio.get_running_loop().time())
+            if wait_s > 0:
+                away = StorageUnavailableError(
+                    f"redis: {self.target} does not answer: {self._last_failure}", retry_after_s=wait_s
+                )
+                away.was_sent = False
+                raise away
+        queue = self._lease_queue if lease else self._confirmed_queue if confirmed else self._rest_queue
+        try:
+            return await queue.send(command)
+        except FAILURES as error:
+            raise self.translated(error) from error
+
+    def confirmation(self, answer: FollowedReply) -> Any:
+        """The reply to a command of the confirmed queue. Raises its error, or that no replica has confirmed it."""
+        reply, replicas = answer
+        if isinstance(reply, Exception):
+            raise self.translated(reply) from reply
+        if isinstance(replicas, Exception) or replicas < 1:
+            # Even if WAIT itself failed, the command has run: only this error reports an unknown outcome.
+            reason = f" ({self.translated(replicas)})" if isinstance(replicas, Exception) else ""
+            raise StorageUnavailableError(
+                f"redis: no replica has confirmed a write at {self.target}{reason}; a failover may lose it"
+            )
+        return reply
+
+    async def _send(self, command: Command, *, lease: bool) -> Any:
+        reply = await self.exchange(command, lease=lease)
+        if isinstance(reply, Exception):
+            raise self.translated(reply) from reply
+        return reply
+
+    def translated(self, error: BaseException) -> StorageError:
+        """The StorageError for an exception of redis-py or an error reply."""
+        if isinstance(error, StorageError):
+            return error
+        return translated(error, self.target, needed=known_to(self.version, self._needed))
+
+    def _record_outcome(self, error: BaseException | None) -> None:
+        was_open = self._breaker.is_open
+        if error is None:
+            self._breaker = self._breaker.succeeded()
+            if was_open:
+                log.info("redis answers again", server=str(self.target))
+            return
+        self._last_failure = self.target.without_secrets(str(error) or type(error).__name__)
+        self._breaker = self._breaker.failed(asyncio.get_running_loop().time())
+        if self._breaker.is_open and not was_open:
+            log.warning("redis does not answer", server=str(self.target), error=self._last_failure)
+
+    def _connect(self) -> Redis:
+        return connection_to(self.target, self._timeout_s)
+
+    def __repr__(self) -> str:
+        return f"RedisClient({self.target}, {'away' if self._breaker.is_open else 'ready'})"
+
+
+class CommandQueue:
+    """A bounded queue of commands, and the few connections that send them.
+
+    Each connection has a task, which takes commands from the queue. What was queued while all connections were busy is
+    sent together, as one pipeline. A connection that failed is closed, never repaired. So is one whose server may not
+    be the primary any more: a new connection may lead to another server.
+
+    A command fails when the server has sent nothing for `timeout_s`: no part of the answer, nor, while the command
+    waits, an answer to any other one of the queue. So thousands of commands at the same moment succeed, and so do large
+    answers, if slowly.
+
+    `connect` makes a connection. `on_outcome` is called after each exchange, with None or with the reason why there was
+    no reply. With a `follow_up`, that command ends each pipeline, and each answer is a `FollowedReply`.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        connect: Callable[[], Redis],
+        on_outcome: Callable[[BaseException | None], None],
+        *,
+        connections: int,
+        timeout_s: float,
+        waiting_max: int = 1024,
+        follow_up: tuple[Any, ...] | None = None,
+    ) -> None:
+        self.name = name
+        self._follow_up = follow_up
+        self._version = 0
+        self._connect = connect
+        self._on_outcome = on_outcome
+        self._connections = connections
+        self._timeout_s = timeout_s
+        self._waiting_max = waiting_max
+        self._waiting: deque[Command] = deque()
+        self._moves_until = 0.0
+        """Time of the last answer, or a later one while large commands are on their way."""
+        self._idle: deque[asyncio.Future[None]] = deque()
+        self._tasks: list[asyncio.Task[None]] = []
+        self._closing = TaskSet(log, "closing a redis connection failed")
+
+    def start(self) -> None:
+        self._tasks = [self._new_task(number) for number in range(self._connections)]
+
+    def _new_task(self, number: int) -> asyncio.Task[None]:
+        task = new_task(self._serve(), name=f"redis {self.name} {number}")
+        task.add_done_callback(self._replace_cancelled)
+        return task
+
+    def _replace_cancelled(self, _: object = None) -> None:
+        """Go on if commands wait. `asyncio.run` cancels all tasks at its end, and the member leaves after that."""
+        if any(not command.answer.done() for command in self._waiting):
+            self._tasks = [
+                self._new_task(number) if task.done() and task.cancelling() else task
+                for number, task in enumerate(self._tasks)
+            ]
+
+    async def stop(self) -> None:
+        """End the tasks and close the connections. Commands that still wait fail."""
+        tasks, self._tasks = self._tasks, []
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+        while self._waiting:
+            self._waiting.popleft().fail(self._stopped())
+        await self._closing.idle()
+
+    def send(self, command: Command) -> asyncio.Future[Any]:
+        """Add a command; the future has the reply, or fails at the deadline."""
+        if not self._tasks:
+            raise self._stopped()
+        check_own_loop(self._tasks[0].get_loop(), "redis")
+        if len(self._waiting) >= self._waiting_max:
+            full = StorageUnavailableError(
+                f"redis: {len(self._waiting)} operations wait already", retry_after_s=self._timeout_s
+            )
+            full.was_sent = False
+            raise full
+        loop = asyncio.get_running_loop()
+        command.answer = loop.create_future()
+        command.size = sum(len(word) for word in command.words if type(word) is bytes)
+        command.queued_at = loop.time()
+        self._limit(command, command.queued_at + self._timeout_s)
+        self._waiting.append(command)
+        if self._tasks[0].done():
+            self._replace_cancelled()
+        self._wake()
+        return command.answer
+
+    def reconnect(self) -> None:
+        """Use new connections from now on: they may lead to another server."""
+        self._version += 1
+
+    def _wake(self) -> None:
+        while self._idle:
+            waiter = self._idle.popleft()
+            if not waiter.done():
+                waiter.set_result(None)
+                return
+
+    def _limit(self, command: Command, deadline: float) -> None:
+        # An exchange ends at the deadline by itself; the timer is for commands that are still in the queue.
+        at = deadline + self._timeout_s * _GRACE
+        command.timer = asyncio.get_running_loop().call_at(at, self._expire, command, 2 * ROUNDS)
+
+    def _expire(self, command: Command, rounds: int) -> None:
+        """Fail a command after some iterations of the event loop, in which its answer may still be read."""
+        loop = asyncio.get_running_loop()
+        if not command.answer.done():
+            deadline = command.deadline or self._waits_until(command)
+            if loop.time() < deadline:
+                self._limit(command, deadline)
+                return
+            if rounds:
+                command.timer = loop.call_soon(self._expire, command, rounds - 1)
+                return
+        command.fail(self._late())
+
+    def _waits_until(self, command: Command) -> float:
+        """The time at which a command that wasn't sent has waited too long."""
+        return max(command.queued_at, self._moves_until) + self._timeout_s
+
+    def _late(self) -> redis_errors.TimeoutError:
+        return redis_errors.TimeoutError(f"no answer within {self._timeout_s:g} s")
+
+    def _stopped(self) -> StorageUnavailableError:
+        return StorageUnavailableError("redis: the storage is not running")
+
+    async def _serve(self) -> None:
+        client: Redis | None = None
+        version = self._version
+        task = asyncio.current_task()
+        assert task is not None
+        try:
+            # Ask `cancelling`: redis-py may turn a cancellation that comes while it connects into another error.
+            while not task.cancelling():
+                commands = self._next_batch()
+                if not commands:
+                    waiter = asyncio.get_running_loop().create_future()
+                    self._idle.append(waiter)
+                    await waiter
+                    continue
+                if client is not None and version != self._version:
+                    self._discard(client)
+                    client = None
+                try:
+                    if client is None:
+                        version = self._version
+                        client = self._connect()
+                    if not await self._exchange(client, commands):
+                        self._discard(client)
+                        client = None
+                except Exception as error:  # noqa: BLE001  callers get the error, and the task serves the next ones
+                    self._failed(commands, error)
+                    if client is not None:
+                        self._discard(client)
+                        client = None
+                except asyncio.CancelledError:
+                    self._end(commands, self._stopped())
+                    raise
+        finally:
+            if client is not None:
+                self._discard(client)
+
+    def _next_batch(self) -> list[Command]:
+        """Take the commands to send together. Drop those whose caller has left or that have waited too long."""
+        taken: list[Command] = []
+        weight, size, now = 0, 0, asyncio.get_running_loop().time()
+        while self._waiting and (
+            not taken or (weight + self._waiting[0].weight <= _PIPELINE_WEIGHT_MAX and size < _PIPELINE_BYTES_MAX)
+        ):
+            command = self._waiting.popleft()
+            if command.answer.done():
+                command.timer.cancel()
+                continue
+            if self._waits_until(command) <= now:
+                command.fail(self._late())
+                continue
+            taken.append(command)
+            weight += command.weight
+            size += command.size
+        if taken:
+            sending_s = size / _BYTES_PER_S
+            for command in taken:
+                command.deadline = self._waits_until(command) + sending_s
+            self._moves_until = max(self._moves_until, taken[0].queued_at) + sending_s
+        if self._waiting:
+            self._wake()
+        return taken
+
+    async def _exchange(self, client: Redis, commands: list[Command]) -> bool:
+        """Send the commands and deliver the replies. Returns whether the connection can be used again."""
+
+        def extended() -> float:
+            heard_at = asyncio.get_running_loop().time() - silence_s(client)
+            self._moves_until = max(self._moves_until, heard_at)
+            for command in commands:
+                command.deadline = max(command.deadline, heard_at + self._timeout_s)
+            return heard_at + self._timeout_s
+
+        async with ReadingTimeout(max(command.deadline for command in commands), extended):
+            replies = await self._send_batch(client, commands)
+            try:
+                await self._resend_unknown_scripts(client, commands, replies)
+            except NO_CONNECTION as error:  # a failure to connect again would be taken for "nothing was sent"
+                raise redis_errors.ConnectionError("connection lost after the commands had been sent") from error
+        self._moves_until = asyncio.get_running_loop().time()
+        self._on_outcome(None)
+        for command, reply in zip(commands, replies, strict=True):
+            command.finish(reply)
+        return not any(_may_be_replaced(own_reply(reply)) for reply in replies)
+
+    async def _send_batch(self, client: Redis, commands: list[Command]) -> list[Any]:
+        """Send the commands in one pipeline with the follow-up.
+
+        Between two pipelines redis-py may reconnect, and `WAIT` on a new connection would confirm nothing.
+        """
+        if self._follow_up is None:
+            return await _ask_each(client, commands)
+        *replies, after = await _ask_each(client, [*commands, Command(self._follow_up)])
+        return [FollowedReply(reply, after) for reply in replies]
+
+    async def _resend_unknown_scripts(self, client: Redis, commands: list[Command], replies: list[Any]) -> None:
+        """Send scripts in full that the server doesn't know by their hash, for example because it restarted."""
+        unknown = {
+            n: Command(command.unknown_script)
+            for n, (command, reply) in enumerate(zip(commands, replies, strict=True))
+            if command.unknown_script is not None and is_missing_script(own_reply(reply))
+        }
+        if unknown:
+            for n, reply in zip(unknown, await self._send_batch(client, list(unknown.values())), strict=True):
+                replies[n] = reply
+
+    def _failed(self, commands: list[Command], error: Exception) -> None:
+        failure = self._late() if isinstance(error, TimeoutError) else error
+        if isinstance(failure, FAILURES):
+            self._on_outcome(failure)
+        self._end(commands, failure)
+
+    def _end(self, commands: list[Command], error: BaseException) -> None:
+        for command in commands:
+            command.fail(error)
+
+    def _discard(self, client: Redis) -> None:
+        self._closing.spawn(_close(client), f"redis {self.name} close")
+
+    def __repr__(self) -> str:
+        return f"CommandQueue({self.name!r}, waiting={len(self._waiting)}, connections={len(self._tasks)})"
+
+
+class Command:
+    """A command that was not answered yet.
+
+    `unknown_script` is sent instead when the server doesn't know the script by its hash. `weight` is the number of
+    records that the command handles. `asking` sends it to a node of a Redis Cluster that is just taking over the slot.
+
+    The answer is whatever the server replied, which may be an exception object. The future itself fails only when there
+    is no reply.
+    """
+
+    __slots__ = ("answer", "asking", "deadline", "queued_at", "size", "timer", "unknown_script", "weight", "words")
+
+    def __init__(
+        self,
+        words: tuple[Any, ...],
+        unknown_script: tuple[Any, ...] | None = None,
+        *,
+        weight: int = 1,
+        asking: bool = False,
+    ) -> None:
+        self.words = words
+        self.unknown_script = unknown_script
+        self.weight = weight
+        self.asking = asking
+        self.size = 0
+        """Number of bytes of its long arguments."""
+        self.queued_at = 0.0
+        self.deadline = 0.0
+        """The end of its exchange; 0 before it is sent."""
+        self.answer: asyncio.Future[Any]
+        self.timer: asyncio.Handle
+
+    def finish(self, reply: Any) -> None:
+        self.timer.cancel()
+        if not self.answer.done():
+            self.answer.set_result(reply)
+
+    def fail(self, error: BaseException) -> None:
+        self.timer.cancel()
+        if not self.answer.done():
+            self.answer.set_exception(error.again() if isinstance(error, DbgrainsError) else error)  # callers change it
+
+
+class FollowedReply(NamedTuple):
+    """The reply to a command, and the reply to the follow-up of its pipeline."""
+
+    reply: Any
+    follow_up: Any
+
+
+def own_reply(answer: Any) -> Any:
+    """The reply to the command itself, from a queue with or without a follow-up."""
+    return answer.reply if type(answer) is FollowedReply else answer
+
+
+async def _ask_each(client: Redis, commands: list[Command]) -> list[Any]:
+    if not any(command.asking for command in commands):
+        return await _ask(client, [command.words for command in commands])
+    words: list[tuple[Any, ...]] = []
+    for command in commands:
+        words += [_ASKING, command.words] if command.asking else [command.words]
+    replies = await _ask(client, words)
+    return [reply for word, reply in zip(words, replies, strict=True) if word is not _ASKING]
+
+
+async def _ask(client: Any, words: list[tuple[Any, ...]]) -> list[Any]:
+    """The replies, in order; an error reply is an exception object in its place."""
+    if len(words) == 1:
+        try:
+            return [await client.execute_command(*words[0])]
+        except redis_errors.ResponseError as error:
+            return [as_outside_of_scripts(error)]
+    pipeline = client.pipeline(transaction=False)
+    for one in words:
+        pipeline.execute_command(*one)
+    replies = await pipeline.execute(raise_on_error=False)
+    return [as_outside_of_scripts(one) if isinstance(one, redis_errors.ResponseError) else one for one in replies]
+
+
+def _may_be_replaced(reply: object) -> bool:
+    """True if the server is a replica, or a primary without its replicas.
+
+    One of the replicas may have taken over, and the address may lead there by now.
+    """
+    return isinstance(reply, redis_errors.ReadOnlyError | redis_errors.MasterDownError) or (
+        isinstance(reply, redis_errors.ResponseError) and str(reply).startswith("NOREPLICAS")
+    )
+
+
+async def _close(client: Redis) -> None:
+    try:
+        await client.aclose()
+    except FAILURES as error:
+        log.debug("closing a redis connection failed", error=str(error))
+
+
+@dataclass(frozen=True, slots=True)
+class Script:
+    """A Lua script. With `reads_only` it can run where writing is not possible."""
+
+    name: str
+    text: str
+    sha: str
+    reads_only: bool
+    empties_from: int = 0
+    """Number of the first key that it may empty and then use again, counted from 1; 0 if there is none."""
+
+    def __repr__(self) -> str:
+        return f"Script({self.name!r})"
+
+
+def load_scripts(folder: Path) -> Mapping[str, Script]:
+    """Read the scripts of a folder; the result has them by file name without suffix.
+
+    A line `-- include FILE` stands for the text of that file, whose path is relative to the file with the line. Files
+    that begin with an underscore are only included. A line `-- reads only` marks a script that writes nothing, and
+    `-- may empty and use again KEYS[n] and later ones` gives `Script.empties_from`.
+    """
+    scripts = {}
+    for path in sorted(folder.glob("[!_]*.lua")):
+        text = _read(path)
+        empties = _EMPTIES.search(text)
+        scripts[path.stem] = Script(path.stem, text, _sha(text), _READS_ONLY in text, int(empties[1]) if empties else 0)
+    return MappingProxyType(scripts)
+
+
+@cache
+def ignoring_last_key(script: Script) -> Script:
+    """Return the same script for a call with one more key."""
+    text = f"table.remove(KEYS) {script.text}"
+    return Script(script.name, text, _sha(text), script.reads_only)
+
+
+def with_marker(script: Script, keys: Sequence[str | bytes]) -> tuple[Script, Sequence[str | bytes]]:
+    """Make a script end by creating and deleting a marker key in its slot, so that it always replicates something.
+
+    `WAIT` covers the replication stream only up to the last write of its own connection. A retry often writes nothing,
+    because it finds that the unconfirmed first attempt was applied. On a new connection, `WAIT` would then succeed
+    although no replica has that attempt. The marker follows it in the stream.
+    """
+    return _marking(script), [*keys, as_text(keys[0]).partition("}")[0] + "}:W"]
+
+
+@cache
+def _marking(script: Script) -> Script:
+    text = (
+        f"local marker = table.remove(KEYS) local function run() {script.text}\nend\n"
+        "local reply = run()\n"
+        "redis.call('HDEL', marker, '') -- a first write that needs no memory lets a full server accept the next\n"
+        "redis.call('HSET', marker, '', '')\n"
+        "redis.call('DEL', marker)\n"
+        "return reply"
+    )
+    return Script(script.name, text, _sha(text), reads_only=False)
+
+
+def _sha(text: str) -> str:
+    return hashlib.sha1(text.encode(), usedforsecurity=False).hexdigest()
+
+
+def _read(path: Path) -> str:
+    """The text of a script, with the files that it includes."""
+    text = path.read_text(encoding="utf-8").strip()
+    return _INCLUDE.sub(lambda found: _read(path.parent / found[1]), text)
+
+
+def as_text(value: Any) -> str:
+    """Decode a name, an id or a number of a reply. Replies are bytes, because a payload may be anything."""
+    return value.decode(errors="replace") if isinstance(value, bytes) else str(value)

@@ -1,0 +1,144 @@
+"""RedisGrainState: a value that a grain makes, loads and saves itself. `State` is the newer form, declared on a class.
+
+    state = RedisGrainState(context, int, default=0)
+    await state.load()                 # in Started: the value outlives activations and members
+    await state.save(state.value + 1)
+
+It is the unnamed value of the grain, saved by a `StateSession` as the declared ones are. The difference is what follows
+from a conflict: the grain goes on, and may `load` and save again.
+
+A write that was acknowledged can still be lost when a replica takes over that had not received it.
+`durability="replicated"` waits until a replica has the write. That costs one more round trip and makes the loss much
+less likely, but asynchronous replication cannot rule it out.
+"""
+
+from __future__ import annotations
+
+from copy import deepcopy
+from typing import Any, Final, TypeVar, overload
+
+from dbgrains.config import described
+from dbgrains.config.durability import check_durability, is_replicated
+from dbgrains.errors import ConfigError, StateError, StorageUnavailableError
+from dbgrains.interfaces.state_store import UNNAMED, FencedContext, SaveCode, SaveReply, StateStore
+from dbgrains.lookups.db.storage import IdentityStorage
+from dbgrains.state.encoding.versioned import TypeHistory, VersionedCodec
+from dbgrains.state.saved_value import SavedValue
+from dbgrains.state.session import StateSession, session_of
+from dbgrains.state.store_selection import Durability, store_with_records
+
+T = TypeVar("T")
+V = TypeVar("V")
+
+_BYTES_MAX: Final = 512 * 1024 * 1024
+"""Largest value that Redis takes. Declared states have a smaller limit, but programs of 0.1.0 may save more."""
+
+
+class RedisGrainState(SavedValue[T]):
+    """A value of `type` for the grain of `context`: anything that a method may take as an argument.
+
+    `default` is the value when nothing was saved or the value was cleared; each time it is copied. With
+    `durability="replicated"`, `save` waits for a replica. `storage` is that of the cluster's lookup unless given. Calls
+    may overlap; they take effect one after another. ConfigError when `type` cannot be stored, and when the members are
+    several processes whose lookup keeps no records to compare tokens with.
+
+    After StateConflictError the stored version is another one than the grain knows: `load` it, then save again. A
+    StateLostError says that it is older: the database has lost what it had acknowledged.
+    """
+
+    @overload
+    def __init__(
+        self: RedisGrainState[V],
+        context: FencedContext,
+        type: type[V],
+        *,
+        default: V,
+        durability: Durability = "primary",
+        storage: IdentityStorage | None = None,
+    ) -> None: ...
+
+    @overload
+    def __init__(
+        self: RedisGrainState[V | None],
+        context: FencedContext,
+        type: type[V],
+        *,
+        default: None = None,
+        durability: Durability = "primary",
+        storage: IdentityStorage | None = None,
+    ) -> None: ...
+
+    def __init__(
+        self,
+        context: FencedContext,
+        type: type[Any],
+        *,
+        default: Any = None,
+        durability: Durability = "primary",
+        storage: IdentityStorage | None = None,
+    ) -> None:
+        if not hasattr(context, "system"):
+            raise ConfigError(
+                f"RedisGrainState: got {described(context)}; expected the context of a grain, as in "
+                "RedisGrainState(self.context, int)"
+            )
+        identity = str(context.cluster_identity)
+        session = session_of(getattr(getattr(context, "actor", None), "grain", None))
+        if session is not None and session.keeps_unnamed:
+            raise ConfigError(
+                f"state of {identity}: its class declares a State, which is kept where RedisGrainState keeps its "
+                "value. Declare this one as another State"
+            )
+        if session is not None and check_durability(durability) == "replicated" and not is_replicated(session.store):
+            raise ConfigError(
+                f"state of {identity}: got durability={durability!r}, but its class declares states, which are saved "
+                "with it and wait for no replica. Pass `durability` to Cluster(...) instead"
+            )
+        session = session or _LoadingSession(context, store_with_records(context, storage, durability))
+        codec = VersionedCodec("RedisGrainState", type, TypeHistory(None, None), context, grain=identity)
+        super().__init__(session, UNNAMED, codec, lambda: deepcopy(default), {})
+        self._bytes_max = _BYTES_MAX
+        self._value = deepcopy(default)
+        session.values.append(self)
+
+    @property
+    def version(self) -> int:
+        """Number of the last write that is known; 0 before there was any."""
+        return self._session.version
+
+    async def load(self) -> T:
+        """Read the stored value into `value`, and return it."""
+        stored = await self._session.load()
+        self.show(stored.values.get(UNNAMED))
+        return self.value
+
+    def __repr__(self) -> str:
+        return f"RedisGrainState({self._session.what}, version={self.version})"
+
+
+class _LoadingSession(StateSession):
+    """Leaves it to the grain what follows from a write that was refused."""
+
+    after_conflict = "load it, then save again"
+
+    def __init__(self, context: Any, store: StateStore) -> None:
+        super().__init__(context, store)
+        self._is_behind = False
+        """True if a newer version is stored. The next turn sees it."""
+
+    def _end(self, reply: SaveReply) -> StateError:
+        self._is_behind = reply.code is SaveCode.CONFLICT and reply.version > self.version
+        return self.refusal(reply)
+
+    async def _find_out(self, wait_s: float) -> bool:
+        if not await super()._find_out(wait_s):
+            return False
+        if self._is_behind:
+            try:
+                stored = await self.open()
+            except StorageUnavailableError:
+                return False
+            self._is_behind = False
+            for value in self.values:
+                value.show(stored.values.get(UNNAMED))
+        return True

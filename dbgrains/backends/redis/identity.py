@@ -1,0 +1,747 @@
+"""RedisIdentityStorage: leases and activation records in Redis or Valkey.
+
+Each method runs one Lua script from `lua/identity/` on the keys of a shard. The scripts have the rules; this file only
+turns arguments into script arguments and replies into values. Start reading with `claim` here and `claim.lua` there.
+
+`ShardKeys` has the names of the keys, and docs/redis-keys.md says what they hold. Connections and errors are in
+`dbgrains.backends.redis.client`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from collections import defaultdict
+from collections.abc import AsyncIterator, Collection, Mapping, Sequence
+from pathlib import Path
+from typing import Any, Final
+
+from dbgrains.backends.redis.client.client import ClientFactory, ScriptClient, as_text, load_scripts
+from dbgrains.backends.redis.client.errors import slot_moves
+from dbgrains.backends.redis.client.opening import Continuity, RedisAccess, check_scripts
+from dbgrains.backends.redis.client.operations import OperationCounts
+from dbgrains.backends.redis.client.refresher import FOLLOWED_AFTER_S
+from dbgrains.backends.redis.client.url import (
+    ClusterNodes,
+    Deployment,
+    Password,
+    RedisTls,
+    SingleServer,
+    parse_deployment,
+)
+from dbgrains.backends.redis.reminders import RedisReminderStore, ReminderKeys, scan_keys, write_arguments
+from dbgrains.config import check_count
+from dbgrains.config.durability import Durability
+from dbgrains.errors import ConfigError, StorageConfigError, StorageCorruptError, StorageUnavailableError
+from dbgrains.interfaces.state_index import Index, IndexWrite, split_write_id, versions_in
+from dbgrains.interfaces.state_store import SCAN_MAX, UNNAMED, KeyRange, StoredValues, Write
+from dbgrains.logger import get_logger
+from dbgrains.lookups.db.storage import (
+    Claimed,
+    ClaimReply,
+    Corrupt,
+    Held,
+    LeaseCode,
+    LeaseReply,
+    LeaseTerms,
+    NoLease,
+    Quarantined,
+    ReassertCode,
+    Record,
+    SaveCode,
+    SaveReply,
+    StaleRequest,
+    SweepCode,
+    SweepReply,
+    check_batch,
+)
+from dbgrains.model.identity import check_cluster_name, shard_of
+
+LAYOUT_VERSION: Final = "1"
+
+SHARDS_MAX: Final = 4096
+
+CLUSTER_SHARDS: Final = 64
+"""Default number of shards on a Redis Cluster: they spread well over up to a dozen primaries."""
+
+_SWEEP_BATCH: Final = 64
+
+_PAGE: Final = 256
+
+_SLOT_MOVES_S: Final = 0.25
+"""Pause before the next claim in a shard whose slot is being moved to another node of a Redis Cluster."""
+
+_ONE_VALUE: Final = 9
+"""Arguments of the script `write` for a single value, which is the usual write."""
+
+_SAVE_AGAIN_S: Final = 0.02
+_SAVES_WAIT_S: Final = 1.0
+"""Pause of a save that is refused for that reason, and the longest time until it fails."""
+
+_LOOK_S: Final = 5.0
+
+_SCRIPTS: Final = load_scripts(Path(__file__).parent / "lua" / "identity")
+
+log = get_logger(__name__)
+
+
+class RedisIdentityStorage:
+    """Identity storage on Redis (6.2 or newer) or Valkey: one server, a primary behind Sentinels, or a Redis Cluster.
+
+        redis://host:6379/0
+        redis+sentinel://host-a,host-b,host-c/NAME
+        redis+cluster://host-a:7000,host-b:7000
+
+    `shards` is fixed when a cluster is created; None takes the stored number. For a new cluster that is 1, or 64 on a
+    Redis Cluster. `password` may be a function that returns the present one: then it can change while members run.
+    `allow_eviction` accepts a server that may delete our keys. `continuity="strict"` refuses a server whose restarts
+    can't be noticed. `client_factory` makes the connections to a single server, for what the options do not cover.
+
+    With `durability="replicated"`, a write of state, reminders or outbox calls is acknowledged only when a replica has
+    it. Leases and activation records never wait for a replica.
+    """
+
+    forgets_grains = True
+
+    batch_max: int = 256
+    """Largest batch. A claim of that many records takes the server 1 to 3 ms; larger batches are hardly cheaper."""
+
+    def __init__(
+        self,
+        url: str,
+        *,
+        shards: int | None = None,
+        username: str | None = None,
+        password: Password | None = None,
+        tls: RedisTls | None = None,
+        allow_eviction: bool = False,
+        continuity: Continuity = "warn",
+        connections: int = 3,
+        sentinel_username: str | None = None,
+        sentinel_password: Password | None = None,
+        client_factory: ClientFactory | None = None,
+        durability: Durability = "primary",
+    ) -> None:
+        self._deployment = parse_deployment(
+            url,
+            username=username,
+            password=password,
+            tls=tls,
+            sentinel_username=sentinel_username,
+            sentinel_password=sentinel_password,
+        )
+        if shards is not None and check_count("shards", shards) > SHARDS_MAX:
+            raise ConfigError(f"shards: got {shards}; expected 1 to {SHARDS_MAX}")
+        if continuity not in ("warn", "strict"):
+            raise ConfigError(f"continuity: got {continuity!r}; expected 'warn' or 'strict'")
+        self._wanted_shards = shards
+        self._continuity: Continuity = continuity
+        self._allow_eviction = allow_eviction
+        self._client_factory = client_factory
+        self._redis = RedisAccess(
+            self._deployment,
+            connections=check_count("connections", connections),
+            allow_eviction=allow_eviction,
+            factory=client_factory,
+            durability=durability,
+        )
+        self.operations = OperationCounts()
+        """Counts of what was asked of the server: `renew`, `claim`, `write`, ..."""
+        self._cluster = ""
+        self._shards = 0
+        self._keys: list[ShardKeys] = []
+        self._reminder_keys = ReminderKeys("", 1)
+        self._ttl = self._gap = self._quarantine = 0
+        self._unreadable: set[str] = set()
+        self._kept: set[tuple[int, str, str]] = set()
+        """Shards and kinds for which `keep_indexes` has been done."""
+        self._sweeps: dict[tuple[int, str], tuple[int, list[Any]]] = {}
+        """Unfinished sweeps by shard and dead member: the cursor in its index, and the entries that were read already.
+        """
+
+    @property
+    def deployment(self) -> Deployment:
+        """The servers that its URL names."""
+        return self._deployment
+
+    @property
+    def durability(self) -> Durability:
+        return self._redis.durability
+
+    @property
+    def shards(self) -> int:
+        return self._shards
+
+    async def start(self, cluster: str, terms: LeaseTerms, *, operation_timeout_s: float) -> None:
+        if self._redis.client is not None:
+            raise ConfigError("redis: this storage is started already; one storage serves one cluster")
+        self._cluster = check_cluster_name(cluster)
+        self._ttl, self._gap, self._quarantine = _us(terms.ttl_s), _us(terms.gap_s), _us(terms.quarantine_s)
+        if self._quarantine <= self._ttl and not isinstance(self._deployment, SingleServer):
+            log.warning(
+                "an old redis primary that still serves is not waited for",
+                server=str(self._deployment),
+                detail=f"quarantine_s is {terms.quarantine_s:g}, ttl_s {terms.ttl_s:g}; expected some seconds more",
+            )
+        if terms.quarantine_s <= FOLLOWED_AFTER_S and not isinstance(self._deployment, SingleServer):
+            # No error: it matters only after an operator has set up the Sentinels or the cluster anew.
+            log.warning(
+                "quarantine is shorter than members may need to find a new redis",
+                server=str(self._deployment),
+                detail=f"quarantine_s is {terms.quarantine_s:g}; expected more than {FOLLOWED_AFTER_S:g}, the seconds "
+                "that members may need to follow it: until then two members can run the same grain",
+            )
+        client = await self._redis.open(cluster, timeout_s=operation_timeout_s)
+        try:
+            self._shards = await self._agree_on_layout(self._wanted_shards or 0)
+            self._keys = [ShardKeys(cluster, shard) for shard in range(self._shards)]
+            self._reminder_keys = ReminderKeys(cluster, self._shards)
+            await check_scripts(
+                client,
+                _SCRIPTS["probe"],
+                self._keys[0].history,
+                where=str(self._deployment),
+                continuity=self._continuity,
+            )
+        except BaseException:
+            await self.stop()
+            raise
+
+    async def stop(self) -> None:
+        await self._redis.close()
+
+    async def knows(self, cluster: str) -> bool:
+        """True if the database has something of a cluster. For a storage that isn't started."""
+        access = RedisAccess(self._deployment, connections=1, allow_eviction=True, factory=self._client_factory)
+        client = await access.open(cluster, timeout_s=_LOOK_S, reads_only=True)
+        try:
+            return bool(await client.command("EXISTS", layout_key(check_cluster_name(cluster))))
+        finally:
+            await access.close()
+
+    async def keys(self, part: str, pattern: str) -> AsyncIterator[Sequence[str]]:
+        """The keys of one sort, as `ShardKeys` names them, in all shards: what stands behind `S:`, say.
+
+        Each that is there all the time comes at least once.
+        """
+        async for keys in scan_keys(self._running(), self._cluster, part, pattern):
+            yield keys
+
+    async def sample_grains(self) -> Sequence[str]:
+        """Some grains that have stored state: those that one SCAN command finds."""
+        pattern = f"{{dg:{self._cluster}:*}}:S:*"
+        _, keys = await self._running().primaries()[0].command("SCAN", 0, "MATCH", pattern, "COUNT", SCAN_MAX)
+        return [as_text(key).partition("}:S:")[2] for key in keys]
+
+    async def maps_of(self, shard: int, key: str) -> Sequence[str]:
+        """Maps and lists in which a grain has had entries, as far as its members have noted that."""
+        return as_text(await self._command("HGET", self._keys[shard].cell(key), "m") or b"").split()
+
+    def reminder_store(self) -> RedisReminderStore:
+        """A store for the reminders of the same cluster, on the same server, with connections of its own."""
+        return RedisReminderStore.beside(
+            self._deployment,
+            allow_eviction=self._allow_eviction,
+            client_factory=self._client_factory,
+            durability=self.durability,
+        )
+
+    async def join(self, shard: int, member: str, nonce: str, address: str, token_seen: int) -> LeaseReply:
+        # Everything may have been deleted since the start: store the layout again before another member chooses one.
+        await self._agree_on_layout(self._shards)
+        arguments = (member, nonce, self._ttl, self._quarantine, self._gap, address, token_seen)
+        return lease_reply(await self._run("join", self._keys[shard].head, arguments, lease=True))
+
+    async def renew(
+        self, shard: int, member: str, nonce: str, *, token_seen: int, generation: int, more: bool
+    ) -> LeaseReply:
+        arguments = (member, nonce, self._ttl, self._quarantine, self._gap, token_seen, generation, int(more))
+        return lease_reply(await self._run("renew", self._keys[shard].head, arguments, lease=True))
+
+    async def claim(
+        self, shard: int, member: str, nonce: str, claims: Sequence[tuple[str, int]], *, generation: int
+    ) -> list[ClaimReply]:
+        check_batch([key for key, _ in claims], self.batch_max)
+        keys = self._keys[shard]
+        try:
+            reply = await self._run(
+                "claim",
+                [*keys.head, keys.index(member), *(keys.record(key) for key, _ in claims)],
+                [member, nonce, self._quarantine, self._gap, generation, _numbers(claims)],
+                weight=len(claims),
+            )
+        except StorageUnavailableError as error:
+            if not slot_moves(error):
+                raise
+            return [Quarantined(_SLOT_MOVES_S, f"no new activations in shard {shard}: {error}")] * len(claims)
+        if claims and reply[0] == b"NOLEASE":
+            return [NoLease()] * len(claims)
+        return [claim_reply(answer, keys, key) for answer, (key, _) in zip(reply, claims, strict=True)]
+
+    async def lookup(self, shard: int, keys: Sequence[str]) -> list[Record | Corrupt | None]:
+        check_batch(keys, self.batch_max)
+        names = self._keys[shard]
+        reply = await self._run("lookup", [*names.head, *map(names.record, keys)], weight=len(keys))
+        return [lookup_reply(answer, names, key) for answer, key in zip(reply, keys, strict=True)]
+
+    async def release(self, shard: int, member: str, tokens: Sequence[tuple[str, int]]) -> int:
+        check_batch([key for key, _ in tokens], self.batch_max)
+        keys = self._keys[shard]
+        reply = await self._run(
+            "release",
+            [keys.index(member), *(keys.record(key) for key, _ in tokens)],
+            [member, _numbers(tokens)],
+            weight=len(tokens),
+        )
+        return int(reply)
+
+    async def reassert(
+        self,
+        shard: int,
+        member: str,
+        nonce: str,
+        request: int,
+        tokens: Sequence[tuple[str, int]],
+        *,
+        generation: int,
+        restore: bool,
+    ) -> list[ReassertCode] | None:
+        check_batch([key for key, _ in tokens], self.batch_max)
+        if not tokens:
+            return []
+        keys = self._keys[shard]
+        reply = await self._run(
+            "reassert",
+            [*keys.head, keys.index(member), *(keys.record(key) for key, _ in tokens)],
+            [member, nonce, request, self._quarantine, self._gap, generation, int(restore), _numbers(tokens)],
+            weight=len(tokens),
+        )
+        return [ReassertCode(code) for code in reply] or None
+
+    async def records_of(self, shard: int, member: str, cursor: int) -> tuple[int, list[tuple[str, int]]]:
+        # The index lists what the member has ever claimed; the records say what it owns now.
+        following, ids = await self.keys_of(shard, member, cursor)
+        owned = []
+        for begin in range(0, len(ids), self.batch_max):
+            part = ids[begin : begin + self.batch_max]
+            for key, found in zip(part, await self.lookup(shard, part), strict=True):
+                if isinstance(found, Record) and found.member_id == member:
+                    owned.append((key, found.token))
+        return following, owned
+
+    async def keys_of(self, shard: int, member: str, cursor: int) -> tuple[int, list[str]]:
+        following, listed = await self._command("SSCAN", self._keys[shard].index(member), cursor, "COUNT", _PAGE)
+        return int(following), [as_text(one) for one in listed]
+
+    async def leave(self, shard: int, member: str, nonce: str) -> bool:
+        keys = self._keys[shard]
+        return bool(await self._run("leave", [*keys.head, keys.index(member)], (member, nonce), lease=True))
+
+    async def kill(self, shard: int, members: Sequence[str], view: int | None) -> list[float] | None:
+        reply = await self._run("kill", self._keys[shard].head, ["" if view is None else view, *members])
+        return None if reply[0] == b"CONFLICT" else [seconds(left) for left in reply[1:]]
+
+    async def retire(self, shard: int, member: str, nonce: str) -> bool:
+        return bool(await self._run("retire", self._keys[shard].head, (member, nonce)))
+
+    async def expired_members(self, shard: int, grace_s: float) -> list[str]:
+        expired, unreadable = await self._run("expired", self._keys[shard].head, (_us(grace_s),))
+        for member in map(as_text, unreadable):
+            if member not in self._unreadable and len(self._unreadable) < _PAGE:
+                self._unreadable.add(member)
+                log.error("a lease is not readable and counts as ended", cluster=self._cluster, member=member)
+        found = [*map(as_text, expired), *map(as_text, unreadable)]
+        self._sweeps = {at: sweep for at, sweep in self._sweeps.items() if at[0] != shard or at[1] in found}
+        return found
+
+    async def sweep(self, shard: int, owner: str, grace_s: float) -> SweepReply:
+        keys = self._keys[shard]
+        # A set that was much larger keeps its size for a while, and a command for any of its members makes the server
+        # look through all of it at once. So the set is scanned in steps, over several calls. While it shrinks, one
+        # step may return a thousand members.
+        cursor, listed = self._sweeps.pop((shard, owner), (0, []))
+        while len(listed) < _SWEEP_BATCH:
+            following, more = await self._command("SSCAN", keys.index(owner), cursor, "COUNT", _SWEEP_BATCH)
+            listed = list(dict.fromkeys([*listed, *more]))  # a scan may name one twice
+            if (cursor := int(following)) == 0:
+                break
+        batch, rest = listed[:_SWEEP_BATCH], listed[_SWEEP_BATCH:]
+        reply = sweep_reply(
+            await self._run(
+                "sweep",
+                [*keys.head, keys.index(owner), *(keys.record(as_text(one)) for one in batch)],
+                (owner, _us(grace_s), self._quarantine, self._gap),
+                weight=len(batch) + 1,
+            )
+        )
+        if reply.left and (cursor or rest):
+            self._sweeps[shard, owner] = cursor, rest
+        return reply
+
+    async def open(self, shard: int, key: str) -> StoredValues:
+        cell = self._keys[shard].cell(key)
+        reply = await self._command("HGETALL", cell)
+        fields = reply if isinstance(reply, dict) else dict(zip(reply[::2], reply[1::2], strict=True))
+        values = {as_text(name)[1:]: value for name, value in fields.items() if name.startswith(b"=")}
+        if (unnamed := fields.get(b"d")) is not None:
+            values[UNNAMED] = unnamed
+        write_id, versions = split_write_id(as_text(fields.get(b"w", b"")))
+        if fields.get(b"v") != fields.get(b"x"):
+            versions = ""  # a member of 0.1.0 has written since
+        version = fields.get(b"V", fields.get(b"v"))  # 0.1.0 writes `v` alone
+        return StoredValues(number(cell, version), values, write_id, versions, as_text(fields.get(b"m", b"")).split())
+
+    async def write(self, shard: int, key: str, member: str, token: int, version: int, write: Write) -> SaveReply:
+        return await self._write(shard, key, member, token, version, write, self.durability)
+
+    async def write_replicated(
+        self, shard: int, key: str, member: str, token: int, version: int, write: Write
+    ) -> SaveReply:
+        """Write, and wait until a replica has it; StorageUnavailableError when none confirms it in time."""
+        return await self._write(shard, key, member, token, version, write, "replicated")
+
+    async def wait_for_replica(self, shard: int) -> None:
+        """Wait until a replica has everything that was written to a shard so far."""
+        await self._run("probe", [self._keys[shard].history], confirmed=True)  # any script would do
+
+    async def _write(
+        self, shard: int, key: str, member: str, token: int, version: int, write: Write, durability: Durability
+    ) -> SaveReply:
+        """Run the script. A script that is rejected because its slot is migrating has not run, and is retried."""
+        confirmed = durability == "replicated"
+        script, keys, arguments = await self._writing(shard, key, member, token, version, write)
+        weight = 1 + max(0, len(arguments) - _ONE_VALUE) // 4
+        loop = asyncio.get_running_loop()
+        until = loop.time() + _SAVES_WAIT_S
+        while True:
+            try:
+                return save_reply(await self._run(script, keys, arguments, weight=weight, confirmed=confirmed))
+            except StorageUnavailableError as error:
+                if not slot_moves(error) or loop.time() > until:
+                    raise
+            await asyncio.sleep(_SAVE_AGAIN_S)
+
+    async def _writing(
+        self, shard: int, key: str, member: str, token: int, version: int, write: Write
+    ) -> tuple[str, list[str | bytes], list[str | bytes | int]]:
+        """The script that makes this write, its keys and its arguments."""
+        names = self._keys[shard]
+        keys: list[str | bytes] = [names.record(key), names.cell(key)]
+        arguments: list[str | bytes | int] = [member, token, version, write.id]
+        if write.reminders or write.forgets:
+            keys += self._reminder_keys.of(key)
+        arguments += write_arguments(key, write.reminders)
+        if write.forgets:
+            keys.append(names.entries)
+            for name in dict.fromkeys([*write.maps, *await self.maps_of(shard, key)]):
+                keys += names.map(name, key)
+            return "forget", keys, arguments
+        arguments += _changes(write.values)
+        for name, change in write.maps.items():
+            keys += names.map(name, key)
+            arguments += (int(change.clears), change.drops_before or b"", *_changes(change.entries))
+        if write.index is not None:
+            arguments[3] = write.id + write.index.versions
+            if write.index.values:
+                keys.append(names.entries)
+                arguments += _changes(write.index.values)
+        return "write", keys, arguments
+
+    def keeps(self, reminders: Any) -> bool:
+        """True if these reminders are on the same server, so that `write` can change them."""
+        return isinstance(reminders, RedisReminderStore) and reminders.place == str(self._deployment)
+
+    async def read(self, shard: int, key: str, name: str, keys: Sequence[bytes]) -> Sequence[bytes | None]:
+        entries, _ = self._keys[shard].map(name, key)
+        if not keys:
+            return ()
+        found: Sequence[bytes | None] = (
+            await self._command("HMGET", entries, *keys) if len(keys) == 1 else await self._run("read", [entries], keys)
+        )
+        return found
+
+    async def scan(
+        self, shard: int, key: str, name: str, key_range: KeyRange, count: int, *, backwards: bool = False
+    ) -> Sequence[tuple[bytes, bytes]]:
+        if key_range.until == b"":
+            return []  # no key is smaller; to the script this would mean no end
+        arguments = (key_range.first, key_range.until or b"", min(count, SCAN_MAX), int(backwards))
+        found = await self._run("scan", self._keys[shard].map(name, key), arguments)
+        return list(zip(found[::2], found[1::2], strict=True))
+
+    async def count(self, shard: int, key: str, name: str, key_range: KeyRange) -> int:
+        _, order = self._keys[shard].map(name, key)
+        first = b"[" + key_range.first if key_range.first else b"-"
+        until = b"+" if key_range.until is None else b"(" + key_range.until
+        return int(await self._command("ZLEXCOUNT", order, first, until))
+
+    # --- indexes ------------------------------------------------------------------------------------------
+
+    async def find(self, shard: int, index: Index, entries: KeyRange, count: int) -> Sequence[bytes] | None:
+        found: Sequence[bytes] | None = await self._find(shard, index, entries, "ascending", count)
+        return found
+
+    async def find_descending(self, shard: int, index: Index, entries: KeyRange, count: int) -> Sequence[bytes] | None:
+        found: Sequence[bytes] | None = await self._find(shard, index, entries, "descending", count)
+        return found
+
+    async def count_entries(self, shard: int, index: Index, entries: KeyRange) -> int | None:
+        total: int | None = await self._find(shard, index, entries, "count", 0)
+        return total
+
+    async def _find(self, shard: int, index: Index, entries: KeyRange, mode: str, count: int) -> Any:
+        names = self._keys[shard]
+        place, until = f"{index.kind}/{index.name}", index.end if entries.until is None else entries.until
+        arguments = (place, index.version, entries.first, until, min(count, SCAN_MAX), mode)
+        return await self._run("find", [names.history, names.complete, names.entries], arguments)
+
+    async def keep_indexes(self, shard: int, kind: str, versions: str) -> None:
+        if (shard, kind, versions) not in self._kept:
+            await self._run("keep_indexes", [self._keys[shard].complete], (kind, versions))
+            self._kept.add((shard, kind, versions))
+
+    async def not_indexed(self, kind: str, versions: str) -> AsyncIterator[tuple[int, Sequence[str]]]:
+        async for keys in self.keys("S", f"{kind}/*"):  # nothing else lists the states
+            shards = defaultdict(list)
+            for key in keys:
+                shards[shard_of(key, self._shards)].append(key)
+            lacking: list[str] = []
+            batches = [
+                (shard, own[at : at + _PAGE]) for shard, own in shards.items() for at in range(0, len(own), _PAGE)
+            ]
+            for shard, some in batches:
+                states = [self._keys[shard].cell(key) for key in some]
+                places = await self._run("not_indexed", states, sorted(versions_in(versions)), weight=len(states))
+                lacking += (some[place - 1].partition("/")[2] for place in places)
+            yield len(keys), lacking
+
+    async def add_to_indexes(self, shard: int, key: str, version: int, index: IndexWrite) -> bool:
+        names = self._keys[shard]
+        arguments: Sequence[str | bytes | int] = (version, index.versions, *_changes(index.values))
+        return bool(await self._run("add_to_indexes", [names.cell(key), names.entries], arguments))
+
+    async def complete(self, shard: int, kind: str, versions: Mapping[str, str], members: Collection[str]) -> str:
+        names = self._keys[shard]
+        pairs = [part for name, version in versions.items() for part in (f"{kind}/{name}", version)]
+        return as_text(await self._run("complete", [*names.head, names.complete], (len(members), *members, *pairs)))
+
+    async def _agree_on_layout(self, shards: int) -> int:
+        """Read the number of shards of this cluster, or store it if the cluster is new."""
+        key = layout_key(self._cluster)
+        proposed = shards or (CLUSTER_SHARDS if isinstance(self._deployment, ClusterNodes) else 1)
+        reply = await self._run("layout", [key], (LAYOUT_VERSION, proposed, socket.gethostname()), lease=True)
+        version, stored, created, by = (None if part is None else as_text(part) for part in reply)
+        origin = f"cluster {self._cluster!r} was created with {stored} at {created} s by {by}"
+        if version != LAYOUT_VERSION:
+            raise StorageConfigError(
+                f"{key}: layout version is {version}, expected {LAYOUT_VERSION}: other members run another release"
+            )
+        if stored is None or not stored.isdigit() or not 1 <= int(stored) <= SHARDS_MAX:
+            raise StorageCorruptError(f"{key}: shards is {stored!r}, expected 1 to {SHARDS_MAX}")
+        if shards and int(stored) != shards:
+            raise StorageConfigError(
+                f"shards: configured {shards}, but {origin}; use {stored}, or another cluster name"
+            )
+        return int(stored)
+
+    async def _run(
+        self,
+        script: str,
+        keys: Sequence[str | bytes],
+        arguments: Sequence[str | bytes | int] = (),
+        *,
+        weight: int = 1,
+        lease: bool = False,
+        confirmed: bool = False,
+    ) -> Any:
+        client = self._running()
+        try:
+            if confirmed:
+                answer = client.run_confirmed(_SCRIPTS[script], keys, arguments, weight)
+            else:
+                answer = client.run(_SCRIPTS[script], keys, arguments, weight=weight, lease=lease)
+            return await self.operations.counted(script, answer)
+        except StorageCorruptError as error:
+            raise await self._named(error, keys[:4]) from error
+
+    async def _command(self, *words: str | bytes | int) -> Any:
+        try:
+            return await self._running().command(*words)
+        except StorageCorruptError as error:
+            raise await self._named(error, [str(words[1])]) from error
+
+    async def _named(self, error: StorageCorruptError, keys: Sequence[str | bytes]) -> StorageCorruptError:
+        """Add the name of the key to an error, because the server leaves it out."""
+        for key in map(as_text, keys):
+            expected = {"I": "set", "O": "zset", "X": "zset"}.get(key.partition("}:")[2][:1], "hash")
+            found = as_text(await self._running().command("TYPE", key))
+            if found not in (expected, "none"):
+                return StorageCorruptError(f"redis: {key} is a {found}, expected a {expected}; delete or rename it")
+        return error
+
+    def _running(self) -> ScriptClient:
+        client = self._redis.client
+        if client is None:
+            raise StorageUnavailableError("redis: the storage is not running")
+        return client
+
+    def __repr__(self) -> str:
+        return f"RedisIdentityStorage({self._deployment}, cluster={self._cluster!r}, shards={self._shards})"
+
+
+class ShardKeys:
+    """Names of the keys of one shard.
+
+    All of them have the same hash tag, so that a script touches one slot. Names that users choose come after the tag
+    and are percent-encoded, so that an identity can leave neither its slot nor its cluster.
+    """
+
+    __slots__ = ("_cells", "_index", "_records", "_tag", "complete", "entries", "head", "history", "leases")
+
+    def __init__(self, cluster: str, shard: int) -> None:
+        self._tag = tag = f"{{dg:{cluster}:{shard}}}"
+        self.history = f"{tag}:M"
+        self.leases = f"{tag}:L"
+        self.head = [self.history, self.leases]
+        self._records = f"{tag}:A:".encode()
+        self._index = f"{tag}:I:"
+        self._cells = f"{tag}:S:"
+        self.entries = f"{tag}:X"
+        """The entries of all indexes."""
+        self.complete = f"{tag}:N"
+        """The indexes that are complete."""
+
+    def record(self, key: str) -> bytes:
+        """The key of a record, as bytes: a batch names hundreds, and redis-py sends bytes as they are."""
+        return self._records + key.encode()
+
+    def index(self, member: str) -> str:
+        return self._index + member
+
+    def cell(self, key: str) -> str:
+        return self._cells + key
+
+    def map(self, name: str, key: str) -> tuple[str, str]:
+        """The keys of a map: its entries, and the order of their keys."""
+        return f"{self._tag}:E:{name}:{key}", f"{self._tag}:O:{name}:{key}"
+
+
+def layout_key(cluster: str) -> str:
+    """The key with the number of shards. It belongs to no shard, so it has no hash tag."""
+    return f"dg:{cluster}:cfg"
+
+
+def lease_reply(reply: list[Any]) -> LeaseReply:
+    match reply:
+        case [bytes(code), int(now), int(ends), int(opens), int(generation), int(token), int(view), bytes(waits_for)]:
+            return LeaseReply(
+                LeaseCode(code.decode()),
+                now=seconds(now),
+                expires_at=seconds(ends),
+                open_at=seconds(opens),
+                generation=generation,
+                token_floor=token,
+                view=view,
+                waits_for=waits_for.decode(errors="replace"),
+            )
+        case other:
+            raise _not_understood("join or renew", other)
+
+
+def claim_reply(answer: int | list[Any], names: ShardKeys, key: str) -> ClaimReply:
+    if type(answer) is int:  # nearly always
+        return Claimed(answer, "")
+    match answer:
+        case [b"OK", int(token), bytes(previous)]:
+            return Claimed(token, previous.decode(errors="replace"))
+        case [b"HELD", int(token), bytes(owner), bytes(address), int(left)]:
+            return Held(token, owner.decode(errors="replace"), address.decode(errors="replace"), seconds(left))
+        case [b"QUAR", int(remaining)]:
+            return Quarantined(seconds(remaining))
+        case [b"STALE", int(token)]:
+            return StaleRequest(token)
+        case [b"BAD", text]:
+            return _corrupt(names, key, text)
+        case other:
+            raise _not_understood("claim", other)
+
+
+def lookup_reply(answer: list[Any], names: ShardKeys, key: str) -> Record | Corrupt | None:
+    match answer:
+        case []:
+            return None
+        case [b"BAD", text]:
+            return _corrupt(names, key, text)
+        case [bytes(owner), int(token), bytes(address), int(live), int(age_us)]:
+            return Record(
+                owner.decode(errors="replace"),
+                token,
+                address.decode(errors="replace"),
+                live == 1,
+                lease_age_s=None if age_us < 0 else age_us / 1e6,
+            )
+        case other:
+            raise _not_understood("lookup", other)
+
+
+def save_reply(reply: list[Any]) -> SaveReply:
+    match [_plain(part) for part in reply]:
+        case ["FENCED", str(owner)]:
+            return SaveReply(SaveCode.FENCED, owner=owner)
+        case [str(code), int(found)]:
+            return SaveReply(SaveCode(code), version=found)
+        case other:
+            raise _not_understood("save", other)
+
+
+def sweep_reply(reply: list[Any]) -> SweepReply:
+    match [_plain(part) for part in reply]:
+        case ["OK", int(deleted), int(left)]:
+            return SweepReply(SweepCode.DONE, deleted, left)
+        case [str(code)]:
+            return SweepReply(SweepCode(code))
+        case other:
+            raise _not_understood("sweep", other)
+
+
+def seconds(microseconds: int) -> float:
+    """Convert from microseconds, the unit of the scripts."""
+    return microseconds / 1_000_000
+
+
+def number(key: str, value: bytes | None) -> int:
+    """Read a number from a hash field of `key`; 0 when there is none."""
+    if value is None:
+        return 0
+    if not value.isdigit():
+        raise StorageCorruptError(f"redis: {key} holds {value!r:.40} where a number is expected")
+    return int(value)
+
+
+def _plain(value: Any) -> Any:
+    return value.decode(errors="replace") if isinstance(value, bytes) else value
+
+
+def _not_understood(script: str, reply: object) -> StorageConfigError:
+    return StorageConfigError(f"redis: script {script} answered {reply!r:.120}, which is not one of its answers")
+
+
+def _corrupt(names: ShardKeys, key: str, text: object) -> Corrupt:
+    return Corrupt(
+        f"redis: {as_text(names.record(key))} is not an activation record, delete or rename it: {as_text(text)}"
+    )
+
+
+def _changes(changes: Mapping[Any, bytes | None]) -> list[Any]:
+    """The arguments of `write` for values or entries: their number, each with its name, then those to remove."""
+    kept = [part for pair in changes.items() if pair[1] is not None for part in pair]
+    removed = [name for name, value in changes.items() if value is None]
+    return [len(kept) // 2, *kept, len(removed), *removed]
+
+
+def _us(seconds: float) -> int:
+    return round(seconds * 1_000_000)
+
+
+def _numbers(pairs: Sequence[tuple[str, int]]) -> str:
+    return " ".join([str(number) for _, number in pairs])

@@ -1,0 +1,80 @@
+-- Check that an activation may write the state of its grain. KEYS A S   ARGV member token version id
+-- include ../reminders/_entry.lua
+-- include _index.lua
+local token, expected, id = ARGV[2], int(ARGV[3]), ARGV[4]
+
+-- The record notes the write by which its activation has forgotten the grain. A later activation has another token.
+local function note_of(write)
+  return token .. ' ' .. write
+end
+
+-- The version that is stored, and names of the maps that have entries. Or nil and the answer: the activation may not
+-- write, or this very write has taken effect before.
+local function check_writer()
+  local record = redis.call('HMGET', KEYS[1], 'm', 't', 'g')
+  if record[1] ~= ARGV[1] or record[2] ~= token then
+    return nil, { 'FENCED', record[1] or '' }
+  end
+  if record[3] == note_of(id) then
+    return nil, { 'OK', 0 }
+  elseif record[3] and string.sub(record[3], 1, #token + 1) == note_of('') then
+    return nil, { 'FENCED', record[1] }
+  end
+  local stored = redis.call('HMGET', KEYS[2], 'V', 't', 'w', 'm', 'v')
+  local version = int(stored[1] or stored[5]) -- 0.1.0 writes 'v' alone
+  if int(stored[2]) > int(token) then
+    return nil, { 'FENCED', '' }
+  end
+  if version ~= expected then
+    if version == expected + 1 and plain_id(stored[3]) == plain_id(id) then
+      return nil, { 'OK', version } -- the answer to our first attempt was lost
+    end
+    return nil, { 'CONFLICT', version }
+  end
+  return version, stored[4] or ''
+end
+
+local at = 5
+local function take()
+  at = at + 1
+  return ARGV[at - 1]
+end
+
+-- Pass over a list of `width` arguments for each item. Returns the place of the first one, and the number of items.
+local function list(width)
+  local count = int(take())
+  local first = at
+  at = at + count * width
+  return first, count
+end
+
+-- Reminders that change with the state. KEYS[3] has those of the grain, KEYS[4] is their queue, KEYS[5] the failed ones.
+-- ARGV for each: field, member, version that it must have or '', moment to look at it next or '' to remove it, due time,
+-- plan, progress
+local reminder, reminder_count = list(7)
+local last_reminder = reminder + reminder_count * 7 - 1
+local known_reminders = {}
+
+-- Read them. False when one has another version than it must have.
+local function read_reminders()
+  for i = reminder, last_reminder, 7 do
+    local known = redis.call('HGET', KEYS[3], ARGV[i])
+    known_reminders[i] = known
+    if ARGV[i + 2] ~= '' and not (known and version_of(known) == int(ARGV[i + 2])) then
+      return false
+    end
+  end
+  return true
+end
+
+local function write_reminders()
+  for i = reminder, last_reminder, 7 do
+    local field, member, at_us = ARGV[i], ARGV[i + 1], ARGV[i + 3]
+    if at_us == '' then
+      remove(KEYS[3], KEYS[4], KEYS[5], field, member)
+    else
+      local entry = { dec(next_version(known_reminders[i])), ARGV[i + 4], ARGV[i + 5], ARGV[i + 6] }
+      put(KEYS[3], KEYS[4], KEYS[5], field, member, table.concat(entry, '\n'), int(at_us))
+    end
+  end
+end

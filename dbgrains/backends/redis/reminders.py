@@ -1,0 +1,346 @@
+"""RedisReminderStore: reminders in Redis or Valkey.
+
+A reminder lies in the shard of its grain, so that one script can write it together with the grain's record or state:
+
+    {dg:<cluster>:<shard>}:R:<key>      hash: the reminders of a grain by name
+    {dg:<cluster>:<shard>}:Q:<queue>    sorted set: the reminders of a queue by the moment to look at them next
+    {dg:<cluster>:<shard>}:F:<queue>    sorted set: those that have failed for good, by the moment of that
+
+Each method runs one script from `lua/reminders/`; `due` runs a second one, because a script may only use keys that
+are named beforehand.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
+from pathlib import Path
+from typing import Any, Final
+from urllib.parse import unquote
+
+from dbgrains.backends.redis.client.client import ClientFactory, ScriptClient, as_text, load_scripts
+from dbgrains.backends.redis.client.opening import RedisAccess
+from dbgrains.backends.redis.client.scan import scan
+from dbgrains.backends.redis.client.url import Deployment, Password, RedisTls, parse_deployment
+from dbgrains.config import check_count, check_positive
+from dbgrains.config.durability import Durability
+from dbgrains.errors import ConfigError, StorageUnavailableError
+from dbgrains.interfaces.state_store import ReminderWrite
+from dbgrains.model.identity import check_cluster_name, encoded, shard_of
+from dbgrains.reminders.store import PAGE_MAX, QUEUES_MIN, DuePage, ListPage, Place, ReminderChange, StoredReminder
+from dbgrains.reminders.store_clock import StoreClock
+
+_SCRIPTS: Final = load_scripts(Path(__file__).parent / "lua" / "reminders")
+_LAYOUT: Final = load_scripts(Path(__file__).parent / "lua" / "identity")["layout"]
+_LAYOUT_VERSION: Final = "1"
+
+CHANGES_MAX: Final = 64
+"""Entries that one script changes: below a millisecond of the server's time."""
+
+PAUSE_S: Final = 0.04
+"""Time between two looks at the queues that are not behind: what is due within it is read together."""
+
+POLL_S: Final = 0.25
+"""Interval at which a queue is looked at: a reminder that is set for the next second must not wait for a later one."""
+
+
+class ReminderKeys:
+    """Names of the keys with the reminders of a cluster."""
+
+    def __init__(self, cluster: str, shards: int) -> None:
+        self.queues = shards * -(-QUEUES_MIN // shards)
+        self._cluster = cluster
+        self._shards = shards
+
+    def of(self, grain: str) -> list[str]:
+        """The keys for the reminders of one grain: they themselves, their queue, and the failed ones."""
+        queue = shard_of(grain, self.queues)
+        return [*self.reminders_of(queue, [grain]), self.queue(queue), self.failed(queue)]
+
+    def reminders_of(self, queue: int, grains: Iterable[str]) -> list[str]:
+        """The hashes with the reminders of some grains of a queue."""
+        begin = f"{self._tag(queue)}:R:"
+        return [begin + grain for grain in grains]
+
+    def queue(self, queue: int) -> str:
+        """The sorted set of the reminders that are to be called."""
+        return f"{self._tag(queue)}:Q:{queue}"
+
+    def failed(self, queue: int) -> str:
+        """The sorted set of those that have failed for good."""
+        return f"{self._tag(queue)}:F:{queue}"
+
+    def _tag(self, queue: int) -> str:
+        return f"{{dg:{self._cluster}:{queue % self._shards}}}"
+
+
+class RedisReminderStore:
+    """Reminders of a cluster, in Redis (6.2 or newer) or Valkey.
+
+    `Reminders()` makes one by itself for a cluster whose grains have their records in Redis. `url` names one server,
+    Sentinels or a Redis Cluster, as it does for `RedisIdentityStorage`. `shards` is fixed when a cluster is created.
+    `timeout_s` limits each operation. `allow_eviction` accepts a server that may delete our keys. With
+    `durability="replicated"`, a write is acknowledged only when a replica has it.
+    """
+
+    requests_max: Final = 512
+    """Outbox requests are pipelined. This is half of what the client queues, so that the queues can still work."""
+
+    def __init__(
+        self,
+        url: str,
+        *,
+        shards: int | None = None,
+        username: str | None = None,
+        password: Password | None = None,
+        tls: RedisTls | None = None,
+        timeout_s: float = 2.0,
+        allow_eviction: bool = False,
+        sentinel_username: str | None = None,
+        sentinel_password: Password | None = None,
+        client_factory: ClientFactory | None = None,
+        durability: Durability = "primary",
+    ) -> None:
+        deployment = parse_deployment(
+            url,
+            username=username,
+            password=password,
+            tls=tls,
+            sentinel_username=sentinel_username,
+            sentinel_password=sentinel_password,
+        )
+        self._wanted_shards = None if shards is None else check_count("shards", shards)
+        self._begin(deployment, timeout_s, allow_eviction, client_factory, durability)
+
+    @classmethod
+    def beside(
+        cls,
+        deployment: Deployment,
+        *,
+        allow_eviction: bool,
+        client_factory: ClientFactory | None,
+        durability: Durability = "primary",
+    ) -> RedisReminderStore:
+        """The store on the server of an identity storage, with connections of its own."""
+        store = cls.__new__(cls)
+        store._wanted_shards = None
+        store._begin(deployment, 2.0, allow_eviction, client_factory, durability)
+        return store
+
+    def _begin(
+        self,
+        deployment: Deployment,
+        timeout_s: float,
+        allow_eviction: bool,
+        factory: ClientFactory | None,
+        durability: Durability,
+    ) -> None:
+        self._redis = RedisAccess(
+            deployment, connections=2, allow_eviction=allow_eviction, factory=factory, durability=durability
+        )
+        self._timeout_s = check_positive("timeout_s", timeout_s)
+        self._cluster = ""
+        self._shards = 0
+        self._keys = ReminderKeys("", 1)
+        self._clock = StoreClock()
+
+    @property
+    def durability(self) -> Durability:
+        return self._redis.durability
+
+    @property
+    def queues(self) -> int:
+        return self._keys.queues
+
+    @property
+    def place(self) -> str:
+        """The servers, as text without secrets."""
+        return str(self._redis.deployment)
+
+    @property
+    def now_us(self) -> int:
+        return self._clock.now_us
+
+    async def start(self, cluster: str) -> None:
+        if self._redis.client is not None:
+            raise ConfigError("redis: this reminder store is started already; one store serves one cluster")
+        self._cluster = check_cluster_name(cluster)
+        client = await self._redis.open(cluster, timeout_s=self._timeout_s)
+        try:
+            wanted = self._wanted_shards
+            layout = await client.run(
+                _LAYOUT, [f"dg:{cluster}:cfg"], [_LAYOUT_VERSION, wanted or 1, f"reminders at {socket.gethostname()}"]
+            )
+            self._shards = int(layout[1])
+            if wanted is not None and wanted != self._shards:
+                raise ConfigError(
+                    f"RedisReminderStore: shards is {wanted}, but cluster {cluster!r} was created with {self._shards}; "
+                    f"use {self._shards}, or leave it out"
+                )
+            self._keys = ReminderKeys(cluster, self._shards)
+            await self.used([0])
+        except BaseException:
+            await self.stop()
+            raise
+
+    async def stop(self) -> None:
+        await self._redis.close()
+
+    async def set(
+        self, grain: str, name: str, plan: str, progress: str = "{}", *, due_us: int | None, delay_us: int, keep: bool
+    ) -> StoredReminder:
+        field = encoded(name)
+        note_answer = self._clock.begin_request()
+        now, entry = await self._run(
+            "set",
+            self._keys.of(grain),
+            [field, f"{grain}|{field}", plan, "" if due_us is None else due_us, delay_us, int(keep), progress],
+        )
+        note_answer(int(now))
+        return _entry(grain, field, entry)
+
+    async def add(
+        self, grain: str, name: str, plan: str, progress: str = "{}", *, due_us: int | None, delay_us: int
+    ) -> StoredReminder:
+        field = encoded(name)
+        arguments: list[str | int] = [field, f"{grain}|{field}", plan, "" if due_us is None else due_us, delay_us]
+        entry = await self._run("add", self._keys.of(grain), [*arguments, progress])
+        return _entry(grain, field, entry)
+
+    async def cancel(self, grain: str, name: str) -> bool:
+        field = encoded(name)
+        return bool(await self._run("cancel", self._keys.of(grain), [field, f"{grain}|{field}"]))
+
+    async def get(self, grain: str, name: str) -> StoredReminder | None:
+        field = encoded(name)
+        found = await self._client().command("HGET", self._keys.of(grain)[0], field)
+        return None if found is None else _entry(grain, field, found)
+
+    async def of_grain(self, grain: str) -> Sequence[StoredReminder]:
+        found = await self._client().command("HGETALL", self._keys.of(grain)[0])
+        if isinstance(found, dict):
+            return [_entry(grain, as_text(field), entry) for field, entry in found.items()]
+        return [_entry(grain, as_text(field), entry) for field, entry in zip(found[::2], found[1::2], strict=True)]
+
+    async def count(self, grain: str) -> int:
+        return int(await self._client().command("HLEN", self._keys.of(grain)[0]))
+
+    async def due(self, queue: int, place: Place, count: int) -> DuePage:
+        last = "" if place.last is None else f"{place.last[0]}|{encoded(place.last[1])}"
+        note_answer = self._clock.begin_request()
+        now, next_us, *found = await self._run("due", [self._keys.queue(queue)], [place.at_us, last, count])
+        note_answer(int(now))
+        members = [as_text(member) for member in found[::2]]
+        moments = [int(moment) for moment in found[1::2]]
+        entries = await self._read(queue, members)
+        return DuePage(
+            now_us=now,
+            due=[(at_us, entry) for at_us, entry in zip(moments, entries, strict=True) if entry is not None],
+            next_us=None if int(next_us) < 0 else int(next_us),
+            is_full=len(members) == count,
+        )
+
+    async def change(self, queue: int, changes: Sequence[ReminderChange]) -> None:
+        for begin in range(0, len(changes), CHANGES_MAX):
+            some = changes[begin : begin + CHANGES_MAX]
+            arguments: list[str | int] = []
+            for change in some:
+                before, after = change.before, change.after
+                field = encoded(before.name)
+                at_us: str | int = "" if after is None else "F" if change.at_us is None else change.at_us
+                text = "" if after is None else _text(after, before.version + 1)
+                arguments += [field, f"{before.grain}|{field}", before.version, at_us, text]
+            keys = [self._keys.queue(queue), self._keys.failed(queue)]
+            keys += self._keys.reminders_of(queue, [change.before.grain for change in some])
+            note_answer = self._clock.begin_request()
+            note_answer(int(await self._run("change", keys, arguments, weight=len(some))))
+
+    async def page(self, queue: int, begin: int, *, failed: bool) -> ListPage:
+        key = self._keys.failed(queue) if failed else self._keys.queue(queue)
+        members = await self._client().command("ZRANGE", key, begin, begin + PAGE_MAX - 1)
+        entries = await self._read(queue, [as_text(member) for member in members])
+        following = begin + PAGE_MAX if len(members) == PAGE_MAX else 0
+        return ListPage([entry for entry in entries if entry is not None], following)
+
+    async def used(self, queues: Sequence[int]) -> Sequence[int]:
+        found: list[int] = []
+        for shard in sorted({queue % self._shards for queue in queues}):
+            some = [queue for queue in queues if queue % self._shards == shard]
+            note_answer = self._clock.begin_request()
+            now, *flags = await self._run("used", [self._keys.queue(queue) for queue in some])
+            note_answer(int(now))
+            found += [queue for queue, flag in zip(some, flags, strict=True) if flag]
+        return found
+
+    async def grains(self, kind: str) -> AsyncIterator[Sequence[str]]:
+        """All grains of a kind, or of all kinds (''), that have reminders. Some may come twice."""
+        async for grains in scan_keys(self._client(), self._cluster, "R", f"{encoded(kind)}/*" if kind else "*"):
+            yield grains
+
+    async def wait(self, queue: int, seconds: float) -> None:
+        # Until the next moment at which all queues of this process are looked at, so that their commands go together.
+        pause_s = min(seconds, POLL_S)
+        await asyncio.sleep(pause_s + PAUSE_S - (asyncio.get_running_loop().time() + pause_s) % PAUSE_S)
+
+    async def _read(self, queue: int, members: Sequence[str]) -> list[StoredReminder | None]:
+        """The entries behind members of a queue. Members without an entry leave the queue."""
+        if not members:
+            return []
+        named = [(grain, field) for grain, _, field in (member.rpartition("|") for member in members)]
+        found = await self._run(
+            "read", self._keys.reminders_of(queue, [grain for grain, _ in named]), [field for _, field in named],
+            weight=len(named),
+        )  # fmt: skip
+        entries = [None if one is None else _entry(*name, one) for name, one in zip(named, found, strict=True)]
+        if lost := [name for name, entry in zip(named, entries, strict=True) if entry is None]:
+            gone = [ReminderChange(StoredReminder(grain, unquote(field), 0, 0, ""), None) for grain, field in lost]
+            await self.change(queue, gone)
+        return entries
+
+    async def _run(
+        self, script: str, keys: Sequence[str], arguments: Sequence[str | int] = (), *, weight: int = 1
+    ) -> Any:
+        return await self._redis.run(_SCRIPTS[script], keys, arguments, weight)
+
+    def _client(self) -> ScriptClient:
+        client = self._redis.client
+        if client is None:
+            raise StorageUnavailableError("redis: the reminder store is not running")
+        return client
+
+    def __repr__(self) -> str:
+        return f"RedisReminderStore({self._redis.deployment})"
+
+
+async def scan_keys(client: ScriptClient, cluster: str, part: str, pattern: str) -> AsyncIterator[Sequence[str]]:
+    """List the ends of a cluster's keys in all shards, behind `<part>:`.
+
+    Each key that is there all the time comes at least once: see `scan`.
+    """
+    async for keys in scan(client, f"{{dg:{cluster}:*}}:{part}:{pattern}"):
+        yield [key.partition(f"}}:{part}:")[2] for key in keys]
+
+
+def write_arguments(grain: str, changes: Mapping[str, ReminderWrite]) -> list[str | int]:
+    """The arguments by which the script `write` changes reminders of a grain: their number, and seven for each."""
+    arguments: list[str | int] = [len(changes)]
+    for name, change in changes.items():
+        field = encoded(name)
+        before = "" if change.before is None else change.before
+        at_us = "" if change.at_us is None else change.at_us
+        arguments += (field, f"{grain}|{field}", before, at_us, change.due_us, change.plan, change.progress)
+    return arguments
+
+
+def _text(reminder: StoredReminder, version: int) -> str:
+    return f"{version}\n{reminder.due_us}\n{reminder.plan}\n{reminder.progress}"
+
+
+def _entry(grain: str, field: str, value: Any) -> StoredReminder:
+    text = as_text(value)
+    try:
+        version, due_us, plan, progress = text.split("\n")
+        return StoredReminder(grain, unquote(field), int(version), int(due_us), plan, progress)
+    except ValueError:
+        return StoredReminder(grain, unquote(field), 0, 0, text.replace("\n", " "))  # can't be read, and is kept

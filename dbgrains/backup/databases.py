@@ -1,0 +1,288 @@
+"""Places where grains are stored, for commands that read or write them beside the cluster's members.
+
+`RedisPlace` is the database of a `DbIdentityLookup`, `PostgresPlace` that of a `PostgresStateStore`. Reading changes
+nothing. To write, a command claims grains as a member does: so it never writes over one that runs.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from collections import defaultdict
+from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, nullcontext, suppress
+from functools import partial
+from typing import Any, Final, Protocol
+
+from dbgrains.backends.postgres.state import PostgresStateStore
+from dbgrains.backends.redis.identity import RedisIdentityStorage
+from dbgrains.config import LeaseConfig
+from dbgrains.errors import ConfigError, DbgrainsError, StorageUnavailableError
+from dbgrains.interfaces.state_store import SaveCode, SaveReply, Write
+from dbgrains.lookups.db.storage import Claimed, Held, LeaseCode, LeaseReply, LeaseTerms, Quarantined
+from dbgrains.model.identity import encoded, from_key_form, shard_of
+from dbgrains.reminders.store import ReminderStore
+from dbgrains.state.reader import StateReader
+from dbgrains.state.store_selection import DatabaseStateStore
+from dbgrains.util.tasks import new_task
+
+TIMEOUT_S: Final = 10.0
+
+
+STARTS_MAX: Final = 10
+"""Starts of a grain that may come between two parts of its import. After more, the import must be repeated."""
+
+
+class ListedReminders(ReminderStore, Protocol):
+    """A ReminderStore that knows its grains."""
+
+    def grains(self, kind: str) -> AsyncIterator[Sequence[str]]:
+        """All grains of a kind, or of all kinds (''), that have reminders. Some may come twice."""
+
+
+class GrainPlace(Protocol):
+    """A place where grains are stored. They are named as `key_form` writes them."""
+
+    states: Any
+    """The StateStore and ReadableStore, to be read with a `StateReader`."""
+
+    reminders: ListedReminders
+
+    has_snapshots: bool
+    """True if `snapshot` covers both state and reminders."""
+
+    async def open(self, *, is_new: bool) -> None:
+        """Connect. ConfigError if nothing is stored for the cluster, unless it may be new."""
+
+    async def close(self) -> None: ...
+
+    def snapshot(self) -> AbstractAsyncContextManager[None]:
+        """Make all reads within the block see one moment, as far as the database supports that."""
+
+    def grains(self, kind: str) -> AsyncIterator[Sequence[str]]:
+        """All grains of a kind, or of all kinds (''), for which something is stored. Some may come twice."""
+
+    async def maps_of(self, grain: str) -> Sequence[str]:
+        """Names of maps and lists that the grain may have."""
+
+    async def claim(self, grains: Sequence[str]) -> Mapping[str, int]:
+        """Claim grains, and return the token of each that no member has active.
+
+        Notes that they are written without their indexes, so that no search misses them.
+        """
+
+    async def write(self, grain: str, token: int, version: int, write: Write) -> SaveReply:
+        """Write the state of a claimed grain, as `StateStore.write` does."""
+
+    async def release(self, tokens: Mapping[str, int]) -> None:
+        """Give claimed grains back."""
+
+
+class RedisPlace:
+    """The states and reminders beside the records of a `RedisIdentityStorage`, which isn't started.
+
+    `reminders` are those that are kept there, too, unless others are given. `tell_wait` gets the seconds for which
+    claims have to wait because of a quarantine.
+    """
+
+    has_snapshots = False
+
+    def __init__(
+        self,
+        cluster: str,
+        storage: RedisIdentityStorage,
+        reminders: ListedReminders | None = None,
+        lease: LeaseConfig | None = None,
+        *,
+        tell_wait: Callable[[float], None] = lambda _: None,
+    ) -> None:
+        self._tell_wait = tell_wait
+        self._cluster = cluster
+        self._storage = storage
+        self._lease = LeaseConfig() if lease is None else lease
+        self.states = DatabaseStateStore(storage)
+        self.reminders = storage.reminder_store() if reminders is None else reminders
+        self._maps: dict[str, set[str]] = {}
+        """Names of the maps and lists of each kind, as far as grains have entries in them."""
+        self._member = ""
+        self._leases: dict[int, LeaseReply] = {}
+        """The lease in each shard in which grains were claimed."""
+        self._requests = 0
+        self._renewing: asyncio.Task[None] | None = None
+
+    async def open(self, *, is_new: bool) -> None:
+        if not is_new and not await self._storage.knows(self._cluster):
+            raise ConfigError(
+                f"{self._storage.deployment} has nothing of cluster {self._cluster!r}; is its name right?"
+            )
+        lease = self._lease
+        terms = LeaseTerms(lease.ttl_s, lease.gap_s, lease.quarantine_s)
+        await self._storage.start(self._cluster, terms, operation_timeout_s=TIMEOUT_S)
+        await self.reminders.start(self._cluster)
+
+    async def close(self) -> None:
+        if self._renewing is not None:
+            self._renewing.cancel()
+            await asyncio.wait((self._renewing,))
+        with suppress(DbgrainsError):  # the leases end by themselves
+            await asyncio.gather(*(self._storage.leave(shard, self._member, "import") for shard in self._leases))
+        await self.reminders.stop()
+        await self._storage.stop()
+
+    def snapshot(self) -> AbstractAsyncContextManager[None]:
+        return nullcontext()
+
+    async def grains(self, kind: str) -> AsyncIterator[Sequence[str]]:
+        # Nothing lists the maps of a grain that an earlier version has written. Those of its kind are few.
+        kinds = f"{encoded(kind)}/*" if kind else "*"
+        self._maps = defaultdict(set)
+        async for keys in self._storage.keys("E", f"*:{kinds}"):
+            for key in keys:
+                name, _, grain = key.partition(":")
+                self._maps[grain.partition("/")[0]].add(name)
+        async for grains in _all_grains(partial(self._storage.keys, "S", kinds), self.reminders, kind):
+            yield grains
+
+    async def maps_of(self, grain: str) -> Sequence[str]:
+        noted = await self._storage.maps_of(shard_of(grain, self._storage.shards), grain)
+        return sorted(self._maps.get(grain.partition("/")[0], set()).union(noted))
+
+    async def claim(self, grains: Sequence[str]) -> Mapping[str, int]:
+        shards = defaultdict(list)
+        for grain in grains:
+            shards[shard_of(grain, self._storage.shards)].append(grain)
+        found = await asyncio.gather(*(self._claim(shard, some) for shard, some in shards.items()))
+        return {grain: token for tokens in found for grain, token in tokens.items()}
+
+    async def write(self, grain: str, token: int, version: int, write: Write) -> SaveReply:
+        shard = shard_of(grain, self._storage.shards)
+        return await self._storage.write(shard, grain, self._member, token, version, write)
+
+    async def release(self, tokens: Mapping[str, int]) -> None:
+        shards = defaultdict(list)
+        for grain, token in tokens.items():
+            shards[shard_of(grain, self._storage.shards)].append((grain, token))
+        await asyncio.gather(*(self._storage.release(shard, self._member, some) for shard, some in shards.items()))
+
+    async def _claim(self, shard: int, grains: Sequence[str]) -> Mapping[str, int]:
+        lease = self._leases.get(shard) or await self._join(shard)
+        for kind in _kinds_of(grains):
+            await self._storage.keep_indexes(shard, kind, "")
+        tokens: dict[str, int] = {}
+        left = list(grains)
+        while left:
+            self._requests += 1
+            claims = [(grain, self._requests) for grain in left]
+            replies = await self._storage.claim(shard, self._member, "import", claims, generation=lease.generation)
+            wait_s = 0.0
+            waiting = []
+            for grain, reply in zip(left, replies, strict=True):
+                match reply:
+                    case Claimed(token):
+                        tokens[grain] = token
+                    case Held():
+                        pass
+                    case Quarantined(remaining_s):
+                        waiting.append(grain)
+                        wait_s = max(wait_s, remaining_s)
+                    case other:
+                        raise StorageUnavailableError(f"{grain} could not be claimed: {other}. Repeat the command")
+            left = waiting
+            if waiting:
+                self._tell_wait(wait_s)
+                await asyncio.sleep(wait_s)
+        return tokens
+
+    async def _join(self, shard: int) -> LeaseReply:
+        """Take a lease. A member that meets it finds the address of a process that can't be connected to."""
+        if self._renewing is None:
+            self._member = f"import.{socket.gethostname()}.{id(self):x}"
+            self._renewing = new_task(self._renew_for_ever(), name="dbgrains import lease")
+        reply = await self._storage.join(shard, self._member, "import", f"client:{self._member}", 0)
+        if reply.code is not LeaseCode.OK:
+            raise StorageUnavailableError(f"no lease in shard {shard}: {reply.code.name}. Repeat the command")
+        self._leases[shard] = reply
+        return reply
+
+    async def _renew_for_ever(self) -> None:
+        while True:
+            await asyncio.sleep(self._lease.renew_interval_s)
+            with suppress(DbgrainsError):  # the next claim finds out
+                await asyncio.gather(*(self._renew(shard, lease) for shard, lease in list(self._leases.items())))
+
+    async def _renew(self, shard: int, lease: LeaseReply) -> None:
+        await self._storage.renew(shard, self._member, "import", token_seen=0, generation=lease.generation, more=False)
+
+
+class PostgresPlace:
+    """The states and reminders of a cluster in PostgreSQL.
+
+    There are no records of activations here, so no grain is claimed. Where nothing is stored a write can't be over
+    anything: a grain that runs, and has saved nothing yet, starts again with what was imported when it saves.
+    """
+
+    def __init__(self, states: PostgresStateStore, reminders: ListedReminders | None = None) -> None:
+        self.states = states
+        self.reminders = states.reminder_store() if reminders is None else reminders
+        self.has_snapshots = states.keeps(self.reminders)
+
+    async def open(self, *, is_new: bool) -> None:
+        await self.states.pool.open()
+        await self.reminders.start(self.states.cluster)
+        if is_new:
+            return
+        async for _ in self.grains(""):
+            return
+        raise ConfigError(f"PostgreSQL has nothing of cluster {self.states.cluster!r}; is its name right?")
+
+    async def close(self) -> None:
+        await self.reminders.stop()
+        await self.states.detach()
+
+    def snapshot(self) -> AbstractAsyncContextManager[None]:
+        return self.states.pool.snapshot()
+
+    def grains(self, kind: str) -> AsyncIterator[Sequence[str]]:
+        return _all_grains(partial(self.states.names, "dbgrains_grains", kind), self.reminders, kind)
+
+    async def maps_of(self, grain: str) -> Sequence[str]:
+        return await self.states.maps_of(grain)
+
+    async def claim(self, grains: Sequence[str]) -> Mapping[str, int]:
+        await self._note_writer(grains)
+        return dict.fromkeys(grains, 0)
+
+    async def write(self, grain: str, token: int, version: int, write: Write) -> SaveReply:
+        """Write part of a grain, with the stored token if it has one.
+
+        A recent `forget` leaves a token, and so does a failed activation between two parts. The version still protects
+        whatever an activation has saved.
+        """
+        writer = partial(StateReader, from_key_form(grain), None, self.states)
+        reply = await self.states.write(writer(token=token), version, write)
+        for _ in range(STARTS_MAX):
+            if reply.code is not SaveCode.FENCED:
+                break
+            reply = await self.states.write(writer(token=await self.states.stored_token(grain)), version, write)
+        return reply
+
+    async def release(self, tokens: Mapping[str, int]) -> None:
+        await self._note_writer(tokens)  # again, for indexes that became complete meanwhile
+
+    async def _note_writer(self, grains: Collection[str]) -> None:
+        for kind in _kinds_of(grains):
+            await self.states.note_writer(kind, "")
+
+
+async def _all_grains(
+    with_states: Callable[[], AsyncIterator[Sequence[str]]], reminders: ListedReminders, kind: str
+) -> AsyncIterator[Sequence[str]]:
+    """The grains with states or reminders. A grain may exchange one for the other meanwhile: it saves when its only
+    reminder ends, or forgets and stores a call. Listing both sorts twice finds a grain after two exchanges."""
+    for listing in (partial(reminders.grains, kind), with_states) * 2:
+        async for grains in listing():
+            yield grains
+
+
+def _kinds_of(grains: Collection[str]) -> set[str]:
+    return {grain.partition("/")[0] for grain in grains}

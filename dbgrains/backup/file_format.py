@@ -1,0 +1,274 @@
+"""The file of `dbgrains export`: JSON lines, which other programs can read, too.
+
+    {"dbgrains_export": 1, "cluster": "shop", "kind": ""}
+    {"kind": "cart", "identity": "ada", "version": 7, "values": {"total": "Kg=="}, "maps": {"lines": [["dGVh", "Aw"]]}}
+    {"grains": 1, "digest": "9f86d0..."}
+
+Values, and the keys and values of entries, are the stored bytes in base64. A grain with large maps has several lines,
+each with `more` except for the last. The last line of the file has the digest of all lines before it: a file that was
+cut off has no such line, and one that was edited has another digest. The digest ignores what editors and file transfers
+add: a byte order mark, CRLF line endings and blank lines.
+"""
+
+from __future__ import annotations
+
+import codecs
+import hashlib
+import os
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from functools import partial
+from pathlib import Path
+from typing import Any, BinaryIO, Final, Self, TypeVar
+
+import msgspec
+
+from dbgrains.errors import ConfigError
+from dbgrains.model.identity import key_form
+
+FORMAT: Final = 1
+
+MB: Final = 1_000_000
+
+LINE_MB_MAX: Final = 128
+"""Default limit for a line. A line has all `State` values of a grain in base64, and each may have 32 MB."""
+
+_HEAD_BYTES_MAX: Final = 65_536
+
+T = TypeVar("T")
+
+
+class Head(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The first line."""
+
+    dbgrains_export: int
+    """The version of the format."""
+    cluster: str
+    kind: str = ""
+    """The kind whose grains are in the file; empty for all."""
+    source: str = ""
+    """Source of the grains. An export that goes on from another one would leave out parts of the first grains."""
+
+
+class ExportedReminder(msgspec.Struct, frozen=True):
+    """A reminder, or a call of the outbox."""
+
+    name: str
+    due_us: int
+    plan: str
+    progress: str
+
+
+class ExportedGrain(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A grain, or a part of one."""
+
+    kind: str
+    identity: str
+    version: int = 0
+    """The number of times that it has saved something."""
+    values: dict[str, bytes] = {}
+    maps: dict[str, list[tuple[bytes, bytes]]] = {}
+    """Entries of maps and lists."""
+    reminders: list[ExportedReminder] = []
+    readable: dict[str, Any] = {}
+    """The states as JSON, if the program was there that knows their types. For people; nothing reads it back."""
+    more: bool = False
+    """True if the next line has more of the same grain."""
+
+
+class End(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The last line."""
+
+    grains: int
+    digest: str
+    left_out: list[str] = []
+    """Grains that are not in the file, because they changed each time when they were read."""
+
+
+class ExportWriter:
+    """Writes an export file. Raises ConfigError if it cannot be written.
+
+    An unfinished file is resumed, or with `resumes=False` written again from its start.
+    """
+
+    def __init__(self, path: Path, head: Head, *, resumes: bool = True) -> None:
+        self._path = path
+        self._digest = hashlib.sha256()
+        self._names: set[bytes] = set()
+        """Digests of the names of the grains that are in the file: a million of them need no more than 100 MB."""
+        with self._writing():
+            self._file: BinaryIO = path.open("r+b") if path.exists() and path.stat().st_size else path.open("w+b")
+        try:
+            self._resume(head, keeps_grains=resumes)
+        except BaseException:
+            self._file.close()
+            raise
+
+    @property
+    def count(self) -> int:
+        """The number of grains in the file."""
+        return len(self._names)
+
+    def has(self, grain: str) -> bool:
+        """True if the file has this grain, whose name is as `key_form` writes it."""
+        return _short(grain) in self._names
+
+    def write(self, grain: ExportedGrain) -> None:
+        """Write a grain, or a part of one."""
+        self._write(grain)
+        if not grain.more:
+            self._names.add(_short(key_form(grain.kind, grain.identity)))
+
+    def place(self) -> tuple[int, Any]:
+        """The present end of the file, for `return_to`."""
+        return self._file.tell(), self._digest.copy()
+
+    def return_to(self, place: tuple[int, Any]) -> None:
+        """Drop what was written since then."""
+        with self._writing():
+            self._file.seek(place[0])
+            self._file.truncate()
+        self._digest = place[1].copy()
+
+    def finish(self, left_out: Sequence[str] = ()) -> None:
+        self._write(End(self.count, self._digest.hexdigest(), list(left_out)))
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        with self._writing():
+            self._file.close()
+
+    def _write(self, line: msgspec.Struct) -> None:
+        text = msgspec.json.encode(line) + b"\n"
+        with self._writing():
+            self._file.write(text)
+        self._digest.update(text)
+
+    @contextmanager
+    def _writing(self) -> Iterator[None]:
+        try:
+            yield
+        except OSError as error:
+            raise ConfigError(
+                f"{self._path} can't be written: {error.strerror}. Fix that, and repeat the export"
+            ) from error
+
+    def _resume(self, head: Head, *, keeps_grains: bool) -> None:
+        """Read an interrupted export, and continue after its last complete grain, or else after its first line."""
+        first = self._file.readline(_HEAD_BYTES_MAX)
+        if msgspec.json.encode(head).startswith(first):  # nothing, or only a part of the first line
+            self.return_to((0, self._digest))
+            self._write(head)
+            return
+        if (found := _head(self._path, first)) != head:
+            raise ConfigError(f"{self._path}: this is an export of {_described(found)}; expected another file name")
+        self._digest.update(_normalized(first.removeprefix(codecs.BOM_UTF8)))
+        whole = self.place()
+        while (line := self._file.readline()).endswith(b"\n"):
+            if (part := _decoded(line, ExportedGrain)) is None:
+                raise ConfigError(f"{self._path}: this export is complete; expected another file name")
+            self._digest.update(_normalized(line))
+            if keeps_grains and not part.more:
+                self._names.add(_short(key_form(part.kind, part.identity)))
+                whole = self.place()
+        self.return_to(whole)
+
+
+def check_export(path: Path, line_mb_max: int = LINE_MB_MAX) -> tuple[Head, End]:
+    """Validate a whole file, and return its first and its last line.
+
+    Raises ConfigError if the file is truncated, was edited, is not an export, or comes from a newer version.
+    """
+    digest, end = hashlib.sha256(), None
+    with path.open("rb") as file:
+        first = file.readline(_HEAD_BYTES_MAX)
+        head = _head(path, first)
+        digest.update(_normalized(first.removeprefix(codecs.BOM_UTF8)))
+        for number, line in _lines(file, path, line_mb_max):
+            if end is not None:
+                raise ConfigError(f"{path}: line {number} follows the end of the export. Nothing was imported")
+            if line.startswith(b'{"grains":'):
+                if (end := _decoded(line, End)) is None:
+                    break
+            elif _decoded(line, ExportedGrain) is not None:
+                digest.update(_normalized(line))
+            elif line.endswith(b"\n"):  # otherwise the file is truncated
+                raise ConfigError(
+                    f"{path}: line {number} is not an exported grain, so this file was changed after the export. "
+                    "Nothing was imported"
+                )
+    if end is None:
+        raise ConfigError(
+            f"{path}: this file was cut off: its last line is missing. Repeat the export. Nothing was imported"
+        )
+    if end.digest != digest.hexdigest():
+        raise ConfigError(f"{path}: this file was changed after the export. Nothing was imported")
+    return head, end
+
+
+def read_export(path: Path) -> Iterator[ExportedGrain]:
+    """The grains of a file that `check_export` has accepted."""
+    with path.open("rb") as file:
+        file.readline()
+        for line in file:
+            if not line.isspace() and not line.startswith(b'{"grains":'):
+                yield msgspec.json.decode(line, type=ExportedGrain)
+
+
+def _lines(file: BinaryIO, path: Path, line_mb_max: int) -> Iterator[tuple[int, bytes]]:
+    """The non-blank lines after the first one, with their numbers.
+
+    A long line is measured in chunks before it is read, so rejecting it takes one chunk of memory.
+    """
+    for number, line in enumerate(iter(partial(file.readline, MB), b""), 2):
+        chunk, size = line, len(line)
+        while len(chunk) == MB and not chunk.endswith(b"\n"):
+            chunk = file.readline(MB)
+            size += len(chunk)
+            if size > line_mb_max * MB:
+                raise ConfigError(
+                    f"{path}: line {number} is longer than {line_mb_max} MB. If a grain has that much state, raise "
+                    "--max-line-mb. Nothing was imported"
+                )
+        if size > len(line):
+            file.seek(-size, os.SEEK_CUR)
+        whole = file.read(size) if size > len(line) else line
+        if not whole.isspace():
+            yield number, whole
+
+
+def _normalized(line: bytes) -> bytes:
+    """The line as the export wrote it."""
+    return line.rstrip() + b"\n"
+
+
+def _decoded(line: bytes, cls: type[T]) -> T | None:
+    try:
+        return msgspec.json.decode(line, type=cls)
+    except (msgspec.MsgspecError, UnicodeError, RecursionError):
+        return None
+
+
+def _head(path: Path, line: bytes) -> Head:
+    if line.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
+        raise ConfigError(f"{path}: this file is in UTF-16; convert it back to UTF-8")
+    head = _decoded(line.removeprefix(codecs.BOM_UTF8), Head)
+    if head is None:
+        raise ConfigError(f"{path}: this is no file of `dbgrains export`")
+    if head.dbgrains_export > FORMAT:
+        raise ConfigError(
+            f"{path}: a newer version of dbgrains has written it (format {head.dbgrains_export}; this one reads up to "
+            f"{FORMAT}). Update dbgrains here. Nothing was imported"
+        )
+    return head
+
+
+def _described(head: Head) -> str:
+    kind = f", kind {head.kind!r}" if head.kind else ""
+    return f"cluster {head.cluster!r}{kind}" + (f", read from {head.source:.40}" if head.source else "")
+
+
+def _short(grain: str) -> bytes:
+    return hashlib.blake2b(grain.encode(), digest_size=12).digest()

@@ -1,0 +1,1 @@
+"""`dbgrains doctor` and its checks."""

@@ -1,0 +1,264 @@
+"""`dbgrains doctor`: examines the container, Redis, Consul or Kubernetes, the clocks, and the ports of the members.
+
+`doctor_container` looks at the limits of the container, `doctor_program` at what a program sets, and `doctor_members`
+at the members themselves.
+"""
+
+from __future__ import annotations
+
+import statistics
+import sys
+import time
+from collections.abc import Awaitable, Callable, Mapping
+from typing import Any, Final
+
+import msgspec
+from rich.text import Text
+
+from dbgrains.backends.discovery.consul import ConsulRegistry
+from dbgrains.backends.discovery.kubernetes import LeaseRegistry
+from dbgrains.backends.discovery.kv_provider import Registry, RegistryProvider
+from dbgrains.backends.redis.client.client import RedisClient
+from dbgrains.backends.redis.client.opening import VERSION_MIN, client_for
+from dbgrains.backends.redis.client.url import Deployment, parse_deployment
+from dbgrains.cli.doctor.container import examine_container
+from dbgrains.cli.doctor.finding import Finding, Status
+from dbgrains.cli.doctor.members import examine_members
+from dbgrains.cli.doctor.program import examine_settings, redis_of
+from dbgrains.cli.observer import DEFAULT_REDIS_URL, Address
+from dbgrains.cli.options import AsJson, looks_at_cluster
+from dbgrains.cli.output import EXIT_BAD_NEWS, EXIT_GOOD, carry_out, console, show_json, table
+from dbgrains.config import LeaseConfig
+from dbgrains.errors import StorageAuthError, StorageError
+from dbgrains.util.clock import BOOT_CLOCK
+
+PINGS: Final = 50
+SLOW_S: Final = 0.1
+"""Median latency above which Redis is too slow: renewals leave little of the margin."""
+CLOCK_OFF_S: Final = 5.0
+
+STATUS_STYLES: Final = {"ok": "green", "warning": "yellow", "problem": "red"}
+
+
+@looks_at_cluster(needs_name=False, uses_every_redis=True)
+def doctor(address: Address, as_json: AsJson = False) -> None:
+    """Examine Redis (version, role, latency, persistence, eviction), the clocks, and with --cluster members and jobs.
+
+    With --consul or --kubernetes the list of members there, and Redis only if --redis names one. With --program all
+    that the program uses, its address and its certificate. Run it where a member runs, and it looks at the container.
+
+    Changes nothing. Exits with 1 when there is a problem; warnings don't count.
+    """
+    findings = carry_out(lambda: examine(address), as_json=as_json)
+    if as_json:
+        show_json([msgspec.to_builtins(finding) for finding in findings])
+    else:
+        shown = table("", "check", "", "found", "what helps")
+        for finding in findings:
+            status = Text(finding.status, STATUS_STYLES[finding.status])
+            shown.add_row(finding.check, status, finding.found, finding.advice)
+        console().print(shown)
+    sys.exit(EXIT_BAD_NEWS if any(finding.status == "problem" for finding in findings) else EXIT_GOOD)
+
+
+async def examine(address: Address) -> list[Finding]:
+    program = address.program
+    findings: list[Finding] = [_boot_clock(), *examine_container()]
+    if program is not None and program.remote is not None and not program.is_client:
+        findings += examine_settings(program.remote.config)
+    servers: set[Deployment] = set(redis_of(program)) if program is not None else set()
+    if address.redis_url is not None or address.is_in_redis:
+        servers.add(parse_deployment(address.redis_url or DEFAULT_REDIS_URL))
+    for server in servers:
+        findings += await _examine_redis(server, address.timeout_s)
+    if address.consul_url is not None:
+        findings += await _examine_registry("Consul", ConsulRegistry(address.consul_url), address)
+    if address.in_kubernetes:
+        findings += await _examine_registry("Kubernetes", LeaseRegistry(), address)
+    if program is not None and isinstance(program.provider, RegistryProvider):
+        findings += await _examine_registry(str(program.provider.registry), program.provider.registry, address)
+    if address.cluster and not any(finding.status == "problem" for finding in findings):
+        try:
+            findings += await examine_members(address)
+        except StorageError as error:
+            findings.append(Finding("members", "problem", str(error), "the list of members can't be read from here"))
+    return findings
+
+
+async def _examine_redis(server: Deployment, timeout_s: float) -> list[Finding]:
+    findings: list[Finding] = []
+
+    async def look(client: RedisClient) -> None:
+        findings.extend(await examine_server(client))
+
+    client = client_for(server, timeout_s=timeout_s, needed="+info +ping +time", connections=1)
+    client.start()
+    try:
+        await client.connect(look)
+    except StorageError as error:
+        return [*findings, Finding("redis", "problem", str(error), _advice(error))]
+    finally:
+        await client.stop()
+    return findings
+
+
+async def _examine_registry(server: str, registry: Registry, address: Address) -> list[Finding]:
+    """Read the list of members as they do, again and again, and ask for the right to change it."""
+    if not address.cluster:
+        return [Finding(server, "warning", "not examined: permissions depend on the cluster", "add --cluster NAME")]
+    took: list[float] = []
+    try:
+        await registry.open(address.cluster, address.timeout_s)
+        for _ in range(PINGS):
+            began = time.perf_counter()
+            await registry.read()
+            took.append(time.perf_counter() - began)
+    except StorageError as error:
+        return [Finding(server, "problem", str(error), "docs/providers.md has what members need there")]
+    else:
+        return [_judged(f"{server} latency", took, server), *await _rights(server, registry)]
+    finally:
+        await registry.close()
+
+
+async def _rights(server: str, registry: Registry) -> list[Finding]:
+    """Check that members may register. That is a warning, because an operator may have another token than they."""
+    check: Callable[[], Awaitable[None]] | None = getattr(registry, "check_rights", None)
+    if check is None:
+        return []
+    try:
+        await check()
+    except StorageError as error:
+        return [Finding(f"{server} rights", "warning", str(error), "members with these rights can't start")]
+    return [Finding(f"{server} rights", "ok", "members may register")]
+
+
+def _advice(error: StorageError) -> str:
+    if isinstance(error, StorageAuthError):
+        return "name the user and the password: --redis redis://USER:PASSWORD@HOST"
+    if "(LOADING)" in str(error):
+        return "wait until it has read its file; don't restart it, or it begins anew"
+    return "start it, or correct --redis"
+
+
+async def examine_server(client: RedisClient) -> list[Finding]:
+    """Check one server, which may be part of a Redis Cluster."""
+    where = str(client.target)
+    info = await client.command("INFO")
+    if not isinstance(info, Mapping) or "redis_version" not in info:
+        advice = "permit INFO, or look at the server itself instead of a proxy"
+        return [Finding(f"{where} INFO", "warning", "it is hidden", advice)]
+    return [
+        _version(where, info),
+        _role(where, info),
+        await _latency(where, client),
+        *_persistence(where, info),
+        _eviction(where, info),
+        _memory(where, info),
+        await _clock(where, client),
+    ]
+
+
+def _version(where: str, info: Mapping[str, Any]) -> Finding:
+    name = "Valkey" if info.get("server_name") == "valkey" else "Redis"
+    text = str(info.get("valkey_version", info["redis_version"]))
+    compatible = tuple(int(part) for part in str(info["redis_version"]).split(".")[:2])
+    expected = ".".join(map(str, VERSION_MIN))
+    if compatible < VERSION_MIN:
+        return Finding(f"{where} version", "problem", f"{name} {text}", f"Redis {expected} or newer, or Valkey")
+    return Finding(f"{where} version", "ok", f"{name} {text}")
+
+
+def _role(where: str, info: Mapping[str, Any]) -> Finding:
+    role = str(info.get("role", "master"))
+    if role != "master":
+        primary = f"{info.get('master_host', '?')}:{info.get('master_port', '?')}"
+        return Finding(f"{where} role", "problem", f"replica of {primary}", "connect to the primary")
+    if str(info.get("min_slaves_good_slaves")) == "0":  # told only where min-replicas-to-write is set
+        advice = "bring a replica back, or set min-replicas-to-write to 0: writes are refused"
+        return Finding(f"{where} role", "problem", "primary without the replicas that it needs", advice)
+    return Finding(f"{where} role", "ok", f"primary with {info.get('connected_slaves', 0)} replicas")
+
+
+async def _latency(where: str, client: RedisClient) -> Finding:
+    took = []
+    for _ in range(PINGS):
+        began = time.perf_counter()
+        await client.command("PING")
+        took.append(time.perf_counter() - began)
+    return _judged(f"{where} latency", took, "Redis")
+
+
+def _judged(check: str, took: list[float], server: str) -> Finding:
+    """Judge what the durations of single calls mean for renewals."""
+    median, worst = statistics.median(took), max(took)
+    found = f"median {1000 * median:.2f} ms, slowest of {len(took)} {1000 * worst:.2f} ms"
+    deadline_s = LeaseConfig().storage_timeout_s
+    if worst >= deadline_s:
+        advice = (
+            f"renewals give up after {deadline_s:g} s by default: bring {server} nearer, or see LeaseConfig.failover()"
+        )
+        return Finding(check, "problem", found, advice)
+    status: Status = "warning" if median >= SLOW_S else "ok"
+    return Finding(check, status, found, f"bring {server} nearer to the members" if status != "ok" else "")
+
+
+def _persistence(where: str, info: Mapping[str, Any]) -> list[Finding]:
+    check = f"{where} persistence"
+    if info.get("aof_enabled") in (1, "1"):
+        if info.get("aof_last_write_status", "ok") != "ok":
+            return [Finding(check, "problem", "the append-only file cannot be written", "look at its disk")]
+        return [Finding(check, "ok", "append-only file")]
+    if info.get("rdb_last_bgsave_status", "ok") != "ok":
+        return [Finding(check, "problem", "the last snapshot failed", "look at its disk")]
+    return [
+        Finding(
+            check,
+            "warning",
+            "no append-only file",
+            "CONFIG SET appendonly yes: after a crash Redis forgets records and saved state since its last snapshot",
+        )
+    ]
+
+
+def _eviction(where: str, info: Mapping[str, Any]) -> Finding:
+    policy = str(info.get("maxmemory_policy", "noeviction"))
+    if policy == "noeviction":
+        return Finding(f"{where} eviction", "ok", policy)
+    status: Status = "problem" if policy.startswith("allkeys-") else "warning"
+    return Finding(
+        f"{where} eviction", status, policy, "CONFIG SET maxmemory-policy noeviction: leases must not vanish"
+    )
+
+
+def _memory(where: str, info: Mapping[str, Any]) -> Finding:
+    used, limit = int(info.get("used_memory", 0)), int(info.get("maxmemory", 0))
+    found = f"{used / 2**20:,.0f} MiB used of {f'{limit / 2**20:,.0f} MiB' if limit else 'no limit'}"
+    if limit and used >= limit:
+        return Finding(f"{where} memory", "problem", found, "raise maxmemory, or free some: writes are refused")
+    if limit and used >= 0.8 * limit:
+        return Finding(f"{where} memory", "warning", found, "raise maxmemory before writes are refused")
+    if not limit:
+        help = (
+            "set maxmemory below what its machine or container has: a full Redis refuses writes, a killed one is gone"
+        )
+        return Finding(f"{where} memory", "warning", found, help)
+    return Finding(f"{where} memory", "ok", found)
+
+
+async def _clock(where: str, client: RedisClient) -> Finding:
+    """Compare the clock of the server with ours. Leases don't depend on it, but logs and certificates do."""
+    before = time.time()
+    seconds, microseconds = await client.command("TIME")
+    off_s = int(seconds) + int(microseconds) / 1e6 - (before + time.time()) / 2
+    found = f"{abs(off_s):.3f} s {'ahead of' if off_s > 0 else 'behind'} this machine"
+    if abs(off_s) > CLOCK_OFF_S:
+        return Finding(f"{where} clock", "warning", found, "synchronize the clocks; leases don't need it, logs do")
+    return Finding(f"{where} clock", "ok", found)
+
+
+def _boot_clock() -> Finding:
+    """Check that this machine has a clock that goes on while it is suspended, as leases need."""
+    if hasattr(time, BOOT_CLOCK):
+        return Finding("clock of leases", "ok", f"{BOOT_CLOCK}: goes on while this machine is suspended")
+    return Finding("clock of leases", "warning", f"no {BOOT_CLOCK}", "don't suspend a machine of this kind")

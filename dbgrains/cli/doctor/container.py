@@ -1,0 +1,91 @@
+"""Checks of the container in which `dbgrains doctor` runs: what it may use, and whether signals reach the member.
+
+Run it where a member runs: `kubectl exec deploy/shop -- dbgrains doctor`. All is read from /proc and /sys. Outside of
+containers these name no limits, and the checks find nothing.
+"""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import Final
+
+from dbgrains.cli.doctor.finding import Finding
+
+SHELLS: Final = frozenset({"ash", "bash", "busybox", "dash", "sh", "zsh"})
+
+MEMORY_SHARE_MAX: Final = 0.9
+
+_MARKS: Final = (".dockerenv", "run/.containerenv")
+"""Files that Docker and Podman make."""
+
+PLATFORMS: Final = {"KUBERNETES_SERVICE_HOST": "pods", "ECS_CONTAINER_METADATA_URI_V4": "tasks"}
+"""Variables that Kubernetes and Amazon ECS set, and what members are there."""
+
+
+def examine_container(root: Path = Path("/")) -> list[Finding]:
+    """Look for limits that stop members, and for a first process that keeps signals from them."""
+    found = [_first_process(root)] if _is_container(root) else []
+    group = _control_group(root)
+    return [finding for finding in (*found, _processor_time(group), _memory(group)) if finding is not None]
+
+
+def _is_container(root: Path) -> bool:
+    return any((root / mark).exists() for mark in _MARKS) or any(name in os.environ for name in PLATFORMS)
+
+
+def _first_process(root: Path) -> Finding | None:
+    """Check who gets SIGTERM. A shell that waits for a program does not pass it on."""
+    command = _text(root / "proc/1/cmdline").replace("\0", " ").strip()
+    if not command:
+        return None
+    program = Path(command.split()[0]).name.removeprefix("-")
+    if program not in SHELLS:
+        return Finding("SIGTERM", "ok", f"goes to {program}, the first process of this container")
+    advice = 'a shell keeps SIGTERM from the member: ENTRYPOINT ["uvicorn", ...], or `exec uvicorn` in the script'
+    return Finding("SIGTERM", "warning", f"goes to a shell: {command:.60}", advice)
+
+
+def _control_group(root: Path) -> Path:
+    """The folder with the limits of this process (cgroup v2)."""
+    own = next((line[3:] for line in _text(root / "proc/self/cgroup").splitlines() if line.startswith("0::")), "/")
+    return root / "sys/fs/cgroup" / own.lstrip("/")
+
+
+def _processor_time(group: Path) -> Finding | None:
+    quota, _, period = _text(group / "cpu.max").partition(" ")
+    if not quota.isdecimal():
+        return None  # "max", or no control groups
+    processors = int(quota) / int(period)
+    held_back_s = _counters(group / "cpu.stat").get("throttled_usec", 0) / 1e6
+    found = f"limited to {processors:g} processors"
+    if not held_back_s:
+        return Finding("processor time", "ok", f"{found}, and not held back so far")
+    advice = "request processor time instead of limiting it: a member that is held back looks dead"
+    return Finding("processor time", "warning", f"{found}, held back for {held_back_s:.1f} s in all", advice)
+
+
+def _memory(group: Path) -> Finding | None:
+    limit = _text(group / "memory.max")
+    if not limit.isdecimal():
+        return None
+    files = _counters(group / "memory.stat").get("inactive_file", 0)  # given back when memory is needed
+    used = int(_text(group / "memory.current") or 0) - files
+    found = f"{used / 2**20:,.0f} MiB used of {int(limit) / 2**20:,.0f} MiB"
+    if killed := _counters(group / "memory.events").get("oom_kill", 0):
+        return Finding("memory", "problem", f"{found}; {killed} processes were killed for it", "raise the limit")
+    if used > MEMORY_SHARE_MAX * int(limit):
+        return Finding("memory", "warning", found, "raise the limit: beyond it the member is killed")
+    return Finding("memory", "ok", found)
+
+
+def _counters(path: Path) -> dict[str, int]:
+    """The lines `name number` of a file."""
+    return {name: int(number) for name, _, number in (line.partition(" ") for line in _text(path).splitlines())}
+
+
+def _text(path: Path) -> str:
+    try:
+        return path.read_text(encoding="utf-8", errors="replace").strip()
+    except OSError:
+        return ""

@@ -1,0 +1,42 @@
+"""The checks of `dbgrains doctor` for jobs and reminders that have failed, name a missing method or are overdue."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from dbgrains.cli.doctor.finding import Finding
+from dbgrains.management.client.reminders import read_job_problems
+from dbgrains.reminders.messages import JobProblem, ReminderRow
+
+if TYPE_CHECKING:
+    from dbgrains.cluster.cluster import Cluster
+
+NAMED_MAX: Final = 3
+
+_TEXTS: Final = {
+    JobProblem.FAILED: ("failed permanently", "fix the cause, then run `dbgrains reminders --retry-failed`"),
+    JobProblem.NO_METHOD: (
+        "waiting for a method that no member has",
+        "deploy the method, or remove the jobs with `dbgrains reminders --give-up`",
+    ),
+    JobProblem.OVERDUE: ("overdue", "`dbgrains reminders` shows their errors, and `dbgrains top` the busy grains"),
+}
+
+
+async def examine_jobs(cluster: Cluster) -> list[Finding]:
+    problems, silent = await read_job_problems(cluster)
+    findings = []
+    for problem, (state, advice) in _TEXTS.items():
+        if count := problems.counts.get(problem):
+            named = ", ".join(map(_name_of, problems.examples[problem][:NAMED_MAX]))
+            more = ", ..." if count > NAMED_MAX else ""
+            findings.append(Finding("jobs", "warning", f"{count:,} {state}: {named}{more}", advice))
+    if problems.counts and not findings:
+        unchecked = f" (not checked: the queues of {', '.join(silent)})" if silent else ""
+        findings.append(Finding("jobs", "ok", f"none has failed or is overdue{unchecked}"))
+    return findings
+
+
+def _name_of(row: ReminderRow) -> str:
+    """Receiver and method. The method of a job includes its receiver already."""
+    return row.method if "/" in row.method else f"{row.kind}/{row.identity}.{row.method}"

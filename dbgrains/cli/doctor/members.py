@@ -1,0 +1,92 @@
+"""Checks of the members that are listed: does each answer, and if not, is it dead or is its address wrong?
+
+Both look the same from here. But only a living member renews its entry in the list.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from typing import Final
+
+from dbgrains.backends.redis.membership import RedisProvider
+from dbgrains.cli.doctor.finding import Finding
+from dbgrains.cli.doctor.jobs import examine_jobs
+from dbgrains.cli.observer import Address, Observer, observing
+from dbgrains.errors import DbgrainsError, UnreachableError
+from dbgrains.management.member.operator import DescribeMember, MemberDescription
+from dbgrains.model.topology import Member
+from dbgrains.remote.transport.addresses import is_loopback, split
+
+LOOK_INTERVAL_S: Final = 0.1
+
+WATCHED_MAX_S: Final = 10.0
+"""Longest time for which an entry is watched. The settings for slow fail-overs renew every four seconds."""
+
+
+async def examine_members(address: Address) -> list[Finding]:
+    """Ask each member for its kinds, and find out what is wrong with those that don't answer, and with jobs."""
+    async with observing(address) as observer:
+        if not observer.members:
+            advice = "start a member, or correct --cluster"
+            return [Finding("members", "warning", f"cluster {address.cluster!r} has none", advice)]
+        findings = []
+        silent: list[tuple[Member, DbgrainsError]] = []
+        for member in observer.members:
+            began = asyncio.get_running_loop().time()
+            try:
+                told = await observer.ask(member, DescribeMember(), MemberDescription)
+            except DbgrainsError as error:
+                silent.append((member, error))
+            else:
+                took_ms = 1000 * (asyncio.get_running_loop().time() - began)
+                findings.append(Finding(_check(member), "ok", f"{member.address} answers after {took_ms:.1f} ms"))
+                findings += [
+                    Finding(
+                        f"{member.id} kinds", "warning", f"differs from {text}", "finish the upgrade of all members"
+                    )
+                    for text in told.differences
+                ]
+        explained = asyncio.gather(*(_explain(observer, *one) for one in silent))
+        unreachable, jobs = await asyncio.gather(explained, examine_jobs(observer.cluster))
+        return [*findings, *unreachable, *jobs]
+
+
+def _check(member: Member) -> str:
+    return f"{member.id} port"
+
+
+async def _explain(observer: Observer, member: Member, error: DbgrainsError) -> Finding:
+    """The reason why a member doesn't answer."""
+    left_s = await _left_without_renewal(observer, member)
+    if left_s is not None and left_s < math.inf:
+        refuses = isinstance(error, UnreachableError) and error.refused
+        found = f"{member.address} {'refuses connections' if refuses else 'does not answer'}, and the member has "
+        found += f"stopped renewing its entry: it ended without leaving{'' if refuses else ', or stands still'}"
+        until = f"for {left_s:.1f} s more" if left_s > 0 else "until another member starts"
+        return Finding(_check(member), "warning", found, f"nothing to correct: it is listed {until}")
+    advice = "is the port open, and advertised_host right?"
+    if is_loopback(split(member.address)[0]):
+        advice = "only its own machine reaches this address: set RemoteConfig.host or advertised_host"
+    if left_s is None:
+        advice = f"if it has just ended, nothing: its entry goes by itself. Otherwise: {advice}"
+    return Finding(_check(member), "problem", f"{member.address}: {error}", advice)
+
+
+async def _left_without_renewal(observer: Observer, member: Member) -> float | None:
+    """Time for which a member that has stopped renewing stays listed: infinite if it renews, None if it can't be seen.
+
+    `LeaseConfig` has members renew at least three times in the time that an entry lasts. So the next renewal of a
+    living one comes before half of the time that its entry has left.
+    """
+    provider, loop = observer.cluster.provider, asyncio.get_running_loop()
+    if not isinstance(provider, RedisProvider):
+        return None
+    left_s = await provider.entry_left_s(member.id)
+    watch_until = loop.time() + min(left_s / 2, WATCHED_MAX_S)
+    while loop.time() < watch_until:
+        await asyncio.sleep(LOOK_INTERVAL_S)
+        before_s, left_s = left_s, await provider.entry_left_s(member.id)
+        if left_s > before_s:
+            return math.inf
+    return left_s

@@ -1,0 +1,370 @@
+"""References to grains: `cluster.grain(Cart, "user-42")`.
+
+A reference has the methods of the grain's class and a `cluster_identity`, nothing else; to type checkers it is the
+class itself. Its class is made for the first reference: each method becomes a function that packs the arguments into a
+call message (`method`) and sends it with `cluster.request`. Start reading with `GrainCalls.grain`, then `_CALL`.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, NoReturn, Self, TypeVar
+
+import msgspec
+
+from dbgrains.config import REQUEST_TIMEOUT_S_MAX, check_count, check_flag, check_positive
+from dbgrains.errors import ConfigError
+from dbgrains.grains.codec import TypedArguments, sharing_test
+from dbgrains.grains.idempotency_key import check_key, key_of_caller, with_key
+from dbgrains.grains.search import Search
+from dbgrains.grains.streams import RequestSender, StreamReader
+from dbgrains.model.identity import ClusterIdentity, check_name
+from dbgrains.serialization.references import in_name_of
+
+if TYPE_CHECKING:
+    from dbgrains.actor.process import Headers
+    from dbgrains.actor.system import ActorSystem
+    from dbgrains.grains.contract import GrainContract
+    from dbgrains.grains.grain import Grain
+    from dbgrains.grains.method import CallMessage, GrainMethod
+    from dbgrains.interfaces.state_index import FindGrains, FoundGrains
+
+G = TypeVar("G", bound="Grain")
+
+GENERATED_FILE: Final = "<calls of "
+"""Begins the name of the file in which tracebacks find a method of a reference. There is no such file."""
+
+_CALL: Final = """
+def {name}(self, {parameters}):
+    try:
+        message = {message}
+    except Exception as error:
+        return dbgrains_refused(error)
+    return dbgrains_sent(self, message)
+
+async def dbgrains_sent(self, message):
+    reply = await self._request(self._identity, {kind!r}, message, self._timeout_s)
+    return reply if reply.__class__ in dbgrains_bare else {value}
+"""
+"""Source of a method of a reference. It makes the message now, and not when the coroutine runs first: the caller may
+change the arguments. Names that begin with `dbgrains_` are no parameters."""
+
+_STREAM: Final = """
+def {name}(self, {parameters}):
+    return dbgrains_read(self._requests, dbgrains_method, self._identity, {message}, self._limit_s)
+"""
+"""Source of a method whose answer is a stream."""
+
+
+class GrainCalls:
+    """The part of a cluster that makes references to grains. `context.cluster` of an activation has it as well."""
+
+    __slots__ = ()
+
+    def use_contract(self, contract: GrainContract) -> Mapping[GrainMethod, GrainMethod]:
+        """Register the messages of a contract, so that its calls can be sent to other processes. May be repeated.
+
+        Returns the methods that this process knows already from another class for the same kind, each with the method
+        to call in its place; nearly always none. ConfigError when the two classes don't fit.
+        """
+        raise NotImplementedError
+
+    def grain(
+        self, cls: type[G], identity: str, *, timeout: float | None = None, idempotency_key: str | None = None
+    ) -> G:
+        """The grain `identity` of a class, to call its methods. Nothing is sent, or activated, before that.
+
+        `timeout` is for each call, in seconds; None: the configured one. With an `idempotency_key` a call may be sent
+        again when it may have run, and runs once: see `request`. Streams take no notice of the key.
+        """
+        contract = contract_of(cls)
+        known = self.use_contract(contract)
+        if timeout is not None:
+            timeout = check_positive("timeout", timeout, maximum=REQUEST_TIMEOUT_S_MAX)
+        made = contract.client or _client_class(contract, cls)
+        requests = CallsOfAnotherClass(self, known) if known else self
+        grain: G = made(requests, check_name("identity", identity), timeout, idempotency_key)
+        return grain
+
+    async def find_entries(self, search: FindGrains) -> FoundGrains:
+        """Run one request of a search, on this member or on one that hosts the kind."""
+        raise NotImplementedError
+
+    def find(self, cls: type[G], *conditions: Any, limit: int | None = None, descending: bool = False) -> Search[G]:
+        """Find the grains of a class whose saved state matches the conditions, ordered by the indexed value.
+
+            async for order in cluster.find(Order, Order.status == "open", limit=100): ...
+            page = await cluster.find(Order, Order.due < today, descending=True).page(20, after=cursor)
+            total = await cluster.find(Order, Order.status == "open").count()
+
+        No grain is activated. The state needs `index=True`; a search without conditions needs `listed=True` on the
+        class. Two conditions are two bounds for the same state. Raises ClusterStateError while the index is incomplete.
+        """
+        kind = contract_of(cls).kind
+        states = cls.__dbgrains_states__
+        if states is None:
+            raise TypeError(
+                f"find({cls.__qualname__}): this class declares no states, so nothing is stored of its grains"
+            )
+        if limit is not None:
+            check_count("limit", limit)
+        check_flag("descending", descending)
+        query = msgspec.structs.replace(states.search_for(cls, kind, conditions), descending=descending)
+        return Search(query, limit, self.find_entries, partial(self.grain, cls))
+
+
+def contract_of(cls: Any) -> GrainContract:
+    """The contract of a grain class; ConfigError for anything else."""
+    if not isinstance(cls, type) or not callable(getattr(cls, "contract", None)):
+        raise ConfigError(f"grain(...): got {cls!r:.80}; expected a subclass of Grain")
+    typed: Any = cls
+    contract: GrainContract = typed.contract()
+    return contract
+
+
+def attribute_of(cls: type, method: Any, contract: GrainContract) -> str:
+    """The attribute name of `method` in `cls`. `__name__` is not enough: after `b = decorator(a)` it is "a" for both.
+
+    Of several names, prefer those in the contract, and then those that no subclass has overridden.
+    """
+    function, name = getattr(method, "__func__", method), str(getattr(method, "__name__", ""))
+    if name in contract.methods and getattr(cls, name, None) is function:
+        return name
+    found = [one for base in cls.__mro__ for one, value in vars(base).items() if value is function and callable(value)]
+    found = [one for one in found if one in contract.methods] or found
+    found = [one for one in found if getattr(cls, one) is function] or found
+    return name if name in found or not found else found[0]
+
+
+class CallsOfAnotherClass:
+    """Sends the calls of a grain class whose kind this process knows from another class.
+
+    The other one is the same class before it was defined again, or the implementation of this interface. Arguments and
+    results pass as bytes, as they do between two processes.
+    """
+
+    __slots__ = ("_known", "_requests")
+
+    def __init__(self, requests: Any, known: Mapping[GrainMethod, GrainMethod]) -> None:
+        self._requests = requests
+        self._known = known
+
+    @property
+    def system(self) -> ActorSystem:
+        system: ActorSystem = self._requests.system
+        return system
+
+    @property
+    def context(self) -> Any:
+        """The activation in whose name the calls are made; None outside of grains."""
+        return getattr(self._requests, "context", None)
+
+    def grain(self, cls: type[G], identity: str) -> G:
+        grain: G = self._requests.grain(cls, identity)
+        return grain
+
+    async def send_request(
+        self, identity: str, kind: str, message: Any, timeout: float | None = None, headers: Headers | None = None
+    ) -> Any:
+        method = message.method
+        known = self._known.get(method)
+        if known is None:
+            return await self._requests.send_request(identity, kind, message, timeout, headers)
+        return method.reply_of(
+            known, await self._requests.send_request(identity, kind, known.call_of(message), timeout, headers)
+        )
+
+
+class GrainReference:
+    """A reference to one grain, equal to each other reference to it. It can be an argument or a result."""
+
+    __slots__ = ()
+
+    @property
+    def cluster_identity(self) -> ClusterIdentity:
+        """Kind and identity, for example to subscribe the grain to a topic."""
+        raise NotImplementedError
+
+    def __eq__(self, other: object) -> bool:
+        return self.cluster_identity == other.cluster_identity if isinstance(other, GrainReference) else NotImplemented
+
+    def __hash__(self) -> int:
+        return hash(self.cluster_identity)
+
+    def __copy__(self) -> Self:
+        return self
+
+    def __deepcopy__(self, _: object) -> Self:
+        return self
+
+    def __reduce__(self) -> NoReturn:
+        raise TypeError(
+            f"{self!r} calls through the cluster of this process, so it cannot be pickled. Keep its cluster_identity, "
+            "and ask the cluster for a reference again"
+        )
+
+
+class GrainClient(GrainReference):
+    """A reference to a grain with typed methods. Each contract has a subclass with its methods."""
+
+    __slots__ = ("_identity", "_request", "_requests", "_timeout_s")
+    _contract: GrainContract
+
+    def __init__(
+        self, requests: RequestSender, identity: str, timeout_s: float | None, idempotency_key: str | None = None
+    ) -> None:
+        self._requests = requests
+        self._request = (
+            requests.send_request if idempotency_key is None else _with_idempotency_key(requests, idempotency_key)
+        )
+        self._identity = identity
+        self._timeout_s = timeout_s
+
+    @property
+    def cluster_identity(self) -> ClusterIdentity:
+        """Kind and identity, for example to subscribe the grain to a topic."""
+        return ClusterIdentity(self._contract.kind, self._identity)
+
+    @property
+    def _has_key(self) -> bool:
+        return self._request != self._requests.send_request
+
+    @property
+    def _limit_s(self) -> float:
+        timeout_s: float = self._timeout_s or self._requests.system.cluster.config.request_timeout_s
+        return timeout_s
+
+    def __repr__(self) -> str:
+        return f"<grain {self._contract.kind}/{self._identity!r:.80}>"
+
+
+def _with_idempotency_key(requests: Any, key: object) -> Callable[..., Awaitable[Any]]:
+    """`requests.send_request` with an idempotency key, which each method completes with its own name."""
+    # A number or a UUID is taken as its text. All of pydantic's secrets have the same text, and an address in memory is
+    # used again for another object.
+    text = f"{key}"
+    is_secret = hasattr(key, "get_secret_value") or "'**********'" in f"{text}{key!r}"  # also in another object
+    if isinstance(key, bool) or callable(key) or is_secret or " at 0x" in text:
+        check_key(key)
+    check_key(text)
+
+    def request(identity: str, kind: str, message: CallMessage, timeout: float | None = None) -> Awaitable[Any]:
+        headers = with_key(None, key_of_caller((), message.method.name, text))
+        answer: Awaitable[Any] = requests.send_request(identity, kind, message, timeout, headers)
+        return answer
+
+    return request
+
+
+class _Recorded(Exception):
+    """Raised in the place of sending a call."""
+
+    def __init__(self, message: CallMessage) -> None:
+        super().__init__()
+        self.message = message
+
+
+def recorded_call(method: Any, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> CallMessage | None:
+    """The call that `method(*args, **kwargs)`, a method of a reference, would send. None for a stream."""
+
+    def record(identity: str, kind: str, message: CallMessage, timeout: float | None = None) -> NoReturn:
+        raise _Recorded(message)
+
+    reference: Any = method.__self__
+    twin = object.__new__(type(reference))
+    twin._identity, twin._requests, twin._timeout_s = reference._identity, reference._requests, None
+    twin._request = record
+    try:
+        call = method.__func__(twin, *args, **kwargs)
+        if isinstance(call, Coroutine):
+            call.send(None)
+    except _Recorded as recorded:
+        return recorded.message
+    return None
+
+
+def own_reference(grain: Any) -> Any:
+    """A reference to the grain whose object this is, with the methods of its kind."""
+    context = grain.context
+    contract: GrainContract = context.hosted.kind.contract
+    made = contract.client or _client_class(contract, type(grain))
+    return made(context.cluster, context.identity, None)
+
+
+def _client_class(contract: GrainContract, cls: type) -> type:
+    # `isinstance(reference, Cart)` is true, as it is for type checkers, and for a field that is annotated with `Cart`.
+    names: dict[str, Any] = {"__slots__": (), "_contract": contract, "__class__": property(lambda _: cls)}
+    for attribute, method in contract.methods.items():
+        function = names[attribute] = _compiled(method)
+        function.__qualname__ = f"{contract.owner.rpartition('.')[2]}.{attribute}"
+        function.__module__ = contract.owner.rpartition(".")[0]
+    # No `__getattr__` with a better error: with one, reading any attribute takes twice as long.
+    contract.client = type(f"grain {contract.owner.rpartition('.')[2]}", (GrainClient,), names)
+    return contract.client
+
+
+def _compiled(method: GrainMethod) -> Callable[..., Any]:
+    """A function with the same parameters as the method, so that Python itself binds the arguments.
+
+    Written as source and compiled, as dataclasses do it: a function that takes any arguments and then sorts them takes
+    a microsecond longer.
+    """
+    arguments = method.arguments
+    assert isinstance(arguments, TypedArguments)
+    scope: dict[str, Any] = {
+        "dbgrains_bare": method.bare_results,
+        "dbgrains_packed": method.call,
+        "dbgrains_in_name_of": in_name_of,
+        "dbgrains_method": method,
+        "dbgrains_none": method.no_arguments,
+        "dbgrains_read": StreamReader,
+        "dbgrains_refused": refused,
+        "dbgrains_value": method.value,
+    }
+    refers = method.result is not None and method.result.refers
+    parameters = []
+    for parameter in arguments.parameters:
+        if parameter.keyword_only and "*" not in parameters:
+            parameters.append("*")
+        scope[f"dbgrains_no_{parameter.name}"] = parameter
+        parameters.append(parameter.name if parameter.required else f"{parameter.name}=dbgrains_no_{parameter.name}")
+    source = (_STREAM if method.is_stream else _CALL).format(
+        name=method.attribute,
+        parameters=", ".join(parameters),
+        kind=method.kind,
+        message=_message(method, arguments, scope),
+        value="dbgrains_in_name_of(self._requests, dbgrains_value, reply)" if refers else "dbgrains_value(reply)",
+    )
+    exec(compile(source, f"{GENERATED_FILE}{method.full_name}>", "exec"), scope)
+    function: Callable[..., Any] = scope[method.attribute]
+    if not method.is_stream:
+        scope["dbgrains_sent"].__name__ = method.attribute  # for warnings about a forgotten `await`
+        mark = getattr(inspect, "markcoroutinefunction", None)  # since Python 3.12
+        if mark is not None:
+            mark(function)
+    return function
+
+
+async def refused(error: Exception) -> NoReturn:
+    """Raise the error for arguments that are none of the method, when the call is awaited."""
+    raise error
+
+
+def _message(method: GrainMethod, arguments: TypedArguments, scope: dict[str, Any]) -> str:
+    """The expression that makes the call message, with all arguments up to the last one that was given."""
+    names = [parameter.name for parameter in arguments.parameters]
+    tests = [sharing_test(parameter.annotation, parameter.name, scope) for parameter in arguments.parameters]
+    message = ""
+    for count in range(arguments.required_count, len(names) + 1):
+        args = "".join(f"{name}, " for name in names[:count])
+        longer = f"dbgrains_packed(({args}))" if count else "dbgrains_none"
+        if count and count in method.shared_calls:
+            scope[f"dbgrains_values_{count}"] = method.shared_calls[count]
+            longer = f"dbgrains_values_{count}({args}) if {' and '.join(tests[:count])} else {longer}"
+        if message:
+            last = names[count - 1]
+            longer = f"({longer}) if {last} is not dbgrains_no_{last} else {message}"
+        message = f"({longer})"
+    return message

@@ -1,0 +1,1 @@
+"""The protocols that plug-ins implement: providers, lookups, extensions and state stores."""

@@ -1,0 +1,115 @@
+"""HostService: does what needs the class of a kind, for processes that don't host it.
+
+    $call    takes a question that names a kind, such as `CallWithJson` or `FindGrains`
+
+`ask_host` asks. What is done for each question is in `json_calls` and `find`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+from dbgrains.actor.pid import PID
+from dbgrains.actor.process import Headers, Process, ReplyTo, Sender
+from dbgrains.config import Action, Right
+from dbgrains.errors import (
+    ClusterStateError,
+    DbgrainsError,
+    MessageError,
+    NoMemberForKindError,
+    NotHereError,
+    OverloadedError,
+)
+from dbgrains.logger import get_logger
+from dbgrains.membership.features import Feature, supporting
+from dbgrains.model.topology import Member, by_age
+from dbgrains.util.tasks import TaskSet
+
+if TYPE_CHECKING:
+    from dbgrains.cluster.cluster import Cluster
+
+HOST_SERVICE: Final = "$call"
+
+WORK_MAX: Final = 100
+"""Questions that one member answers for others at a time."""
+
+HOSTS_ASKED_MAX: Final = 3
+"""Members that are asked, one after the other: some may be about to leave, or run a release without this service."""
+
+T = TypeVar("T")
+
+log = get_logger(__name__)
+
+
+class HostService(Process):
+    """Answers the questions of other processes about the kinds that this member hosts."""
+
+    def __init__(self, answers: Mapping[type, tuple[Action, Callable[[Any], Awaitable[object]]]]) -> None:
+        """`answers` has for each type of question what its sender must be allowed to do, and the function."""
+        self._answers = answers
+        self._work = TaskSet(log, "work for another process failed")
+
+    async def close(self) -> None:
+        """Cancel the open work. What has begun in a grain goes on."""
+        await self._work.close()
+
+    def post_user(
+        self, message: Any, sender: Sender = None, headers: Headers | None = None, deadline: float | None = None
+    ) -> None:
+        if not isinstance(sender, ReplyTo):
+            return
+        if type(message) not in self._answers:
+            sender.fail(MessageError(f"{HOST_SERVICE} takes no {type(message).__name__}"))
+        elif len(self._work) >= WORK_MAX:
+            sender.fail(OverloadedError(f"{WORK_MAX} calls of other processes are running; nothing was started"))
+        else:
+            self._work.spawn(self._answer(message, sender), "dbgrains work for another process")
+
+    def right_for(self, message: Any) -> Right:
+        action = self._answers[type(message)][0] if type(message) in self._answers else Action.CALL
+        return Right(action, getattr(message, "kind", ""))
+
+    def post_system(self, message: object) -> None:
+        """Ignore the message: this service cannot be stopped or watched."""
+
+    async def _answer(self, asked: object, sender: ReplyTo) -> None:
+        try:
+            sender.reply(await self._answers[type(asked)][1](asked))
+        except DbgrainsError as error:
+            sender.fail(error)
+
+
+async def ask_host(
+    cluster: Cluster,
+    asked: Any,
+    reply: type[T],
+    timeout_s: float,
+    *,
+    oldest: bool = False,
+    feature: Feature | None = None,
+) -> T:
+    """The answer of a member that hosts the kind: of any one, or always of the `oldest`.
+
+    `cluster` needs none of its classes. With a `feature`, only members that support it are asked.
+    """
+    system, members = cluster.system, cluster.member_list
+    hosts: Sequence[Member] = members.select(asked.kind)
+    if feature is not None:
+        hosts = supporting(hosts, feature, f"request for kind {asked.kind!r:.80}")
+    error: DbgrainsError = NoMemberForKindError(f"no member hosts kind {asked.kind!r:.80}; {members.describe()}")
+    chosen = (
+        sorted(hosts, key=lambda host: by_age(host.id))[:1]
+        if oldest
+        else system.random.sample(hosts, min(len(hosts), HOSTS_ASKED_MAX))
+    )
+    for host in chosen:
+        try:
+            answer = await system.root.request_async(PID(host.address, HOST_SERVICE, host.id), asked, timeout_s)
+        except NotHereError as failure:
+            error = failure
+            continue
+        if not isinstance(answer, reply):
+            raise ClusterStateError(f"{host.id} answered {type(answer).__name__}, expected {reply.__name__}")
+        return answer
+    raise error

@@ -1,0 +1,121 @@
+"""Bottlenecks: the grains for which others wait, from the turns that all members tell of.
+
+Of the hundred orders that hang, the operator needs the one bank that they wait for. So each turn is followed from grain
+to grain to the one that waits for no other, and those that end at the same grain are one bottleneck.
+A reentrant turn blocks no other call, so it appears only if a blocking turn waits for it.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Mapping
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+if TYPE_CHECKING:
+    from dbgrains.management.member.messages import TurnRow
+
+LONG_S: Final = 5.0
+"""A turn, or a wait in line, is worth the operator's attention after this time."""
+
+STEPS_MAX: Final = 100
+"""Grains that are followed from one turn."""
+
+
+class Bottleneck(msgspec.Struct, frozen=True):
+    """Grain that keeps others waiting, or only its own caller."""
+
+    kind: str
+    identity: str
+    method: str = ""
+    runs_for_s: float | None = None
+    """Time for which its turn has been running; None if no member tells of it."""
+
+    waiting: int = 0
+    """Messages behind its turn, or turns of other grains that wait for it, whichever are more."""
+
+    longest_s: float = 0.0
+    """Time for which the first caller has waited, or the last one in its line will have to."""
+
+    victim: TurnRow | None = None
+    """The longest turn of another grain that waits for it, directly or not."""
+
+    ring: list[str] = []
+    """Grains that wait for each other, if this is one of them."""
+
+
+def find_bottlenecks(turns: Iterable[TurnRow], median_s: Mapping[tuple[str, str], float]) -> list[Bottleneck]:
+    """Put turns together that wait for the same grain, the longest wait first.
+
+    `median_s` are the usual durations of methods, by kind and method: a line moves at that pace.
+    """
+    by_grain: defaultdict[tuple[str, str], list[TurnRow]] = defaultdict(list)
+    for turn in turns:
+        by_grain[turn.kind, turn.identity].append(turn)
+    waits: defaultdict[tuple[str, str], list[TurnRow]] = defaultdict(list)
+    causes: dict[tuple[str, str], tuple[TurnRow | None, list[str]]] = {}
+    for same in by_grain.values():
+        for turn in same:
+            if turn.is_reentrant:
+                continue
+            grain, cause, ring = _followed(turn, by_grain)
+            known = causes.get(grain, (None, []))[0]
+            if known is None or (cause is not None and cause.runs_for_s > known.runs_for_s):
+                causes[grain] = cause, ring
+            if (turn.kind, turn.identity) != grain:
+                waits[grain].append(turn)
+    found = [_bottleneck(grain, *cause, waits[grain], median_s) for grain, cause in causes.items()]
+    return sorted(found, key=lambda one: by_age(one, one.longest_s))
+
+
+def by_age(one: TurnRow | Bottleneck, age_s: float) -> tuple[int, str, str]:
+    """Sort key: the oldest first, by name within a second.
+
+    Members measure the ages a few milliseconds apart, so by these alone the order would change with each look.
+    """
+    return -round(age_s), one.kind, one.identity
+
+
+def _followed(
+    turn: TurnRow, by_grain: Mapping[tuple[str, str], list[TurnRow]]
+) -> tuple[tuple[str, str], TurnRow | None, list[str]]:
+    """Follow a turn to the grain that it waits for in the end, with the turn there and the ring that it is part of."""
+    path = [turn]
+    while (awaited := path[-1].awaits) is not None and len(path) < STEPS_MAX:
+        grain = awaited.kind, awaited.identity
+        there = by_grain.get(grain)
+        if there is None:
+            return grain, None, []
+        # A grain may have several turns: the awaited one, or that which it has to wait for.
+        method = awaited.method
+        after = min(there, key=lambda one: (one.method != method, one.is_reentrant))
+        if after in path:
+            ring = path[path.index(after) :]
+            worst = max(ring, key=lambda one: (one.runs_for_s, one.kind, one.identity))
+            return (worst.kind, worst.identity), worst, [f"{one.kind}/{one.identity}" for one in ring]
+        path.append(after)
+    return (path[-1].kind, path[-1].identity), path[-1], []
+
+
+def _bottleneck(
+    grain: tuple[str, str],
+    cause: TurnRow | None,
+    ring: list[str],
+    victims: list[TurnRow],
+    median_s: Mapping[tuple[str, str], float],
+) -> Bottleneck:
+    victim = min(victims, key=lambda one: by_age(one, one.runs_for_s), default=None)
+    longest_s = 0.0 if victim is None else victim.runs_for_s
+    if cause is None:
+        return Bottleneck(*grain, waiting=len(victims), longest_s=longest_s, victim=victim)
+    pace_s = max(cause.runs_for_s, median_s.get((cause.kind, cause.method), 0.0))
+    return Bottleneck(
+        *grain,
+        method=cause.method,
+        runs_for_s=cause.runs_for_s,
+        waiting=max(cause.waiting, len(victims)),
+        longest_s=max(longest_s, cause.runs_for_s, pace_s * cause.waiting),
+        victim=victim,
+        ring=ring,
+    )

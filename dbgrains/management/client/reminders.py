@@ -1,0 +1,145 @@
+"""Reminders of a whole cluster, for operators: those that have failed, and those that come next.
+
+Any member that keeps reminders can read all of their queues.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+
+from dbgrains.actor.pid import PID
+from dbgrains.errors import DbgrainsError
+from dbgrains.management.client.any_member import ask_any_member
+from dbgrains.reminders.messages import (
+    QUEUE_KIND,
+    REMINDERS_ID,
+    JobProblems,
+    ListReminders,
+    ListWaitingJobs,
+    ReminderRow,
+    ReminderRows,
+    ReportJobProblems,
+    register_messages,
+)
+from dbgrains.reminders.schedule import from_us
+
+if TYPE_CHECKING:
+    from dbgrains.cluster.cluster import Cluster
+    from dbgrains.model.topology import Member
+    from dbgrains.reminders.messages import GiveUpReminder, RetryReminder
+
+ROWS_MAX: Final = 100
+
+ASKED_AT_ONCE: Final = 100
+
+REPORT_TIMEOUT_S: Final = 3.0
+
+
+async def read_reminders(cluster: Cluster, kind: str, limit: int, *, failed: bool) -> list[ReminderRow]:
+    """Reminders of all queues in the order of their due times; 0 for no limit. `kind` may be empty for all kinds.
+
+    Calls of an outbox belong to the kind of their receiver, too.
+
+    Each queue is read until it has given enough.
+    """
+    found: list[ReminderRow] = []
+    queue, queues = 0, 1
+    while queue < queues:
+        begin, taken = 0, 0
+        while True:
+            page: ReminderRows = await ask_about_reminders(cluster, ListReminders(queue, begin, failed))
+            rows = [row for row in page.rows if not kind or row.kind == kind or row.method.startswith(f"{kind}/")]
+            found += rows
+            taken, begin, queues = taken + len(rows), page.next, page.queues
+            if not begin or (limit and taken >= limit):
+                break
+        queue += 1
+    return sorted(found, key=lambda row: row.due_us)
+
+
+async def ask_about_reminders(cluster: Cluster, message: Any) -> Any:
+    """Ask a member that keeps reminders. ClusterStateError when none does."""
+    if cluster.remote is not None:
+        register_messages(cluster.remote.serializers)
+    return await ask_any_member(
+        cluster, QUEUE_KIND, REMINDERS_ID, message,
+        without=f"no member of cluster {cluster.name!r} keeps reminders; let them: Cluster(extensions=[Reminders()])",
+    )  # fmt: skip
+
+
+async def describe_waiting_jobs(cluster: Cluster, kind: str, identity: str) -> list[str]:
+    """One sentence for each job that waits in a grain. Empty if no member can report them."""
+    if cluster.remote is not None:
+        register_messages(cluster.remote.serializers)
+    request = ListWaitingJobs(kind, identity)
+    try:
+        found: ReminderRows = await ask_any_member(cluster, kind, REMINDERS_ID, request, without="", timeout_s=2.0)
+    except DbgrainsError:  # an older release, no reminders, or a database outage, which other findings report
+        return []
+    return [
+        f"Job {row.name} ({row.method}) {waiting_text(row)} until {from_us(row.due_us):%Y-%m-%d %H:%M:%S} UTC."
+        for row in found.rows
+    ]
+
+
+def waiting_text(row: ReminderRow) -> str:
+    return f"waits for signal {row.waits_for!r}" if row.waits_for else "sleeps"
+
+
+async def ask_about_failed(
+    cluster: Cluster, kind: str, question: Callable[[str, str, str], RetryReminder | GiveUpReminder]
+) -> list[ReminderRow]:
+    """Ask `question` about each reminder that has failed for good, of one kind or of all (''). Returns those found."""
+    failed = await read_reminders(cluster, kind, 0, failed=True)
+    done: list[ReminderRow] = []
+    for start in range(0, len(failed), ASKED_AT_ONCE):
+        some = failed[start : start + ASKED_AT_ONCE]
+        asked = [question(row.kind, row.identity, row.name) for row in some]
+        answers = await asyncio.gather(*(ask_about_reminders(cluster, one) for one in asked))
+        done += [row for row, answer in zip(some, answers, strict=True) if answer.found]
+    return done
+
+
+async def read_job_problems(cluster: Cluster) -> tuple[JobProblems, list[str]]:
+    """The sum of the members' reports, and the ids of the members that sent none, such as those of 0.2.0."""
+    if cluster.remote is not None:
+        register_messages(cluster.remote.serializers)
+    total, silent = JobProblems(), []
+
+    async def add_report(member: Member) -> None:
+        pid = PID(member.address, REMINDERS_ID, member.id)
+        try:
+            report: JobProblems = await cluster.system.root.request_async(pid, ReportJobProblems(), REPORT_TIMEOUT_S)
+        except DbgrainsError:
+            silent.append(member.id)
+            return
+        for problem, count in report.counts.items():
+            total.counts[problem] = total.counts.get(problem, 0) + count
+            rows = [*total.examples.get(problem, ()), *report.examples[problem]]
+            total.examples[problem] = sorted(rows, key=lambda row: row.due_us)[:ROWS_MAX]
+
+    await asyncio.gather(*(add_report(member) for member in cluster.member_list.members if QUEUE_KIND in member.kinds))
+    return total, sorted(silent)
+
+
+class RemindersView(msgspec.Struct, frozen=True):
+    """The reminders to show: at most `ROWS_MAX` of each."""
+
+    failed: list[ReminderRow]
+    """Reminders that are called no more, until they are tried again."""
+
+    next: list[ReminderRow]
+    """The others by their due times, with the error of the last attempt if there is one."""
+
+    problems: JobProblems = msgspec.field(default_factory=JobProblems)
+
+
+async def look_at_reminders(cluster: Cluster) -> RemindersView:
+    failed = await read_reminders(cluster, "", ROWS_MAX, failed=True)
+    coming = await read_reminders(cluster, "", ROWS_MAX, failed=False)
+    problems, _ = await read_job_problems(cluster)  # the page of the cluster lists members that do not respond
+    return RemindersView(failed[:ROWS_MAX], coming[:ROWS_MAX], problems)

@@ -1,0 +1,133 @@
+"""Topics for operators: subscribers, retained messages and dead letters, without the application's classes.
+
+Any member that hosts topics forwards the requests.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+
+from dbgrains.management.client.any_member import ask_any_member
+from dbgrains.pubsub.codec import register_messages
+from dbgrains.pubsub.messages import (
+    FIRST,
+    REDELIVERED_TOPIC,
+    SUBSCRIBERS_ID,
+    TOPIC_KIND,
+    KeptMessages,
+    LookAtTopic,
+    ReadDeadLetters,
+    ReadTopic,
+    RedeliverDeadLetter,
+    Redelivered,
+    TopicDeadLetter,
+    TopicView,
+)
+from dbgrains.pubsub.replay import KeptMessage
+from dbgrains.pubsub.rules import Position
+from dbgrains.remote.serializer import JSON, MSGPACK, split_wire_type
+
+if TYPE_CHECKING:
+    from dbgrains.cluster.cluster import Cluster
+
+WAIT_S: Final = 5.0
+
+REDELIVERY_TIMEOUT_S: Final = 120.0
+"""Longer than the member's own timeouts, so that its result arrives."""
+
+
+class DeadLetterRow(msgspec.Struct, frozen=True):
+    position: str
+    """In the dead-letter topic."""
+    at: datetime
+    topic: str
+    message_position: str
+    subscriber: str
+    attempts: int
+    outcome: str
+    error: str
+    type: str
+    message: Any
+
+
+async def look_at_topic(cluster: Cluster, topic: str) -> TopicView:
+    view: TopicView = await _ask(cluster, LookAtTopic(topic), None)
+    return view
+
+
+async def read_topic(cluster: Cluster, topic: str, start: str) -> AsyncIterator[tuple[str, KeptMessage]]:
+    """The messages of a topic from a place on, then the new ones: plain values, each with the name of its type."""
+    while True:
+        found: KeptMessages = await _ask(cluster, ReadTopic(topic, start, WAIT_S), 2 * WAIT_S)
+        assert cluster.remote is not None
+        for batch in found.batches:
+            at = datetime.fromtimestamp(batch.at_ms / 1000, UTC)
+            for number, (wire, payload) in enumerate(batch.content.payloads(cluster.remote.serializers), batch.first):
+                serializer, name = split_wire_type(wire)
+                yield name, KeptMessage(_plain(serializer, payload), str(Position(batch.last.epoch, number)), at)
+        start = found.position
+
+
+async def read_dead_letters(cluster: Cluster, topic: str = "", start: str = FIRST) -> AsyncIterator[DeadLetterRow]:
+    """The retained dead letters of one topic, or of all, oldest first, without those that were redelivered."""
+    found = await _ask(cluster, ReadDeadLetters(start), None)
+    redelivered = await redelivered_positions(cluster)
+    while found.batches:
+        assert cluster.remote is not None
+        serializers = cluster.remote.serializers
+        for batch in found.batches:
+            at = datetime.fromtimestamp(batch.at_ms / 1000, UTC)
+            for number, letter in enumerate(batch.content.messages(serializers), batch.first):
+                position = str(Position(batch.last.epoch, number))
+                if isinstance(letter, TopicDeadLetter) and topic in ("", letter.topic) and position not in redelivered:
+                    wire, payload = letter.content.payloads(serializers)[0]
+                    serializer, name = split_wire_type(wire)
+                    yield DeadLetterRow(
+                        position, at, letter.topic,
+                        str(Position(letter.epoch, letter.sequence)), letter.subscriber, letter.attempts,
+                        letter.outcome.name, f"{letter.error_type}: {letter.text}", name, _plain(serializer, payload),
+                    )  # fmt: skip
+        found = await _ask(cluster, ReadDeadLetters(found.position), None)
+
+
+async def redelivered_positions(cluster: Cluster) -> set[str]:
+    """The positions of the dead letters that their subscribers have handled."""
+    positions: set[str] = set()
+    start = FIRST
+    while (found := await _ask(cluster, ReadTopic(REDELIVERED_TOPIC, start, 0.0), None)).batches:
+        assert cluster.remote is not None
+        for batch in found.batches:
+            positions.update(batch.content.messages(cluster.remote.serializers))
+        start = found.position
+    return positions
+
+
+async def redeliver_dead_letter(cluster: Cluster, position: str) -> str:
+    """Give a dead letter to the subscriber that failed. Returns the error, or "" if the subscriber has handled it."""
+    result: Redelivered = await _ask(cluster, RedeliverDeadLetter(position), REDELIVERY_TIMEOUT_S)
+    return result.error
+
+
+def _plain(serializer: int, payload: bytes) -> Any:
+    try:
+        if serializer == MSGPACK:
+            return msgspec.msgpack.decode(payload)
+        if serializer == JSON:
+            return msgspec.json.decode(payload)
+    except msgspec.DecodeError:
+        pass
+    return f"{len(payload)} bytes"
+
+
+async def _ask(cluster: Cluster, question: Any, timeout_s: float | None) -> Any:
+    """Ask a member that hosts topics. ClusterStateError when none does."""
+    if cluster.remote is not None:
+        register_messages(cluster.remote.serializers)
+    return await ask_any_member(
+        cluster, TOPIC_KIND, SUBSCRIBERS_ID, question, timeout_s=timeout_s,
+        without=f"no member of cluster {cluster.name!r} hosts topics; let them: Cluster(extensions=[Topics(store)])",
+    )  # fmt: skip

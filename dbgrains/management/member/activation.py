@@ -1,0 +1,229 @@
+"""Report on one grain: the turns that have begun, where each waits, whom it waits for, and who waits behind it.
+
+Everything is read from what the activation keeps for its own work. So a grain pays nothing for being explained, and a
+question about one grain costs the same on a member with a million.
+"""
+
+from __future__ import annotations
+
+import linecache
+import sysconfig
+from collections.abc import Iterator
+from heapq import nsmallest
+from itertools import chain, islice
+from pathlib import Path
+from types import FrameType
+from typing import TYPE_CHECKING, Any, Final
+
+from dbgrains.activation.hosted_kind import PendingPhase
+from dbgrains.activation.turn import InterleavedTurn, TurnHeaders, calls_in
+from dbgrains.actor.pid import PID
+from dbgrains.actor.process import GIVEN_UP, ReplyTo
+from dbgrains.actor.turn import ENDED, PARKED, RUNNING, SCHEDULED, SUSPENDED, UNSTARTED
+from dbgrains.errors import MovedError
+from dbgrains.grains.method import CallMessage
+from dbgrains.grains.reentrancy import TurnMode
+from dbgrains.grains.reference import GENERATED_FILE
+from dbgrains.management.member.messages import (
+    ROWS_MAX,
+    ActivationReport,
+    AwaitedRow,
+    FrameRow,
+    TurnReport,
+    WaitingRow,
+)
+from dbgrains.model.identity import from_key_form
+from dbgrains.util.failure_text import text_of
+
+if TYPE_CHECKING:
+    from collections.abc import Collection
+
+    from dbgrains.activation.activation import GrainCell
+    from dbgrains.activation.hosted_kind import HostedKind, PendingActivation
+    from dbgrains.activation.turn import RunningTurns
+    from dbgrains.actor.mailbox import Queued
+
+TURNS_MAX: Final = 20
+AWAITED_MAX: Final = 20
+
+FRAMES_MAX: Final = 25
+CODE_MAX: Final = 200
+
+_PACKAGE: Final = str(Path(__file__).parents[2])
+
+_LIBRARIES: Final = (_PACKAGE, *(sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib")), "<")
+
+_PHASES: Final = {
+    PendingPhase.ADMITTING: "waiting for its grant",
+    PendingPhase.STARTING: "starting",
+    PendingPhase.STOPPING: "stopping",
+}
+
+
+def report_activation(hosted: HostedKind | None, identity: str, now: float, storage: str) -> ActivationReport:
+    cell = None if hosted is None else hosted.cell(identity)
+    pending = None if hosted is None else hosted.pending.get(identity)
+    failure = None if hosted is None else hosted.recent_failure(identity, now)
+    if isinstance(failure, MovedError):  # it was handed over, and has not failed
+        failure = None
+    parked = [] if pending is None else pending.parked
+    if cell is None:
+        return ActivationReport(
+            state="not here" if pending is None else _PHASES[pending.phase],
+            waiting=[_waiting_row(item, "", now) for item in parked[:ROWS_MAX]],
+            waiting_count=len(parked),
+            failure="" if failure is None else text_of(failure),
+            storage=storage,
+        )
+    gate, box = cell.gate, cell.box
+    waiting = list(islice(chain(box or (), parked), ROWS_MAX))
+    in_line = 0 if box is None or box.line is None else len(box.line)
+    return ActivationReport(
+        state=_state_of(cell, pending),
+        token=cell.token,
+        may_act_s=None if gate is None else max(0.0, gate.valid_until - gate.boottime()),
+        age_s=max(0.0, now - cell.created_at),
+        idle_s=max(0.0, now - cell.idle_since) if cell.is_idle else 0.0,
+        turns=_turns_of(cell, now),
+        waiting=[_waiting_row(item, cell.name_of(item[0]), now) for item in waiting],
+        waiting_count=waiting_count(cell) + len(parked) + in_line,
+        failure="" if failure is None else text_of(failure),
+        storage=storage,
+    )
+
+
+def waiting_count(cell: GrainCell) -> int:
+    return 0 if cell.box is None else len(cell.box)
+
+
+def turn_name(cell: GrainCell) -> str:
+    """Name of the mailbox's turn that runs: that of the method, the hook, or the type of the message."""
+    return cell.name_of(cell._message)
+
+
+def awaited_by(cell: GrainCell) -> AwaitedRow | None:
+    """The latest call of another grain for which the mailbox's turn waits."""
+    return last_awaited(_mailbox_calls(cell))
+
+
+def last_awaited(calls: dict[int, object] | None) -> AwaitedRow | None:
+    """The latest of these calls, if its receiver is a grain."""
+    row = _awaited_row(next(reversed(calls.values()))) if calls else None
+    return row if row is not None and row.kind else None
+
+
+def _mailbox_calls(cell: GrainCell) -> dict[int, object] | None:
+    turns: RunningTurns | None = getattr(cell, "_running_turns", None)
+    turn: Any = None if turns is None else turns.mailbox_turn
+    if turn is None and isinstance(cell._headers, TurnHeaders):
+        turn = cell._headers.turn
+    return None if turn is None else turn.calls
+
+
+def _state_of(cell: GrainCell, pending: PendingActivation | None) -> str:
+    status = cell._status
+    if status & ENDED:
+        return "stopping"
+    if pending is not None:
+        return _PHASES[pending.phase]
+    if status & UNSTARTED:
+        return "starting"
+    if status & PARKED or not cell.may_act:
+        return "suspended"
+    if status & SUSPENDED:
+        return "failed"
+    if status & RUNNING:
+        return "running"
+    if status & SCHEDULED:
+        return "ready"
+    turns: RunningTurns | None = getattr(cell, "_running_turns", None)
+    return "running" if turns is not None and turns.interleaved else "idle"
+
+
+def _turns_of(cell: GrainCell, now: float) -> list[TurnReport]:
+    found = []
+    workers = cell.system.workers
+    turns: RunningTurns | None = getattr(cell, "_running_turns", None)
+    if cell._status & RUNNING:
+        found.append(
+            TurnReport(
+                method=turn_name(cell),
+                runs_for_s=max(0.0, now - cell.last_used),
+                callers=list(calls_in(cell._headers)),
+                awaits=_awaited(_mailbox_calls(cell)),
+                stack=_stack_of(workers.awaited_by(cell)),
+            )
+        )
+    if turns is not None:
+        methods = {method.turn: method for method in turns.interleaved_methods}
+        for turn in nsmallest(TURNS_MAX, turns.interleaved, key=lambda one: (one.mode is TurnMode.FREE, one.began_at)):
+            method: InterleavedTurn | None = methods.get(turn)
+            found.append(
+                TurnReport(
+                    method=turn.method,
+                    runs_for_s=max(0.0, now - turn.began_at),
+                    callers=list(calls_in(turn.headers)),
+                    awaits=_awaited(turn.calls),
+                    stack=[] if method is None else _stack_of(workers.awaited_by(method)),
+                    is_reentrant=turn.mode is TurnMode.FREE,
+                )
+            )
+    return found
+
+
+def _awaited(calls: dict[int, object] | None) -> list[AwaitedRow]:
+    return [] if calls is None else [_awaited_row(receiver) for receiver in islice(calls.values(), AWAITED_MAX)]
+
+
+def _awaited_row(receiver: Any) -> AwaitedRow:
+    if isinstance(receiver, PID):
+        namespace, _, key = receiver.id.partition("/")
+        if namespace != "@grain" or key.count("/") != 1:
+            return AwaitedRow("", str(receiver))
+        name = from_key_form(key)
+        return AwaitedRow(name.kind, name.identity)
+    kind, identity, message, *_ = receiver
+    return AwaitedRow(str(kind), str(identity), _name_of(message))
+
+
+def _name_of(message: object) -> str:
+    if message is None:
+        return ""
+    return message.method.name if isinstance(message, CallMessage) else type(message).__name__
+
+
+def _waiting_row(item: Queued, method: str, now: float) -> WaitingRow:
+    message, sender, headers, deadline = item
+    until = sender.waits_until if isinstance(sender, ReplyTo) else deadline
+    callers: Collection[str] = calls_in(headers)
+    return WaitingRow(
+        method=method or _name_of(message),
+        caller=list(callers)[-1] if callers else "",
+        gives_up_in_s=None if until is None else 0.0 if until == GIVEN_UP else max(0.0, until - now),
+    )
+
+
+def _stack_of(awaited: Any) -> list[FrameRow]:
+    """The frames of a coroutine that waits, the innermost last, without those that dbgrains has around each turn."""
+    frames = [(frame.f_code.co_filename, frame.f_lineno, frame.f_code.co_qualname) for frame in _frames_of(awaited)]
+    while frames and frames[0][0].startswith(_PACKAGE):
+        del frames[0]
+    return [
+        FrameRow(file, line, function, linecache.getline(file, line).strip()[:CODE_MAX], file.startswith(_LIBRARIES))
+        for file, line, function in frames[-FRAMES_MAX:]
+        if not file.startswith(GENERATED_FILE)
+    ]
+
+
+def _frames_of(awaited: Any) -> Iterator[FrameType]:
+    while awaited is not None:
+        frame = next(
+            (found for name in ("cr_frame", "gi_frame", "ag_frame") if (found := getattr(awaited, name, None))), None
+        )
+        if frame is None:
+            return
+        yield frame
+        awaited = next(
+            (found for name in ("cr_await", "gi_yieldfrom", "ag_await") if (found := getattr(awaited, name, None))),
+            None,
+        )

@@ -1,0 +1,151 @@
+"""Report on one member: its kinds and rates, the turns that wait, its events.
+
+The size of the report, and the work for it, don't grow with the number of activations: nothing goes through them.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable
+from dataclasses import asdict, is_dataclass
+from heapq import nlargest
+from operator import attrgetter
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+
+from dbgrains.activation.activation import GrainCell
+from dbgrains.activation.turn import InterleavedTurn
+from dbgrains.grains.reentrancy import TurnMode
+from dbgrains.management.member.activation import awaited_by, last_awaited, turn_name, waiting_count
+from dbgrains.management.member.messages import KINDS_MAX, ROWS_MAX, ActivityReport, KindRow, TopicRow, TurnRow
+from dbgrains.version import __version__
+
+if TYPE_CHECKING:
+    from dbgrains.actor.system import ActorSystem
+    from dbgrains.cluster.cluster import Cluster
+    from dbgrains.cluster.node import Node
+    from dbgrains.management.member.call_meter import CallMeter
+    from dbgrains.management.member.event_log import EventLog
+    from dbgrains.management.member.messages import ReportActivity
+
+LOOKED_AT_MAX: Final = 200
+"""Oldest turns that are looked at. Some belong to actors that are no grains."""
+
+LINES_LOOKED_AT_MAX: Final = 5_000
+"""Oldest turns whose mailboxes are counted, which takes a millisecond."""
+
+UNREACHABLE_MAX: Final = 20
+
+_STATM: Final = Path("/proc/self/statm")
+
+
+def report_activity(
+    asked: ReportActivity, cluster: Cluster, node: Node, up_s: float, meter: CallMeter, events: EventLog
+) -> ActivityReport:
+    calls = meter.figures()
+    kinds = [
+        KindRow(name, active=len(hosted.active), changing=len(hosted.pending))
+        for name, hosted in node.activator.kinds.items()
+    ]
+    return ActivityReport(
+        member_id=node.member.id,
+        version=__version__,
+        state=cluster.state.value,
+        up_s=up_s,
+        loop_lag_s=node.heartbeat.loop_lag_s,
+        memory_bytes=_memory_bytes(),
+        activations=node.activator.count,
+        kinds=sorted(kinds, key=lambda kind: kind.active, reverse=True)[:KINDS_MAX],
+        **calls._asdict(),
+        running=notable_turns(node.system),
+        running_count=node.system.workers.waiting_turns,
+        events=events.after(asked.events_after),
+        members=len(node.members.members),
+        unreachable=sorted(node.members.unreachable)[:UNREACHABLE_MAX],
+        storage=storage_trouble(cluster),
+        storage_latency_s=getattr(cluster.lookup, "latency_s", None),
+        figures=_figures(cluster),
+        topics=_topics(cluster),
+        outdated_kinds=node.contract_check.outdated_kinds()[:KINDS_MAX],
+    )
+
+
+def storage_trouble(cluster: Cluster) -> str:
+    """Reason why no new grains can start on this member now; empty if they can."""
+    return str(getattr(cluster.lookup, "trouble", ""))  # isinstance(..., StoredLookup) takes half of a report's time
+
+
+def longest_turns(system: ActorSystem) -> list[TurnRow]:
+    return _rows_of(system.workers.longest_waiting(LOOKED_AT_MAX), system.clock.now())
+
+
+def notable_turns(system: ActorSystem) -> list[TurnRow]:
+    """Return the turns that tell most about a jam, the longest first.
+
+    The longest turns alone may all belong to victims: the grain that they wait for can begin a new turn each second.
+    """
+    longest = longest_turns(system)
+    causes = [row for row in longest if row.awaits is None and not row.is_reentrant]
+    lines = _rows_of(longest_lines(system), system.clock.now())
+    found = {(row.kind, row.identity, row.method): row for row in (*longest[:ROWS_MAX], *causes[:ROWS_MAX], *lines)}
+    return sorted(found.values(), key=_age, reverse=True)
+
+
+def longest_lines(system: ActorSystem) -> list[GrainCell]:
+    looked_at = system.workers.longest_waiting(LINES_LOOKED_AT_MAX)
+    return nlargest(ROWS_MAX, [one for one in looked_at if isinstance(one, GrainCell) and one.box], key=waiting_count)
+
+
+def _rows_of(running: Iterable[object], now: float) -> list[TurnRow]:
+    """The rows of turns, the longest first. Those of actors that are no grains are left out."""
+    return sorted((row for one in running if (row := _turn_row(one, now)) is not None), key=_age, reverse=True)
+
+
+def _turn_row(running: object, now: float) -> TurnRow | None:
+    is_reentrant = False
+    if isinstance(running, GrainCell):
+        cell, method, began_at, awaits = running, turn_name(running), running.last_used, awaited_by(running)
+    elif isinstance(running, InterleavedTurn):
+        turn = running.turn
+        cell, method, began_at, awaits = turn.cell, turn.method, turn.began_at, last_awaited(turn.calls)
+        is_reentrant = turn.mode is TurnMode.FREE
+    else:
+        return None
+    return TurnRow(
+        cell.kind, cell.identity, method, max(0.0, now - began_at), waiting_count(cell), awaits, is_reentrant
+    )
+
+
+_age: Final = attrgetter("runs_for_s")
+
+
+def _topics(cluster: Cluster) -> list[TopicRow]:
+    busiest = next((found for one in cluster.extensions if (found := getattr(one, "busiest", None))), None)
+    topics: list[Any] = [] if busiest is None else busiest(ROWS_MAX)
+    return [TopicRow(one.topic, len(one.subscribers), one.pending_count, one.log.retained_count) for one in topics]
+
+
+def _figures(cluster: Cluster) -> dict[str, dict[str, float]]:
+    """The numbers of the extensions that keep statistics."""
+    found = {}
+    for extension in cluster.extensions:
+        read = getattr(extension, "statistics", None)
+        try:
+            statistics: Any = read() if callable(read) else None
+        except Exception:  # noqa: BLE001  it may be stopping, or code of the application
+            continue
+        if is_dataclass(statistics) and not isinstance(statistics, type):
+            numbers = {name: value for name, value in asdict(statistics).items() if isinstance(value, int | float)}
+            if (by_clients := numbers.pop("delivered_to_clients", 0)) and "delivered" in numbers:
+                numbers["delivered"] += by_clients  # clients are not asked
+            found[type(extension).__name__] = numbers
+    return found
+
+
+def _memory_bytes() -> int:
+    """Memory that the process has in use; 0 where the system doesn't tell."""
+    try:
+        pages = int(_STATM.read_text(encoding="ascii").split()[1])
+    except (OSError, ValueError, IndexError):
+        return 0
+    return pages * os.sysconf("SC_PAGE_SIZE")

@@ -1,0 +1,220 @@
+"""CallMeter: measures the calls of grains on one member, while an operator looks.
+
+The first question puts a measurement around each method, and `KEEP_S` after the last question it is taken away. At most
+`CALLS_MAX` calls are measured in each second: from a busy member the first ones stand for all. So the measurement costs
+the same for a hundred calls per second and for a hundred thousand.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict, deque
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from functools import partial
+from heapq import nlargest
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from dbgrains.activation.job_attempt import JobSuspended
+from dbgrains.errors import GrainError
+from dbgrains.grains.interceptor import begin_around, end_around
+from dbgrains.grains.kind import ClusterKind, GrainKind
+from dbgrains.management.member.messages import METHODS_MAX, ROWS_MAX, GrainRow, MethodRow
+
+if TYPE_CHECKING:
+    from types import TracebackType
+
+    from dbgrains.activation.activation import TypedCell
+    from dbgrains.activation.invoker import MethodHandler
+    from dbgrains.actor.process import Headers
+    from dbgrains.actor.system import ActorSystem
+    from dbgrains.grains.interceptor import Around
+
+SECOND_S: Final = 1.0
+
+SECONDS_KEPT: Final = 10
+"""Rates and durations are those of so many seconds."""
+
+CALLS_MAX: Final = 500
+
+KEEP_S: Final = 15.0
+"""The measurement ends so long after the last question."""
+
+
+class MeasuredCall(NamedTuple):
+    kind: str
+    identity: str
+    method: str
+    duration_s: float
+    has_failed: bool
+    was_refused: bool = False
+    """The method has refused the call, by an error with a code of its own. That is no failure."""
+
+
+class SecondOfCalls:
+    """Calls that ended in one second, more or less."""
+
+    def __init__(self, began_at: float) -> None:
+        self.began_at = began_at
+        self.calls: list[MeasuredCall] = []
+        self.lasted_s = 0.0
+        """Length of the second; 0 until it is over, and then no call is added."""
+        self.measured_s = 0.0
+        """Time until `CALLS_MAX` was reached; 0 before that."""
+
+    @property
+    def weight(self) -> float:
+        """Number of calls for which one measured call stands."""
+        return self.lasted_s / self.measured_s if self.measured_s else 1.0
+
+
+class CallFigures(NamedTuple):
+    """Summary of the last seconds."""
+
+    measured_s: float = 0.0
+    calls_per_s: float = 0.0
+    errors_per_s: float = 0.0
+    methods: list[MethodRow] = []  # noqa: RUF012  a NamedTuple's default, never changed
+    busiest: list[GrainRow] = []  # noqa: RUF012
+    slowest: list[GrainRow] = []  # noqa: RUF012
+
+
+class CallMeter:
+    """Measures the methods of the grains of one member."""
+
+    def __init__(self, system: ActorSystem, kinds: Iterable[ClusterKind]) -> None:
+        self._system = system
+        self._kinds = [kind for kind in kinds if isinstance(kind, GrainKind)]
+        self._around: dict[MethodHandler, Around] = {}
+        """The measurement around each method; empty while there is none."""
+        self._seconds: deque[SecondOfCalls] = deque(maxlen=SECONDS_KEPT)
+        self._second: SecondOfCalls | None = None
+        """The present second; None while nothing is measured."""
+        self._timer: asyncio.TimerHandle | None = None
+        self._asked_at = 0.0
+        self._figures: CallFigures | None = CallFigures()
+        """Made once per second, however many ask."""
+
+    def figures(self) -> CallFigures:
+        """Return what was measured, and go on measuring for a while."""
+        self._asked_at = self._system.stopwatch()
+        if self._second is None:
+            self._begin_second()
+        if self._figures is None:
+            self._figures = summarize(self._seconds)
+        return self._figures
+
+    def stop(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+        self._end_measuring()
+        self._second = None
+        self._seconds.clear()
+        self._figures = CallFigures()
+
+    def _begin_second(self) -> None:
+        self._second = SecondOfCalls(self._system.stopwatch())
+        self._timer = asyncio.get_running_loop().call_later(SECOND_S, self._end_second)
+        for kind in self._kinds:
+            for handler in kind.handlers():
+                if handler not in self._around:  # a class may be needed later than the others
+                    around = self._around[handler] = self._measure(kind.name, handler.method.name)
+                    begin_around(handler, around)
+
+    def _end_second(self) -> None:
+        second, now = self._second, self._system.stopwatch()
+        assert second is not None
+        if now - self._asked_at > KEEP_S:
+            self.stop()
+            return
+        second.lasted_s = now - second.began_at
+        self._seconds.append(second)
+        self._figures = None
+        self._begin_second()
+
+    def _end_measuring(self) -> None:
+        for handler, around in self._around.items():
+            end_around(handler, around)
+        self._around.clear()
+
+    def _measure(self, kind: str, method: str) -> Around:
+        def around(context: TypedCell, _: Headers) -> AbstractContextManager[object]:
+            if context.system is not self._system:  # another cluster of this process has the same class
+                return nullcontext()
+            return Measured(partial(self._ended, kind, context.identity, method), self._system.stopwatch)
+
+        return around
+
+    def _ended(self, kind: str, identity: str, method: str, duration_s: float, error: BaseException | None) -> None:
+        second = self._second
+        if second is None or second.measured_s:
+            return
+        if isinstance(error, asyncio.CancelledError | GeneratorExit | JobSuspended):
+            error = None
+        was_refused = isinstance(error, GrainError) and error.code != GrainError.code
+        has_failed = error is not None and not was_refused
+        second.calls.append(MeasuredCall(kind, identity, method, duration_s, has_failed, was_refused))
+        if len(second.calls) >= CALLS_MAX:
+            second.measured_s = max(self._system.stopwatch() - second.began_at, 1e-6)
+            self._end_measuring()
+
+
+class Measured:
+    """Context manager that tells `ended` how long a method took, and its error."""
+
+    __slots__ = ("_began_at", "_ended", "_stopwatch")
+
+    def __init__(self, ended: Callable[[float, BaseException | None], None], stopwatch: Callable[[], float]) -> None:
+        self._ended = ended
+        self._stopwatch = stopwatch
+
+    def __enter__(self) -> None:
+        self._began_at = self._stopwatch()
+
+    def __exit__(self, _: object, error: BaseException | None, __: TracebackType | None) -> None:
+        self._ended(self._stopwatch() - self._began_at, error)
+
+
+def summarize(seconds: Sequence[SecondOfCalls]) -> CallFigures:
+    """Make the rates and durations of some seconds."""
+    lasted_s = sum(second.lasted_s for second in seconds)
+    if not lasted_s:
+        return CallFigures()
+    methods: defaultdict[tuple[str, str], list[tuple[float, MeasuredCall]]] = defaultdict(list)
+    counts: defaultdict[tuple[str, str], float] = defaultdict(float)
+    longest: defaultdict[tuple[str, str], float] = defaultdict(float)
+    for second in seconds:
+        weight = second.weight
+        for call in second.calls:
+            methods[call.kind, call.method].append((weight, call))
+            grain = call.kind, call.identity
+            counts[grain] += weight
+            longest[grain] = max(longest[grain], call.duration_s)
+
+    def rows(figures: Mapping[tuple[str, str], float]) -> list[GrainRow]:
+        shown = nlargest(ROWS_MAX, figures, key=figures.__getitem__)
+        return [GrainRow(*grain, counts[grain] / lasted_s, longest[grain]) for grain in shown]
+
+    found = [_method_row(*method, calls, lasted_s) for method, calls in methods.items()]
+    return CallFigures(
+        measured_s=lasted_s,
+        calls_per_s=sum(row.calls_per_s for row in found),
+        errors_per_s=sum(row.errors_per_s for row in found),
+        methods=nlargest(METHODS_MAX, found, key=lambda row: row.calls_per_s),
+        busiest=rows(counts),
+        slowest=rows(longest),
+    )
+
+
+def _method_row(kind: str, method: str, calls: Sequence[tuple[float, MeasuredCall]], lasted_s: float) -> MethodRow:
+    durations = sorted(call.duration_s for _, call in calls)
+    return MethodRow(
+        kind,
+        method,
+        calls_per_s=sum(weight for weight, _ in calls) / lasted_s,
+        errors_per_s=sum(weight for weight, call in calls if call.has_failed) / lasted_s,
+        p50_s=durations[len(durations) // 2],
+        p99_s=durations[int(0.99 * len(durations))],
+        refusals_per_s=sum(weight for weight, call in calls if call.was_refused) / lasted_s,
+    )

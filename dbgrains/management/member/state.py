@@ -1,0 +1,38 @@
+"""Report on the declared states of one grain, as JSON of a bounded size.
+
+The grain is neither activated nor asked, so the report comes also while one of its turns never ends.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final
+
+from dbgrains.management.member.json_form import JsonForm
+from dbgrains.management.member.messages import StateReport, StateRow
+from dbgrains.model.identity import ClusterIdentity
+
+if TYPE_CHECKING:
+    from dbgrains.activation.hosted_kind import HostedKind
+    from dbgrains.grains.context import StateSeen
+
+CHARACTERS_MAX: Final = 60_000
+"""Size of a report. The states of a grain share it equally."""
+
+
+async def report_state(hosted: HostedKind, identity: str, system: Any) -> StateReport:
+    cell = hosted.cell(identity)
+    grain = None if cell is None else getattr(cell.actor, "grain", None)
+    cls = getattr(hosted.kind, "class_with_states", None) if grain is None else type(grain)
+    loader = getattr(cls, "__dbgrains_states__", None)
+    if loader is None:
+        return StateReport(is_in_memory=cell is not None)
+    seen = await loader.look(cls, grain, ClusterIdentity(hosted.name, identity), system)
+    characters = CHARACTERS_MAX // max(1, len(seen.states))
+    return StateReport(seen.are_in_memory, [_row(state, characters) for state in seen.states])
+
+
+def _row(state: StateSeen, characters: int) -> StateRow:
+    form = JsonForm(characters)
+    value = form.of(state.value)
+    shortened = "It is shortened where … stands." if form.is_shortened else ""
+    return StateRow(state.name, value, " ".join(filter(None, (form.of(state.note), shortened))))

@@ -1,0 +1,1 @@
+"""The delivery engine of one topic: a log, and a cursor per subscriber. Start with `dispatcher`."""

@@ -1,0 +1,206 @@
+"""Flights: the deliveries that a topic has sent, until their subscribers are reported or their deadline passes.
+
+Subscribers of uneven speed drift apart, and each position needs its own `Deliver`. To send each payload to a process
+only once, the process caches it (`payload_cache`), and later deliveries refer to it by sequence number. The topic
+tracks one contiguous range per process. That range is only a hint: after a cache miss the delivery is resent in full.
+
+What a report means for a cursor is decided in `outcomes`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, replace
+from enum import Enum, auto
+from typing import TYPE_CHECKING, Final
+
+from dbgrains.actor.process import Headers, ReplyTo
+from dbgrains.errors import ConnectionLostError, DbgrainsError, OverloadedError, RequestTimeoutError
+from dbgrains.pubsub.messages import CACHE_MISS_HEADER, LOCAL, REVISION_HEADER, Deliver, DeliveryReport, Report
+
+if TYPE_CHECKING:
+    from dbgrains.pubsub.engine.cursors import Cursor, Cursors
+    from dbgrains.pubsub.engine.log import Log
+    from dbgrains.pubsub.messages import KeptBatch, Location
+    from dbgrains.pubsub.runtime import TopicRuntime
+
+REPORT_GRACE_S: Final = 2.0
+"""Time for a report to arrive after `subscriber_timeout_s`, at which the subscriber's process sends one."""
+
+
+class Purpose(Enum):
+    DELIVER = auto()
+
+    FLUSH = auto()
+    """Carries its whole payload, because it could not be resent after a cache miss."""
+
+    PROBE = auto()
+    """Carries no messages and moves no cursor. It asks whether a subscriber is in a call cycle."""
+
+
+@dataclass(slots=True, eq=False)
+class Flight(ReplyTo):
+    """One delivery to the subscribers of one process."""
+
+    owner: Flights
+    purpose: Purpose
+    deliver: Deliver
+    batch: KeptBatch
+    location: Location
+    call_chain: str | None
+    open: dict[int, Cursor]
+    """Subscribers that are not reported yet, by their index in `deliver`."""
+    sent_at: float
+    deadline: float
+    on_response: Callable[[], None] | None = None
+    """Set while the request to another process has no response."""
+
+    def reply(self, message: object, headers: Headers | None = None) -> None:
+        self._responded()
+        self.owner.on_reply(self, message, headers or {})
+
+    def fail(self, error: DbgrainsError) -> None:
+        self._responded()
+        self.owner.fail(self, error)
+
+    def _responded(self) -> None:
+        callback, self.on_response = self.on_response, None
+        if callback is not None:
+            callback()
+
+
+@dataclass(slots=True)
+class Peer:
+    """Another process with subscribers."""
+
+    is_current: bool = False
+    """True once it has sent `REVISION_HEADER`. Until then it is treated as a process of 0.2.0."""
+    epoch: int = 0
+    cached: range = range(0)
+    """The messages of `epoch` that it should have in its payload cache."""
+
+
+class Flights:
+    def __init__(
+        self,
+        log: Log,
+        cursors: Cursors,
+        runtime: TopicRuntime,
+        on_report: Callable[[Flight, DeliveryReport], None],
+        on_failure: Callable[[Flight, DbgrainsError], None],
+    ) -> None:
+        self.open: dict[int, Flight] = {}
+        self.needed_from = 1
+        """The oldest message that a subscriber still needs. Payload caches evict the earlier ones."""
+        self._log, self._cursors, self._runtime = log, cursors, runtime
+        self._on_report, self._on_failure = on_report, on_failure
+        self._timeout_s, self._now = runtime.config.subscriber_timeout_s, runtime.system.now
+        self._peers: dict[Location, Peer] = {}
+        self._last_id = 0
+
+    def is_current(self, location: Location) -> bool:
+        """False if the process may run 0.2.0."""
+        return location == LOCAL or (location in self._peers and self._peers[location].is_current)
+
+    def send(
+        self,
+        cursors: list[Cursor],
+        location: Location,
+        batch: KeptBatch,
+        call_chain: str | None = None,
+        purpose: Purpose = Purpose.DELIVER,
+    ) -> None:
+        """Send `batch` to subscribers that share a process and a position. `call_chain`: the calls that wait for it."""
+        log, is_probe, last = self._log, purpose is Purpose.PROBE, batch.last.sequence
+        at_least_once = [one for one in cursors if one.at_least_once]
+        at_most_once = [one for one in cursors if not one.at_least_once] if at_least_once else cursors
+        self._last_id += 1
+        deliver = Deliver(
+            log.topic, log.activation, self._last_id, batch.first, batch.content,
+            tuple([one.local_id for one in at_most_once]), tuple([one.local_id for one in at_least_once]),
+            restart=is_probe or not cursors[0].sent, timeout_s=self._timeout_s, report_to=self._runtime.address,
+            kept_epoch=batch.last.epoch if log.is_persistent else 0, is_first=cursors[0].is_new and not is_probe,
+        )  # fmt: skip
+        for cursor in () if is_probe else cursors:
+            cursor.sent = last
+            cursor.flight_count += 1
+        indexed, now = dict(enumerate(at_most_once + at_least_once)), self._now()
+        flight = Flight(self, purpose, deliver, batch, location, call_chain, indexed, now, self._next_deadline())
+        self.open[self._last_id] = flight
+        if location == LOCAL:
+            self._runtime.delivery.take(deliver, self.reported, call_chain)
+        else:
+            self._post(flight)
+
+    def _next_deadline(self) -> float:
+        return self._now() + self._timeout_s + REPORT_GRACE_S
+
+    def _post(self, flight: Flight) -> None:
+        deliver = flight.deliver
+        is_for_all = len(flight.open) == len(self._cursors.by_key)  # so no other delivery will refer to it
+        if flight.purpose is Purpose.DELIVER and deliver.content and not is_for_all:
+            deliver = self._without_cached(deliver, flight.batch.last.epoch, self._peer(flight.location))
+        flight.deadline += self._runtime.post(flight.location, deliver, flight, flight.call_chain)
+
+    def _without_cached(self, deliver: Deliver, epoch: int, peer: Peer) -> Deliver:
+        """Omit the payloads that `peer` has cached, and ask it to cache the others."""
+        first, count, cached = deliver.sequence, len(deliver.content), peer.cached
+        if (epoch, first) < (peer.epoch, cached.start):  # a subscriber behind the cache must not displace it
+            return deliver
+        if not peer.is_current or epoch != peer.epoch or first > cached.stop:
+            cached = range(first, first)
+        omitted = min(count, cached.stop - first)
+        peer.epoch = epoch
+        peer.cached = range(max(cached.start, min(first, self.needed_from)), max(cached.stop, first + count))
+        content = deliver.content.part(omitted, count)
+        return replace(deliver, content=content, cached_count=omitted, cache_from=peer.cached.start)
+
+    def _peer(self, location: Location) -> Peer:
+        if location not in self._peers:
+            if len(self._peers) > 2 * len(self._cursors.by_key):  # most of them have no subscriber any more
+                used = {cursor.location for cursor in self._cursors.by_key.values()}
+                self._peers = {one: peer for one, peer in self._peers.items() if one in used}
+            self._peers[location] = Peer()
+        return self._peers[location]
+
+    def on_reply(self, flight: Flight, message: object, headers: Headers) -> None:
+        peer = self._peer(flight.location)
+        peer.is_current = REVISION_HEADER in headers
+        if CACHE_MISS_HEADER in headers:
+            peer.cached = range(0)
+            if self._log.is_closed or any(one.is_final for one in flight.open.values()):  # a flush has overtaken it
+                self.fail(flight, OverloadedError("the subscriber's process has evicted the messages from its cache"))
+            elif flight.deliver.delivery_id in self.open:
+                self._post(flight)
+        elif isinstance(message, Report):
+            for report in message.deliveries:
+                self.reported(report)
+
+    def reported(self, report: DeliveryReport) -> None:
+        flight = self.open.get(report.delivery_id)
+        if flight is not None and not self._log.is_closed:
+            flight.deadline = self._next_deadline()
+            self._on_report(flight, report)
+            if not flight.open or flight.purpose is Purpose.PROBE:
+                del self.open[report.delivery_id]
+
+    def fail(self, flight: Flight, error: DbgrainsError) -> None:
+        """End a delivery that did not arrive, or for which no report arrived."""
+        if self.open.pop(flight.deliver.delivery_id, None) is not None and flight.purpose is not Purpose.PROBE:
+            self._on_failure(flight, error)
+
+    def expire(self, members: frozenset[str]) -> Iterator[None]:
+        """Fail the deliveries that are past their deadline, or whose member has crashed."""
+        yield from self.fail_departed(members)
+        now = self._now()
+        for flight in [one for one in self.open.values() if one.deadline < now]:
+            self.fail(flight, RequestTimeoutError(f"no report of a delivery to {flight.location[0] or 'this process'}"))
+            yield
+
+    def fail_departed(self, members: frozenset[str]) -> Iterator[None]:
+        """Fail the deliveries to members that have left. A member that is still connected may yet finish them."""
+        for flight in list(self.open.values()):
+            if self._runtime.has_left(flight.location, members) and not self._runtime.is_connected(flight.location):
+                if flight.on_response is None:  # otherwise the connection fails the request
+                    self.fail(flight, ConnectionLostError(f"member {flight.location[1]} has left the cluster"))
+                yield

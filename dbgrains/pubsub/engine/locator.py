@@ -1,0 +1,80 @@
+"""Locator: finds, and if necessary activates, the grains that are subscribed to one topic."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+
+from dbgrains.errors import DbgrainsError
+from dbgrains.pubsub.messages import LOCAL
+
+if TYPE_CHECKING:
+    from dbgrains.pubsub.engine.cursors import Cursor, Cursors
+    from dbgrains.pubsub.engine.log import Log
+    from dbgrains.pubsub.runtime import TopicRuntime
+    from dbgrains.pubsub.searches import Searches
+
+SENDING_BYTES_PER_S: Final = 100_000_000
+
+
+class Locator:
+    """`on_not_found` also gets the last message at the start of the search: later ones get a new search."""
+
+    def __init__(
+        self,
+        log: Log,
+        cursors: Cursors,
+        runtime: TopicRuntime,
+        on_not_found: Callable[[Cursor, DbgrainsError, int], None],
+    ) -> None:
+        self._log, self._cursors, self._runtime, self._on_not_found = log, cursors, runtime, on_not_found
+        self._found: list[Cursor] = []
+        self._searching = 0
+
+    def locate(self, cursor: Cursor) -> None:
+        """Keep a cursor busy until its grain has a location, or the search has failed."""
+        if self._runtime.system.registry.get(cursor.local_id) is None:
+            self._enqueue(cursor, self._runtime.searches)
+        else:
+            cursor.location = LOCAL
+            self._cursors.release((cursor,))
+
+    def _enqueue(self, cursor: Cursor, queue: Searches) -> None:
+        queue.add(partial(self._search, cursor, queue))
+
+    async def _search(self, cursor: Cursor, queue: Searches) -> None:
+        runtime, log = self._runtime, self._log
+        grain: Any = cursor.subscription.subscriber
+        if queue is not (own_queue := runtime.searches_of_full_kinds.get(grain.kind, queue)):
+            self._enqueue(cursor, own_queue)
+            return
+        if not self._is_wanted(cursor):
+            return
+        timeout_s, last = runtime.config.subscriber_timeout_s, log.last
+        self._searching += 1
+        try:
+            cursor.location = await runtime.find(grain, 2 * timeout_s, None)
+        except DbgrainsError as failure:
+            if self._is_wanted(cursor):
+                self._on_not_found(cursor, failure, last)
+            return
+        finally:
+            self._searching -= 1
+        if queue is not runtime.searches:
+            cursor.slot = queue.keep_slot(timeout_s)
+        # Grains that are released together share a delivery. So wait for the other searches, but no longer than it
+        # would take to send each of their grains a copy.
+        self._found.append(cursor)
+        wait_s = min(1.0, log.backlog[1] * self._searching / SENDING_BYTES_PER_S)
+        if wait_s < 0.001:
+            self._release_found()
+        elif len(self._found) == 1:
+            runtime.system.loop.call_later(wait_s, self._release_found)
+
+    def _is_wanted(self, cursor: Cursor) -> bool:
+        return cursor.is_subscribed and not self._log.is_closed
+
+    def _release_found(self) -> None:
+        self._cursors.release(self._found)
+        self._found.clear()

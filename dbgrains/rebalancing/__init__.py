@@ -1,0 +1,1 @@
+"""Moves grains to members with less load, and keeps always-running grains active."""

@@ -1,0 +1,80 @@
+"""Listening with grpcio: binds the port of a server, in plain text or with TLS whose certificates can be renewed."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Any, TypeAlias
+
+import grpc
+import grpc.aio as aio
+
+from dbgrains.errors import ConfigError
+from dbgrains.remote.transport.addresses import join
+from dbgrains.remote.transport.binding import bind, cannot_bind
+from dbgrains.remote.transport.certificates import CertificateFiles, Certificates
+from dbgrains.remote.transport.grpcio.tls_server import TlsServer, reserved
+from dbgrains.remote.transport.peer_names import uniform
+
+NewServer: TypeAlias = Callable[[bool], aio.Server]
+"""Makes a server with its handlers, that is not started yet. It is given True if it shares its port with other servers
+of this process: then it needs the option `grpc.so_reuseport`, and else must not have it."""
+
+
+async def listen(
+    host: str, port: int, files: CertificateFiles | None, new_server: NewServer
+) -> tuple[aio.Server | TlsServer, int]:
+    """Start a server, and return it with its port. Without `files` it speaks plain text.
+
+    Raises ConfigError if the port can't be bound.
+    """
+    # gRPC says only that binding failed, and only on stderr: so try it before.
+    first, *others = await bind(host, port)
+    family, address = first.family, first.getsockname()[0]
+    for bound in (first, *others):
+        bound.close()
+    if files is None:
+        return await _start(new_server(False), host, port)
+
+    async def start(certificates: Certificates, port: int) -> aio.Server:
+        credentials = grpc.ssl_server_credentials(
+            [(certificates.key, certificates.certificate)],
+            certificates.ca,
+            files.config.require_peer_certificate,
+        )
+        return (await _start(new_server(True), host, port, credentials))[0]
+
+    renewed = TlsServer(files, start)
+    try:
+        with reserved(family, address, port) as shared:
+            await renewed.listen(shared)
+    except OSError as error:
+        raise cannot_bind(host, port, error) from None
+    return renewed, shared
+
+
+def names_of_peer(context: aio.ServicerContext[Any, Any]) -> tuple[str, ...]:
+    """The names in the certificate of the peer. To be asked first of all: once the peer has gone, asking the context
+    crashes the process.
+    """
+    names = context.auth_context().get("x509_subject_alternative_name", ())
+    return uniform(name.decode("utf-8", "replace") for name in names)
+
+
+async def _start(
+    server: aio.Server, host: str, port: int, credentials: grpc.ServerCredentials | None = None
+) -> tuple[aio.Server, int]:
+    address = join(host, port)
+    try:
+        if credentials is None:
+            bound = server.add_insecure_port(address)
+        else:
+            bound = server.add_secure_port(address, credentials)
+    except RuntimeError as error:
+        raise ConfigError(f"cannot bind {address}: {error}") from None
+    try:
+        await server.start()
+    except asyncio.CancelledError:
+        await server.stop(None)  # the server runs already
+        raise
+    return server, bound

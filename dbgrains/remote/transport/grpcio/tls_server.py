@@ -1,0 +1,123 @@
+"""TlsServer: a port with TLS, with one gRPC server for each set of certificates that has open streams.
+
+gRPC can ask for certificates at each handshake (`grpc.dynamic_ssl_server_credentials`). But it frees the old ones while
+other handshakes still use them, and that ends the process with a signal. So a server keeps the certificates that it was
+started with. When the files have changed, a new server listens on the same port, beside the old one, and gets all new
+connections. The old server stops listening a little later, so that peers that have just connected to it can still open
+a stream. Its streams go on until they end.
+
+Two servers can listen on one port if both ask for that (SO_REUSEPORT). Then the system also admits any other process of
+the same user that asks for it, and spreads new connections over all that listen. `reserved` prevents both: it keeps
+other programs out, and sends new connections to the newest server only, so that the old one can end in order.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import struct
+from array import array
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager, suppress
+from typing import Final, TypeAlias
+
+import grpc.aio as aio
+
+from dbgrains.logger import get_logger
+from dbgrains.remote.transport.certificates import LOOK_INTERVAL_S, CertificateFiles, Certificates
+from dbgrains.util.tasks import TaskSet, new_task
+
+OVERLAP_S: Final = 2.0
+"""Time for which the old server still listens beside the new one."""
+
+STOPPING_S: Final = 0.5
+"""Time for a server to stop listening: gRPC doesn't report it, and three must not listen at once (`reserved`)."""
+
+RETRY_PAUSE_S: Final = 30.0
+
+UNTIL_THEY_END_S: Final = 10 * 365 * 86_400.0
+"""Time that the streams of an old server may last: practically without limit. Without a time, gRPC breaks them at
+once."""
+
+SO_ATTACH_REUSEPORT_CBPF: Final = 51
+"""Socket option of Linux: a BPF program chooses the server for each connection. Python has no name for it."""
+
+_RETURN_1 = array("B", struct.pack("HBBI", 0x06, 0, 0, 1))
+_NEWEST = struct.pack("HL", 1, _RETURN_1.buffer_info()[0])
+"""A BPF program that chooses the second of two servers. A server that listens alone gets all connections, whatever the
+program returns, and becomes the first when another one joins it."""
+
+log = get_logger(__name__)
+
+Start: TypeAlias = Callable[[Certificates, int], Awaitable[aio.Server]]
+"""Starts a server with these certificates, which shares that port."""
+
+
+class TlsServer:
+    """The servers that listen on one port, each with its certificates."""
+
+    def __init__(self, files: CertificateFiles, start: Start) -> None:
+        self._files = files
+        self._start = start
+        self._servers: list[aio.Server] = []
+        """The servers, oldest first. All but the last only serve streams that are still open."""
+        self._replaced = TaskSet(log, "replaced server failed to stop")
+        self._renewing: asyncio.Task[None] | None = None
+
+    async def listen(self, port: int) -> None:
+        """Start to listen. Raises ConfigError if the port can't be bound."""
+        used = self._files.current()
+        self._servers.append(await self._start(used, port))
+        self._renewing = new_task(self._renew(used, port), name="dbgrains-certificates")
+
+    async def stop(self, grace_s: float | None) -> None:
+        """Stop listening, and break the streams that are still open after `grace_s`."""
+        if self._renewing is not None:
+            self._renewing.cancel()
+            await asyncio.gather(self._renewing, return_exceptions=True)
+        await asyncio.gather(*(server.stop(grace_s) for server in self._servers))
+        await self._replaced.idle()
+
+    async def _renew(self, used: Certificates, port: int) -> None:
+        while True:
+            await asyncio.sleep(LOOK_INTERVAL_S)
+            newest = self._files.current()
+            if newest == used:
+                continue
+            try:
+                self._servers.append(await self._start(newest, port))
+            except Exception as error:  # noqa: BLE001  whatever the error is, the server keeps the old certificates
+                log.warning(
+                    "cannot listen with the new certificates, keeping the old ones", port=port, reason=str(error),
+                    again_in_s=RETRY_PAUSE_S,
+                )  # fmt: skip
+                await asyncio.sleep(RETRY_PAUSE_S)
+                continue
+            used = newest
+            await asyncio.sleep(OVERLAP_S)
+            self._replaced.spawn(self._end(self._servers[-2]), "dbgrains-replaced-server")
+            await asyncio.sleep(STOPPING_S)
+
+    async def _end(self, server: aio.Server) -> None:
+        await server.stop(UNTIL_THEY_END_S)
+        self._servers.remove(server)
+
+
+@contextmanager
+def reserved(family: socket.AddressFamily, host: str, port: int) -> Iterator[int]:
+    """Hold a port for the first server, which must listen when the context ends. Yields the port: a free one for 0.
+
+    Raises OSError if another process has it.
+    """
+    if family == socket.AF_INET and socket.has_dualstack_ipv6():  # as gRPC does; else the system sees two ports
+        family, host = socket.AF_INET6, "::" if host == "0.0.0.0" else f"::ffff:{host}"
+    with socket.socket(family, socket.SOCK_STREAM) as holder:
+        if family == socket.AF_INET6:
+            holder.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
+        holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        holder.bind((host, port))
+        holder.listen(1)  # of two that start at the same moment, the system refuses one here
+        holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)  # admits our server, which asks for the same
+        yield holder.getsockname()[1]
+        with suppress(OSError):  # on other systems, connections are spread over both servers
+            holder.setsockopt(socket.SOL_SOCKET, SO_ATTACH_REUSEPORT_CBPF, _NEWEST)

@@ -1,0 +1,184 @@
+"""Http2Protocol: an HTTP/2 connection on a socket of the event loop, asyncio's own or uvloop.
+
+It passes bytes between the socket and `Http2Connection`, and gives up a peer that is silent (`Keepalive`).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from collections.abc import Callable
+from typing import Any, Final
+
+from dbgrains.config import RemoteConfig
+from dbgrains.remote.transport.addresses import join
+from dbgrains.remote.transport.http2.connection import NO_ERROR, HeaderList, Http2Connection, Http2Stream
+from dbgrains.remote.transport.http2.keepalive import Keepalive, KeepaliveStep, acknowledges
+from dbgrains.remote.transport.link_service import CLOSE_GRACE_S, largest_frame
+from dbgrains.remote.transport.peer_names import names_in
+
+WRITE_BYTES_MAX: Final = 256 * 1024
+"""Bytes that wait for the socket before the streams must stop writing."""
+
+_IPV4_IN_IPV6: Final = "::ffff:"
+
+
+class Http2Protocol(asyncio.Protocol):
+    """The protocol of one connection, either side."""
+
+    def __init__(
+        self,
+        config: RemoteConfig,
+        on_headers: Callable[[Http2Protocol, Http2Stream, HeaderList, bool], None],
+        *,
+        is_client: bool,
+    ) -> None:
+        """`on_headers` gets the headers of each stream, and whether these are its first."""
+        loop = asyncio.get_running_loop()
+        self.connection = Http2Connection(self, _not_connected, largest_frame(config), is_client=is_client)
+        # What comes goes to the connection itself: one call less per message.
+        self.data_received = self.connection.receive  # type: ignore[method-assign]
+        self.peer_names: tuple[str, ...] = ()
+        self.greeted: asyncio.Future[None] = loop.create_future()
+        """Done when the peer has shown that it speaks HTTP/2, or the connection is over."""
+        self.used: asyncio.Future[None] = loop.create_future()
+        """Done when a stream was opened, or the connection is over."""
+        self.lost: asyncio.Future[str] = loop.create_future()
+        """Done when the connection is over, with the reason."""
+        self.closed: asyncio.Future[None] = loop.create_future()
+        """Done when the socket is closed as well."""
+        self._on_headers = on_headers
+        self._keepalive = Keepalive(config.keepalive_interval_s, config.keepalive_timeout_s, config.standstill_s)
+        self._transport: Any = None
+        self._timer: asyncio.TimerHandle | None = None
+        self._unwritten = 0
+        self._idle_after_s = config.idle_after_s
+        self._idle_s = 0.0
+        """Time for which there was no stream."""
+
+    async def close(self) -> None:
+        """End the connection after what was written has left, if the peer reads."""
+        if not self.lost.done():
+            self.connection.go_away(NO_ERROR)
+            self._end("the connection was closed")
+        if self._transport is not None:
+            try:
+                await asyncio.wait({self.closed}, timeout=CLOSE_GRACE_S)
+            finally:
+                self._abort_socket()  # also when the caller is cancelled
+            await self.closed
+
+    def abort(self, reason: str) -> None:
+        """End the connection now."""
+        self._lost(reason)
+        self._abort_socket()
+
+    def _abort_socket(self) -> None:
+        if self._transport is not None and not self.closed.done():
+            self._transport.abort()
+
+    # --- called by the event loop -------------------------------------------------------------------------
+
+    def connection_made(self, transport: Any) -> None:
+        """Begin to speak."""
+        self._transport = transport
+        transport.set_write_buffer_limits(high=WRITE_BYTES_MAX)
+        address = transport.get_extra_info("peername")
+        connection = self.connection
+        connection.output = transport.write if type(transport).__module__.startswith("uvloop") else self._write
+        connection.peer = join(address[0].removeprefix(_IPV4_IN_IPV6), address[1]) if address else "unknown"
+        self.peer_names = names_in(transport.get_extra_info("peercert"))
+        connection.greet()
+        self._timer = asyncio.get_running_loop().call_later(self._keepalive.tick_s, self._tick)
+
+    def pause_writing(self) -> None:
+        """Let the streams wait."""
+        self.connection.set_full(True)
+
+    def resume_writing(self) -> None:
+        """Let the streams go on."""
+        self._unwritten = sys.maxsize  # for `_tick`: the peer has read, however full the buffer is by then
+        self.connection.set_full(False)
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        """Break the streams."""
+        self.closed.set_result(None)
+        what = "closed the connection" if exc is None else f"is gone: {getattr(exc, 'strerror', None) or exc}"
+        self._lost(f"{self.connection.peer} {what}")
+
+    def _write(self, data: bytes | memoryview) -> None:
+        """Write, unless the connection has just broken: asyncio would log nearly every further piece."""
+        if not self._transport.is_closing():
+            self._transport.write(data)
+
+    # --- called by the connection -------------------------------------------------------------------------
+
+    def headers_received(self, stream: Http2Stream, headers: HeaderList, *, is_first: bool) -> None:
+        settle(self.used)
+        self._on_headers(self, stream, headers, is_first)
+
+    def settings_received(self) -> None:
+        """Let the connecting side go on."""
+        settle(self.greeted)
+
+    def connection_failed(self, reason: str) -> None:
+        """End the connection, and let the peer read why.
+
+        Closing a socket with unread data makes the system drop what was written. So what still comes is read and
+        ignored for a moment.
+        """
+        self._lost(reason)
+        if self._transport.can_write_eof():
+            self._transport.write_eof()
+        asyncio.get_running_loop().call_later(CLOSE_GRACE_S, self._abort_socket)
+
+    # --- silence ------------------------------------------------------------------------------------------
+
+    def _tick(self) -> None:
+        # A peer that sends but doesn't read is as good as gone. While the streams wait, only a few bytes are added.
+        unwritten = self._transport.get_write_buffer_size()
+        reads = not self.connection.is_full or unwritten < self._unwritten
+        self._unwritten = unwritten
+        step = self._keepalive.tick(self.connection.tick() and reads, self._is_host_there)
+        if step is KeepaliveStep.GIVE_UP:
+            what = "silent" if reads else "not reading"
+            self.abort(f"{self.connection.peer} is {what}: no sign of life within the keepalive timeout")
+            return
+        if step is KeepaliveStep.PING:
+            self.connection.ping()
+        self._idle_s = 0.0 if self.connection.streams else self._idle_s + self._keepalive.tick_s
+        if self._idle_s > self._idle_after_s:
+            self.connection.go_away()
+            self._end("no stream was open for long")
+            return
+        self._timer = asyncio.get_running_loop().call_later(self._keepalive.tick_s, self._tick)
+
+    def _is_host_there(self, silent_s: float) -> bool:
+        return acknowledges(self._transport.get_extra_info("socket"), silent_s)
+
+    def _end(self, reason: str) -> None:
+        self._transport.close()
+        if not self.closed.done():
+            # The transport waits for the peer to read, however long that takes.
+            asyncio.get_running_loop().call_later(CLOSE_GRACE_S, self._abort_socket)
+        self._lost(reason)
+
+    def _lost(self, reason: str) -> None:
+        if self.lost.done():
+            return
+        if self._timer is not None:
+            self._timer.cancel()
+        self.lost.set_result(self.connection.end(reason))
+        self.connection.output = _not_connected
+        settle(self.greeted)
+        settle(self.used)
+
+
+def settle(future: asyncio.Future[None]) -> None:
+    """End a future, unless it has ended."""
+    if not future.done():
+        future.set_result(None)
+
+
+def _not_connected(data: object) -> None:
+    """Drop what is written before there is a socket, and after it was lost."""

@@ -1,0 +1,1 @@
+"""State values and keys as bytes: versions, unknown fields and rename detection."""

@@ -1,0 +1,185 @@
+"""StateCodec: the value of a grain's state as bytes, and back. The types are those that a method may take.
+
+`RedisGrainState` uses it as it is, and `dbgrains/state/encoding/versioned` with a version of the type.
+
+A value comes back as what it was, or `encode` refuses it and names the part that would change. The bytes are msgpack,
+as every version has written them; bytes alone are stored as they are.
+"""
+
+from __future__ import annotations
+
+import gc
+from contextlib import suppress
+from functools import cached_property, lru_cache
+from typing import Any, Final
+
+from dbgrains.errors import ConfigError, StorageCorruptError
+from dbgrains.serialization.after_decode import Step, default_filler
+from dbgrains.serialization.changes import changes, first_lost, first_untyped, sampler, warn_of_changes
+from dbgrains.serialization.codec import AnnotationCodec
+from dbgrains.serialization.references import in_name_of
+from dbgrains.state.encoding.unknown_fields import has_unknown_fields, with_unknown_fields
+
+_LARGE: Final = 1_000_000
+"""Bytes from which on a value is decoded without garbage collections: half of the time went into them, for nothing."""
+
+
+class StateCodec:
+    """Encodes and decodes the values of one state. `what` names it in errors.
+
+    References to grains in the values call in the name of `caller`, the activation. ConfigError when no value of
+    `annotation` could be stored.
+    """
+
+    __slots__ = ("_caller", "_codec", "_codecs", "_name", "_what")
+
+    def __init__(self, what: str, annotation: Any, caller: Any = None) -> None:
+        self._what = what
+        self._caller = caller
+        self._name = annotation.__name__ if isinstance(annotation, type) else str(annotation)
+        try:
+            self._codecs = _codecs_of(annotation)
+        except TypeError as error:
+            raise ConfigError(f"{what}: a value of type {self._name} cannot be stored: {error}") from error
+        self._codec = None if annotation is bytes else self._codecs.default
+
+    def encode(self, value: Any) -> bytes:
+        """The bytes of `value`. TypeError when it would not come back as what it is."""
+        return self.encode_and_copy(value)[0]
+
+    def encode_and_copy(self, value: Any) -> tuple[bytes, Any]:
+        """The bytes as `encode` returns them, and the value as it would be loaded."""
+        if self._codec is None:
+            if not isinstance(value, bytes):
+                raise TypeError(f"{self._what} must be bytes, got {type(value).__name__}")
+            return value, value
+        try:
+            payload, back = self._packed(value)
+        except ValueError as error:
+            raise TypeError(f"{self._what} must be {self._name}, got {value!r:.80}: {error}") from error
+        lost = first_untyped(self._codec.node, value)
+        is_equal = not lost and back == value
+        if lost := lost or (None if is_equal else first_lost(value, back)):
+            raise TypeError(
+                f"{self._what}: value{lost[0]} is {lost[1]!r:.80}, and would come back as another type, because "
+                f"{self._name} does not say what it is. Write its type down, as in dict[str, datetime.date] or in the "
+                "fields of a dataclass"
+            )
+        if not is_equal and self._codecs.is_sample(payload):
+            with suppress(Exception):  # user code may raise anything in `==`
+                warn_of_changes(changes(self._codec.node, value, back))
+        return payload, back
+
+    def encode_unchecked(self, value: Any) -> bytes:
+        """A snapshot of `value` for `decode`, never for storage. Logs nothing. ValueError if it is not serializable."""
+        return bytes(value) if self._codec is None else self._codecs.snapshot.pack(value)
+
+    def decode(self, payload: bytes) -> Any:
+        """The value. StorageCorruptError when the bytes are none of the annotation."""
+        if self._codec is None:
+            return payload
+        try:
+            value = self._unpack(payload)
+        except Exception as error:  # noqa: BLE001 - a validator may raise anything
+            try:
+                value = in_name_of(self._caller, self._codecs.lenient.decode, payload)
+            except Exception:  # noqa: BLE001 - the first error is the one to report
+                if not isinstance(error, ValueError):
+                    raise error from None
+                raise StorageCorruptError(
+                    f"{self._what}: the {len(payload)} stored bytes are no {self._name}: {error}"
+                ) from error
+        return value if self._codecs.fill_defaults is None else self._codecs.fill_defaults(value)
+
+    def with_unknown_fields(self, payload: bytes, stored: bytes) -> bytes | None:
+        """`payload`, a new value, with the fields of the `stored` one that only newer versions of its class have.
+
+        None if it has none.
+        """
+        known = self._known_of(stored)
+        merged = None if known is None else with_unknown_fields(payload, stored, known, self._codecs.annotation)
+        return merged if merged is not None and self._loads_alike(merged, payload) else None
+
+    def _loads_alike(self, merged: bytes, payload: bytes) -> bool:
+        """True if the merge is invisible to this version. What a validator dropped at load is not an unknown field."""
+        with suppress(ValueError, StorageCorruptError):
+            one, other = self.decode(merged), self.decode(payload)
+            return self.encode_unchecked(one) == self.encode_unchecked(other) or bool(
+                one == other
+            )  # sets are unordered
+        return False
+
+    def has_unknown_fields(self, stored: bytes, value: Any) -> bool:
+        """True if `value`, decoded from `stored`, lacks fields that newer versions of its class have."""
+        if self._codec is None:
+            return False
+        with suppress(ValueError):
+            return has_unknown_fields(stored, self._packed(value)[0])
+        return False
+
+    def _known_of(self, stored: bytes) -> bytes | None:
+        """The bytes of a stored value as this version of its class would write them."""
+        if self._codec is not None:
+            with suppress(ValueError, StorageCorruptError):
+                return self._packed(self.decode(stored))[0]
+        return None
+
+    def convert(self, value: Any) -> Any:
+        """`value` as a value of the annotation, also when it is given as plain dicts and lists. Raises ValueError."""
+        if self._codec is None:
+            return value
+        return self._packed(value)[1]
+
+    def _packed(self, value: Any) -> tuple[bytes, Any]:
+        """The bytes to store, and the value that they decode to."""
+        assert self._codec is not None
+        payload = self._codec.pack(value)
+        try:
+            return payload, self._unpack(payload)
+        except Exception:  # noqa: BLE001 - a validator may reject the default of an unset field
+            payload = self._codecs.without_defaults.pack(value)
+            return payload, self._unpack(payload)
+
+    def _unpack(self, payload: bytes) -> Any:
+        assert self._codec is not None
+        pauses = len(payload) > _LARGE and gc.isenabled()
+        if pauses:
+            gc.disable()
+        try:
+            return in_name_of(self._caller, self._codec.decode, payload)
+        finally:
+            if pauses:
+                gc.enable()
+
+
+class _Codecs:
+    """The codecs for one annotation, shared by all activations. Raises TypeError for an unsupported type."""
+
+    def __init__(self, annotation: Any) -> None:
+        self.annotation = annotation
+        self.default = AnnotationCodec(annotation, is_stored=True, writes_defaults=True)
+        self.fill_defaults: Step | None = default_filler(self.default.node)
+        self.is_sample = sampler()
+
+    @cached_property
+    def without_defaults(self) -> AnnotationCodec:
+        return AnnotationCodec(self.annotation, is_stored=True)
+
+    @cached_property
+    def snapshot(self) -> AnnotationCodec:
+        return AnnotationCodec(self.annotation, is_stored=True, writes_defaults=True, is_snapshot=True)
+
+    @cached_property
+    def lenient(self) -> AnnotationCodec:
+        return AnnotationCodec(self.annotation, is_stored=True, is_lenient=True)
+
+
+_cached_codecs: Final = lru_cache(maxsize=1024)(_Codecs)
+
+
+def _codecs_of(annotation: Any) -> _Codecs:
+    try:
+        hash(annotation)
+    except TypeError:  # Annotated[...] with unhashable metadata
+        return _Codecs(annotation)
+    return _cached_codecs(annotation)

@@ -1,0 +1,247 @@
+"""VersionedCodec: a value of a declared state as bytes, with the version of its type, and back.
+
+`StateCodec` (`dbgrains/state/encoding/codec`) encodes the value itself. This adds the version, and upgrades old values.
+
+Version 1 has the bytes that `RedisGrainState` writes. Later versions begin with a mark that no msgpack has, so members
+that know only version 1 refuse them instead of reading half of them.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from typing import Any, Final, TypedDict
+
+from dbgrains.config import check_count, described
+from dbgrains.errors import ConfigError, StorageCorruptError, StorageUnavailableError
+from dbgrains.introspection import resolve, signature
+from dbgrains.logger import get_logger
+from dbgrains.state.encoding.codec import StateCodec
+from dbgrains.state.encoding.renamed_fields import renamed_fields
+from dbgrains.state.encoding.renames import report_fields
+from dbgrains.util.failure_text import summary_of
+
+BYTES_WARNED: Final = 1_000_000
+"""A value of more bytes is warned of, once for each state of a class: Redis stands still for about 1 ms meanwhile, and
+the grain's own event loop for longer."""
+
+BYTES_MAX: Final = 32_000_000
+"""Largest value that is saved. One that was stored with more, by `RedisGrainState`, may keep its size."""
+
+CHECKED_MAX: Final = 20
+"""Values per state and activation that are checked for renamed fields. A check decodes the bytes a second time."""
+
+_MARK: Final = b"\xc1dbgrains"
+"""0xc1 begins no msgpack."""
+
+_HEAD: Final = len(_MARK) + 2
+
+Upgrade = Callable[[Any], Any]
+"""Takes a value as an older version has stored it, and returns it in the form of the next version."""
+
+
+class StateOptions(TypedDict, total=False):
+    """Options of every declared state; `State` explains them."""
+
+    name: str | None
+    version: int | None
+    upgrade: Upgrade | Mapping[int, Upgrade] | None
+
+
+class ValueOptions(StateOptions, total=False):
+    """Options of a State."""
+
+    index: bool
+
+
+log = get_logger(__name__)
+
+
+class TypeHistory:
+    """The present version of a stored type, and the functions that lead to it from older ones."""
+
+    def __init__(self, version: int | None, upgrade: Upgrade | Mapping[int, Upgrade] | None) -> None:
+        steps: dict[Any, Any] = (
+            {} if upgrade is None else dict(upgrade) if isinstance(upgrade, Mapping) else {1: upgrade}
+        )
+        last = max((number for number in steps if isinstance(number, int)), default=0)
+        self.version = last + 1 if version is None else check_count("version", version, maximum=0xFFFF)
+        for number, step in steps.items():
+            if not isinstance(number, int) or not 1 <= number < self.version:
+                raise ConfigError(
+                    f"upgrade: got a function for version {number!r}; expected a version from 1 to {self.version - 1}, "
+                    f"because {self.version} is the present one"
+                )
+            if not callable(step) or inspect.iscoroutinefunction(step):
+                raise ConfigError(
+                    f"upgrade: got {described(step)} for version {number}; expected a plain function that takes the "
+                    "old value and returns the new one"
+                )
+        self.steps: Mapping[int, Upgrade] = steps
+
+    def unknown_types(self) -> list[str]:
+        """Names that the upgrade functions take as types, and that can't be found."""
+        unknown = []
+        for step in self.steps.values():
+            try:
+                taken_by(step)
+            except NameError as error:
+                unknown.append(error.name or str(error))
+        return unknown
+
+
+def taken_by(step: Upgrade) -> Any:
+    """The type that an upgrade function takes; None if it doesn't say. NameError if the type can't be found."""
+    try:
+        parameter = next(iter(signature(step).parameters.values()))
+        if parameter.annotation is inspect.Parameter.empty:
+            return None
+        return resolve(parameter.annotation, step)  # only this one: others may name imports for type checkers
+    except (TypeError, ValueError, StopIteration):
+        return None
+
+
+class VersionedCodec:
+    """Encodes and decodes the values of one state: `state` of its class, in the grain `grain` unless that is empty.
+
+    References to grains in the values call in the name of `caller`, the activation.
+    """
+
+    __slots__ = ("_annotation", "_caller", "_checks_left", "_codec", "_history", "_state", "_what")
+
+    _warned: Final[set[str]] = set()
+    """States whose size was warned of."""
+
+    def __init__(
+        self, state: str, annotation: Any, history: TypeHistory, caller: Any = None, *, grain: str = ""
+    ) -> None:
+        self._state = state
+        self._what = f"{state} of {grain}" if grain else state
+        self._annotation = annotation
+        self._codec = StateCodec(self._what, annotation, caller)
+        self._history = history
+        self._caller = caller
+        self._checks_left = CHECKED_MAX if grain and caller is not None else 0
+
+    @property
+    def state(self) -> str:
+        """Class and attribute of the state."""
+        return self._state
+
+    def encode(self, value: Any, *, bytes_max: int = BYTES_MAX) -> bytes:
+        """The bytes of `value`. TypeError when it would come back changed, ValueError when it is too large."""
+        return self.encode_and_copy(value, bytes_max=bytes_max)[0]
+
+    def encode_and_copy(self, value: Any, *, bytes_max: int = BYTES_MAX) -> tuple[bytes, Any]:
+        """The bytes as `encode` returns them, and the value as it would be loaded: a copy that shares no object."""
+        payload, copy = self._codec.encode_and_copy(value)
+        if len(payload) > BYTES_WARNED:
+            self._check_size(len(payload), max(bytes_max, BYTES_MAX))
+        return self._with_version(payload), copy
+
+    def encode_unchecked(self, value: Any) -> bytes:
+        """The bytes of `value`, without the checks of `encode`. ValueError if it is not serializable."""
+        return self._with_version(self._codec.encode_unchecked(value))
+
+    def _with_version(self, payload: bytes) -> bytes:
+        version = self._history.version
+        is_plain = version == 1 and not payload.startswith(_MARK)  # bytes of the grain may begin with anything
+        return payload if is_plain else _MARK + version.to_bytes(2, "big") + payload
+
+    def with_unknown_fields(self, payload: bytes, stored: bytes) -> bytes | None:
+        """`payload`, a new value, with the fields of the `stored` one that only newer versions of its class have.
+
+        None if it has none.
+        """
+        head = _HEAD if payload.startswith(_MARK) else 0
+        if self._annotation is bytes or payload[:head] != stored[:head] or (not head and stored.startswith(_MARK)):
+            return None  # an older version, which was upgraded, has nothing to keep
+        merged = self._codec.with_unknown_fields(payload[head:], stored[head:])
+        return None if merged is None else payload[:head] + merged
+
+    def has_unknown_fields(self, stored: bytes, value: Any) -> bool:
+        """True if `value`, decoded from `stored`, lacks fields that newer versions of its class have."""
+        if stored.startswith(_MARK):
+            if int.from_bytes(stored[len(_MARK) : _HEAD], "big") != self._history.version:
+                return False
+            stored = stored[_HEAD:]
+        elif self._history.version > 1:
+            return False
+        return self._codec.has_unknown_fields(stored, value)
+
+    def decode(self, payload: bytes) -> Any:
+        """The value, upgraded if an older version has written it.
+
+        StorageUnavailableError when a newer one has: other members can read it.
+        """
+        known, version = self._history.version, 1
+        if payload.startswith(_MARK):
+            version, payload = int.from_bytes(payload[len(_MARK) : _HEAD], "big"), payload[_HEAD:]
+        self.check_known(version)
+        steps = [self._history.steps[number] for number in range(version, known) if number in self._history.steps]
+        if not steps:
+            return self._decode_current(payload)
+        try:
+            value = steps[0](StateCodec(self._what, self._taken_by(steps[0])).decode(payload))
+            for step in steps[1:]:
+                value = self._upgraded(step, value)
+            return self._codec.convert(value)
+        except StorageCorruptError:
+            raise
+        except Exception as error:
+            raise StorageCorruptError(
+                f"{self._what}: its value of version {version} could not be upgraded to version {known}: "
+                f"{summary_of(error)}"
+            ) from error
+
+    def _decode_current(self, payload: bytes) -> Any:
+        """Decode a value that no upgrade function applies to, and report signs that it needs one."""
+        try:
+            value = self._codec.decode(payload)
+        except StorageCorruptError as error:
+            raise StorageCorruptError(
+                f"{error}. If a field or class was renamed, or the type has changed, declare the state with upgrade=, "
+                "a function that converts the old value"
+            ) from error
+        if self._checks_left:
+            self._checks_left -= 1
+            if renamed := renamed_fields(payload, value):
+                report_fields(self._caller.system, self._state, *renamed)
+        return value
+
+    def check_known(self, version: int) -> None:
+        known = self._history.version
+        if version > known:
+            raise StorageUnavailableError(
+                f"{self._what}: version {version} of its type is stored, and this member knows versions up to {known}. "
+                "It was left as it is: members that run the newer program can read it"
+            )
+
+    def _upgraded(self, step: Upgrade, value: Any) -> Any:
+        """The value in the form of the next version. `step` gets the same as for a value that was stored so."""
+        taken = self._taken_by(step)
+        try:
+            return step(StateCodec(self._what, taken).convert(value))
+        except Exception:
+            # Until now it got what the function before it returns, and may have been written for that.
+            with suppress(Exception):
+                return step(value)
+            raise
+
+    def _taken_by(self, step: Upgrade) -> Any:
+        """The annotation of the first parameter. Without one it is `Any`, which means plain dicts and lists."""
+        unknown = bytes if self._annotation is bytes else Any
+        try:
+            taken = taken_by(step)
+        except NameError:  # was told when the member started
+            return unknown
+        return unknown if taken is None else taken
+
+    def _check_size(self, size: int, bytes_max: int) -> None:
+        advice = "Keep its parts in a StateMap, where each entry is saved by itself"
+        if size > bytes_max:
+            raise ValueError(f"{self._what}: {size:,} bytes, expected at most {bytes_max:,}. {advice}")
+        if self._state not in self._warned:
+            self._warned.add(self._state)
+            log.warning("a state is large, and written whole each time", state=self._state, bytes=size, advice=advice)

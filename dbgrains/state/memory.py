@@ -1,0 +1,327 @@
+"""MemoryStateStore: the states of grains in the memory of one process.
+
+`StateRecord` is what is kept for one identity, and the rules by which it changes. The database of the simulation
+(`dbgrains/backends/memory/database`) uses it too. It has the rules of `write.lua`, in Python; a test runs both on the
+same operations.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from bisect import bisect_left, insort
+from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Any, Protocol, runtime_checkable
+
+from dbgrains.errors import ConfigError
+from dbgrains.interfaces.state_index import Index, IndexWrite, entry_of, lacks, versions_in
+from dbgrains.interfaces.state_store import (
+    PAGE_BYTES,
+    SCAN_MAX,
+    FencedContext,
+    KeyRange,
+    MapWrite,
+    ReminderWrite,
+    SaveCode,
+    SaveReply,
+    StoredValues,
+    Write,
+)
+from dbgrains.model.identity import ClusterIdentity, encoded, key_form
+
+
+class MapRecord:
+    """The entries of one map, in the order of their keys."""
+
+    __slots__ = ("_keys", "entries")
+
+    def __init__(self, entries: dict[bytes, bytes] | None = None) -> None:
+        self.entries = entries or {}
+        self._keys = sorted(self.entries)
+
+    def apply(self, write: MapWrite) -> None:
+        if write.clears:
+            self.entries, self._keys = {}, []
+        if write.drops_before is not None:
+            dropped = self._keys[: min(write.drops_max, bisect_left(self._keys, write.drops_before))]
+            del self._keys[: len(dropped)]
+            for key in dropped:
+                del self.entries[key]
+        for key, value in write.entries.items():
+            if value is not None:
+                if key not in self.entries:
+                    insort(self._keys, key)
+                self.entries[key] = value
+            elif self.entries.pop(key, None) is not None:
+                del self._keys[bisect_left(self._keys, key)]
+
+    def scan(self, key_range: KeyRange, count: int, *, backwards: bool) -> list[tuple[bytes, bytes]]:
+        first, until = self._bounds(key_range)
+        if backwards:
+            keys = self._keys[max(first, until - count) : until][::-1]
+        else:
+            keys = self._keys[first : min(until, first + count)]
+        return list(zip(keys, self.read(keys), strict=False))  # type: ignore[arg-type]  # all of them are there
+
+    def read(self, keys: Sequence[bytes]) -> list[bytes | None]:
+        """The values of the first `keys`: a page of them."""
+        found, size = [], 0
+        for key in keys:
+            found.append(value := self.entries.get(key))
+            size += len(value or b"")
+            if size >= PAGE_BYTES:
+                break
+        return found
+
+    def count(self, key_range: KeyRange) -> int:
+        first, until = self._bounds(key_range)
+        return max(0, until - first)
+
+    def copy(self) -> MapRecord:
+        twin = MapRecord()
+        twin.entries, twin._keys = dict(self.entries), list(self._keys)
+        return twin
+
+    def _bounds(self, key_range: KeyRange) -> tuple[int, int]:
+        until = len(self._keys) if key_range.until is None else bisect_left(self._keys, key_range.until)
+        return bisect_left(self._keys, key_range.first), until
+
+
+@dataclass(slots=True)
+class StateRecord:
+    """The saved state of a grain."""
+
+    version: int = 0
+    token: int = 0
+    """Token of the last writer."""
+    write_id: str = ""
+    values: dict[str, bytes] = field(default_factory=dict)
+    maps: dict[str, MapRecord] = field(default_factory=dict)
+    index: dict[str, bytes] = field(default_factory=dict)
+    """The values that it has in the indexes of its kind."""
+    index_versions: str = ""
+    """The indexes that the last writer has kept."""
+
+    def opened(self) -> StoredValues:
+        return StoredValues(self.version, dict(self.values), self.write_id, self.index_versions, tuple(self.maps))
+
+    def write(self, token: int, version: int, write: Write, remind: Callable[[], bool]) -> SaveReply:
+        """Write values and maps in one step. The caller changes the indexes, if the version is another one then.
+
+        `remind` makes the changes of reminders. It returns False, and has changed nothing, when one is outdated. After
+        a write that forgets the grain, the caller drops this record.
+        """
+        if self.token > token:
+            return SaveReply(SaveCode.FENCED)
+        if self.version != version:
+            is_repeated = self.version == version + 1 and self.write_id == write.id
+            return SaveReply(SaveCode.OK if is_repeated else SaveCode.CONFLICT, version=self.version)
+        if (write.reminders or write.forgets) and not remind():
+            return SaveReply(SaveCode.OUTDATED, version=version)
+        if write.forgets:
+            return SaveReply(SaveCode.OK)
+        for name, change in write.maps.items():
+            entries = self.maps.setdefault(name, MapRecord())
+            entries.apply(change)
+            if not entries.entries:
+                del self.maps[name]
+        for name, value in write.values.items():
+            if value is None:
+                self.values.pop(name, None)
+            else:
+                self.values[name] = value
+        self.token, self.version, self.write_id = token, version + 1, write.id
+        return SaveReply(SaveCode.OK, version=version + 1)
+
+    def map(self, name: str) -> MapRecord:
+        return self.maps.get(name) or MapRecord()
+
+    def copy(self) -> StateRecord:
+        maps = {name: one.copy() for name, one in self.maps.items()}
+        return replace(self, values=dict(self.values), maps=maps, index=dict(self.index))
+
+
+class MemoryIndexes:
+    """The entries of all indexes, and which indexes are complete."""
+
+    def __init__(self) -> None:
+        self.entries = MapRecord()
+        """The entries are its keys."""
+        self.complete: dict[tuple[str, str], str] = {}
+        """The versions of complete indexes by kind and name."""
+
+    def change(self, grain: str, record: StateRecord, write: IndexWrite | None) -> None:
+        """Replace values of a record, and note which indexes its writer keeps: none if `write` is None."""
+        record.index_versions = "" if write is None else write.versions
+        changes: dict[bytes, bytes | None] = {}
+        for name, value in () if write is None else write.values.items():
+            before = record.index.pop(name, None)
+            if before is not None:
+                changes[entry_of(grain, name, before)] = None
+            if value is not None:
+                record.index[name] = value
+                changes[entry_of(grain, name, value)] = b""
+        self.entries.apply(MapWrite(changes))
+
+    def remove(self, grain: str, record: StateRecord) -> None:
+        """Remove a grain from all indexes."""
+        self.change(grain, record, IndexWrite("", dict.fromkeys(record.index)))
+
+    def find(self, index: Index, entries: KeyRange, count: int, *, descending: bool = False) -> list[bytes] | None:
+        if not self._is_complete(index):
+            return None
+        return [entry for entry, _ in self.entries.scan(entries, min(count, SCAN_MAX), backwards=descending)]
+
+    def count(self, index: Index, entries: KeyRange) -> int | None:
+        return self.entries.count(entries) if self._is_complete(index) else None
+
+    def _is_complete(self, index: Index) -> bool:
+        return self.complete.get((index.kind, index.name)) == index.version
+
+    def keep(self, kind: str, versions: str) -> None:
+        """Forget that indexes of a kind are complete if a program comes that doesn't keep them."""
+        kept = versions_in(versions)
+        for known, version in list(self.complete.items()):
+            if known[0] == kind and version not in kept:
+                del self.complete[known]
+
+    def copy(self) -> MemoryIndexes:
+        twin = MemoryIndexes()
+        twin.entries, twin.complete = self.entries.copy(), dict(self.complete)
+        return twin
+
+
+class RemindersInMemory(Protocol):
+    """Reminders that are kept in the memory of this process as well."""
+
+    def write(self, grain: str, changes: Mapping[str, ReminderWrite], *, clears: bool = False) -> bool:
+        """Change reminders of a grain at once. False when one of them is outdated; then nothing has changed.
+
+        `clears`: all others are removed.
+        """
+
+
+class MemoryStateStore:
+    """Keeps states in the memory of this process, for as long as the object lives.
+
+    There are no records of activations here: an activation may write until one with a larger token has read the state.
+
+    Each read and write yields to the event loop, as a database round trip does. So a test sees the same races.
+    """
+
+    forgets_grains = True
+
+    def __init__(self) -> None:
+        self._records: dict[ClusterIdentity, StateRecord] = {}
+        self._tokens: dict[ClusterIdentity, int] = {}
+        """The largest token that has read each state."""
+        self._indexes = MemoryIndexes()
+
+    async def open(self, activation: FencedContext) -> StoredValues:
+        await asyncio.sleep(0)
+        return self._opened(activation).opened()
+
+    async def look(self, identity: FencedContext) -> StoredValues:
+        return (self._records.get(identity.cluster_identity) or StateRecord()).opened()
+
+    async def write(self, activation: FencedContext, version: int, write: Write) -> SaveReply:
+        await asyncio.sleep(0)
+        if self._is_late(activation):
+            return SaveReply(SaveCode.FENCED)
+        record = self._record(activation)
+        before = record.version
+        reply = record.write(activation.token, version, write, lambda: self._remind(activation, write))
+        if write.forgets and reply.code is SaveCode.OK:
+            self._indexes.remove(_grain(activation), record)
+            del self._records[activation.cluster_identity]
+            self._tokens[activation.cluster_identity] = activation.token + 1  # the next activation has at least that
+        elif record.version != before:
+            self._indexes.change(_grain(activation), record, write.index)
+        return reply
+
+    def keeps(self, reminders: Any) -> bool:
+        return bool(getattr(reminders, "is_in_this_process", False))
+
+    async def read(self, activation: FencedContext, name: str, keys: Sequence[bytes]) -> Sequence[bytes | None]:
+        await asyncio.sleep(0)
+        return self._map(activation, name).read(keys)
+
+    async def scan(
+        self, activation: FencedContext, name: str, key_range: KeyRange, count: int, *, backwards: bool = False
+    ) -> Sequence[tuple[bytes, bytes]]:
+        await asyncio.sleep(0)
+        return self._map(activation, name).scan(key_range, min(count, SCAN_MAX), backwards=backwards)
+
+    async def count(self, activation: FencedContext, name: str, key_range: KeyRange) -> int:
+        await asyncio.sleep(0)
+        return self._map(activation, name).count(key_range)
+
+    # --- indexes ------------------------------------------------------------------------------------------
+
+    async def find(self, index: Index, entries: KeyRange, count: int) -> Sequence[bytes] | None:
+        return self._indexes.find(index, entries, count)
+
+    async def find_descending(self, index: Index, entries: KeyRange, count: int) -> Sequence[bytes] | None:
+        return self._indexes.find(index, entries, count, descending=True)
+
+    async def count_entries(self, index: Index, entries: KeyRange) -> int | None:
+        return self._indexes.count(index, entries)
+
+    async def keep_indexes(self, activation: FencedContext, versions: str) -> None:
+        self._indexes.keep(encoded(activation.cluster_identity.kind), versions)
+
+    async def not_indexed(self, kind: str, versions: str) -> AsyncIterator[tuple[int, Sequence[str]]]:
+        records = [(at.identity, record) for at, record in self._records.items() if encoded(at.kind) == kind]
+        yield len(records), [encoded(name) for name, record in records if lacks(record.index_versions, versions)]
+
+    async def add_to_indexes(self, record: FencedContext, version: int, index: IndexWrite) -> bool:
+        found = self._records.get(record.cluster_identity)
+        if found is None or found.version != version:
+            return False
+        self._indexes.change(_grain(record), found, index)
+        return True
+
+    async def complete(self, kind: str, versions: Mapping[str, str], members: Collection[str]) -> str:
+        self._indexes.complete |= {(kind, name): version for name, version in versions.items()}
+        return ""
+
+    # --- records ------------------------------------------------------------------------------------------
+
+    def _remind(self, activation: FencedContext, write: Write) -> bool:
+        try:
+            reminders: RemindersInMemory = activation.system.cluster.reminders.store
+        except (AttributeError, ConfigError):
+            return True  # the cluster keeps none
+        if not self.keeps(reminders):
+            return True
+        return reminders.write(_grain(activation), write.reminders, clears=write.forgets)
+
+    def _opened(self, activation: FencedContext) -> StateRecord:
+        identity = activation.cluster_identity
+        self._tokens[identity] = max(self._tokens.get(identity, 0), activation.token)
+        return self._records.get(identity) or StateRecord()
+
+    def _is_late(self, activation: FencedContext) -> bool:
+        return activation.token < self._tokens.get(activation.cluster_identity, 0)
+
+    def _record(self, activation: FencedContext) -> StateRecord:
+        return self._records.setdefault(activation.cluster_identity, StateRecord())
+
+    def _map(self, activation: FencedContext, name: str) -> MapRecord:
+        record = self._records.get(activation.cluster_identity)
+        return MapRecord() if record is None else record.map(name)
+
+    def __repr__(self) -> str:
+        return f"MemoryStateStore({len(self._records)} states)"
+
+
+def _grain(activation: FencedContext) -> str:
+    return key_form(activation.cluster_identity.kind, activation.cluster_identity.identity)
+
+
+@runtime_checkable
+class SharesStates(Protocol):
+    """A provider whose members live in one process, so that it can keep the states of their grains."""
+
+    def states_of(self, cluster: str) -> MemoryStateStore:
+        """The store that all members of `cluster` share."""

@@ -1,0 +1,1 @@
+"""Indexes on declared state, and the searches of `cluster.find`."""

@@ -1,0 +1,168 @@
+"""Run searches on a member that hosts the kind.
+
+`search_for` turns the conditions of a caller into one range of an index, and `Finder` reads that range. A search never
+reads an incomplete index: it starts a background build (`index_build`), waits briefly, and otherwise raises an error.
+
+A complete index is stale if it was built with other upgrade functions. It still answers searches, so a rolling
+deployment fails none. It is rebuilt once all hosts of the kind have the same functions.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import weakref
+from collections.abc import Sequence
+from functools import reduce
+from operator import and_
+from typing import TYPE_CHECKING, Any, Final
+
+from dbgrains.config import described
+from dbgrains.errors import ClusterStateError, ConfigError
+from dbgrains.interfaces.state_index import (
+    LISTED,
+    FindGrains,
+    FoundGrains,
+    Index,
+    IndexedStore,
+    IndexProgress,
+    PagedIndexStore,
+    joined,
+)
+from dbgrains.interfaces.state_store import KeyRange
+from dbgrains.logger import get_logger
+from dbgrains.model.identity import encoded
+from dbgrains.state.search.index import UPGRADES_MARK, ClassIndexes, Condition
+from dbgrains.state.search.index_build import IndexBuild, check_hosts, not_ready
+from dbgrains.util.tasks import TaskSet
+
+if TYPE_CHECKING:
+    from dbgrains.cluster.cluster import Cluster
+    from dbgrains.model.topology import Topology
+
+BUILD_WAIT_S: Final = 3.0
+"""Longest wait of a search for an index build."""
+
+REBUILD_RETRY_S: Final = 60.0
+"""Minimum interval between rebuilds of an index that answers searches during them."""
+
+log = get_logger(__name__)
+
+
+def search_for(cls: type, indexes: ClassIndexes, kind: str, conditions: Sequence[Condition]) -> FindGrains:
+    """The search for the grains of a class that fulfil all conditions. TypeError when no index can answer it."""
+    what = f"find({cls.__qualname__}, ...)"
+    for condition in conditions:
+        if not isinstance(condition, Condition):
+            raise TypeError(
+                f"{what}: got {described(condition)}; expected a condition for a state of the class, such as "
+                f'{cls.__qualname__}.status == "open"'
+            )
+        known = indexes.states.get(condition.state.name)
+        if known is None or known.what != condition.state.what:
+            raise TypeError(f"{what}: {condition.state.what} is not a state of this class")
+    if not conditions and LISTED not in indexes.versions:
+        raise TypeError(
+            f"find({cls.__qualname__}): its grains are not listed. Write class {cls.__qualname__}(Grain, listed=True)"
+        )
+    found = reduce(and_, conditions) if conditions else None
+    name = LISTED if found is None else found.state.name
+    index = Index(encoded(kind), name, indexes.base_versions[name])
+    entries = KeyRange() if found is None else found.entries
+    until = index.end if entries.until is None else index.beginning + entries.until
+    return FindGrains(kind, name, index.version, index.beginning + entries.first, until)
+
+
+class Finder:
+    """Searches for the grains of one cluster."""
+
+    def __init__(self, cluster: Cluster, store: Any) -> None:
+        self._cluster: Cluster = weakref.proxy(cluster)  # which keeps this object
+        self._store = store
+        self._builds: dict[tuple[str, tuple[str, ...]], IndexBuild] = {}
+        """The latest build by kind and index names. Concurrent searches share it."""
+        self._checked_in: dict[Index, Topology] = {}
+        """The topology in which each index was last found not to be stale. Only another member can make it stale."""
+        self._tasks = TaskSet(log, "index build failed")
+        cluster.system.on_shutdown(self._tasks.close)
+
+    async def find(self, indexes: ClassIndexes, search: FindGrains) -> FoundGrains:
+        """Run a search. ClusterStateError while the index may be incomplete."""
+        self._check_supported(indexes, search)
+        check_hosts(self._cluster, search.kind, joined([search.version]), ignores_upgrades=True)
+        names = (search.name,)
+        previous = self._builds.get((search.kind, names))
+        deadline = asyncio.get_running_loop().time() + BUILD_WAIT_S
+        if await self._needs_rebuild(indexes, search):
+            build = self._start_build(indexes, search.kind, names, REBUILD_RETRY_S)
+            await build.wait(build.started_at + BUILD_WAIT_S)  # a small index is rebuilt by then
+        if (found := await self._read(search)) is not None:
+            return found
+
+        build = self._start_build(indexes, search.kind, names, 0.0)
+        await build.wait(deadline)
+        if (found := await self._read(search)) is not None:
+            return found
+        if build.error is not None:
+            raise build.error.again()
+        failure = f" The previous build failed: {previous.error}" if previous and previous.error else ""
+        raise not_ready(
+            f"grains of kind {search.kind!r}: the index is being built ({build.progress.looked_at:,} grains scanned). "
+            f"Retry later; `dbgrains index {encoded(search.kind)}` waits until it is complete.{failure}"
+        )
+
+    def add_all(self, indexes: ClassIndexes, kind: str, *, begins: bool) -> IndexProgress:
+        """Start to build all indexes of a kind, unless that build is running. Return its progress immediately."""
+        if not indexes.versions:
+            raise ClusterStateError(f"kind {kind!r} has no index: its class has neither listed=True nor index=True")
+        return self._start_build(indexes, kind, tuple(indexes.versions), 0.0 if begins else math.inf).progress
+
+    def _start_build(self, indexes: ClassIndexes, kind: str, names: tuple[str, ...], interval_s: float) -> IndexBuild:
+        """Start a build, or return the latest one if it is running or started less than `interval_s` ago."""
+        build, now = self._builds.get((kind, names)), asyncio.get_running_loop().time()
+        if build is None or (not build.progress.is_running and now >= build.started_at + interval_s):
+            build = self._builds[kind, names] = IndexBuild(self._cluster, self._store, kind, indexes, names)
+            self._tasks.spawn(build.run(), "dbgrains index build")
+        return build
+
+    def _check_supported(self, indexes: ClassIndexes, search: FindGrains) -> None:
+        what = f"grains of kind {search.kind!r}"
+        if not isinstance(self._store, IndexedStore):
+            raise ConfigError(f"{what}: {self._store!r} has no indexes")
+        if (search.descending or search.counts) and not isinstance(self._store, PagedIndexStore):
+            raise ConfigError(
+                f"{what}: descending=True and count() need the methods find_descending and count_entries, which "
+                f"{self._store!r} lacks. See PagedIndexStore in dbgrains/interfaces/state_index.py"
+            )
+        if indexes.base_versions.get(search.name) != search.version:
+            raise ClusterStateError(
+                f"{what}: member {self._cluster.member_id} has a version of their class without this index"
+            )
+
+    async def _needs_rebuild(self, indexes: ClassIndexes, search: FindGrains) -> bool:
+        """True if the index is complete but stale, and all hosts have the upgrade functions of this member."""
+        index, topology = search.index, self._cluster.member_list.topology
+        if index.name == LISTED or self._checked_in.get(index) is topology:
+            return False
+        version = indexes.versions[index.name]
+        try:
+            check_hosts(self._cluster, search.kind, joined([version]))
+        except ClusterStateError:
+            return False
+        if await self._is_marked(Index(index.kind, index.name + UPGRADES_MARK, version)):
+            self._checked_in[index] = topology
+            return False
+        return await self._is_marked(index)
+
+    async def _is_marked(self, index: Index) -> bool:
+        return await self._store.find(index, KeyRange(index.beginning, index.end), 1) is not None
+
+    async def _read(self, search: FindGrains) -> FoundGrains | None:
+        """The result of a search; None unless the index is complete in the version that the search names."""
+        index, entries = search.index, KeyRange(search.first, search.until)
+        if search.counts:
+            total = await self._store.count_entries(index, entries)
+            return None if total is None else FoundGrains([], total)
+        read = self._store.find_descending if search.descending else self._store.find
+        found = await read(index, entries, search.count)
+        return None if found is None else FoundGrains(list(found))

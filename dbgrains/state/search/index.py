@@ -1,0 +1,329 @@
+"""Indexes of declared states: by which values the grains of a class can be found.
+
+    class Order(Grain, listed=True):
+        status = State(str, default="new", index=True)
+
+    cluster.find(Order, Order.status == "open")
+
+`IndexCodec` makes bytes of a value, whose order is that of the values. `Condition` is what a comparison with a declared
+state gives: a range of these bytes. `ClassIndexes` are all indexes of a class. `dbgrains/interfaces/state_index` says
+how a store keeps them, and `finder` searches.
+"""
+
+from __future__ import annotations
+
+import datetime
+import hashlib
+import re
+import struct
+import types
+import typing
+import uuid
+from base64 import urlsafe_b64encode
+from collections.abc import Callable, Collection, Iterable, Mapping
+from decimal import Decimal
+from enum import Enum
+from typing import TYPE_CHECKING, Any, Final, NoReturn
+
+import msgspec
+
+from dbgrains.config import described
+from dbgrains.errors import ConfigError
+from dbgrains.interfaces.state_index import BASE_MARK, END_OF_VALUE, LISTED, IndexWrite, joined
+from dbgrains.interfaces.state_store import KeyRange
+from dbgrains.serialization.annotations import meaning
+
+if TYPE_CHECKING:
+    from dbgrains.state.value import State
+
+VALUE_BYTES_MAX: Final = 1024
+
+UPGRADES_MARK: Final = "@"
+"""Suffix of a second completion mark of an index, whose version includes the upgrade functions. 0.2.0 has none."""
+
+_INVERTED: Final = bytes(range(255, -1, -1))
+
+_EPOCH: Final = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
+
+_MICROSECOND: Final = datetime.timedelta(microseconds=1)
+
+_TYPED: Final = re.compile(r"(\w+)(<=|>=|==|=|<|>)(.*)", re.DOTALL)
+
+_AFTER_VALUE: Final = END_OF_VALUE + b"\xff"
+"""Behind all entries of one value, and before those of the next one."""
+
+
+def _int(value: int) -> bytes:
+    """The number of bytes, then the bytes. For a negative number all bits are the other way round."""
+    if value < 0:
+        return _int(-value).translate(_INVERTED)
+    size = (value.bit_length() + 7) // 8
+    return bytes((0x80 + size,)) + value.to_bytes(size, "big")
+
+
+def _float(value: float) -> bytes:
+    data = struct.pack(">d", value + 0.0)  # -0.0 becomes 0.0, which is equal
+    return data.translate(_INVERTED) if value < 0 else bytes((data[0] | 0x80,)) + data[1:]
+
+
+def _decimal(value: Decimal) -> bytes:
+    """The power of ten, then the digits."""
+    if value < 0:
+        return _decimal(value.copy_negate()).translate(_INVERTED) + b"\xff"  # of two beginnings the longer is less
+    if value.is_infinite():
+        return b"\xff"
+    digits = "".join(map(str, value.as_tuple().digits)).strip("0")
+    return b"\x81" + _int(value.adjusted()) + digits.encode() if digits else b"\x80"
+
+
+def _moment(value: datetime.datetime) -> bytes:
+    if value.tzinfo is None:
+        raise ValueError("it has no time zone")
+    return _int((value - _EPOCH) // _MICROSECOND)
+
+
+_FORMS: Final[Mapping[type, Callable[[Any], bytes]]] = {
+    str: str.encode,
+    bool: lambda value: b"1" if value else b"0",
+    int: _int,
+    float: _float,
+    bytes: bytes,
+    datetime.datetime: _moment,
+    datetime.date: lambda value: _int(value.toordinal()),
+    datetime.timedelta: lambda value: _int(value // _MICROSECOND),
+    uuid.UUID: lambda value: value.bytes,
+    Decimal: _decimal,
+}
+"""A class stands before those of which it is a subclass: a bool is an int for Python, and a datetime a date."""
+
+_EXAMPLES: Final[Mapping[type, str]] = {
+    datetime.datetime: "2026-12-24T18:00:00Z",
+    datetime.date: "2026-12-24",
+    datetime.timedelta: "PT90S",
+}
+"""Texts for times, which people write in many ways."""
+
+
+class IndexCodec:
+    """Encodes the values of one state for its index. `what` names the state in errors."""
+
+    __slots__ = ("_cls", "_encode", "_enum", "_what")
+
+    def __init__(self, what: str, annotation: Any) -> None:
+        self._what = what
+        cls = _class_in(annotation)
+        self._enum = cls if isinstance(cls, type) and issubclass(cls, Enum) else None
+        if self._enum is not None:
+            cls = _only({type(member.value) for member in self._enum})
+        found = _form_of(cls) if isinstance(cls, type) else None
+        if found is None:
+            names = ", ".join(known.__name__ for known in _FORMS)
+            raise ConfigError(
+                f"{what}: index=True: values of type {described(annotation)} have no order in an index; expected one "
+                f"of {names}, or an enum of them. Keep what you look for in a State of its own"
+            )
+        self._cls = found
+        self._encode = _FORMS[found]
+
+    @property
+    def form(self) -> str:
+        return self._cls.__name__
+
+    @property
+    def is_text(self) -> bool:
+        return self._cls is str
+
+    def encode(self, value: Any) -> bytes | None:
+        """The bytes of a value, in which no 0 stands alone. None for None and nan, which have no place in an order.
+
+        TypeError for a value of another type, ValueError for one that is too long.
+        """
+        if value is None or value != value:  # as nan does
+            return None
+        data = self.encode_part(value)
+        if len(data) > VALUE_BYTES_MAX:
+            raise ValueError(
+                f"{self._what}: its value has {len(data):,} bytes; expected at most {VALUE_BYTES_MAX:,}, because it "
+                "has an index"
+            )
+        return data
+
+    def typed(self, text: str) -> Any:
+        """The value that a person means by a text. TypeError if it is none."""
+        try:
+            return msgspec.convert(text, self._enum or self._cls, strict=False)
+        except ValueError as error:
+            example = None if self._enum else _EXAMPLES.get(self._cls)
+            why = error if example is None else f"expected a {self.form}, such as {example}"
+            raise TypeError(f"{self._what}: got {text!r:.80}: {why}") from None
+
+    def encode_part(self, value: Any) -> bytes:
+        if self._enum is not None:
+            value = self._enum(value).value
+        if self._cls is float and type(value) is int:
+            value = float(value)
+        if _form_of(type(value)) is not self._cls:
+            raise TypeError(f"{self._what}: got {value!r:.80}; expected {self._cls.__name__}")
+        try:
+            return self._encode(value).replace(END_OF_VALUE, _AFTER_VALUE)
+        except (ValueError, OverflowError) as error:
+            raise ValueError(f"{self._what}: {value!r:.80} has no place in its index: {error}") from None
+
+
+def _form_of(cls: type) -> type | None:
+    """The class of `_FORMS` as which values of `cls` are ordered."""
+    return cls if cls in _FORMS else next((known for known in _FORMS if issubclass(cls, known)), None)
+
+
+def _class_in(annotation: Any) -> Any:
+    """The only class of an annotation, apart from None."""
+    found = meaning(annotation)
+    match typing.get_origin(found):
+        case typing.Annotated:
+            return _class_in(typing.get_args(found)[0])
+        case typing.Literal:
+            return _only({type(value) for value in typing.get_args(found)})
+        case typing.Union | types.UnionType:
+            return _only({_class_in(part) for part in typing.get_args(found)} - {type(None)})
+    return found
+
+
+def _only(classes: set[Any]) -> Any:
+    return next(iter(classes)) if len(classes) == 1 else None
+
+
+class Condition:
+    """A range of the values of one state. A comparison such as `Order.due < today` makes it, for `cluster.find`."""
+
+    def __init__(self, state: State[Any], entries: KeyRange, text: str) -> None:
+        self.state = state
+        self.entries = entries
+        self.text = text
+
+    def __and__(self, other: object) -> Condition:
+        if not isinstance(other, Condition):
+            return NotImplemented
+        text = f"{self.text}, {other.text}"
+        if other.state is not self.state:
+            raise TypeError(
+                f"{text}: these are conditions for two states, and an index has one. Look for the rarer one, and at "
+                "the other in the loop, or keep both values together in one more State"
+            )
+        ends = [end for end in (self.entries.until, other.entries.until) if end is not None]
+        return Condition(
+            self.state, KeyRange(max(self.entries.first, other.entries.first), min(ends, default=None)), text
+        )
+
+    def __or__(self, other: object) -> NoReturn:
+        raise TypeError(f"{self.text}: an index finds one range of values at a time; search once for each condition")
+
+    def __bool__(self) -> NoReturn:
+        raise TypeError(
+            f"{self.text}: a condition is for cluster.find(...), and is neither true nor false. Two bounds are written "
+            "as two arguments: find(Order, Order.due >= first, Order.due < last)"
+        )
+
+    def __repr__(self) -> str:
+        return f"<{self.text}>"
+
+
+def compared(state: State[Any], operator: str, value: Any) -> Condition:
+    """The condition `state operator value`. TypeError when no index can answer it."""
+    text = f"{state.what} {operator} {value!r:.80}"
+    if state.index is None:
+        raise TypeError(f"{text}: this state has no index. Declare it with State(..., index=True)")
+    codec = state.index.codec
+    if operator == "startswith":
+        if not codec.is_text or not isinstance(value, str):
+            raise TypeError(f"{text}: only texts begin with a text")
+        first = codec.encode_part(value)
+        return Condition(state, KeyRange(first, _after_all(first)), text)
+    data = codec.encode(value)
+    if data is None:
+        raise TypeError(f"{text}: {value!r} is in no index; look for all grains, and at their values in the loop")
+    of_value, after = data + END_OF_VALUE, data + _AFTER_VALUE
+    ranges = {
+        "==": KeyRange(of_value, after),
+        "<": KeyRange(until=of_value),
+        "<=": KeyRange(until=after),
+        ">": KeyRange(after),
+        ">=": KeyRange(of_value),
+    }
+    return Condition(state, ranges[operator], text)
+
+
+def _after_all(beginning: bytes) -> bytes | None:
+    """The smallest bytes that are larger than all that begin so."""
+    shorter = beginning.rstrip(b"\xff")
+    return shorter[:-1] + bytes((shorter[-1] + 1,)) if shorter else None
+
+
+class ClassIndexes:
+    """The indexes that the grains of one class keep."""
+
+    def __init__(self, states: Iterable[State[Any]], *, is_listed: bool, is_only: bool) -> None:
+        """`states` are those with an index. `is_only`: the class has exactly one State."""
+        self.states = {state.name: state for state in states}
+        self.is_only = is_only
+        self.base_versions = {
+            name: _version_of(name, state.index.codec.form, state.index.default)
+            for name, state in self.states.items()
+            if state.index is not None
+        }
+        """The version of each index without its upgrade functions, as in 0.2.0. Searches need only this one."""
+        if is_listed:
+            self.base_versions[LISTED] = _version_of(LISTED)
+        upgraded = {name: sorted(state.history.steps) for name, state in self.states.items() if state.history.steps}
+        self.versions = self.base_versions | {
+            name: _version_of(self.base_versions[name], steps) for name, steps in upgraded.items()
+        }
+        """The version of each index. An upgrade function changes the values of stored grains, so it changes this."""
+        self.all_versions = joined(self.versions.values())
+        base = joined(self.base_versions[name] for name in upgraded)
+        self.advertised = self.all_versions + (BASE_MARK + base if base else "")
+        """The versions that a member of this class maintains, including the base versions."""
+
+    def versions_of(self, names: Iterable[str]) -> str:
+        return joined(self.versions[name] for name in names)
+
+    def completion_marks(self, names: Collection[str]) -> dict[str, str]:
+        """The names and versions that a store records when these indexes are complete."""
+        marks = {name: self.base_versions[name] for name in names}
+        return marks | {name + UPGRADES_MARK: self.versions[name] for name in names if name != LISTED}
+
+    def of(self, value_of: Callable[[State[Any]], Any]) -> IndexWrite:
+        """All that a grain has in the indexes, by the values of its states."""
+        values: dict[str, bytes | None] = {LISTED: b""} if LISTED in self.versions else {}
+        for name, state in self.states.items():
+            value = value_of(state)
+            try:
+                values[name] = state.index and state.index.codec.encode(value)
+            except ValueError:  # such as a long text that was saved before there was an index
+                values[name] = None
+        return IndexWrite(self.all_versions, values)
+
+    def conditions(self, cls: type, texts: Iterable[str]) -> list[Condition]:
+        """The conditions that a person has typed, such as `status=open`. TypeError when no index can answer one."""
+        return [self._condition(cls, text) for text in texts]
+
+    def _condition(self, cls: type, text: str) -> Condition:
+        known = {state.attribute: state for state in self.states.values()}
+        parts = _TYPED.fullmatch(text)
+        if parts is None or parts[1] not in known:
+            names = ", ".join(known) or "none"
+            wrong = (
+                "is no condition: expected STATE=VALUE, or with <, <=, >, >=, or =VALUE* for texts that begin so"
+                if parts is None
+                else f"can't be searched for: {parts[1]!r:.80} has no index"
+            )
+            raise TypeError(f"{text!r:.80} {wrong}. States of {cls.__qualname__} with an index: {names}")
+        attribute, operator, value = parts.groups()
+        state = known[attribute]
+        assert state.index is not None
+        if operator == "=" and value.endswith("*"):
+            return compared(state, "startswith", value[:-1])
+        return compared(state, "==" if operator == "=" else operator, state.index.codec.typed(value))
+
+
+def _version_of(*parts: object) -> str:
+    return urlsafe_b64encode(hashlib.blake2b(repr(parts).encode(), digest_size=3).digest()).decode()

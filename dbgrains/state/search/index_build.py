@@ -1,0 +1,147 @@
+"""IndexBuild: adds the stored grains of one kind to its indexes, in the background.
+
+Each record names the index versions that its last writer maintained. A build scans the records, indexes those that lack
+a version, and repeats until a scan finds none. It then marks the indexes as complete. Three races could leave a grain
+out:
+
+    a grain saves during the build     `add_to_indexes` compares the record's version; the writer indexes it itself
+    a member lacks the index           the build fails, even if that member joined during the scan
+    an evicted member still writes     the build waits for its lease to expire, and checks again after the scan
+
+Several members may build at the same time. A build that is interrupted loses only its scan position.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Any, Final
+from urllib.parse import unquote
+
+from dbgrains.errors import ClusterNotRunningError, ClusterStateError, DbgrainsError, StorageError
+from dbgrains.interfaces.state_index import BASE_MARK, INDEX_LABEL, IndexProgress, lacks
+from dbgrains.logger import get_logger
+from dbgrains.model.identity import ClusterIdentity, encoded
+from dbgrains.state.reader import StateReader
+from dbgrains.state.search.index import ClassIndexes
+from dbgrains.util.failure_text import summary_of
+
+if TYPE_CHECKING:
+    from dbgrains.cluster.cluster import Cluster
+
+CONCURRENCY: Final = 50
+"""Grains that are read and indexed concurrently."""
+
+POLL_S: Final = 0.25
+
+OTHER_WRITER_S: Final = 60.0
+"""Longest wait for the lease of an evicted member to expire."""
+
+log = get_logger(__name__)
+
+
+def not_ready(text: str) -> ClusterStateError:
+    """A retryable error: the index cannot answer yet."""
+    error = ClusterStateError(text)
+    error.retryable = True
+    return error
+
+
+def check_hosts(cluster: Cluster, kind: str, versions: str, *, ignores_upgrades: bool = False) -> None:
+    """Raise ClusterStateError if a member hosts the kind without maintaining these index versions."""
+    for member in cluster.member_list.topology.hosting(kind):
+        label = member.labels.get(f"{INDEX_LABEL}{kind}", "")
+        if lacks(label if ignores_upgrades else label.partition(BASE_MARK)[0], versions):
+            raise not_ready(
+                f"grains of kind {kind!r}: member {member.id} hosts them with a version that doesn't maintain this "
+                "index, so results could be incomplete. Retry after that member has been replaced"
+            )
+
+
+class IndexBuild:
+    """One attempt to complete some indexes of a kind."""
+
+    def __init__(self, cluster: Cluster, store: Any, kind: str, indexes: ClassIndexes, names: tuple[str, ...]) -> None:
+        self._cluster = cluster
+        self._store = store
+        self._kind = kind
+        self._indexes = indexes
+        self._names = names
+        self.progress = IndexProgress()
+        self.started_at = asyncio.get_running_loop().time()
+        self.error: DbgrainsError | None = None
+        """The error that ended the build."""
+        self._finished = asyncio.Event()
+
+    async def wait(self, until: float) -> None:
+        """Wait until the build has finished, or the event loop's clock reaches `until`."""
+        try:
+            async with asyncio.timeout_at(until):
+                await self._finished.wait()
+        except TimeoutError:
+            pass
+
+    async def run(self) -> None:
+        try:
+            await self._build()
+        except DbgrainsError as error:
+            self.error = error
+            log.warning("index build failed", kind=self._kind, error=str(error))
+        except asyncio.CancelledError:
+            self.error = ClusterNotRunningError(f"index of kind {self._kind!r}: the member is stopping")
+            raise
+        except BaseException as error:
+            self.error = ClusterStateError(f"index of kind {self._kind!r}: {summary_of(error)}")
+            raise
+        finally:
+            self.progress.problem = str(self.error or "")
+            self.progress.is_running = False
+            self._finished.set()
+
+    async def _build(self) -> None:
+        versions = self._indexes.versions_of(self._names)
+        while True:
+            check_hosts(self._cluster, self._kind, versions)
+            await self._wait_for_other_writers()
+            if await self._add_missing(versions):
+                continue
+            check_hosts(self._cluster, self._kind, versions)
+            if not await self._mark_complete(self._indexes.completion_marks(self._names)):
+                return
+
+    async def _wait_for_other_writers(self) -> None:
+        loop = asyncio.get_running_loop()
+        until = loop.time() + OTHER_WRITER_S
+        while other := await self._mark_complete({}):
+            if loop.time() > until:
+                raise not_ready(
+                    f"index of kind {self._kind!r}: {other} is not a member but may still save; retry after its lease "
+                    "has expired"
+                )
+            await asyncio.sleep(POLL_S)
+
+    async def _mark_complete(self, marks: dict[str, str]) -> str:
+        """Store the marks. If a process that is not a member holds a lease, store nothing and return its id."""
+        members = [member.id for member in self._cluster.members]
+        other: str = await self._store.complete(encoded(self._kind), marks, members)
+        return other
+
+    async def _add_missing(self, versions: str) -> bool:
+        """Scan all records, and index those that lack one of the versions. Return whether there were any."""
+        found_any, self.progress.looked_at = False, 0
+        async for count, missing in self._store.not_indexed(encoded(self._kind), versions):
+            for first in range(0, len(missing), CONCURRENCY):
+                found_any = True
+                await asyncio.gather(*map(self._add, missing[first : first + CONCURRENCY]))
+            self.progress.looked_at += count
+        return found_any
+
+    async def _add(self, identity: str) -> None:
+        record = StateReader(ClusterIdentity(self._kind, unquote(identity)), self._cluster.system, self._store)
+        stored = await record.stored()
+        is_only = self._indexes.is_only
+        try:
+            values = self._indexes.of(lambda state: state.stored_value(stored, self._cluster, is_only=is_only))
+        except StorageError as error:
+            raise ClusterStateError(f"{record.cluster_identity} cannot be indexed: {error}") from error
+        is_added = await self._store.add_to_indexes(record, stored.version, values)
+        self.progress.added += is_added

@@ -1,0 +1,266 @@
+"""The store in which the states of grains are kept, chosen by the extensions, the lookup and the provider of a cluster.
+
+    an extension that keeps states             that one: PostgreSQL, say
+    `DbIdentityLookup`                         its database, which compares each write with the record of the activation
+    other lookups, all members in one process  the memory of that process: for tests, and for programs without Redis
+    other lookups, members in many processes   none, which is a ConfigError
+
+Start reading with `declared_state_store`; `store_with_records` is for `RedisGrainState`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping, Sequence
+from dataclasses import replace
+from itertools import chain
+from typing import Any, Final, Protocol, TypeAlias, cast, runtime_checkable
+
+from dbgrains.config.durability import Durability as Durability
+from dbgrains.config.durability import check_durability, is_replicated
+from dbgrains.errors import ConfigError
+from dbgrains.interfaces.state_index import Index, IndexWrite
+from dbgrains.interfaces.state_store import (
+    SCAN_MAX,
+    FencedContext,
+    ForgetsGrains,
+    KeepsReminders,
+    KeyRange,
+    SaveCode,
+    SaveReply,
+    StateStore,
+    StoredValues,
+    Write,
+)
+from dbgrains.lookups.consistent_hash import ConsistentHashIdentityLookup
+from dbgrains.lookups.db.lookup import DbIdentityLookup
+from dbgrains.lookups.db.storage import IdentityStorage, IndexedStorage, PagedIndexStorage, ValueStorage
+from dbgrains.lookups.partition.lookup import PartitionIdentityLookup
+from dbgrains.lookups.single_node import SingleNodeIdentityLookup
+from dbgrains.model.identity import key_form, shard_of
+from dbgrains.state.memory import MemoryStateStore, SharesStates
+
+_WITHOUT_RECORDS: Final = (PartitionIdentityLookup, ConsistentHashIdentityLookup, SingleNodeIdentityLookup)
+
+SHARD_PAGE: Final = 8
+"""Entries that a search reads of each shard at least. With more of them few shards are asked a second time."""
+
+_ReadShard: TypeAlias = Callable[[int, Index, KeyRange, int], Awaitable[Sequence[bytes] | None]]
+
+
+def declared_state_store(cluster: Any) -> StateStore:
+    """The store for the declared states of all grains of `cluster`. ConfigError without any."""
+    given: StateStore | None = getattr(cluster, "states", None)
+    if given is not None:
+        return given
+    storage = _storage_of(cluster)
+    if storage is None:
+        if (memory := _memory_of(cluster)) is not None:
+            return memory
+        raise ConfigError(
+            f"cluster {cluster.name!r}: its members may be several processes, and {type(cluster.lookup).__name__} has "
+            "no database for the states of grains. Use DbIdentityLookup(RedisIdentityStorage(url)), or "
+            "extensions=[PostgresStateStore(url)]"
+        )
+    return _beside_records(storage)
+
+
+def store_with_records(context: FencedContext, storage: IdentityStorage | None, durability: Durability) -> StateStore:
+    """The store for a RedisGrainState of `context`. `storage` replaces the database of the lookup."""
+    check_durability(durability)
+    cluster = context.system.cluster
+    lookup = getattr(cluster, "lookup", None)
+    storage = storage or _storage_of(cluster)
+    if storage is None and (memory := _memory_of(cluster)) is not None:
+        return memory
+    if isinstance(lookup, _WITHOUT_RECORDS):
+        # Every write to a database would be refused: its records mean nothing to this lookup.
+        raise ConfigError(
+            f"state of {context.cluster_identity}: RedisGrainState compares tokens with records of DbIdentityLookup, "
+            f"and this cluster's {type(lookup).__name__} keeps none. Write context.token beside your data and refuse "
+            "smaller ones ('Your own database' in docs/fencing.md), or use DbIdentityLookup"
+        )
+    if storage is None:
+        raise ConfigError(
+            f"state of {context.cluster_identity}: the cluster's identity lookup has no storage; "
+            "use DbIdentityLookup, or pass storage="
+        )
+    return _beside_records(storage, durability)
+
+
+def _beside_records(storage: IdentityStorage, durability: Durability = "primary") -> DatabaseStateStore:
+    if not isinstance(storage, ValueStorage):
+        raise ConfigError(
+            f"{storage!r} keeps no states of grains; expected the methods of ValueStorage, as RedisIdentityStorage has "
+            "them"
+        )
+    if hasattr(storage, "find_descending"):  # this runs for each activation, and isinstance of a Protocol is slow
+        return PagedDatabaseStore(storage, durability)
+    store = IndexedDatabaseStore if hasattr(storage, "keep_indexes") else DatabaseStateStore
+    return store(storage, durability)
+
+
+def _storage_of(cluster: Any) -> IdentityStorage | None:
+    """The database of the cluster's lookup, if that keeps records of activations there."""
+    lookup = getattr(cluster, "lookup", None)
+    return None if isinstance(lookup, _WITHOUT_RECORDS) else getattr(lookup, "storage", None)
+
+
+def _memory_of(cluster: Any) -> MemoryStateStore | None:
+    """The store in memory that all members of `cluster` share. None when they are in several processes."""
+    provider = getattr(cluster, "provider", None)
+    if isinstance(provider, SharesStates):
+        return provider.states_of(cluster.name)
+    if provider is None or isinstance(cluster.lookup, SingleNodeIdentityLookup):
+        return cast("MemoryStateStore | None", getattr(cluster, "own_states", None))
+    return None
+
+
+@runtime_checkable
+class _Replicated(Protocol):
+    """A storage that can wait until a replica has a write."""
+
+    async def write_replicated(
+        self, shard: int, key: str, member: str, token: int, version: int, write: Write
+    ) -> SaveReply: ...
+
+
+class DatabaseStateStore:
+    """Keeps the states of grains beside the records of an identity storage."""
+
+    def __init__(self, storage: ValueStorage, durability: Durability = "primary") -> None:
+        self._storage = storage
+        self._write = storage.write
+        self.durability: Durability = "replicated" if is_replicated(storage) else durability
+        if durability == "replicated":
+            if not isinstance(storage, _Replicated):
+                raise ConfigError(f"durability='replicated': {storage!r} has no replicas; expected 'primary'")
+            self._write = storage.write_replicated
+
+    @property
+    def forgets_grains(self) -> bool:
+        return isinstance(self._storage, ForgetsGrains) and self._storage.forgets_grains
+
+    async def open(self, activation: FencedContext) -> StoredValues:
+        return await self._storage.open(*_place(self._storage, activation))
+
+    async def wait_for_replica(self, activation: FencedContext) -> None:
+        """Wait until a replica has the grain's stored state. Only for a storage with `durability="replicated"`."""
+        await cast("Any", self._storage).wait_for_replica(_place(self._storage, activation)[0])
+
+    async def look(self, identity: FencedContext) -> StoredValues:
+        # In this store opening writes nothing: tokens are compared with the records of activations.
+        return await self._storage.open(*_place(self._storage, identity))
+
+    async def write(self, activation: FencedContext, version: int, write: Write) -> SaveReply:
+        place = _place(self._storage, activation)
+        member, token = activation.system.id, activation.token
+        reply = await self._write(*place, member, token, version, write)
+        if reply.code is SaveCode.FENCED and await _is_confirmed(activation):
+            reply = await self._write(*place, member, token, version, write)
+        return reply
+
+    async def sample_grains(self) -> Sequence[str]:
+        sample = getattr(self._storage, "sample_grains", None)
+        return () if sample is None else await sample()
+
+    def keeps(self, reminders: Any) -> bool:
+        return isinstance(self._storage, KeepsReminders) and self._storage.keeps(reminders)
+
+    async def read(self, activation: FencedContext, name: str, keys: Sequence[bytes]) -> Sequence[bytes | None]:
+        return await self._storage.read(*_place(self._storage, activation), name, keys)
+
+    async def scan(
+        self, activation: FencedContext, name: str, key_range: KeyRange, count: int, *, backwards: bool = False
+    ) -> Sequence[tuple[bytes, bytes]]:
+        return await self._storage.scan(*_place(self._storage, activation), name, key_range, count, backwards=backwards)
+
+    async def count(self, activation: FencedContext, name: str, key_range: KeyRange) -> int:
+        return await self._storage.count(*_place(self._storage, activation), name, key_range)
+
+    def __repr__(self) -> str:
+        return f"DatabaseStateStore({self._storage!r})"
+
+
+class IndexedDatabaseStore(DatabaseStateStore):
+    """Keeps indexes as well. Each shard has its own, so a search puts their entries into one order."""
+
+    _storage: IndexedStorage
+
+    async def find(self, index: Index, entries: KeyRange, count: int) -> Sequence[bytes] | None:
+        return await self._merged(self._storage.find, index, entries, count, descending=False)
+
+    async def _merged(
+        self, read: _ReadShard, index: Index, entries: KeyRange, count: int, *, descending: bool
+    ) -> Sequence[bytes] | None:
+        """Merge the entries of all shards, reading only a little more than its share from each.
+
+        A shard that returns a full batch may have more entries after it. So the result of a round is certain only up to
+        the earliest end of a full batch, and the next round continues there.
+        """
+        shards, count = range(self._storage.shards), min(count, SCAN_MAX)
+        size = min(count, 2 * count // len(shards) + SHARD_PAGE)
+        found: list[bytes] = []
+        while len(found) < count:
+            replies = await asyncio.gather(*(read(shard, index, entries, size) for shard in shards))
+            batches = [batch for batch in replies if batch is not None]
+            if len(batches) < len(replies):
+                return None
+            merged = sorted(chain.from_iterable(batches), reverse=descending)
+            ends = [batch[-1] for batch in batches if len(batch) == size]
+            if not ends:
+                return [*found, *merged][:count]
+            end = max(ends) if descending else min(ends)
+            found += merged[: merged.index(end) + 1]
+            entries = replace(entries, until=end) if descending else replace(entries, first=end + b"\0")
+        return found[:count]
+
+    async def keep_indexes(self, activation: FencedContext, versions: str) -> None:
+        shard, key = _place(self._storage, activation)
+        await self._storage.keep_indexes(shard, key.partition("/")[0], versions)
+
+    def not_indexed(self, kind: str, versions: str) -> AsyncIterator[tuple[int, Sequence[str]]]:
+        return self._storage.not_indexed(kind, versions)
+
+    async def add_to_indexes(self, record: FencedContext, version: int, index: IndexWrite) -> bool:
+        return await self._storage.add_to_indexes(*_place(self._storage, record), version, index)
+
+    async def complete(self, kind: str, versions: Mapping[str, str], members: Collection[str]) -> str:
+        for shard in range(self._storage.shards):
+            if member := await self._storage.complete(shard, kind, versions, members):
+                return member
+        return ""
+
+
+class PagedDatabaseStore(IndexedDatabaseStore):
+    """Also reads indexes in descending order, and counts their entries."""
+
+    @property
+    def _paged(self) -> PagedIndexStorage:
+        return cast("PagedIndexStorage", self._storage)
+
+    async def find_descending(self, index: Index, entries: KeyRange, count: int) -> Sequence[bytes] | None:
+        return await self._merged(self._paged.find_descending, index, entries, count, descending=True)
+
+    async def count_entries(self, index: Index, entries: KeyRange) -> int | None:
+        shards = range(self._storage.shards)
+        counts = await asyncio.gather(*(self._paged.count_entries(shard, index, entries) for shard in shards))
+        return None if None in counts else sum(count or 0 for count in counts)
+
+
+def _place(storage: Any, activation: FencedContext) -> tuple[int, str]:
+    """The shard and the key of the record of an activation."""
+    identity = activation.cluster_identity
+    key = key_form(identity.kind, identity.identity)
+    return shard_of(key, storage.shards), key
+
+
+async def _is_confirmed(activation: FencedContext) -> bool:
+    """True if the record is ours after all: a database that lost its data has it again once we have told it."""
+    lookup = activation.system.cluster.lookup
+    return (
+        isinstance(lookup, DbIdentityLookup)
+        and activation.gate is not None
+        and await lookup.confirm(activation.cluster_identity, activation.token, activation.gate)
+        and activation.gate.is_open
+    )

@@ -1,0 +1,242 @@
+"""Journal: what a grain records, with its state, about the jobs that it runs.
+
+    @call <grain> <number>                      the job has committed its changes, and must not run again
+    @call <grain> <number> <step>               the result of a step, or the reason why it has none
+    @call <grain> <number> <step> function      the name of the function that returned this result
+    @call <grain> <number> <step> error         a failure of the step that the job caught
+    @call <grain> <number> @wait <signal> <n>   the job's nth wait for a signal: open, or its outcome
+    @call <grain> <number> @sleep <n>           its nth sleep
+
+`grain` is the one with which the job is stored. 0.2.0 reads only the first two forms, and prunes all of them.
+
+Records are fenced writes of the activation. They are pruned some time after their job has left the outbox. A duplicate
+that arrives even later finds no stored job, and so commits nothing. `replay` has the steps and waits that use them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Mapping
+from contextlib import asynccontextmanager, suppress
+from functools import partial
+from itertools import islice
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+
+from dbgrains.errors import DbgrainsError
+from dbgrains.reminders.calls import CallId, job_of
+from dbgrains.reminders.jobs import find_job
+from dbgrains.state.changes import Changes
+
+if TYPE_CHECKING:
+    from dbgrains.activation.turn import Turn
+    from dbgrains.state.session import StateSession
+
+PREFIX: Final = "@call "
+"""Starts the name of each record. No state has a name with a space."""
+
+DONE: Final = " "
+"""The key of the record that a job has committed. No step has this key, not even one with an empty name."""
+
+WAIT_MARK: Final = "@"
+"""Starts the keys of waits and sleeps. Step names are percent-encoded, so they cannot start with it."""
+
+PRUNE_S: Final = 10.0
+"""Delay before pruning. A database that has just lost its last writes may have a deleted job again."""
+
+PRUNE_MAX_S: Final = 600.0
+
+NEXT_PAGE_S: Final = 0.01
+"""Delay before the next page is pruned. A busy grain would otherwise gather records without limit."""
+
+PAGE_MAX: Final = 256
+"""Jobs that are checked together."""
+
+BACKLOG_MAX: Final = 16
+BACKLOG_BYTES_MAX: Final = 64_000
+"""A grain that loads the records of more jobs, or more bytes, prunes them before it starts."""
+
+_OPEN: Final = b"?"
+
+
+class OpenWait(msgspec.Struct, frozen=True):
+    """A wait or sleep that has no outcome yet."""
+
+    signal: str
+    """Empty for a sleep."""
+    since_us: int
+    until_us: int
+    job_version: int
+    """The version of the job's entry that the last suspension replaces: see `reminders.jobs`."""
+
+    def as_record(self) -> bytes:
+        return _OPEN + msgspec.json.encode(self)
+
+
+class Journal:
+    """The records of one activation, by job and key."""
+
+    def __init__(self, session: StateSession, stored: Mapping[str, bytes]) -> None:
+        """`stored` has all values that were loaded."""
+        self.session = session
+        self.open_waits: dict[tuple[CallId, str], OpenWait] = {}
+        self.running_steps: dict[tuple[CallId, str], asyncio.Event] = {}
+        """Each event is set when its step ends. A step can outlive the attempt that started it."""
+        self._records: dict[CallId, dict[str, bytes]] = {}
+        self._prunes_in_s = 0.0
+        """The delay of the pruning timer; 0 if it is not set."""
+        self._apply({name: value for name, value in stored.items() if name.startswith(PREFIX)})
+
+    async def read(self, job: CallId, key: str) -> bytes | None:
+        """Return a record. A write to it with an unknown outcome is settled first."""
+        await self.session.settle_note(_name_of(job, key))
+        return self.get(job, key)
+
+    def get(self, job: CallId, key: str) -> bytes | None:
+        """Return a record as of the last write whose outcome is known."""
+        return self._records.get(job, {}).get(key)
+
+    def changes(self, job: CallId, records: Mapping[str, bytes | None]) -> Changes:
+        """The changes that write these records. None deletes one."""
+        return self._changes({_name_of(job, key): value for key, value in records.items()})
+
+    @asynccontextmanager
+    async def locked(self) -> AsyncIterator[None]:
+        """Hold the grain's write lock, with every earlier write settled. Write with `is_locked=True` inside."""
+        await self.session.begin_transaction()
+        try:
+            yield
+        finally:
+            self.session.lock.release_transaction()
+
+    async def is_done(self, job: CallId) -> bool:
+        """True if the job has committed. StateConflictError if the database has lost that commit."""
+        if await self.read(job, DONE) is None:
+            return False
+        await self.session.check_stored(_name_of(job, DONE))
+        return True
+
+    async def record_done(self, job: CallId) -> None:
+        """Record, in the block that the running code is in, that the job is done."""
+        await self.session.save(self.changes(job, {DONE: b""}))
+
+    def warn_of_skipped_waits(self, turn: Turn) -> None:
+        """Warn if the job of `turn` has returned without reaching a wait that an earlier run reached."""
+        job = job_of(turn.headers) if self._records else None
+        if job is None or turn.job is None:
+            return
+        reached = () if turn.job.replay is None else turn.job.replay.reached
+        if skipped := [key for key in self._records.get(job, ()) if key.startswith(WAIT_MARK) and key not in reached]:
+            context = self.session.context
+            context.system.summary.warning(
+                "replayed job returned before a recorded wait, and is now finished",
+                {"identity": context.identity, "wait": skipped[0].removeprefix(WAIT_MARK)},
+                kind=context.kind,
+                method=turn.method,
+                help="a resumed job runs from the top: read state that may change in a step",
+            )
+
+    def _changes(self, values: Mapping[str, bytes | None]) -> Changes:
+        return Changes(values=values, saved=partial(self._apply, values))
+
+    def _apply(self, values: Mapping[str, bytes | None]) -> None:
+        for name, value in values.items():
+            job, key = _parse(name)
+            records = self._records.setdefault(job, {})
+            self.open_waits.pop((job, key), None)
+            if value is None:
+                records.pop(key, None)
+                if not records:
+                    del self._records[job]
+                continue
+            records[key] = value
+            if _is_open_wait(key, value):
+                self.open_waits[job, key] = msgspec.json.decode(value[1:], type=OpenWait)
+        if self._records and not self._prunes_in_s:
+            self._prune_later(PRUNE_S)
+
+    # --- for `forget` -------------------------------------------------------------------------------------
+
+    async def done_jobs(self) -> list[CallId]:
+        """The jobs that are recorded as done. Some may still be stored."""
+        for name in [name for name in self.session.unanswered_values if name.startswith(PREFIX)]:
+            await self.session.settle_note(name, has_begun=True)
+        return [job for job, records in self._records.items() if DONE in records]
+
+    def started_jobs(self) -> set[CallId]:
+        """The jobs that have a running or recorded step or wait. Some may have finished."""
+        recorded = {job for job, records in self._records.items() if records.keys() - {DONE}}
+        return recorded | {job for job, _ in self.running_steps}
+
+    async def waiting_jobs(self) -> set[CallId]:
+        """The stored jobs that have an open wait or sleep."""
+        jobs = {job for job, _ in self.open_waits}
+        return {job for job in jobs if await find_job(self._store, job) is not None}
+
+    # --- pruning ------------------------------------------------------------------------------------------
+
+    async def prune_backlog(self) -> None:
+        """Prune now if much was loaded: the timer never fires in activations shorter than `PRUNE_S`."""
+        while len(self._records) > BACKLOG_MAX or self._size() > BACKLOG_BYTES_MAX:
+            if await self._prune() < PAGE_MAX // 2:
+                return
+
+    def _size(self) -> int:
+        return sum(len(key) + len(value) for records in self._records.values() for key, value in records.items())
+
+    def _prune_later(self, seconds: float) -> None:
+        self.session.context.run_later(seconds, self._prune_periodically)
+        self._prunes_in_s = seconds
+
+    async def _prune_periodically(self) -> None:
+        next_s = min(max(2 * self._prunes_in_s, PRUNE_S), PRUNE_MAX_S)
+        has_more = len(self._records) >= PAGE_MAX
+        try:
+            if await self._prune():
+                next_s = NEXT_PAGE_S if has_more else PRUNE_S
+        finally:
+            self._prunes_in_s = 0.0
+        if self._records:
+            self._prune_later(next_s)
+
+    async def _prune(self) -> int:
+        """Check one page of jobs, and delete the records of those that are no longer stored. Returns their count."""
+        jobs = list(islice(self._records, PAGE_MAX))
+        with suppress(DbgrainsError):  # the timer retries
+            found = await asyncio.gather(*(find_job(self._store, job) for job in jobs))
+            gone = [job for job, stored in zip(jobs, found, strict=True) if stored is None]
+            if names := [_name_of(job, key) for job in gone for key in self._records.get(job, ())]:
+                await self.session.save(self._changes(dict.fromkeys(names)))
+            for job in jobs:
+                if job in self._records:
+                    self._records[job] = self._records.pop(job)  # the next page starts with the unchecked jobs
+            return len(gone)
+        return 0
+
+    @property
+    def _store(self) -> Any:
+        return self.session.context.system.cluster.reminders.store
+
+    def __repr__(self) -> str:
+        return f"Journal({len(self._records)} jobs)"
+
+
+def jobs_with_open_waits(stored: Mapping[str, bytes]) -> list[CallId]:
+    """The jobs that have an open wait or sleep in these values of a grain. Some may have been cancelled."""
+    records = ((*_parse(name), value) for name, value in stored.items() if name.startswith(PREFIX))
+    return sorted({job for job, key, value in records if _is_open_wait(key, value)})
+
+
+def _is_open_wait(key: str, value: bytes) -> bool:
+    return key.startswith(WAIT_MARK) and value.startswith(_OPEN)
+
+
+def _name_of(job: CallId, key: str) -> str:
+    name = f"{PREFIX}{job.grain} {job.number}"
+    return name if key == DONE else f"{name} {key}"
+
+
+def _parse(name: str) -> tuple[CallId, str]:
+    _, grain, number, *key = name.split(" ", 3)
+    return CallId(grain, number), key[0] if key else DONE

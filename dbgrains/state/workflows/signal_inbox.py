@@ -1,0 +1,136 @@
+"""SignalInbox: the signals that a grain has received and that no `outbox.wait` has consumed yet.
+
+Each is a value `@signal <number> <name>` in the grain's record. The numbers give their order. Signals are added and
+consumed only under the grain's write lock: `replay` explains why no wake-up is lost.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+from urllib.parse import unquote
+
+import msgspec
+
+from dbgrains.errors import ConfigError, DbgrainsError, OverloadedError, SerializationError
+from dbgrains.model.identity import encoded, key_form
+from dbgrains.reminders.jobs import wakeup_for
+from dbgrains.reminders.schedule import SECOND_US
+from dbgrains.serialization.codec import AnnotationCodec
+from dbgrains.state.changes import Changes
+from dbgrains.state.encoding.codec import StateCodec
+
+if TYPE_CHECKING:
+    from dbgrains.state.session import StateSession
+    from dbgrains.state.workflows.journal import OpenWait
+
+PREFIX: Final = "@signal "
+
+RETENTION_US: Final = 7 * 86_400 * SECOND_US
+"""Maximum age of a signal at the start of the wait that consumes it."""
+
+SIGNALS_MAX: Final = 1_000
+BYTES_MAX: Final = 1_000_000
+"""Limits for the unconsumed signals of one grain. All of them are loaded when it is activated."""
+
+
+class Signal(msgspec.Struct, frozen=True, array_like=True):
+    sent_us: int
+    payload: bytes
+    """The value as a tuple of one item, so that all types have one format."""
+
+
+class SignalInbox:
+    def __init__(self, session: StateSession, stored: Mapping[str, bytes]) -> None:
+        """`stored` has all values that were loaded."""
+        self._session = session
+        self._signals: dict[str, Signal] = {}
+        """By the name of their value, oldest first."""
+        names = sorted((name for name in stored if name.startswith(PREFIX)), key=_number_of)
+        self._last_number = _number_of(names[-1]) if names else 0
+        self._apply({name: stored[name] for name in names})
+
+    async def send(self, name: str, value: object) -> None:
+        """Store a signal, and a wake-up for each job that waits for it, in one write."""
+        session = self._session
+        try:
+            payload = AnnotationCodec(tuple[Any], is_stored=True).pack((value,))
+        except (TypeError, ValueError) as error:
+            raise SerializationError(f"Cannot store signal {name!r:.80} of {session.what}: {error}") from error
+        if (transaction := session.transaction) is not None:
+            transaction.add(self._adding(name, payload, transaction.changes.values))
+        elif session.step is not None:
+            raise ConfigError(f"Cannot send signal {name!r:.80} of {session.what} in `atomic`. Use `transaction`")
+        else:
+            async with session.journal.locked():
+                await session.write(self._adding(name, payload, {}), is_locked=True)
+
+    def take(self, wait: OpenWait, *, is_new: bool) -> tuple[bytes, Changes] | None:
+        """The oldest signal for `wait`, and the changes that consume it.
+
+        The time at which a signal was sent decides between signal and deadline, not the time at which the job resumes.
+        """
+        suffix = f" {encoded(wait.signal)}"
+        for key, signal in self._signals.items():
+            is_in_time = wait.since_us - RETENTION_US <= signal.sent_us and (is_new or signal.sent_us <= wait.until_us)
+            if key.endswith(suffix) and is_in_time:
+                return signal.payload, self._changes({key: None})
+        return None
+
+    async def prune(self) -> None:
+        """Delete the expired signals."""
+        if self._signals and (expired := self._expired()):
+            with suppress(DbgrainsError):  # the next signal or activation deletes them
+                await self._session.save(self._changes(dict.fromkeys(expired)))
+
+    def _adding(self, name: str, payload: bytes, uncommitted: Mapping[str, bytes | None]) -> Changes:
+        context = self._session.context
+        reminders, expired = context.system.cluster.reminders, self._expired()
+        sizes = [len(signal.payload) for key, signal in self._signals.items() if key not in expired]
+        sizes += [len(value) for key, value in uncommitted.items() if value and key.startswith(PREFIX)]
+        if len(sizes) >= SIGNALS_MAX or sum(sizes) + len(payload) > BYTES_MAX:
+            raise OverloadedError(
+                f"Cannot store signal {name!r:.80} ({len(payload):,} bytes): {self._session.what} has {len(sizes):,} "
+                f"unconsumed signals with {sum(sizes):,} bytes, and the limits are {SIGNALS_MAX:,} and {BYTES_MAX:,}. "
+                "Check that a job waits for these names, and save large values in the state"
+            )
+        self._last_number += 1
+        record = msgspec.msgpack.encode(Signal(reminders.store.now_us, payload))
+        changes = self._changes({**dict.fromkeys(expired), f"{PREFIX}{self._last_number} {encoded(name)}": record})
+        wakeups = dict(
+            wakeup_for(job, wait.job_version, reminders.store.now_us)
+            for (job, _), wait in self._session.journal.open_waits.items()
+            if wait.signal == name
+        )
+        if wakeups:
+            grain = key_form(context.kind, context.identity)
+            changes.add(Changes(reminders=wakeups, saved=partial(reminders.was_set, grain)))
+        return changes
+
+    def _expired(self) -> set[str]:
+        """The signals that are too old for a new wait, except those that an open wait may still consume."""
+        oldest_us = self._session.context.system.cluster.reminders.store.now_us - RETENTION_US
+        old = [key for key, signal in self._signals.items() if signal.sent_us < oldest_us]
+        awaited = {wait.signal for wait in self._session.journal.open_waits.values()} if old else set()
+        return {key for key in old if unquote(key.rpartition(" ")[2]) not in awaited}
+
+    def _changes(self, values: Mapping[str, bytes | None]) -> Changes:
+        return Changes(values=values, saved=partial(self._apply, values))
+
+    def _apply(self, values: Mapping[str, bytes | None]) -> None:
+        for key, record in values.items():
+            if record is None:
+                self._signals.pop(key, None)
+            else:
+                self._signals[key] = msgspec.msgpack.decode(record, type=Signal)
+
+
+def signal_codec(what: str, value_type: Any, context: object) -> StateCodec:
+    """Decodes the payload of a signal to a tuple with its value."""
+    return StateCodec(what, tuple[value_type], context)
+
+
+def _number_of(key: str) -> int:
+    return int(key.split(" ")[1])

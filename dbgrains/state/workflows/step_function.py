@@ -1,0 +1,86 @@
+"""StepFunction: what the callable of an `outbox.step` returns, and where it must run."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import os
+import typing
+from collections.abc import Awaitable, Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextvars import copy_context
+from functools import cache, partial
+from typing import Any, Final, TypeVar
+
+from dbgrains.errors import ConfigError
+from dbgrains.grains.reference import GrainReference
+from dbgrains.introspection import type_hints
+
+TRANSACTION_TYPE: Final = "__dbgrains_transaction__"
+"""Attribute of a `@transaction` method: the class of its block."""
+
+THREADS_MAX: Final = 64
+"""Synchronous steps that run concurrently in one process. Further ones wait."""
+
+
+class StepFunction:
+    def __init__(self, call: partial[Any], what: str) -> None:
+        """`call` has the function with its arguments. `what` names the step in errors."""
+        self._call = call
+        function: Any = call
+        while isinstance(function, partial):
+            function = function.func
+        self._function = function
+        self._owner = getattr(function, "__self__", None)
+        declared = _declaration_of(function)
+        self.name: str = getattr(declared, "__name__", None) or type(function).__name__
+        """Without module and class: moving a function does not make it another one."""
+        self.result_type = _return_annotation(declared, what)
+        is_async = any(map(inspect.iscoroutinefunction, (function, declared, inspect.unwrap(declared))))
+        origin = typing.get_origin(self.result_type) or self.result_type
+        if not inspect.iscoroutinefunction(declared) and isinstance(origin, type) and issubclass(origin, Awaitable):
+            self.result_type, is_async = (typing.get_args(self.result_type) or (Any,))[-1], True
+        if isinstance(self.result_type, TypeVar):
+            self.result_type = Any
+        self.needs_thread = not (is_async or isinstance(self._owner, GrainReference))
+
+    def transaction_on(self, grain: object) -> Any:
+        """A new transaction if the function is a `@transaction` method of `grain`, otherwise None."""
+        block_type = getattr(self._function, TRANSACTION_TYPE, None) if self._owner is grain else None
+        return None if block_type is None else block_type(grain)
+
+    async def run(self) -> Any:
+        if self.needs_thread:
+            result = await asyncio.wrap_future(_thread_pool(os.getpid()).submit(copy_context().run, self._call))
+        else:
+            result = self._call()
+        return await result if inspect.isawaitable(result) else result
+
+
+@cache
+def _thread_pool(pid: int) -> ThreadPoolExecutor:
+    """One pool per process, since threads do not survive a fork. Steps must not starve the loop's default executor."""
+    return ThreadPoolExecutor(THREADS_MAX, thread_name_prefix="dbgrains step")
+
+
+def _declaration_of(function: Callable[..., Any]) -> Any:
+    """The function that has the annotations. For a method of a grain reference, that is the method of the class."""
+    if isinstance(owner := getattr(function, "__self__", None), GrainReference):
+        return getattr(owner.__class__, function.__name__, function)
+    if hasattr(function, "__name__") or inspect.iscoroutinefunction(function):
+        return function
+    return getattr(type(function), "__call__", function)  # noqa: B004  the method itself is needed
+
+
+def _return_annotation(function: Any, what: str) -> Any:
+    if isinstance(function, type):
+        return function
+    try:
+        return type_hints(function).get("return", Any)
+    except TypeError:  # a mock, or a callable that is written in C
+        return Any
+    except NameError as error:
+        raise ConfigError(
+            f"{what}: cannot resolve the annotations of {function.__qualname__}: {error}. Import that name at module "
+            "level, outside `if TYPE_CHECKING:`"
+        ) from error

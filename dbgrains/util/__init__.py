@@ -1,0 +1,1 @@
+"""Small helpers that know nothing about actors: clocks, background tasks, backoff, rate limits and log summaries."""

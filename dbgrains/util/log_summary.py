@@ -1,0 +1,125 @@
+"""LogSummary: a few lines for what thousands of objects have to say at the same time.
+
+When no member hosts the kind of 2,000 subscribers, or 200,000 grains don't stop in time, the same happens to each of
+them. The first is logged at once. The others are counted, and logged together: one line with their number and three
+examples, a second later, and then less and less often while it goes on.
+
+Lines are the same if they have the same event and the same fields, but for those that name the object.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Final, TypeAlias
+
+from dbgrains.util.failure_text import failure_fields, headline_of
+
+if TYPE_CHECKING:
+    from dbgrains.logger import Logger
+
+EXAMPLES_MAX: Final = 3
+
+INTERVAL_MIN_S: Final = 1.0
+
+INTERVAL_MAX_S: Final = 60.0
+"""Lines that go on to be the same are summed up after one second, two, four and so on up to this."""
+
+_Key: TypeAlias = tuple[object, ...]
+
+
+@dataclass(slots=True)
+class _Others:
+    """Events that were not logged since the last line that said the same."""
+
+    level: str
+    event: str
+    same: Mapping[str, object]
+    interval_s: float
+    timer: asyncio.TimerHandle
+    count: int = 0
+    examples: list[Mapping[str, object]] = field(default_factory=list)
+
+
+class LogSummary:
+    """The summaries of one component, which closes them in its end."""
+
+    __slots__ = ("_log", "_logged", "_others")
+
+    def __init__(self, log: Logger) -> None:
+        self._log = log
+        self._others: dict[_Key, _Others] = {}
+        self._logged: set[_Key] = set()
+
+    def info(
+        self, event: str, about: Mapping[str, object], failure: BaseException | None = None, /, **same: object
+    ) -> None:
+        self._add("info", event, about, failure, same)
+
+    def warning(
+        self, event: str, about: Mapping[str, object], failure: BaseException | None = None, /, **same: object
+    ) -> None:
+        """Log `event` as a warning. `about` has the fields that name the object, and what is said of it alone.
+
+        `failure` is described with it. Its traceback takes longer than most turns, so only the first one is written.
+        """
+        self._add("warning", event, about, failure, same)
+
+    def warning_once(self, event: str, about: Mapping[str, object], /, **same: object) -> None:
+        """Log a mistake in the application's code once. `same` must name code, not data: each value is remembered."""
+        key = (event, *same.values())
+        if key not in self._logged:
+            self._logged.add(key)
+            self._log.warning(event, **same, **about)
+
+    def error(
+        self, event: str, about: Mapping[str, object], failure: BaseException | None = None, /, **same: object
+    ) -> None:
+        self._add("error", event, about, failure, same)
+
+    def close(self) -> None:
+        """Log what was counted, and end the timers."""
+        for others in self._others.values():
+            others.timer.cancel()
+            self._log_others(others)
+        self._others.clear()
+
+    def _add(
+        self,
+        level: str,
+        event: str,
+        about: Mapping[str, object],
+        failure: BaseException | None,
+        same: Mapping[str, object],
+    ) -> None:
+        key = (level, event, *same.values())
+        others = self._others.get(key)
+        if others is None:
+            self._others[key] = _Others(level, event, same, INTERVAL_MIN_S, self._timer(key, INTERVAL_MIN_S))
+            described = {} if failure is None else failure_fields(failure)
+            getattr(self._log, level)(event, **same, **about, **described)
+            return
+        others.count += 1
+        if len(others.examples) < EXAMPLES_MAX:
+            others.examples.append(about if failure is None else {**about, "error": headline_of(failure)})
+
+    def _timer(self, key: _Key, interval_s: float) -> asyncio.TimerHandle:
+        return asyncio.get_running_loop().call_later(interval_s, self._interval_over, key)
+
+    def _interval_over(self, key: _Key) -> None:
+        others = self._others[key]
+        if not others.count:
+            del self._others[key]
+            return
+        self._log_others(others)
+        others.count, others.examples = 0, []
+        others.interval_s = min(INTERVAL_MAX_S, 2 * others.interval_s)
+        others.timer = self._timer(key, others.interval_s)
+
+    def _log_others(self, others: _Others) -> None:
+        if others.count:
+            getattr(self._log, others.level)(others.event, **others.same, more=others.count, examples=others.examples)
+
+    def __repr__(self) -> str:
+        return f"LogSummary({sum(others.count for others in self._others.values())} events not logged)"

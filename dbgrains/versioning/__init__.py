@@ -1,0 +1,1 @@
+"""Rolling upgrades: compares the contracts of kinds, and moves calls and grains to members that understand them."""

@@ -1,0 +1,469 @@
+"""An idempotency key runs once per activation; all requests with it get the same answer."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from array import array
+from collections import OrderedDict
+from collections.abc import Callable
+from dataclasses import dataclass, make_dataclass
+from datetime import timedelta, timezone
+from decimal import Decimal
+from types import MappingProxyType
+from uuid import UUID
+
+import attrs
+import msgspec
+import pydantic
+import pytest
+from google.protobuf.descriptor_pb2 import UninterpretedOption
+from structlog.testing import capture_logs
+
+from dbgrains.activation import deduplication as idempotency
+from dbgrains.activation.deduplication import WHILE_RUNNING, IdempotencyCache, digest_of
+from dbgrains.actor.process import ReplyTo, has_given_up
+from dbgrains.errors import (
+    ActorFailedError,
+    ConfigError,
+    FencedError,
+    GrainError,
+    NoReplyError,
+    NotHereError,
+    Outcome,
+    OverloadedError,
+)
+from dbgrains.grains.generated import _Request
+from dbgrains.grains.idempotency_key import KEY_CHARACTERS_MAX, check_key
+from dbgrains.remote.serializer import Serializers
+
+
+class Caller(ReplyTo):
+    def __init__(self) -> None:
+        self.got: object = None
+        self.gone = False
+
+    def reply(self, message, headers=None):
+        self.got = message
+
+    def fail(self, error):
+        self.got = error
+
+    @property
+    def abandoned(self):
+        return self.gone
+
+
+class Book(IdempotencyCache):
+    def __init__(self, count_max: int = 2) -> None:
+        self.time = 0.0
+        self.timers: list[tuple[float, Callable[[], None]]] = []
+        super().__init__(count_max, 10.0, lambda: self.time, lambda *timer: self.timers.append(timer), pytest.fail)
+
+
+@pytest.fixture
+def book() -> Book:
+    return Book()
+
+
+def test_the_second_caller_gets_the_first_ones_reply(book):
+    first, second = Caller(), Caller()
+    book.enter("k", first).reply("done")
+
+    assert book.enter("k", second) is None
+    assert (first.got, second.got) == ("done", "done")
+
+
+def test_what_a_caller_does_with_its_answer_does_not_change_that_of_others(book):
+    first, joined, late = Caller(), Caller(), Caller()
+    run = book.enter("k", first)
+    book.enter("k", joined)
+    run.reply(["done"])
+
+    first.got.append("read")
+    book.enter("k", late)
+    late.got.append("read too")
+    book.enter("k", again := Caller())
+
+    assert (joined.got, again.got) == (["done"], ["done"])
+
+
+def test_a_caller_joins_a_run_that_is_going_on(book):
+    first, second = Caller(), Caller()
+    run = book.enter("k", first)
+    assert book.enter("k", second) is None
+    assert second.got is None
+
+    run.reply("done")
+    run.reply("again")
+
+    assert (first.got, second.got) == ("done", "done")
+
+
+def test_an_error_of_the_run_is_replayed_too(book):
+    error = ActorFailedError("no", type_name="E", text="")
+    book.enter("k", Caller()).fail(error)
+    second = Caller()
+
+    assert book.enter("k", second) is None
+    assert str(second.got) == str(error)
+    assert second.got is not error
+
+
+def test_what_did_not_start_is_not_remembered(book):
+    first, joined = Caller(), Caller()
+    run = book.enter("k", first)
+    book.enter("k", joined)
+    run.fail(NotHereError("stopped"))
+
+    assert isinstance(first.got, NotHereError)
+    assert isinstance(joined.got, NotHereError)
+    assert book.enter("k", Caller()) is not None
+
+
+def test_replies_are_forgotten_after_their_time(book):
+    book.enter("k", Caller()).reply("done")
+    book.time = 11.0
+
+    assert book.enter("k", Caller()) is not None
+    assert len(book) == 1
+
+
+def test_replies_are_forgotten_although_nobody_calls_any_more(book):
+    book.enter("running", Caller())
+    book.enter("k", Caller()).reply("done")
+
+    [(delay_s, forget)] = book.timers
+    book.time = delay_s + 1
+    forget()
+
+    assert len(book) == 1
+    assert len(book.timers) == 1
+
+
+def test_a_key_of_a_call_with_other_arguments_is_refused(book):
+    other = Caller()
+    run = book.enter("k", Caller(), digest=b"tea")
+
+    assert book.enter("k", other, digest=b"milk") is None
+    run.reply("done")
+
+    assert isinstance(other.got, GrainError)
+    assert (other.got.code, other.got.outcome) == ("idempotency_key_reused", Outcome.REJECTED)
+
+
+def test_an_attempt_that_may_succeed_next_time_runs_again(book):
+    book.enter("k", Caller()).fail(GrainError("away", type_name="StorageUnavailableError"))
+
+    assert book.enter("k", Caller()) is not None
+
+
+def test_a_run_whose_outcome_is_unknown_is_not_repeated(book):
+    book.enter("k", Caller()).fail(FencedError("its lease is gone"))
+    second = Caller()
+
+    assert book.enter("k", second) is None
+    assert isinstance(second.got, FencedError)
+
+
+def test_of_too_many_large_answers_the_oldest_are_only_known_to_have_run(book, monkeypatch):
+    monkeypatch.setattr(idempotency, "ANSWERS_BYTES_MAX", 10)
+    for key in "ab":
+        book.enter(key, Caller()).reply(b"123456")
+    first, second = Caller(), Caller()
+
+    assert book.enter("a", first) is book.enter("b", second) is None
+    assert isinstance(first.got, NoReplyError) and first.got.outcome is Outcome.RAN
+    assert second.got == b"123456"
+
+
+def test_calls_that_have_not_ended_take_no_room_from_remembered_answers(book):
+    for key in ("oldest", "older", "newest"):
+        book.enter(key, Caller()).reply(key)
+    book.enter("running", Caller())
+    book.enter("running too", Caller())
+
+    assert book.enter("older", again := Caller()) is None
+    assert again.got == "older"
+
+
+def test_the_oldest_ended_run_makes_room(book):
+    for key in ("oldest", "older", "newest"):
+        book.enter(key, Caller()).reply(key)
+
+    assert book.enter("oldest", Caller()) is not None
+
+
+def test_only_so_many_calls_run_at_once(book):
+    book.enter("running", Caller())
+    book.enter("ended", Caller()).reply("done")
+
+    assert book.enter("third", Caller()) is not None
+    assert book.enter("running", Caller()) is None
+    refused = Caller()
+    assert book.enter("fourth", refused) is None
+    assert isinstance(refused.got, OverloadedError)
+
+
+def test_runs_that_are_never_answered_make_room_when_their_callers_have_been_gone_for_long(book):
+    book.enter("never", Caller(), 5.0)
+    book.enter("slow", Caller(), 5.0)
+    book.enter("slow", Caller(), 100.0)
+
+    book.time = 14.0
+    assert book.enter("early", Caller()) is None
+    book.time = 15.0
+    assert book.enter("new", Caller()) is not None
+    assert book.enter("slow", joined := Caller()) is None
+    assert joined.got is None
+
+
+def test_a_call_may_wait_while_thousands_of_activations_end(book):
+    run = book.enter("k", caller := Caller())
+    for _ in range(2_000):
+        book.close()
+        book = Book()
+        run = book.enter("k", run)
+
+    assert not run.abandoned
+    run.reply("done")
+
+    assert book.enter("k", again := Caller()) is None
+    assert (caller.got, again.got) == ("done", "done")
+
+
+def test_a_long_run_is_not_forgotten_to_make_room_for_many_short_ones():
+    book = Book(count_max=4)
+    run = book.enter("long", Caller(), 5.0)
+    book.time = 20.0
+    for number in range(10):
+        book.enter(f"short {number}", Caller()).reply("done")
+
+    assert book.enter("long", again := Caller()) is None
+    run.reply("at last")
+
+    assert again.got == "at last"
+
+
+def test_long_runs_that_fill_the_room_keep_their_keys_and_let_new_calls_run():
+    book = Book(count_max=4)
+    runs = [book.enter(f"long {number}", Caller(), 5.0) for number in range(4)]
+    book.time = 20.0
+    book.enter("new", Caller()).reply("done")
+
+    assert book.enter("long 0", during := Caller()) is None
+    for run in runs:
+        run.reply("at last")
+    assert book.enter("long 1", after := Caller()) is None
+
+    assert (during.got, after.got, len(book)) == ("at last", "at last", 4)
+
+
+@attrs.define
+class Private:
+    _amount: int
+
+
+@dataclass
+class Pay:
+    what: object
+
+
+@dataclass
+class Refund:
+    what: object
+
+
+class Plain:
+    def __init__(self, amount: int) -> None:
+        self.amount = amount
+
+
+@dataclass(slots=True)
+class DeclinedError(Exception):
+    code: int
+
+
+class Login(pydantic.BaseModel):
+    password: pydantic.SecretStr
+
+
+@pytest.mark.parametrize(
+    "make",
+    [
+        lambda number: {number: "tea"},
+        lambda number: {number, "tea"},
+        lambda number: 2**70 + number,
+        lambda number: Pay(array("i", [number])),
+        lambda number: Pay(range(number)),
+        lambda number: Pay(complex(1, number)),
+        lambda number: Pay(("1", Decimal(1))[number]),
+        lambda number: Pay((UUID(int=1), str(UUID(int=1)))[number]),
+        lambda number: OrderedDict.fromkeys(("ab", "ba")[number]),
+        lambda number: f"\udc80{number}",
+        lambda number: Pay((Pay, Refund)[number](5)),
+        lambda number: Pay([number, asyncio.Event()]),
+        lambda number: Login(password=str(number)),
+        lambda number: Pay(re.compile(str(number))),
+        lambda number: Pay(ValueError(number)),
+        lambda number: Pay(FileNotFoundError(2, "not found", f"{number}.csv")),
+        lambda number: Pay(DeclinedError(code=number)),
+        lambda number: Pay(timezone(timedelta(hours=number))),
+        lambda number: Pay(slice(number)),
+        lambda number: Pay((Pay, Refund)[number]),
+        lambda number: Pay(MappingProxyType({"amount": number})),
+        Private,
+        Plain,
+    ],
+)
+def test_messages_have_the_same_digest_only_if_they_are_equal(make):
+    assert digest_of([make(0)]) == digest_of([make(0)]) != digest_of([make(1)])
+
+
+def test_messages_of_two_classes_with_one_name_have_different_digests():
+    order, invoice, other = (make_dataclass("Created", [name]) for name in ("order_id", "invoice_id", "order_id"))
+    other.__module__ = "shipping"
+
+    assert len({digest_of([cls(7)]) for cls in (order, invoice, other)}) == 3
+    assert len({digest_of([Pay(cls(7))]) for cls in (order, invoice, other)}) == 3
+
+
+def test_the_digest_of_a_message_that_travels_depends_on_tags_and_not_on_the_names_of_modules():
+    def digest(module: str, tag: str) -> str | None:
+        line = msgspec.defstruct("Line", [("name", str)], module=module, tag=tag)
+        order, serializers = msgspec.defstruct("Order", [("line", line)], module=module), Serializers()
+        serializers.register(order, "Order")
+        return digest_of([order(line("tea"))], serializers)
+
+    assert digest("__main__", "bought") == digest("shop", "bought") != digest("shop", "returned")
+
+
+def test_the_digest_of_a_message_that_is_not_registered_depends_on_its_module():
+    one, other = (msgspec.defstruct("Cancel", [("id", int)], module=module) for module in ("orders", "shipping"))
+
+    assert digest_of([one(7)], Serializers()) != digest_of([other(7)], Serializers())
+
+
+def test_a_keyed_request_without_a_required_field_can_be_compared():
+    part = UninterpretedOption.NamePart(name_part="a").SerializePartialToString()
+
+    assert _Request("Shelf.Put", UninterpretedOption.NamePart).in_order(part) == part
+
+
+def test_messages_with_a_codec_differ_also_by_the_plain_objects_in_them():
+    serializers = Serializers()
+    serializers.register(Pay, encode=msgspec.json.Encoder(enc_hook=vars).encode, decode=msgspec.json.decode)
+
+    first, same, other = (digest_of([Pay(Plain(number))], serializers) for number in (0, 0, 1))
+
+    assert first == same != other
+
+
+def test_an_object_that_a_digest_does_not_compare_is_warned_of_once():
+    class Basket:
+        pass
+
+    with capture_logs() as logs:
+        digest_of([Pay(Basket())])
+        digest_of([Pay(Basket())])
+
+    assert [one["type"].rpartition(".")[2] for one in logs] == ["Basket"]
+
+
+def test_an_object_that_hides_its_data_from_a_digest_is_warned_of():
+    with capture_logs() as logs:
+        digest_of([Pay({"tea": 1}.keys())])
+
+    assert [one["type"] for one in logs] == ["builtins.dict_keys"]
+
+
+@pytest.mark.parametrize("name", ["what", "no_field"])
+def test_a_message_that_contains_itself_or_has_other_attributes_than_fields_is_warned_of(name):
+    message = type(f"Pay_{name}", (Pay,), {})(1)
+    setattr(message, name, message if name == "what" else 2)
+
+    with capture_logs() as logs:
+        digest_of([message])
+
+    assert [one["type"].rpartition(".")[2] for one in logs] == [f"Pay_{name}"]
+
+
+def test_a_list_with_attributes_is_warned_of():
+    message = type("Page", (list,), {})([1])
+    message.number = 2
+
+    with capture_logs() as logs:
+        digest_of([message])
+
+    assert [one["type"].rpartition(".")[2] for one in logs] == ["Page"]
+
+
+def test_a_digest_does_not_change_with_the_object_of_a_bound_method():
+    results = []
+    before = digest_of([Pay(results.append)])
+
+    results.append(1)
+
+    assert digest_of([Pay(results.append)]) == before
+
+
+def test_the_order_within_dicts_and_sets_does_not_change_a_digest():
+    assert digest_of([{1: {0, 8}, "b": 2}]) == digest_of([{"b": 2, 1: {8, 0}}]) is not None
+
+
+def test_a_run_is_abandoned_only_when_all_who_wait_have_gone(book):
+    first, second = Caller(), Caller()
+    run = book.enter("k", first)
+    book.enter("k", second)
+
+    first.gone = True
+    assert not run.abandoned
+    second.gone = True
+    assert run.abandoned
+
+
+def test_a_run_is_abandoned_when_the_last_deadline_has_passed(book):
+    run = book.enter("k", Caller(), 1.0)
+    book.enter("k", Caller(), 2.0)
+
+    book.time = 1.5
+    assert not run.abandoned
+    book.time = 2.0
+    assert run.abandoned
+
+
+@pytest.mark.parametrize("key", ["", "a\nb", "x" * (KEY_CHARACTERS_MAX + 1)])
+def test_a_key_that_cannot_travel_is_refused(key):
+    with pytest.raises(ConfigError, match="idempotency_key"):
+        check_key(key)
+
+
+def test_a_key_is_text():
+    with pytest.raises(TypeError, match="idempotency_key must be str, got int"):
+        check_key(1)
+
+
+def test_a_key_for_the_time_of_the_run_is_shared_by_then_and_runs_again_afterwards(book):
+    first, second = Caller(), Caller()
+    key = f"{WHILE_RUNNING}x"
+    run = book.enter(key, first)
+    assert book.enter(key, second) is None
+
+    run.reply("done")
+
+    assert (first.got, second.got) == ("done", "done")
+    assert book.enter(key, Caller()) is not None
+
+
+def test_a_stored_call_that_was_withdrawn_before_its_turn_comes_again_as_a_new_run(book):
+    first, second = Caller(), Caller()
+    withdrawn = book.enter(f"{WHILE_RUNNING}k", first)
+    withdrawn.queued()
+    first.gone = True
+
+    again = book.enter(f"{WHILE_RUNNING}k", second)
+
+    withdrawn.begins()  # as a call that has waited for a @readonly method does
+    assert has_given_up(withdrawn, None, 0.0)
+    again.reply("done")
+    assert second.got == "done"

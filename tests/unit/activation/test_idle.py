@@ -1,0 +1,87 @@
+"""Activations end after their idle timeout."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from copy import copy
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from dbgrains.activation.deactivate import sweep_idle
+from dbgrains.actor.context import Context
+from dbgrains.actor.pid import PID
+from dbgrains.actor.props import Props
+from dbgrains.actor.system import ActorSystem
+from tests.unit.actor.conftest import cell_of, in_virtual_time
+
+
+@asynccontextmanager
+async def swept(system: ActorSystem, pid: PID) -> AsyncIterator[list[object]]:
+    """What ends because it was idle for 10 s."""
+    gone: list[object] = []
+    activator: Any = SimpleNamespace(system=system, passivate=gone.append)
+    hosted: Any = SimpleNamespace(active={"a": cell_of(system, pid)}, kind=SimpleNamespace(always=()))
+    sweep = asyncio.create_task(sweep_idle(activator, hosted, 10.0))
+    yield gone
+    sweep.cancel()
+
+
+def test_the_time_of_a_grain_begins_when_its_turn_has_ended() -> None:
+    async def receive(context: Context) -> object:
+        await asyncio.sleep(30.0)
+        return "slept"
+
+    async def story(system: ActorSystem) -> None:
+        pid = system.root.spawn(Props.from_function(receive, messages_only=True))
+        async with swept(system, pid) as gone:
+            await system.root.request_async(pid, "sleep", 60.0)
+            await asyncio.sleep(9.0)
+            assert gone == []
+            await asyncio.sleep(5.0)
+            assert gone
+
+    in_virtual_time(story)
+
+
+async def quick(context: Context) -> object:
+    if context.message == "begin":
+        context.timers.send_repeatedly(1.0, context.self, "look after yourself")
+        context.set_receive_timeout(0.3)
+    return 1
+
+
+async def waiting(context: Context) -> object:
+    await asyncio.sleep(0.1)
+    return await quick(context)
+
+
+async def asking(context: Context) -> object:
+    if context.message == "begin":
+        context.timers.request_repeatedly(1.0, context.self, "look after yourself")
+    return 1
+
+
+async def by_a_copy_of_its_pid(context):
+    if context.message == "begin":
+        context.timers.send_repeatedly(1.0, copy(context.self), "look after yourself")
+    return 1
+
+
+@pytest.mark.parametrize("receive", [quick, waiting, asking, by_a_copy_of_its_pid])
+def test_messages_of_a_grain_to_itself_and_timeouts_do_not_keep_it(receive: Any) -> None:
+    async def story(system: ActorSystem) -> None:
+        pid = system.root.spawn(Props.from_function(receive, messages_only=True))
+        async with swept(system, pid) as gone:
+            await system.root.request_async(pid, "begin")
+            await asyncio.sleep(7.0)
+            await system.root.request_async(pid, "again")
+            await asyncio.sleep(8.0)
+            assert gone == []
+            await asyncio.sleep(30.0 if receive is waiting else 6.0)  # each sweep may meet that one in a turn
+            assert gone
+
+    in_virtual_time(story)

@@ -1,0 +1,239 @@
+"""What members conclude from the entries of a registry."""
+
+from __future__ import annotations
+
+import msgspec
+import pytest
+
+from dbgrains.backends.discovery import kv_rules as rules
+from dbgrains.backends.discovery.kv_rules import (
+    LIST,
+    Entry,
+    EntryAges,
+    Forgotten,
+    LateWrite,
+    OwnRegistration,
+    Registration,
+    Removed,
+    SharedList,
+    Snapshot,
+    Standing,
+)
+from dbgrains.model.topology import Member
+
+TTL_S = 5.0
+
+
+def registration(address: str, *, found: int = 0, beats: int = 1, blocked: tuple[str, ...] = ()) -> Registration:
+    return Registration(address, rules.describe(Member("x.1", address)), found, beats, blocked)
+
+
+def snapshot(shared: SharedList | None = None, **registrations: Registration) -> Snapshot:
+    named = {name.replace("_", "."): one for name, one in registrations.items()}
+    return Snapshot(named, dict.fromkeys(named, "1"), shared)
+
+
+def listing(number: int, *, generation: str = "g", settled: bool = True, **members: Registration) -> SharedList:
+    described = {name.replace("_", "."): one.member for name, one in members.items()}
+    return SharedList(generation, number, settled, described)
+
+
+A, B = registration("h:1"), registration("h:2")
+
+
+@pytest.mark.parametrize(
+    ("found", "last", "has_settled", "expected"),
+    [
+        (snapshot(listing(7, a_1=A), a_1=A), 7, True, None),
+        (snapshot(listing(7, a_1=A), a_1=A, b_2=B), 7, True, (8, "g", True)),
+        (snapshot(listing(7, a_1=A, b_2=B), a_1=A), 7, True, (8, "g", True)),
+        (snapshot(None, a_1=A), 7, False, (8, "new", False)),
+        (snapshot(listing(6, a_1=A), a_1=A), 7, True, (8, "new", False)),  # from a backup
+        (snapshot(listing(7, generation="other", a_1=A), a_1=A), 7, True, (8, "new", False)),
+        (snapshot(listing(9, generation="other", settled=False, a_1=A), a_1=A), 7, False, None),
+        (snapshot(listing(9, settled=False, a_1=A), a_1=A), 0, True, (9, "g", True)),
+        (snapshot(listing(9, settled=False, a_1=A), a_1=A, b_2=B), 0, False, (10, "g", False)),
+    ],
+)
+def test_the_list_follows_the_registrations_and_its_number_only_grows(
+    found: Snapshot, last: int, has_settled: bool, expected: tuple[int, str, bool] | None
+):
+    new = rules.next_list(found, last=last, own_generation="g", new_generation="new", has_settled=has_settled, now_ms=5)
+
+    assert (new and (new.number, new.generation, new.settled)) == expected
+    assert new is None or new.members == {id: one.member for id, one in found.registrations.items()}
+
+
+def test_the_number_of_a_list_is_the_time_at_which_it_was_made():
+    now_ms = 1_700_000_000_000
+
+    new = rules.next_list(
+        snapshot(None, a_1=A), last=7, own_generation="", new_generation="n", has_settled=False, now_ms=now_ms
+    )
+
+    assert new is not None
+    assert new.number == now_ms
+
+
+OWN = OwnRegistration("a.1", "h:1", found=3, acknowledged=5, generation="g")
+
+
+C = registration("h:3")
+
+
+@pytest.mark.parametrize(
+    ("found", "expected"),
+    [
+        (snapshot(listing(4), a_1=registration("h:1", beats=6)), LateWrite()),
+        (snapshot(listing(4), a_1=registration("h:1", beats=5)), Forgotten()),
+        (snapshot(listing(4), a_1=registration("h:9", beats=6)), rules.Duplicate()),
+        (snapshot(listing(4, a_1=A, b_2=B), b_2=B), Removed()),  # the list follows soon
+        (snapshot(listing(4, b_2=B), b_2=B), Removed()),
+        (snapshot(listing(4, a_1=A, b_2=B, c_3=C), b_2=B), Forgotten()),
+        (snapshot(listing(4)), Forgotten()),  # nobody is there who could have removed it
+        (snapshot(listing(4, generation="other")), Forgotten()),
+        (snapshot(None), Forgotten()),
+        (snapshot(listing(4), b_2=registration("h:1", found=4)), Removed(by="b.2")),
+        (snapshot(None, b_2=registration("h:1", found=3)), Removed(by="b.2")),
+        (snapshot(listing(4, b_2=B), b_2=registration("h:1", found=2)), Removed()),
+    ],
+)
+def test_a_member_knows_why_its_registration_has_changed(found: Snapshot, expected: rules.RegistrationChange):
+    assert rules.explain_change(found, OWN) == expected
+
+
+@pytest.mark.parametrize(
+    ("now", "expected"),
+    [
+        (snapshot(listing(7, a_1=A), a_1=registration("h:1", beats=5)), False),
+        (snapshot(listing(8, a_1=A), a_1=registration("h:1", beats=6)), False),
+        (snapshot(listing(6, a_1=A), a_1=registration("h:1", beats=5)), True),
+        (snapshot(listing(8, a_1=A), a_1=registration("h:1", beats=4)), True),
+        (snapshot(listing(6, generation="other", a_1=A), a_1=registration("h:1", beats=5)), False),
+        (snapshot(None, b_2=B), False),
+    ],
+)
+def test_a_registry_with_a_smaller_number_or_fewer_beats_has_gone_back_to_older_data(now: Snapshot, expected: bool):
+    before = snapshot(listing(7, a_1=A), a_1=registration("h:1", beats=5))
+
+    assert rules.is_older(now, before) is expected
+
+
+def test_the_list_of_a_registry_that_has_gone_back_is_made_anew_whatever_its_number():
+    found = snapshot(listing(9, a_1=A), a_1=A)
+
+    new = rules.next_list(
+        found, last=7, own_generation="g", new_generation="new", has_settled=True, now_ms=5, outdated="g"
+    )
+
+    assert new is not None
+    assert (new.generation, new.number > 9, new.settled) == ("new", True, False)
+
+
+@pytest.mark.parametrize(
+    ("is_anew", "waited", "number", "largest_before", "expected"),
+    [
+        (False, False, 9, 0, Standing.GOES_ON),  # the others could not renew either
+        (True, False, 0, 7, Standing.WAITS),
+        (False, True, 0, 7, Standing.WAITS),
+        (True, True, 0, 7, Standing.WAITS),  # lost once more
+        (False, True, 9, 7, Standing.GOES_ON),
+        (False, True, 9, 8, Standing.IS_LOST),  # somebody had a later list
+        (True, False, 9, 7, Standing.IS_LOST),  # the new list had a number without it
+        (True, True, 9, 7, Standing.IS_LOST),
+    ],
+)
+def test_a_member_that_comes_back_late_goes_on_only_if_no_list_can_have_left_it_out(
+    is_anew: bool, waited: bool, number: int, largest_before: int, expected: Standing
+):
+    found = rules.standing(is_anew=is_anew, waited=waited, number=number, last=7, largest_before=largest_before)
+
+    assert found is expected
+
+
+def test_of_two_members_with_one_address_exactly_one_displaces_the_other():
+    for one, other in [((3, "a.1"), (4, "b.2")), ((3, "b.2"), (3, "a.1"))]:
+        both = {one[1]: registration("h:1", found=one[0]), other[1]: registration("h:1", found=other[0])}
+        found = Snapshot({**both, "c.3": registration("h:2")})
+
+        displaced = [id for by in both for id in rules.displaced_by(found, by)]
+
+        assert displaced == [min(one, other)[1]]
+
+
+@pytest.mark.parametrize(
+    ("votes", "blocked"),
+    [
+        ({"b.2": ("a.1",)}, []),
+        ({"b.2": ("a.1",), "c.3": ("a.1",)}, ["a.1"]),
+        ({"a.1": ("a.1",), "b.2": ("a.1",)}, []),  # no member votes about itself
+        ({"a.1": ("b.2", "c.3"), "b.2": ("c.3",)}, ["c.3"]),
+    ],
+)
+def test_more_than_half_of_the_members_block_one(votes: dict[str, tuple[str, ...]], blocked: list[str]):
+    found = snapshot(listing(7), **{id: registration(id, blocked=votes.get(id, ())) for id in ("a.1", "b.2", "c.3")})
+
+    assert [id for id in found.registrations if rules.is_blocked(found, id)] == blocked
+
+
+def test_of_two_members_the_older_one_decides():
+    found = snapshot(listing(7), a_1=registration("h:1", blocked=("b.2",)), b_2=registration("h:2", blocked=("a.1",)))
+
+    assert (rules.is_blocked(found, "a.1"), rules.is_blocked(found, "b.2")) == (False, True)
+
+
+@pytest.mark.parametrize("shared", [None, listing(7, settled=False)])
+def test_the_first_members_in_a_list_that_is_made_anew_block_nobody(shared: SharedList | None):
+    assert not rules.is_blocked(snapshot(shared, a_1=registration("h:1", blocked=("b.2",)), b_2=B), "b.2")
+
+
+def test_an_entry_is_as_old_as_it_certainly_has_not_changed():
+    ages = EntryAges(TTL_S)
+
+    ages.observe({"a": "1"}, asked=0.0, answered=0.5)
+    ages.observe({"a": "1"}, asked=1.0, answered=1.5)
+    first = ages.of("a")
+    ages.observe({"a": "2"}, asked=2.0, answered=2.5)
+
+    assert (first, ages.of("a"), ages.of("unknown")) == (0.5, 0.0, 0.0)
+
+
+def test_time_in_which_the_registry_was_away_makes_no_entry_older():
+    ages = EntryAges(TTL_S)
+    ages.observe({"a": "1"}, asked=0.0, answered=0.0)
+    ages.observe({"a": "1"}, asked=2.0, answered=2.0)
+
+    ages.observe({"a": "1"}, asked=102.0, answered=102.0)
+
+    assert ages.of("a") == 2.0
+    for now in (104.0, 105.0):
+        ages.observe({"a": "1"}, asked=now, answered=now)
+    assert ages.is_over("a")
+
+
+def test_what_cannot_be_read_belongs_to_no_member():
+    good = msgspec.json.encode(A)
+
+    found = rules.decode({"a.1": Entry("1", good), "b.2": Entry("2", b"\xff"), LIST: Entry("3", b"{}")})
+
+    assert (list(found.registrations), found.list, sorted(found.unreadable)) == (["a.1"], None, ["b.2", LIST])
+    assert found.versions == {"a.1": "1", "b.2": "2", LIST: "3"}
+
+
+def test_a_newer_release_may_say_more_of_a_member_and_the_lists_of_both_are_equal():
+    newer = b'{"address":"h:1","member":{"address": "h:1","kinds":["k"],"zone":7},"found":1,"beats":2,"color":"red"}'
+
+    found = rules.decode({"a.1": Entry("1", newer)})
+    new = rules.next_list(found, last=0, own_generation="", new_generation="g", has_settled=False, now_ms=1)
+
+    assert new is not None
+    assert b'{"address": "h:1","kinds":["k"],"zone":7}' in msgspec.json.encode(new)
+    members, unreadable = rules.read_members(new.members)
+    assert (members["a.1"].kinds, unreadable) == (frozenset({"k"}), {})
+
+
+@pytest.mark.parametrize("data", [b'{"address":"nowhere"}', b'{"address":"h:1","kinds":7}', b"[]"])
+def test_a_member_that_cannot_be_understood_is_left_out(data: bytes):
+    members, unreadable = rules.read_members({"a.1": msgspec.Raw(data)})
+
+    assert (members, list(unreadable)) == ({}, ["a.1"])

@@ -1,0 +1,118 @@
+"""docs/redis-keys.md is true."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+import fakeredis
+import pytest
+
+from dbgrains.backends.redis.client.acl import ACL_COMMANDS, acl_rules
+from dbgrains.backends.redis.client.client import load_scripts
+from dbgrains.backends.redis.identity import RedisIdentityStorage
+from dbgrains.backends.redis.membership import RedisProvider
+from dbgrains.backends.redis.reminders import RedisReminderStore
+from dbgrains.backends.redis.subscribers import RedisSubscriberStore
+from dbgrains.interfaces.state_index import IndexWrite
+from dbgrains.interfaces.state_store import MapWrite, Write
+from dbgrains.lookups.db.storage import Claimed, LeaseTerms
+from dbgrains.model.identity import shard_of
+from dbgrains.pubsub.message_log import StoredBatch
+from dbgrains.pubsub.rules import Position
+from dbgrains.reminders.store import ReminderChange
+from dbgrains.testing.conformance.cluster_provider import ProviderScene
+from tests.claiming import claim
+from tests.redis_servers import fake_server
+
+ROOT = Path(__file__).parents[4]
+PAGE = (ROOT / "docs/redis-keys.md").read_text()
+
+
+@pytest.mark.parametrize("version", [(6, 2), (7, 0), (7, 2)])
+def test_the_page_grants_what_the_package_needs(version: tuple[int, int]):
+    assert f"ACL SETUSER shop on >PASSWORD {acl_rules('shop', version)}\n" in PAGE
+
+
+def test_the_user_may_run_every_command_that_a_script_runs():
+    scripts = "".join(path.read_text() for path in (ROOT / "dbgrains").rglob("*.lua"))
+
+    commands = {command.lower() for command in re.findall(r"redis\.p?call\('(\w+)'", scripts)}
+
+    assert commands
+    assert {f"+{command}" for command in commands} <= set(ACL_COMMANDS.split())
+
+
+@pytest.mark.parametrize(
+    "folder",
+    [
+        "backends/redis/lua/identity",
+        "backends/redis/lua/subscribers",
+        "backends/redis/lua/reminders",
+        "backends/redis/lua/membership",
+    ],
+)
+def test_the_page_lists_every_script_and_which_only_read(folder: str):
+    for script in load_scripts(ROOT / "dbgrains" / folder).values():
+        line = rf"^\| `{script.name}`{re.escape('*') if script.reads_only else ''}( \(provider\))? \|"
+        assert re.search(line, PAGE, re.MULTILINE), script
+
+
+async def test_the_page_lists_every_key_that_is_written():
+    server = fake_server()
+
+    def client() -> fakeredis.FakeAsyncRedis:
+        return fakeredis.FakeAsyncRedis(server=server)
+
+    class Factory:
+        can_expire = True
+
+        def create(self) -> RedisProvider:
+            return RedisProvider("redis://fake", client_factory=client)
+
+        async def evict(self, cluster: str, member_id: str) -> None:
+            raise NotImplementedError
+
+    scene = ProviderScene(Factory(), "shop")
+    await scene.join("a")
+    storage = RedisIdentityStorage("redis://fake", client_factory=client)
+    await storage.start("shop", LeaseTerms(60, 60, 0), operation_timeout_s=5)
+    await storage.join(0, "a.1", "n", "a:1", 0)
+    [claimed] = await claim(storage, ("k/x", 1), member="a.1")
+    assert isinstance(claimed, Claimed)
+    index = IndexWrite("~1234", {"a": b"x"})
+    await storage.write(
+        0, "k/x", "a.1", claimed.token, 0, Write({"a": b"x"}, {"seats": MapWrite({b"1": b"x"})}, index=index)
+    )
+    assert await storage.complete(0, "k", {"a": "1234"}, ["a.1"]) == ""
+    store = RedisSubscriberStore("redis://fake", client_factory=client)
+    await store.start("shop")
+    epoch = (await store.open("news")).epoch
+    await store.log.append("news", epoch, StoredBatch(Position(epoch, 1), 1, 0, b"x"), keep_s=60.0)
+    await store.log.note_active("news", True)
+    reminders = RedisReminderStore("redis://fake", client_factory=client)
+    await reminders.start("shop")
+    await reminders.set("k/x", "renew", "{}", due_us=None, delay_us=1, keep=False)
+    failed = await reminders.set("k/x", "failed", "{}", due_us=None, delay_us=1, keep=False)
+    queue = shard_of("k/x", reminders.queues)
+    await reminders.change(queue, [ReminderChange(failed, failed)])
+    async with client() as looking:
+        written = sorted(key.decode() for key in await looking.keys("*"))
+    await reminders.stop()
+    await store.stop()
+    await storage.stop()
+    await scene.close()
+
+    listed = re.findall(r"^\| `(\{?dg:[^`]+)` \| (?:hash|set|sorted set|stream) \|", PAGE, re.MULTILINE)
+    names = {
+        "<cluster>": "shop",
+        "<shard>": "0",
+        "<key>": "k/x",
+        "<member id>": "a.1",
+        "<topic>": "news",
+        "<name>": "seats",
+    }
+    names["<queue>"] = str(queue)
+    for placeholder, value in names.items():
+        listed = [key.replace(placeholder, value) for key in listed]
+    assert written == sorted(listed)

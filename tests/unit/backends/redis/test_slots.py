@@ -1,0 +1,88 @@
+"""Who serves which slot, put together from what nodes say."""
+
+from __future__ import annotations
+
+from dbgrains.backends.redis.client.cluster import Primary, SlotMap, endpoints_of, primaries_of, reaches_most
+
+NODES = """\
+a1 127.0.0.1:7000@17000,host-a myself,master - 0 0 3 connected 0-8191 [93-<-b1] [77->-b1]
+b1 ::1:7001@17001 master - 0 0 9 connected 8192-16382 16383
+c1 127.0.0.1:7002@17002 slave b1 0 0 9 connected
+d1 127.0.0.1:7003@17003 master,fail - 0 0 2 disconnected
+e1 :0@0 master,noaddr - 0 0 1 disconnected 5
+"""
+
+
+def test_primaries_with_slots_are_read_and_nothing_else():
+    assert primaries_of(NODES, ("asked", 1)) == [
+        Primary(("127.0.0.1", 7000), 3, ((0, 8191),)),
+        Primary(("::1", 7001), 9, ((8192, 16382), (16383, 16383))),
+    ]
+
+
+def test_a_node_that_does_not_know_its_own_address_is_where_it_was_reached():
+    [found] = primaries_of("a1 :7000@17000 myself,master - 0 0 0 connected 0-16383", ("h", 1))
+
+    assert found.address == ("h", 7000)
+
+
+def test_an_older_owner_never_replaces_a_newer_one():
+    slots = SlotMap()
+    slots.learn([Primary(("new", 1), 9, ((0, 10),))])
+
+    slots.learn([Primary(("old", 1), 3, ((0, 16383),))])
+
+    assert (slots.owner(10), slots.owner(11)) == (("new", 1), ("old", 1))
+    assert slots.owners() == {("new", 1), ("old", 1)}
+    assert slots.unserved == 0
+
+
+def test_a_redirection_is_believed_until_somebody_lists_the_slot():
+    slots = SlotMap()
+    slots.learn([Primary(("a", 1), 9, ((0, 1),))])
+
+    slots.redirected(1, ("b", 1))
+
+    assert slots.owner(1) == ("b", 1)
+    slots.learn([Primary(("c", 1), 2, ((1, 1),))])
+    assert slots.owner(1) == ("c", 1)
+
+
+def test_an_answer_that_was_heard_before_is_judged_by_what_is_known_now():
+    slots = SlotMap()
+    old, new = [Primary(("old", 1), 3, ((0, 1),))], [Primary(("new", 1), 9, ((0, 0),))]
+
+    assert [slots.learn(old), slots.learn(old), slots.owners()] == [True, True, {("old", 1)}]
+    assert [slots.learn(new), slots.learn(old), slots.owners()] == [True, False, {("old", 1), ("new", 1)}]
+    slots.redirected(0, ("other", 1))
+    assert [slots.learn(old), slots.owner(0)] == [True, ("old", 1)]
+
+
+def test_what_nobody_serves_is_counted():
+    slots = SlotMap()
+
+    assert slots.unserved == 16384
+    assert slots.owner(0) is None
+
+
+def test_nodes_are_reached_as_the_operator_prefers():
+    slots = [
+        [0, 8191, [b"host-a", 7000, b"a1", [b"ip", b"10.0.0.1"]], [b"host-c", 7002, b"c1", []]],
+        [8192, 16382, [None, 7001, b"b1", []]],
+        [16383, 16383, [b"?", 7003, b"d1", []], [b"", 7004, b"e1"]],
+    ]
+
+    endpoints = endpoints_of(slots, ("seed", 1))
+
+    assert endpoints == {"a1": ("host-a", 7000), "c1": ("host-c", 7002), "b1": ("seed", 7001), "e1": ("seed", 7004)}
+    assert [one.address for one in primaries_of(NODES, ("seed", 1), endpoints)] == [("host-a", 7000), ("seed", 7001)]
+
+
+def test_a_node_that_misses_most_primaries_is_cut_off():
+    def listed(*flags: str) -> list[Primary]:
+        lines = [f"n{slot} h:1@2 {flag} - 0 0 1 connected {slot}" for slot, flag in enumerate(flags)]
+        return primaries_of("\n".join(lines), ("h", 1))
+
+    assert reaches_most(listed("myself,master", "master", "master,fail?"))
+    assert not reaches_most(listed("myself,master", "master,fail", "master,fail?"))
+    assert not reaches_most(listed())

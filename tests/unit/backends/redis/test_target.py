@@ -1,0 +1,118 @@
+"""Redis URLs: what they mean, what is wrong with them, and that they keep their secrets."""
+
+from __future__ import annotations
+
+import pytest
+
+from dbgrains.backends.redis.client.url import RedisTarget, RedisTls, parse_deployment, without_passwords
+from dbgrains.errors import ConfigError, StorageAuthError
+
+
+@pytest.mark.parametrize(
+    ("url", "shown"),
+    [
+        ("redis://localhost", "redis://localhost:6379/0"),
+        ("redis://10.0.0.1:7000/3", "redis://10.0.0.1:7000/3"),
+        ("redis://h:7000?db=4", "redis://h:7000/4"),
+        ("redis://[::1]:7000", "redis://[::1]:7000/0"),
+        ("rediss://h", "rediss://h:6379/0"),
+        ("unix:///run/redis.sock", "unix:///run/redis.sock"),
+        ("unix:///run/a%20b.sock?db=2", "unix:///run/a b.sock"),
+        ("redis://:s3cret@h", "redis://:***@h:6379/0"),
+        ("redis://user:s3cret@h", "redis://user:***@h:6379/0"),
+        ("unix://user:s3cret@/run/redis.sock", "unix://user:***@/run/redis.sock"),
+    ],
+)
+def test_a_url_names_its_server_and_hides_its_password(url: str, shown: str):
+    target = RedisTarget.parse(url)
+
+    assert str(target) == shown
+    assert "s3cret" not in str(target) + repr(target)
+
+
+@pytest.mark.parametrize(
+    ("url", "problem"),
+    [
+        ("http://h", "scheme 'http'"),
+        ("h:6379", "got no ://"),
+        ("", "got no ://"),
+        ("redis:/user:s3cret@h:6379", "got no ://"),
+        ("redis://h:port", "port is not a number"),
+        ("redis://h:70000", "port is not a number"),
+        ("redis://h:0", "port is not a number"),
+        ("redis://::1:6379", "an IPv6 address needs brackets: redis://[::1]:6379"),
+        ("redis://[::1", "no host that can be read"),
+        ("redis://h/zero", "database 'zero'"),
+        ("redis://h/-1", "database '-1'"),
+        ("redis://h?retry=3&timeout=1", "options retry, timeout"),
+        ("unix://", "no socket path"),
+        ("unix://run/redis.sock", "expected unix:///path/to/redis.sock"),
+    ],
+)
+def test_what_is_wrong_with_a_url_is_said(url: str, problem: str):
+    with pytest.raises(ConfigError, match="redis url") as raised:
+        RedisTarget.parse(url)
+
+    assert problem in str(raised.value)
+
+
+@pytest.mark.parametrize("scheme", ["redis", "rediss+cluster", "redis+sentinel"])
+@pytest.mark.parametrize("password", ["s3c/ret", "s3c#ret", "s3c?ret", "s3cret\u2100"])
+def test_a_password_that_is_not_encoded_is_explained_and_not_shown(scheme: str, password: str):
+    with pytest.raises(ConfigError, match=r"redis url: got .*; expected ") as raised:
+        parse_deployment(f"{scheme}://:{password}@h/shop")
+
+    assert "s3c" not in str(raised.value)
+    assert "ret" not in str(raised.value)
+
+
+def test_a_url_is_text():
+    with pytest.raises(TypeError, match="must be str, got NoneType"):
+        RedisTarget.parse(None)  # type: ignore[arg-type]
+
+
+def test_arguments_win_over_the_url_and_are_not_decoded():
+    target = RedisTarget.parse("redis://a%40b:p%2Fw@h", username="other", password="100%25")
+
+    assert (target.username, target.password) == ("other", "100%25")
+    assert (
+        RedisTarget.parse("redis://a%40b:p%2Fw@h").username,
+        RedisTarget.parse("redis://a%40b:p%2Fw@h").password,
+    ) == (
+        "a@b",
+        "p/w",
+    )
+
+
+def test_tls_settings_need_a_tls_url():
+    with pytest.raises(ConfigError, match="expected rediss://"):
+        RedisTarget.parse("redis://h", tls=RedisTls())
+
+    options = RedisTarget.parse("rediss://h", tls=RedisTls(ca_path="/ca.pem")).options()
+    assert options["ssl"] is True
+    assert options["ssl_ca_certs"] == "/ca.pem"
+    assert options["ssl_check_hostname"] is True
+
+
+def test_passwords_are_struck_out_of_the_urls_in_a_command_line():
+    command = "member --redis redis://user:s3@cret@h:6379/0 --other rediss://:s3cret@h --plain redis://h:1"
+
+    assert without_passwords(command) == (
+        "member --redis redis://user:***@h:6379/0 --other rediss://:***@h --plain redis://h:1"
+    )
+
+
+def test_a_password_is_struck_out_of_any_text():
+    target = RedisTarget.parse("redis://:s3cret@h")
+
+    assert target.without_secrets("AUTH s3cret failed") == "AUTH *** failed"
+
+
+def test_a_password_may_be_a_function_that_knows_the_present_one():
+    present = iter(["one-secret", "other-secret"])
+    target = RedisTarget.parse("redis://h", password=lambda: next(present))
+
+    assert [target.options()["password"] for _ in range(2)] == ["one-secret", "other-secret"]
+    with pytest.raises(StorageAuthError, match=r"password of redis://:\*\*\*@h:6379/0 failed: StopIteration"):
+        target.options()
+    assert target.without_secrets("AUTH one-secret, AUTH other-secret") == "AUTH ***, AUTH ***", "and asks for none"

@@ -1,0 +1,113 @@
+"""Any value has a JSON form, and a large one a small form that says what is left out."""
+
+from __future__ import annotations
+
+import enum
+import uuid
+from collections import deque
+from dataclasses import dataclass, field
+from datetime import UTC, datetime
+from decimal import Decimal
+from types import SimpleNamespace
+from typing import Any
+
+import msgspec
+import pydantic
+import pytest
+
+from dbgrains.management.member.json_form import ITEMS_MAX, JsonForm
+
+
+class Color(enum.Enum):
+    RED = "red"
+
+
+@dataclass
+class Account:
+    owner: str
+    password: str = field(repr=False)
+    history: tuple[int, ...] = ()
+
+
+class Line(msgspec.Struct):
+    sku: str
+    price: Decimal
+
+
+class Login(pydantic.BaseModel):
+    name: str
+    token: pydantic.SecretStr
+    pin: str = pydantic.Field(repr=False)
+
+
+class Silent:
+    def __str__(self) -> str:
+        raise RuntimeError
+
+
+@pytest.mark.parametrize(
+    ("value", "form"),
+    [
+        (None, None),
+        (True, True),
+        (2**53 - 1, 2**53 - 1),
+        (2**53, "9007199254740992"),
+        (0.5, 0.5),
+        (float("nan"), "nan"),
+        (float("-inf"), "-inf"),
+        (b"\x00a", "b'\\x00a' (2 bytes)"),
+        ("half \ud800", "half \\ud800"),
+        (datetime(2026, 1, 2, tzinfo=UTC), "2026-01-02 00:00:00+00:00"),
+        (uuid.UUID(int=1), "00000000-0000-0000-0000-000000000001"),
+        (Color.RED, "red"),
+        ({Color.RED: 1, 2: {"a"}, "2": deque([3])}, {"red": 1, "2": ["a"], "2 (3)": [3]}),
+        (Account("ada", "secret", (1, 2)), {"owner": "ada", "password": "(not shown)", "history": [1, 2]}),
+        (Line("tea", Decimal("2.50")), {"sku": "tea", "price": "2.50"}),
+        (
+            Login(name="ada", token=pydantic.SecretStr("secret"), pin="1234"),
+            {"name": "ada", "token": "**********", "pin": "(not shown)"},
+        ),
+        (SimpleNamespace(cluster_identity="cart/ada"), "cart/ada"),
+        (Silent(), "(Silent, whose text could not be made: RuntimeError)"),
+    ],
+)
+def test_each_value_has_a_form(value: Any, form: Any):
+    shown = JsonForm(10_000)
+
+    assert shown.of(value) == form
+    assert not shown.is_shortened
+    msgspec.json.encode(shown.of(value))
+
+
+@pytest.mark.parametrize(
+    "value",
+    [
+        "x" * 10_000_000,
+        b"x" * 10_000_000,
+        ["x" * 500] * 1_000_000,
+        dict.fromkeys(range(100000), "x" * 500),
+        [[[["x" * 100] * 100] * 100] * 100] * 100,
+        10**4000,
+    ],
+    ids=["text", "bytes", "list", "dict", "tree", "number"],
+)
+def test_of_a_large_value_a_small_part_is_shown_and_what_is_left_out_is_said(value: Any):
+    shown = JsonForm(20_000)
+
+    form = shown.of(value)
+
+    assert len(msgspec.json.encode(form)) < 40_000
+    assert shown.is_shortened
+    assert "…" in str(form)
+
+
+def test_a_value_that_contains_itself_ends():
+    ring: list[Any] = []
+    ring.append(ring)
+
+    assert "…" in str(JsonForm(10_000).of(ring))
+
+
+def test_the_number_of_items_that_are_left_out_is_told():
+    assert JsonForm(10_000).of(list(range(ITEMS_MAX + 1000)))[-1] == "… and 1,000 more"
+    assert JsonForm(10_000).of({str(n): n for n in range(ITEMS_MAX + 1000)})["…"] == "… and 1,000 more"

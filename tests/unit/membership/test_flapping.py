@@ -1,0 +1,47 @@
+"""A member that comes after several losses at its address gets no grains at first."""
+
+from __future__ import annotations
+
+from dbgrains.membership.flapping import LOSSES_MIN, LOSSES_WITHIN_S, PROVEN_S, FlappingMembers
+from dbgrains.model.topology import Member
+
+
+def lose(flapping: FlappingMembers, times: int, *, every_s: float = 20.0) -> float:
+    """Lose a member so many times. Returns the time after that."""
+    for number in range(times):
+        member = Member(f"m.{number}", "10.0.0.1:1")
+        flapping.joined(member, number * every_s)
+        flapping.lost(member, (number + 0.5) * every_s)
+    return times * every_s
+
+
+def test_a_member_that_was_lost_often_has_to_stay_before_it_gets_grains():
+    flapping = FlappingMembers()
+    now = lose(flapping, LOSSES_MIN)
+
+    assert flapping.joined(Member("m.9", "10.0.0.1:1"), now) == PROVEN_S
+
+    assert flapping.ids(now + PROVEN_S - 1) == {"m.9"}
+    assert flapping.ids(now + PROVEN_S) == frozenset()
+
+
+def test_it_has_to_stay_longer_after_each_further_loss():
+    flapping = FlappingMembers()
+    now = lose(flapping, LOSSES_MIN + 1)
+
+    assert flapping.joined(Member("m.9", "10.0.0.1:1"), now) == 2 * PROVEN_S
+
+
+def test_other_addresses_and_old_losses_do_not_count():
+    flapping = FlappingMembers()
+    now = lose(flapping, LOSSES_MIN)
+
+    assert not flapping.joined(Member("n.1", "10.0.0.2:1"), now)
+    assert not flapping.joined(Member("m.9", "10.0.0.1:1"), now + LOSSES_WITHIN_S)
+
+
+def test_a_seldom_loss_is_no_flapping():
+    flapping = FlappingMembers()
+    now = lose(flapping, 10, every_s=LOSSES_WITHIN_S / 2)
+
+    assert not flapping.joined(Member("m.99", "10.0.0.1:1"), now)

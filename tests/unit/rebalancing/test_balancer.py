@@ -1,0 +1,32 @@
+"""How often a member goes through activations that it can't hand over."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import Any
+
+from dbgrains.rebalancing.balancer import PASS_MAX_S, PASS_S, UnevenKind
+
+
+def test_passes_become_rare_when_no_grain_may_move_and_that_is_told_once():
+    hosted: Any = SimpleNamespace(name="cart", active={"a": "an activation"})
+    uneven = UnevenKind()
+    told: list[str] = []
+
+    passes = [now for now in range(1_000) if list(uneven.next_cells(hosted, now, lambda: told.append("stuck")))]
+
+    assert passes[1] == PASS_S
+    assert passes[-1] - passes[-2] == PASS_MAX_S
+    assert told == ["stuck"]
+
+
+def test_passes_stay_frequent_while_grains_are_handed_over():
+    hosted: Any = SimpleNamespace(name="cart", active={"a": "an activation"})
+    uneven = UnevenKind()
+    passes = []
+    for now in range(60):
+        if list(uneven.next_cells(hosted, now, lambda: None)):
+            uneven.handed_over += 1
+            passes.append(now)
+
+    assert len(passes) == 60 / PASS_S

@@ -1,0 +1,105 @@
+"""When grains are handed over to other members, and how many."""
+
+from __future__ import annotations
+
+import pytest
+
+from dbgrains.rebalancing.rules import (
+    JOINED_S,
+    RELIEF_MAX,
+    REPLACED_S,
+    TRIED_AGAIN_S,
+    TRIED_FIRST,
+    QuietTime,
+    Transfers,
+    has_clearly_more,
+    next_relief,
+    share_of,
+)
+
+
+@pytest.mark.parametrize(("one", "other"), [(2, 0), (107, 100)])
+def test_a_member_has_clearly_more_from_a_twentieth_and_two_grains_on(one: int, other: int):
+    assert has_clearly_more(one, other)
+    assert not has_clearly_more(one - 1, other)
+
+
+def test_twice_the_weight_is_twice_the_fair_share():
+    assert share_of(200, 2.0) == share_of(100, 1.0)
+    assert has_clearly_more(share_of(3, 0.0), share_of(1_000, 1.0))  # a member without weight gives everything away
+
+
+def test_grains_may_move_sooner_after_a_member_was_added_than_after_one_was_replaced():
+    quiet = QuietTime(0.0)
+    quiet.members_changed(100.0, has_left=False)
+    assert [quiet.is_over(100.0 + after) for after in (JOINED_S - 1, JOINED_S)] == [False, True]
+
+    quiet.members_changed(200.0, has_left=True)
+    quiet.members_changed(205.0, has_left=False)
+    assert [quiet.is_over(205.0 + after) for after in (REPLACED_S - 1, REPLACED_S)] == [False, True]
+
+
+def fill(transfers: Transfers, now: float) -> int:
+    """Hand over as many grains as may be on their way, and return their number."""
+    count = 0
+    while transfers.has_room(now):
+        transfers.begin()
+        count += 1
+    return count
+
+
+def test_a_member_on_which_grains_do_not_start_gets_few_and_is_tried_again_later():
+    transfers = Transfers(2.0)
+    assert fill(transfers, 0.0) == TRIED_FIRST
+
+    for _ in range(TRIED_FIRST):
+        transfers.end(1.0, has_arrived=False)
+
+    assert transfers.uncounted(1.0) == 0
+    assert fill(transfers, TRIED_AGAIN_S) == 0
+    assert fill(transfers, TRIED_AGAIN_S + 1.0) == TRIED_FIRST
+
+
+def test_the_more_grains_arrive_the_more_follow():
+    transfers = Transfers(2.0)
+
+    for _ in range(fill(transfers, 0.0)):
+        transfers.end(0.0, has_arrived=True)
+
+    assert fill(transfers, 0.0) == 2 * TRIED_FIRST
+
+
+def test_a_grain_is_uncounted_until_heartbeats_had_time_to_show_it():
+    transfers = Transfers(2.0)
+    transfers.begin()
+    assert transfers.uncounted(10.0) == 1
+
+    transfers.end(10.0, has_arrived=True)
+
+    assert [transfers.uncounted(now) for now in (11.9, 12.0)] == [1, 0]
+
+
+@pytest.mark.parametrize(
+    ("relief", "busy", "others", "expected"),
+    [
+        (0.0, 0.9, [0.3, 0.5], 0.2),
+        (0.2, 0.9, [0.3, 0.5], 0.36),
+        (0.2, 0.6, [0.3, 0.5], 0.2),
+        (0.2, 0.9, [0.8, 0.8], 0.2),
+        (0.2, 0.2, [0.1, 0.8], 0.2),
+        (0.2, 0.2, [0.1, 0.3], 0.0),
+        (0.2, 0.9, [], 0.0),
+    ],
+)
+def test_a_member_takes_relief_while_it_is_much_busier(
+    relief: float, busy: float, others: list[float], expected: float
+):
+    assert next_relief(relief, busy, others) == pytest.approx(expected)
+
+
+def test_relief_leaves_each_member_a_part_of_its_share():
+    relief = 0.0
+    for _ in range(100):
+        relief = next_relief(relief, 1.0, [0.1])
+
+    assert relief == RELIEF_MAX

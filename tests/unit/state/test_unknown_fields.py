@@ -1,0 +1,172 @@
+"""Fields that only a newer version of a class has stay stored when an older version saves the value."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field, replace
+from typing import Annotated, Any, Literal
+
+import msgspec
+import pydantic
+import pytest
+
+from dbgrains.state.encoding.codec import StateCodec
+
+
+@dataclass(frozen=True)
+class OldLine:
+    sku: str
+    count: int = 1
+
+
+@dataclass(frozen=True)
+class Line:
+    sku: str
+    count: int = 1
+    gift: bool = False
+
+
+@dataclass(frozen=True)
+class OldOrder:
+    first: OldLine
+    lines: list[OldLine] = field(default_factory=list)
+    by_shop: dict[str, OldLine] = field(default_factory=dict)
+
+
+@dataclass(frozen=True)
+class Order:
+    first: Line
+    lines: list[Line] = field(default_factory=list)
+    by_shop: dict[str, Line] = field(default_factory=dict)
+    voucher: str = ""
+
+
+class OldModel(pydantic.BaseModel):
+    name: str
+    times: int = 0
+
+
+class Model(pydantic.BaseModel):
+    name: str
+    voucher: str = ""
+    times: int = 0
+
+
+class OldPoint(msgspec.Struct, array_like=True):
+    x: int
+
+
+class Point(msgspec.Struct, array_like=True):
+    x: int
+    y: int = 0
+
+
+class OldCat(msgspec.Struct, tag="cat"):
+    name: str
+
+
+class Cat(msgspec.Struct, tag="cat"):
+    name: str
+    lives: int = 9
+
+
+class Dog(msgspec.Struct, tag="dog"):
+    name: str
+    lives: int = 1
+
+
+class OldDog(msgspec.Struct, tag="dog"):
+    name: str
+
+
+def after_a_visit(old: Any, new: Any, stored: Any, change: Any) -> Any:
+    """What the new version reads after the old one has changed the value."""
+    older, newer = StateCodec("state", old), StateCodec("state", new)
+    payload = newer.encode(stored)
+    written = older.encode(change(older.decode(payload)))
+    return newer.decode(older.with_unknown_fields(written, payload) or written)
+
+
+def test_a_field_of_the_value_and_of_objects_within_it_is_kept():
+    stored = Order(Line("tea", 1, True), by_shop={"a": Line("jam", 1, True), "b": Line("nut", 1, True)}, voucher="XMAS")
+
+    seen = after_a_visit(
+        OldOrder, Order, stored,
+        lambda order: replace(order, first=replace(order.first, count=2), by_shop={"b": OldLine("nut", 3)}),
+    )  # fmt: skip
+
+    assert seen == Order(Line("tea", 2, True), by_shop={"b": Line("nut", 3, True)}, voucher="XMAS")
+
+
+def test_items_of_a_list_keep_a_field_wherever_they_are_and_others_never_get_it():
+    stored = [Line("tea", 1, True), Line("jam", 1, False), Line("nut", 1, True), Line("tea", 1, False)]
+
+    seen = after_a_visit(
+        list[OldLine], list[Line], stored, lambda lines: [OldLine("new"), lines[2], lines[0], OldLine("jam", 5)]
+    )
+
+    assert seen == [Line("new"), Line("nut", 1, True), Line("tea", 1, True), Line("jam", 5)]
+
+
+@pytest.mark.parametrize("times", [0, 7])
+def test_a_pydantic_model_keeps_a_field_whether_the_others_were_set_or_not(times: int):
+    stored = Model(name="ada", voucher="XMAS") if times == 0 else Model(name="ada", voucher="XMAS", times=times)
+
+    seen = after_a_visit(OldModel, Model, stored, lambda model: model.model_copy(update={"name": "bob"}))
+
+    assert (seen.name, seen.voucher, seen.times) == ("bob", "XMAS", times)
+    (item,) = after_a_visit(list[OldModel], list[Model], [stored], lambda models: models)
+    assert item.voucher == "XMAS"
+
+
+def test_a_struct_that_is_written_as_an_array_keeps_its_last_fields():
+    assert after_a_visit(OldPoint, Point, Point(1, 2), lambda _: OldPoint(5)) == Point(5, 2)
+
+
+def test_an_object_of_another_class_does_not_get_the_field():
+    old, new = OldCat | OldDog, Cat | Dog
+
+    assert after_a_visit(old, new, Cat("Tom", 7), lambda _: OldCat("Kit")) == Cat("Kit", 7)
+    assert after_a_visit(old, new, Cat("Tom", 7), lambda _: OldDog("Rex")) == Dog("Rex", 1)
+
+
+def test_a_model_of_another_class_does_not_get_the_field():
+    def version(**fields: Any) -> tuple[Any, Any, Any]:
+        by_card = pydantic.create_model("ByCard", way=(Literal["card"], "card"), sum=(int, 0), **fields)
+        by_cash = pydantic.create_model("ByCash", way=(Literal["cash"], "cash"), sum=(int, 0), **fields)
+        return by_card, by_cash, Annotated[by_card | by_cash, pydantic.Field(discriminator="way")]
+
+    (_, old_cash, old), (card, cash, new) = version(), version(note=(str, ""))
+
+    assert after_a_visit(old, new, card(sum=5, note="mine"), lambda _: old_cash(sum=7)).note == ""
+    assert after_a_visit(old, new, cash(sum=5, note="mine"), lambda _: old_cash(sum=7)).note == "mine"
+
+
+def test_entries_that_were_removed_do_not_come_back():
+    assert after_a_visit(dict[str, int], dict[str, int], {"a": 1, "b": 2}, lambda _: {"b": 3}) == {"b": 3}
+    assert after_a_visit(list[int], list[int], [1, 2], lambda _: [2]) == [2]
+    assert after_a_visit(dict[str, OldLine], dict[str, Line], {"a": Line("tea", 1, True)}, lambda _: {}) == {}
+
+
+def test_a_list_that_became_a_set_does_not_get_its_duplicates_back():
+    assert after_a_visit(set[str], list[str], ["admin", "admin"], lambda _: {"viewer"}) == ["viewer"]
+
+
+def test_a_set_next_to_an_array_struct_does_not_get_its_duplicates_back():
+    old, new = (msgspec.defstruct("User", [("roles", roles), ("at", Point)]) for roles in (list[str], set[str]))
+
+    seen = after_a_visit(new, old, old(["admin", "admin"], Point(1)), lambda user: new({"viewer"}, user.at))
+
+    assert seen.roles == ["viewer"]
+
+
+def test_what_a_validator_dropped_or_changed_at_load_does_not_come_back():
+    class Loose(pydantic.BaseModel):
+        tags: list[str] = []
+        roles: dict[str, int] = {}
+
+    class Strict(pydantic.BaseModel):
+        tags: Annotated[list[str], pydantic.AfterValidator(lambda tags: [tag for tag in tags if tag != "bad"])] = []
+        roles: Annotated[dict[str, int], pydantic.AfterValidator(lambda d: {k.lower(): d[k] for k in d})] = {}
+
+    assert after_a_visit(Strict, Loose, Loose(tags=["bad", "a"]), lambda _: Strict(tags=["b"])).tags == ["b"]
+    assert after_a_visit(Strict, Loose, Loose(roles={"Admin": 1}), lambda _: Strict(roles={})).roles == {}

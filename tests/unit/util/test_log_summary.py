@@ -1,0 +1,94 @@
+"""Thousands of log lines that say the same become a few."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+from structlog.testing import capture_logs
+
+from dbgrains.logger import get_logger
+from dbgrains.util import log_summary
+from dbgrains.util.log_summary import LogSummary
+from tests.waiting import until
+
+
+@pytest.fixture
+def logs() -> Iterator[list[Any]]:
+    with capture_logs() as found:
+        yield found
+
+
+async def test_the_first_of_thousands_is_logged_at_once_and_the_others_as_one_line_with_examples(
+    logs: list[Any], monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr(log_summary, "INTERVAL_MIN_S", 0.01)
+    summary = LogSummary(get_logger("dbgrains.test"))
+
+    for number in range(5000):
+        summary.warning("not delivered", {"subscriber": number}, error="NotHereError")
+    assert logs == [{"event": "not delivered", "log_level": "warning", "error": "NotHereError", "subscriber": 0}]
+
+    await until(lambda: len(logs) == 2)
+    assert logs[1] == {
+        "event": "not delivered",
+        "log_level": "warning",
+        "error": "NotHereError",
+        "more": 4999,
+        "examples": [{"subscriber": 1}, {"subscriber": 2}, {"subscriber": 3}],
+    }
+    summary.close()
+
+
+async def test_lines_that_say_something_else_are_not_held_back(logs: list[Any]):
+    summary = LogSummary(get_logger("dbgrains.test"))
+
+    summary.warning("not delivered", {"subscriber": 1}, error="NotHereError")
+    summary.warning("not delivered", {"subscriber": 1}, error="ValueError")
+    summary.error("not delivered", {"subscriber": 1}, error="ValueError")
+
+    assert len(logs) == 3
+    summary.close()
+
+
+async def test_what_was_counted_is_logged_in_the_end(logs: list[Any]):
+    summary = LogSummary(get_logger("dbgrains.test"))
+    for number in range(3):
+        summary.error("did not stop", {"grain": number})
+
+    summary.close()
+
+    assert [log.get("more") for log in logs] == [None, 2]
+
+
+async def test_the_same_news_is_logged_at_once_again_after_a_quiet_time(
+    logs: list[Any], monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr(log_summary, "INTERVAL_MIN_S", 0.01)
+    summary = LogSummary(get_logger("dbgrains.test"))
+    summary.warning("lost", {"grain": 1})
+    await until(lambda: repr(summary) == "LogSummary(0 events not logged)" and not summary._others)
+
+    summary.warning("lost", {"grain": 2})
+
+    assert [log["grain"] for log in logs] == [1, 2]
+    summary.close()
+
+
+async def test_only_the_first_of_many_equal_failures_is_written_with_its_traceback(
+    logs: list[Any], monkeypatch: pytest.MonkeyPatch
+):
+    described: list[BaseException] = []
+    fields_of = log_summary.failure_fields
+    monkeypatch.setattr(log_summary, "failure_fields", lambda error: described.append(error) or fields_of(error))
+    summary = LogSummary(get_logger("dbgrains.test"))
+
+    for number in range(100):
+        summary.warning("failed", {"grain": number}, ValueError(f"no {number}"), kind="cart")
+    summary.close()
+
+    assert len(described) == 1
+    first, rest = logs
+    assert (first["error"], first["stack"]) == ("ValueError: no 0", "ValueError: no 0")
+    assert rest["examples"] == [{"grain": number, "error": f"ValueError: no {number}"} for number in (1, 2, 3)]
