@@ -25,12 +25,11 @@ from dbgrains.membership.gossip_state import (
     StateEntry,
     Wanted,
 )
-from dbgrains.membership.heartbeat import ActorStatistics, GossipKeys, MemberHeartbeat, MemberState
+from dbgrains.membership.heartbeat import RELIEF_MAX, ActorStatistics, GossipKeys, MemberHeartbeat, MemberState
 from dbgrains.membership.protocol import GossipReply, GossipRequest, ProbeReply, ProbeRequest
 from dbgrains.model.contract import Fingerprints
 from dbgrains.model.token_floor import TokenFloors
 from dbgrains.model.topology import Member
-from dbgrains.rebalancing.rules import RELIEF_MAX
 from dbgrains.serialization.protobuf_errors import PARSE_ERRORS
 from dbgrains.wire import gossip_pb2 as wire
 

@@ -19,6 +19,9 @@ from typing import Final
 
 from dbgrains.model.topology import Member
 
+RELIEF_MAX: Final = 0.75
+"""Upper limit of `MemberHeartbeat.relief`. A member never sheds all its grains: the load may come from just one."""
+
 
 class GossipKeys:
     """Keys that each member publishes itself; applications choose others."""

@@ -16,6 +16,8 @@ from collections.abc import Sequence
 from statistics import fmean
 from typing import Final
 
+from dbgrains.membership.heartbeat import RELIEF_MAX
+
 JOINED_S: Final = 10.0
 """Time after a member has joined in which no grain moves: more members may come."""
 
@@ -50,9 +52,6 @@ RELIEF_S: Final = 30.0
 
 RELIEF_STEP: Final = 0.2
 """Part of what a member still takes that it gives up in a step."""
-
-RELIEF_MAX: Final = 0.75
-"""Largest relief. What makes a member busy may be one grain, or no grain at all."""
 
 
 class QuietTime:
