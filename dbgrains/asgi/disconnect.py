@@ -31,7 +31,7 @@ async def while_connected(request: Request, call: Awaitable[T]) -> T:
         await asyncio.wait((answering, gone), return_when=asyncio.FIRST_COMPLETED)
         if answering.done():
             return answering.result()
-        raise HTTPException(CLIENT_GONE)
+        raise HTTPException(CLIENT_GONE, "Client Closed Request")  # older Starlette has no phrase for this status
     finally:
         gone.cancel()
         answering.cancel()

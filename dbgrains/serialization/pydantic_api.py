@@ -44,8 +44,8 @@ def is_field_info(value: Any) -> bool:
 
 
 def knows_pydantic(cls: Any) -> bool:
-    """True if the class provides its own pydantic schema."""
-    return hasattr(cls, "__get_pydantic_core_schema__")
+    """True if the class provides its own pydantic schema, or is a URL class of pydantic before 2.10."""
+    return hasattr(cls, "__get_pydantic_core_schema__") or getattr(cls, "__module__", "").startswith("pydantic_core.")
 
 
 def adapter(annotation: Any, **config: Any) -> Any:
