@@ -23,6 +23,7 @@ def main(arguments: list[str]) -> int:
     parser = argparse.ArgumentParser(prog="python -m tests", description=__doc__, allow_abbrev=False)
     parser.add_argument("--workers", help="number of worker processes; 0 runs the tests in this one")
     parser.add_argument("--thorough", action="store_true", help="run the tests that `make test` leaves out")
+    parser.add_argument("--rerun", action="store_true", help="rerun failed tests alone, as --thorough does")
     options, selection = parser.parse_known_args(arguments)
 
     seed = os.environ["DBGRAINS_TEST_SEED"] = os.environ.get("DBGRAINS_TEST_SEED") or str(random.randrange(2**32))
@@ -35,7 +36,8 @@ def main(arguments: list[str]) -> int:
 
     if options.thorough:
         return run_and_rerun(parallel, ["-m", "thorough or hypothesis", f"--hypothesis-seed={seed}", *selection])
-    return run(*parallel, *(selection or ["-m", "not thorough", "--hypothesis-profile", "quick"]))
+    selection = selection or ["-m", "not thorough", "--hypothesis-profile", "quick"]
+    return run_and_rerun(parallel, selection) if options.rerun else run(*parallel, *selection)
 
 
 def run_and_rerun(parallel: list[str], selection: list[str]) -> int:

@@ -16,7 +16,7 @@ collector: $(VENV)/.dev  ## test traces with a real OpenTelemetry Collector; bui
 compose-test: $(VENV)/.dev  ## run compose.yaml in Docker under load, kill a member, restart Redis
 	$(BIN)/python -m tests.compose
 
-matrix:  ## test on every CPython found, and with the lowest dependency versions; ARGS=floor for one row
+matrix:  ## test on every CPython found, and with the lowest dependency versions; ARGS=floor, 3.14 or smoke for one row
 	$(PYTHON) -m tests.matrix $(ARGS)
 
 mutants: $(VENV)/.dev  ## mutation testing: list the mutants that no test kills; ARGS="dbgrains/state --count 100"

@@ -72,6 +72,7 @@ def run_examples(page: Path, request: pytest.FixtureRequest) -> None:
     request.getfixturevalue("no_logs")
     python = examples(page)
     module = ModuleType(f"documentation_{page.stem.replace('-', '_')}")
+    del module.__spec__  # on Python 3.15, formatting a traceback warns about a spec without a loader
     monkeypatch.setitem(sys.modules, module.__name__, module)  # what looks up a class's annotations finds them here
     servers = {REDIS_URL: "redis_url", POSTGRES_URL: "postgres_url"}
     shown = "".join(block.text for block in python)

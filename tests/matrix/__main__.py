@@ -1,12 +1,10 @@
-"""The versions that pyproject.toml promises: python -m tests.matrix [ROW...] (or: make matrix)
+"""Test the versions that pyproject.toml promises: python -m tests.matrix [ROW...] (or: make matrix)
 
-One row per CPython found (3.11 to 3.14) with the newest releases of what dbgrains depends on, and one on the oldest
-of them with exactly the lowest releases that pyproject.toml allows. Each row has a virtualenv of its own in `.matrix/`,
-kept for the next time, and runs the unit and conformance tests, those of connections between processes, and those of
-two examples.
+Each CPython found (3.11 to 3.15) is a row with the newest dependencies. The row `floor` has the oldest CPython and the
+lowest dependency versions allowed. These rows run SUITES. The row `smoke`, which CI runs, has the newest CPython and
+runs only SMOKE_SUITES. Each row keeps a virtualenv in `.matrix/`.
 
-An interpreter that isn't on this machine is named and skipped; no interpreter at all is a failure. It isn't part of
-`make test`.
+A missing interpreter is named and skipped. Finding none is a failure.
 """
 
 from __future__ import annotations
@@ -23,6 +21,7 @@ from tests.matrix.interpreters import VERSIONS, answer, interpreters
 
 ROOT = Path(__file__).parents[2]
 HOME = ROOT / ".matrix"
+DOCUMENTATION = "tests/architecture/test_documentation.py::test_the_examples_of_a_page_run_in_order"
 SUITES = [
     "tests/unit",
     "tests/conformance",
@@ -30,10 +29,24 @@ SUITES = [
     "tests/integration/test_remote_tls.py",
     "examples/booking",
     "examples/chat",
+    DOCUMENTATION,
 ]
+SMOKE_SUITES = [
+    DOCUMENTATION,
+    "tests/unit/test_introspection.py",
+    "tests/unit/actor/test_can_wait.py",
+    "tests/unit/actor/test_workers.py",
+    "tests/unit/grains",
+    "tests/unit/serialization/test_codec.py",
+    "tests/unit/serialization/test_forward_references.py",
+    "tests/unit/serialization/test_type_aliases.py",
+    "tests/unit/state/test_declarations.py",
+]
+"""The tests of what changes between Python versions: annotations, bytecode and asyncio's internals."""
 NOT_NEEDED = ("mypy", "pyright", "ruff", "import-linter", "grpc-stubs", "types-", "mkdocs", "opentelemetry-exporter")
 """Packages of the group `dev` that these suites don't use. Some of them would rule out the lowest protobuf."""
 FLOOR = "floor"
+SMOKE = "smoke"
 WHAT_IS_INSTALLED = """
 import importlib.metadata, sys
 print("CPython", sys.version.split()[0], *(
@@ -58,6 +71,8 @@ def main(wanted: list[str]) -> int:
     if found:
         oldest = min(found, key=VERSIONS.index)
         rows.append(Row(FLOOR, found[oldest], floors()))
+    if SMOKE in wanted and VERSIONS[-1] in found:
+        rows.append(Row(SMOKE, found[VERSIONS[-1]]))
     if unknown := set(wanted) - {row.name for row in rows}:
         print(f"no such row: {', '.join(sorted(unknown))}; there are: {', '.join(row.name for row in rows)}")
         return 2
@@ -82,6 +97,9 @@ def requirements_of(row: Row) -> list[str]:
     own, *others = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["dependency-groups"]["dev"]
     extras = own.removeprefix("dbgrains")
     extras = extras.replace("codegen,", "") if row.name == FLOOR else extras
+    if row.name == SMOKE:  # without fakeredis[lua]: compiling it for a new Python takes minutes
+        extras = extras.replace(",test", "")
+        others = ["fakeredis", "hypothesis", *(one for one in others if not one.startswith(("moto", "flask")))]
     return [f".{extras}", *(one for one in others if not one.startswith(NOT_NEEDED))]
 
 
@@ -92,12 +110,14 @@ def passes(row: Row) -> bool:
     if not python.exists():
         _run([row.python, "-m", "venv", str(HOME / row.name)])
     pip = [str(python), "-m", "pip", "--disable-pip-version-check", "install", "--quiet", "--upgrade"]
+    pip += ["--prefer-binary", "--no-compile"]
     _run([*pip, "--editable", *requirements_of(row), *row.pins])
     print(f"== {row.name}: {answer(str(python), WHAT_IS_INSTALLED)}", flush=True)
-    suites = [*SUITES, "--ignore=tests/unit/codegen"] if row.name == FLOOR else SUITES
-    done = subprocess.run(
-        [str(python), "-m", "pytest", "-q", "-n", "2", "--dist", "worksteal", *suites], cwd=ROOT, check=False
-    )
+    selection = {
+        FLOOR: [*SUITES, "--ignore=tests/unit/codegen"],
+        SMOKE: [*SMOKE_SUITES, "-m", "not thorough", "--hypothesis-profile", "quick"],
+    }.get(row.name, SUITES)
+    done = subprocess.run([str(python), "-m", "tests", "--workers", "3", "--rerun", *selection], cwd=ROOT, check=False)
     print(
         f"== {row.name}: {'passed' if done.returncode == 0 else 'FAILED'} in {time.monotonic() - started:.0f} s",
         flush=True,
