@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from dbgrains.activation.deduplication import DIGEST_HEADER, IdempotencyCache
 from dbgrains.activation.one_way import OnewaySender
-from dbgrains.activation.parked_requests import ParkedRequests
+from dbgrains.activation.request_queue import QueueLimit
 from dbgrains.activation.turn import CALLS_MAX
 from dbgrains.actor.future import Future
 from dbgrains.actor.mailbox import Overflow, bounded
@@ -93,7 +93,7 @@ class HostedKind:
         """Identities that were started again at once for requests that the last activation had left."""
         self.idempotency_caches: dict[str, IdempotencyCache] = {}
         """Answers to requests with an idempotency key, by identity."""
-        self.parked = ParkedRequests(system, config, f"for activations of kind {kind.name!r}")
+        self.parked = QueueLimit(system, config, f"for activations of kind {kind.name!r}")
         self.started_count = 0
         self.failed_count = 0
         self.ended = {"released": 0, "handed over": 0, "member left": 0, "lease lost": 0}

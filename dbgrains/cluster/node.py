@@ -46,7 +46,7 @@ from dbgrains.membership.heartbeat import GossipKeys, MemberState
 from dbgrains.membership.join_check import JoinCheck
 from dbgrains.membership.member_list import MemberList, TopologyChanged
 from dbgrains.messaging.call import Activate
-from dbgrains.messaging.dispatcher import Router
+from dbgrains.messaging.dispatcher import Dispatcher
 from dbgrains.messaging.location_cache import PidCache
 from dbgrains.messaging.placement import MemberChooser, kind_labels
 from dbgrains.messaging.relay import MemberRequests, close_relay, open_relay, relay_name
@@ -191,7 +191,7 @@ class Node:
         self._leaving = False
         self._lost = False
         # Set by `start`, and used by `stop`.
-        self.router: Router | None = None
+        self.dispatcher: Dispatcher | None = None
         self._graceful = True
         self._stop_by = 0.0
         self._subscriptions: list[Subscription[Any]] = []
@@ -199,7 +199,7 @@ class Node:
 
     # --- start and stop --------------------------------------------------------------------------------------
 
-    async def start(self, open_stores: Callable[[], Awaitable[None]]) -> Router:
+    async def start(self, open_stores: Callable[[], Awaitable[None]]) -> Dispatcher:
         """Join the cluster. When a step fails, the steps before it are undone and its error is raised.
 
         `open_stores` runs before the first grain can start, and after the lookup has laid out its database.
@@ -210,7 +210,7 @@ class Node:
             await self._start_part(self._lookup, "lookup")
             self._begin_hard_fence()
             await open_stores()
-            router = self.router = Router(
+            dispatcher = self.dispatcher = Dispatcher(
                 self.system,
                 self.member,
                 self.config,
@@ -221,7 +221,7 @@ class Node:
                 remote=self.remote,
                 contracts=self.contract_check,
             )
-            self._undo.append(("requests", self._stop_router))
+            self._undo.append(("requests", self._stop_dispatcher))
             self._undo.append(("grain names", self._stop_serving_grain_names))
             serve_grain_names(self.system.registry, self.activator)
             if self.remote is not None:
@@ -261,7 +261,7 @@ class Node:
         if not self.uses_views:
             self.activator.run_until_closed(self.balancer.run(), "dbgrains balancer")
         log.info("joined", **self._log_fields(), address=self.member.address, kinds=sorted(self.kinds))
-        return router
+        return dispatcher
 
     async def stop(self, *, graceful: bool) -> None:
         """Leave: undo the steps of `start` in reverse order, within the configured budget.
@@ -430,9 +430,11 @@ class Node:
             for name in self._services:
                 self.system.registry.remove(name)
 
-    async def _stop_router(self) -> None:
-        if self.router is not None:
-            await self.router.close(ClusterNotRunningError(f"member {self.member.id} has left {self.cluster_name!r}"))
+    async def _stop_dispatcher(self) -> None:
+        if self.dispatcher is not None:
+            await self.dispatcher.close(
+                ClusterNotRunningError(f"member {self.member.id} has left {self.cluster_name!r}")
+            )
 
     async def _stop_serving_grain_names(self) -> None:
         stop_serving_grain_names(self.system.registry)
@@ -674,8 +676,8 @@ class Node:
             return
         self._lost = True
         self.gossiper.machine.retire()
-        if self.router is not None:  # first, so that calls refused by the activations go to the next incarnation
-            self.router.lose(ClusterNotRunningError(f"{self.member.id} is no member any more: {reason}"))
+        if self.dispatcher is not None:  # first, so that calls refused by the activations go to the next incarnation
+            self.dispatcher.lose(ClusterNotRunningError(f"{self.member.id} is no member any more: {reason}"))
         log.error("lost", reason=reason, activations=fence(self.activator, reason), **self._log_fields())
         self.notify("lost its membership", reason)
         if self._hard_fence is not None:
@@ -753,8 +755,8 @@ class Node:
             if not is_announced:
                 self.activator.member_lost()
                 self.flapping.lost(member, now)
-            if self.router is not None:
-                self.router.member_leaves(member, is_announced=is_announced)
+            if self.dispatcher is not None:
+                self.dispatcher.member_leaves(member, is_announced=is_announced)
             self.cache.forget_member(member.id)
             if self.remote is not None:
                 # Later, because a member leaves the list first, and then finishes the requests that it has.

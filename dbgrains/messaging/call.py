@@ -1,7 +1,7 @@
-"""ClusterCall: one request to a grain, on the side of the caller.
+"""A grain call on the caller's side: the future that the caller awaits.
 
-The caller awaits it, and each attempt carries it as the receiver of the answer. When an attempt fails, the router sees
-the error first and may send the call again. Only an error that the router lets through reaches the caller.
+Every attempt uses the same `ClusterCall` as its reply target. The error of a failed attempt goes to
+`Dispatcher.failed`, which may retry the call. The caller only sees an error that is not retried.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from dbgrains.grains.idempotency_key import IDEMPOTENCY_HEADER, UNSURE_HEADER
 from dbgrains.grains.method import CallMessage
 
 if TYPE_CHECKING:
-    from dbgrains.messaging.dispatcher import Router, Target
+    from dbgrains.messaging.dispatcher import Dispatcher, Target
     from dbgrains.messaging.location_cache import CachedLocation
 
 
@@ -49,16 +49,16 @@ class Activate:
     """Request that only activates a grain. The answer is the PID of the activation; the grain never sees it."""
 
 
-def _is_in_turn(router: Router) -> bool:
+def _is_in_turn(dispatcher: Dispatcher) -> bool:
     turn = CURRENT_TURN.get()
-    return (turn is not None and not turn.is_over) or router.system.workers.is_worker(asyncio.current_task())
+    return (turn is not None and not turn.is_over) or dispatcher.system.workers.is_worker(asyncio.current_task())
 
 
 class ClusterCall(Future):
     """One object per call, whatever the number of attempts. `number` gives the order in which calls were made."""
 
     __slots__ = (
-        "_router",
+        "_dispatcher",
         "call_headers",
         "due",
         "has_key",
@@ -77,23 +77,23 @@ class ClusterCall(Future):
 
     def __init__(
         self,
-        router: Router,
+        dispatcher: Dispatcher,
         kind: str,
         identity: str,
         message: object,
         timeout_s: float,
         headers: Headers | None,
     ) -> None:
-        super().__init__(router.system)
+        super().__init__(dispatcher.system)
         self.kind = kind
         self.identity = identity
         self.message = message
         self.call_headers = headers
         self.has_key = headers is not None and IDEMPOTENCY_HEADER in headers
-        self.is_of_last_turn = router.activator.starts_late and _is_in_turn(router)
+        self.is_of_last_turn = dispatcher.activator.starts_late and _is_in_turn(dispatcher)
         """True if a turn has made the call while this member ends its grains."""
         self.timeout_s = timeout_s
-        self.number = router.next_number()
+        self.number = dispatcher.next_number()
         """Smaller than the number of any later call."""
         self.place: Target | CachedLocation | None = None
         """Member that has the call, or had it last; None for this member, found without a search."""
@@ -105,7 +105,7 @@ class ClusterCall(Future):
         """Reason why the last attempt did not count."""
         self.unsure: DbgrainsError | None = None
         """Error of the first attempt that may have run. The caller must learn of it, whatever later attempts say."""
-        self._router = router
+        self._dispatcher = dispatcher
         self.expire_after(timeout_s)
         self.due: float = self.deadline  # type: ignore[assignment]
         """Time at which the caller stops waiting."""
@@ -132,18 +132,18 @@ class ClusterCall(Future):
         """
         if not self.has_key or isinstance(self.message, CallMessage) or self.kind.startswith(OWN_KINDS):
             return self.message
-        return self._router.system.copy_to_travel(self.message)
+        return self._dispatcher.system.copy_to_travel(self.message)
 
-    def resend_through(self, router: Router) -> None:
-        """Send the call again through `router`, that of the next incarnation of this process."""
-        self._router = router
+    def resend_through(self, dispatcher: Dispatcher) -> None:
+        """Send the call again through `dispatcher`, that of the next incarnation of this process."""
+        self._dispatcher = dispatcher
         self.place = None
         self.request_id = 0
-        router.dispatch(self)
+        dispatcher.dispatch(self)
 
     def reply(self, message: object, headers: Headers | None = None) -> None:
-        if self._router.routes and not self.abandoned:
-            self._router.answered(self)
+        if self._dispatcher.routes and not self.abandoned:
+            self._dispatcher.answered(self)
         super().reply(message, headers)
 
     def fail(self, error: DbgrainsError) -> None:
@@ -154,13 +154,13 @@ class ClusterCall(Future):
             if self.has_key:
                 self.call_headers = with_header(self.call_headers, UNSURE_HEADER, str(self.timeout_s))
         self.has_begun = None  # the next attempt may go to another member
-        if not self._router.failed(self, error):
+        if not self._dispatcher.failed(self, error):
             if type(error) is RequestTimeoutError and error.outcome is not Outcome.RAN:
                 error = self._no_answer(error)
             self.settle(error)
 
     def settle(self, error: DbgrainsError) -> None:
-        """End with `error`, without asking the router.
+        """End with `error`, without asking the dispatcher.
 
         When an earlier attempt may have run and the last one has not, the caller gets the earlier error instead.
         """
@@ -172,7 +172,7 @@ class ClusterCall(Future):
     def withdraw(self) -> None:
         """Withdraw the call after its caller was cancelled. Another member may begin it before it learns of that."""
         super().cancel()
-        self._router.withdraw(self)
+        self._dispatcher.withdraw(self)
 
     async def answer(self) -> Any:
         """Wait for the answer, and withdraw the call if the caller is cancelled. A plain `await` doesn't do that."""
@@ -206,10 +206,10 @@ class ClusterCall(Future):
 
     def expire(self) -> None:
         """End the call at its deadline. The receiver or the outbox may see the deadline first, and call `fail`."""
-        self._router.expire_sent(self)
+        self._dispatcher.expire_sent(self)
         if self.abandoned:
             super().expire()
-        elif not self._router.gone(self) and not self._is_with_an_older_member:
+        elif not self._dispatcher.gone(self) and not self._is_with_an_older_member:
             self.settle(self._no_answer())
         elif self.has_begun is False:
             self.settle(turn_not_reached(f"{self._name()}, which had {self.timeout_s:g} s,", "its grain"))

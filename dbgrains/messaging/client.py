@@ -1,9 +1,8 @@
-"""RequestPath: how a grain is called.
+"""The entry point of every grain call: `RequestPath.send_request`.
 
-A call to a grain that is active on this member, and idle, begins in the step of its caller: `inline_turns` has this
-shortcut. If that turn waits, the caller awaits a plain `Future`. For any other call, and for each with an idempotency
-key, a `ClusterCall` is made. It goes to the `Router`, which knows the place of the grain or finds it, and it gets the
-answer. Start reading with `RequestPath.send_request`.
+A call to an idle grain on this member takes the fast path (`actor.scheduler.inline`): its turn starts inline, and if
+the turn suspends, the caller awaits a plain `Future`. Every other call, and every call with an idempotency key, becomes
+a `ClusterCall`, which the `Dispatcher` sends and retries.
 """
 
 from __future__ import annotations
@@ -38,11 +37,11 @@ if TYPE_CHECKING:
     from dbgrains.activation.activation import GrainCell
     from dbgrains.activation.hosted_kind import HostedKind
     from dbgrains.actor.system import ActorSystem
-    from dbgrains.messaging.dispatcher import Router
+    from dbgrains.messaging.dispatcher import Dispatcher
 
 
 class Requests:
-    """Ways to call a grain by its kind and identity. `Cluster` has them, and so has `context.cluster` of a grain."""
+    """Untyped calls to a grain, by kind and identity. Available on `Cluster` and on a grain's `context.cluster`."""
 
     __slots__ = ()
 
@@ -58,13 +57,13 @@ class Requests:
         headers: Headers | None = None,
         idempotency_key: str | None = None,
     ) -> Coroutine[Any, Any, Any]:
-        """Call a grain and return its answer. The grain is activated if needed.
+        """Call a grain and return its response. The grain is activated if necessary.
 
-        Raises a RequestError, whose `outcome` says whether the call may have run. `timeout` is in seconds; None means
-        the configured one. With an `idempotency_key` the call is also sent again when it may have run: the activation
-        runs each key once, and repeats the answer.
+        On failure, raises a RequestError whose `outcome` reports whether the call may have run. `timeout` is in
+        seconds, and defaults to `request_timeout_s`. With an `idempotency_key`, the call is retried even if it may have
+        run: the activation runs each key once, and returns the stored response to duplicates.
 
-        Cancelling the caller ends a turn that has started only if its method is `@cancellable`.
+        Cancelling the caller cancels a running turn only if its method is `@cancellable`.
         """
         sent = self.system.copy_to_travel(message)
         own = _headers_for(self.system, sent, headers, idempotency_key)
@@ -80,8 +79,9 @@ class Requests:
         headers: Headers | None = None,
         idempotency_key: str | None = None,
     ) -> Coroutine[Any, Any, Any | None]:
-        """Send a request as `request` does, but return None when there is no answer: none in time, or the handler gave
-        none. The call may have run, or still run."""
+        """Like `request`, but return None if the call times out or the handler does not respond. The call may have run,
+        or may still run.
+        """
         sent = self.system.copy_to_travel(message)
         own = _headers_for(self.system, sent, headers, idempotency_key)
         return _or_none(self.send_request, identity, kind, sent, timeout, own)
@@ -89,30 +89,31 @@ class Requests:
     def send_request(
         self, identity: str, kind: str, message: object, timeout: float | None = None, headers: Headers | None = None
     ) -> Coroutine[Any, Any, Any]:
-        """Do what `request` does, with a message that can't change any more. An idempotency key is in the headers."""
+        """Like `request`, but without copying `message`, which must not be mutated afterwards. Any idempotency key is
+        in `headers`.
+        """
         raise NotImplementedError
 
 
 class RequestPath(Requests):
-    """Calling side of a cluster. `Cluster` inherits from it, and connects it to each incarnation."""
+    """The caller's side of a cluster. `Cluster` extends it, and connects it to each new incarnation."""
 
-    # Each call uses these, and a `Cluster` has many more attributes: see `ActorSystem.__slots__`.
-    __slots__ = ("_hosted", "_inline_left", "_request_timeout_s", "_router", "_routes")
+    # Every call reads these, and slots keep that fast on a wide class: see `ActorSystem.__slots__`.
+    __slots__ = ("_dispatcher", "_hosted", "_inline_left", "_request_timeout_s", "_routes")
 
     def __init__(self, request_timeout_s: float) -> None:
         self._request_timeout_s = request_timeout_s
         self._hosted: Mapping[str, HostedKind] = {}
-        self._router: Router | None = None
-        """Router of the present incarnation. While the process joins again it is that of the last one, which holds the
-        calls."""
+        self._dispatcher: Dispatcher | None = None
+        """The current incarnation's dispatcher. During a rejoin, the previous one, which holds the calls."""
         self._routes: Mapping[tuple[str, str], object] = {}
-        """Routes of the router: identities with calls that wait for their place, or for their turn."""
+        """The dispatcher's routes: grains with calls that a new call must not overtake."""
         self._inline_left = INLINE_BUDGET
 
     async def send_request(
         self, identity: str, kind: str, message: object, timeout: float | None = None, headers: Headers | None = None
     ) -> Any:
-        """Make a call and wait for its answer. Code of extensions runs around this."""
+        """Call a grain and await its response. Extensions may wrap this method."""
         try:
             if timeout is not None and not (type(timeout) is float and 0.0 < timeout <= REQUEST_TIMEOUT_S_MAX):
                 timeout = check_positive("timeout", timeout, maximum=REQUEST_TIMEOUT_S_MAX)
@@ -129,19 +130,19 @@ class RequestPath(Requests):
                     else:
                         self._inline_left = INLINE_BUDGET
                         answer = await call_inline_and_yield(cell, message, headers, timeout_s)
-                    if type(answer) is Future:  # its turn waits, or the handler answers later
+                    if type(answer) is Future:  # the turn is suspended, or the handler responds later
                         return await answer_of(answer)
                     if answer is not NOT_INLINE:
                         return answer
                 except DbgrainsError as error:
                     if not error.retryable or isinstance(error, ActorFailedError | RequestTimeoutError):
                         raise
-                    failed = error  # the activation has lost its grant, say: the router decides, as for any other call
+                    failed = error  # for example a lost grant: the dispatcher decides whether to retry
                     if type(answer) is Future and answer.deadline is not None:
                         timeout = max(SWEEP_S, answer.deadline - cell.system.now())
             call = self.begin_request(identity, kind, message, timeout, headers, failed=failed)
             try:
-                return await call.asyncio_future  # as `call.answer`, without a call
+                return await call.asyncio_future  # `call.answer()`, inlined
             except asyncio.CancelledError:
                 call.withdraw()
                 raise
@@ -151,31 +152,31 @@ class RequestPath(Requests):
             raise
 
     def _cell_here(self, kind: str, identity: str) -> GrainCell | None:
-        """The activation on this member, if a call may go to it directly. It is started if that can be done at once."""
+        """The local activation, if the fast path may use it. Activates the grain if that can be done inline."""
         if type(kind) is not str or type(identity) is not str or kind not in self._hosted:
             return None
         if self._routes and (kind, identity) in self._routes:
             return None  # the call must not overtake earlier ones
         hosted = self._hosted[kind]
         if hosted.has_max_active:
-            return None  # the order in which its grains are used matters
+            return None  # the catalog must record the use, for LRU eviction
         if identity in hosted.active:
             return hosted.active[identity]
-        router = self._router
-        if router is None or identity in router.cache.places.get(kind, ()):
+        dispatcher = self._dispatcher
+        if dispatcher is None or identity in dispatcher.cache.places.get(kind, ()):
             return None
-        return router.start_here(hosted, identity)
+        return dispatcher.start_here(hosted, identity)
 
     def is_away(self, kind: str, identity: str) -> bool:
-        """True if calls to the grain wait because it has no place now: its member may be lost."""
-        return self._router is not None and self._router.is_away(kind, identity)
+        """True if calls to the grain are backing off, for example because its member has crashed."""
+        return self._dispatcher is not None and self._dispatcher.is_away(kind, identity)
 
     async def get(
         self, identity: str, kind: str, timeout: float | None = None, *, headers: Headers | None = None
     ) -> PID:
-        """Activate the grain if needed, and return the PID of its activation. Rarely needed.
+        """Activate the grain if necessary, and return the PID of its activation. Rarely needed.
 
-        The PID means this one activation: messages to it are refused after the grain has moved.
+        The PID refers to this activation only: messages to it are rejected after the grain has moved.
         """
         if timeout is not None:
             timeout = check_positive("timeout", timeout, maximum=REQUEST_TIMEOUT_S_MAX)
@@ -183,16 +184,16 @@ class RequestPath(Requests):
         return pid
 
     async def move_to_newer(self, identity: str, kind: str, refused_by: tuple[str, ...], timeout: float) -> None:
-        """Activate the grain on a newer member, because these couldn't read a message for it.
+        """Activate the grain on a newer member, because the members in `refused_by` could not decode a message for it.
 
-        Repeated names stand for repeated refusals. For messages that don't come as requests.
+        For messages that are not sent as calls. A member is listed once for each time that it rejected the message.
         """
-        router = self._router
-        if router is None:
+        dispatcher = self._dispatcher
+        if dispatcher is None:
             raise self._not_running(f"request to {kind}/{identity:.80}")
-        call = ClusterCall(router, kind, identity, Activate(), timeout, None)
+        call = ClusterCall(dispatcher, kind, identity, Activate(), timeout, None)
         error = UnknownMessageTypeError(f"a message for {kind}/{identity:.80} is of an unknown type")
-        router.unread.send_on(call, refused_by, error)
+        dispatcher.unread.send_on(call, refused_by, error)
         await call.answer()
 
     def begin_request(
@@ -205,28 +206,28 @@ class RequestPath(Requests):
         *,
         failed: DbgrainsError | None = None,
     ) -> ClusterCall:
-        """Call a grain without waiting: await the `answer` of the call. `message` must not change any more.
+        """Start a call and return it. Await its `answer()`. `message` must not be mutated afterwards.
 
-        Code of dbgrains that begins thousands of calls at its own pace needs no task for each. It gets the answer by
-        the `asyncio_future` of the call. `failed` is the error of a first attempt, which was made without the router.
+        A component that starts thousands of calls can use each call's `asyncio_future` instead of a task. `failed` is
+        the error of a first attempt on the fast path.
         """
-        if type(kind) is not str or kind not in self._hosted:  # names of hosted kinds were checked before
+        if type(kind) is not str or kind not in self._hosted:  # names of hosted kinds are already validated
             check_name("kind", kind)
         check_name("identity", identity)
-        router = self._router or self._router_while_joining()
-        if router is None:
+        dispatcher = self._dispatcher or self._dispatcher_while_joining()
+        if dispatcher is None:
             raise self._not_running(f"request to {kind}/{identity:.80}")
-        router.check_loop()
+        dispatcher.check_loop()
         timeout_s = self._request_timeout_s if timeout is None else timeout
-        call = ClusterCall(router, kind, identity, message, timeout_s, headers)
+        call = ClusterCall(dispatcher, kind, identity, message, timeout_s, headers)
         if failed is None:
-            router.dispatch(call)
+            dispatcher.dispatch(call)
         else:
             call.fail(failed)
         return call
 
-    def _router_while_joining(self) -> Router | None:
-        """The router of a member that has not joined yet, if it runs grains already: these may call others."""
+    def _dispatcher_while_joining(self) -> Dispatcher | None:
+        """The dispatcher of a member that is still joining but already hosts grains, which may call other grains."""
         return None
 
     def _not_running(self, what: str) -> ClusterNotRunningError:
@@ -243,7 +244,6 @@ def _headers_for(system: ActorSystem, message: object, headers: Headers | None, 
 
 
 async def _or_none(send: Callable[..., Coroutine[Any, Any, Any]], *request: Any) -> Any | None:
-    """Send a request, and return its answer; None when there is none."""
     try:
         return await send(*request)
     except (RequestTimeoutError, NoReplyError):

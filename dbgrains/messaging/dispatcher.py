@@ -1,11 +1,11 @@
-"""Router: finds the member that runs a call, and sends the call there.
+"""Dispatcher: finds the member that runs a call, and sends the call there.
 
 A call whose place is known is sent at once: to the activation on this member, or to the remembered place on another
 one. Otherwise the call joins the `Route` of its identity: one search, shared by all calls of this process to that
 identity. When thousands of identities are called or searched for at once, each gets its turn in `slices`, so that the
 event loop has time for the rest.
 
-Start reading with `Router.dispatch`. Each call reports its end by `answered`, `failed` or `gone`. The calls of this
+Start reading with `Dispatcher.dispatch`. Each call reports its end by `answered`, `failed` or `gone`. The calls of this
 process to one identity keep their order while the activation does not move.
 """
 
@@ -16,7 +16,7 @@ import itertools
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Final, NamedTuple, cast
 
-from dbgrains.activation.parked_requests import ParkedRequests
+from dbgrains.activation.request_queue import QueueLimit
 from dbgrains.actor.fence import refusal
 from dbgrains.actor.process import CHAIN_HEADER
 from dbgrains.actor.scheduler.budget import Slices
@@ -87,7 +87,7 @@ SENT_AGAIN_MAX: Final = 1_000
 log = get_logger(__name__)
 
 
-class Router:
+class Dispatcher:
     """Sends the calls of one incarnation of this process."""
 
     def __init__(
@@ -114,7 +114,7 @@ class Router:
         self.check_loop = system.check_loop
         self.next_number: Callable[[], int] = itertools.count(1).__next__ if remote is None else remote.new_id
         """Returns growing numbers for calls. Those of `remote` go on growing in the next incarnation."""
-        self.parked = ParkedRequests(system, config, "for their grains to be found")
+        self.parked = QueueLimit(system, config, "for their grains to be found")
         self.routes: dict[tuple[str, str], Route] = {}
         """Identities whose place is uncertain."""
         self.locates_at_once = handling_of(lookup.locate) is Handling.ASYNC_CANNOT_WAIT
@@ -348,7 +348,7 @@ class Router:
             return
         self._closed = reason
         held = self._held = HeldCalls(
-            reason, ParkedRequests(self.system, self.config, "until this process has joined again")
+            reason, QueueLimit(self.system, self.config, "until this process has joined again")
         )
         for route in list(self.routes.values()):
             for call in route.take_waiting():
@@ -358,10 +358,10 @@ class Router:
         self.routes.clear()
         self.searches.cancel()
 
-    def pass_on(self, router: Router) -> None:
-        """Send the held calls through `router`, that of the next incarnation."""
+    def pass_on(self, dispatcher: Dispatcher) -> None:
+        """Send the held calls through `dispatcher`, that of the next incarnation."""
         if self._held is not None:
-            self._held.pass_on(router)
+            self._held.pass_on(dispatcher)
 
     def end(self, error: DbgrainsError) -> None:
         """End the held calls, and those that come before `pass_on`, with `error`."""
@@ -408,7 +408,7 @@ class Router:
             await asyncio.wait((self.slices.room(),), timeout=timeout_s)
 
     def __repr__(self) -> str:
-        return f"Router({self.me.id}, routes={len(self.routes)}, parked={self.parked.count})"
+        return f"Dispatcher({self.me.id}, routes={len(self.routes)}, parked={self.parked.count})"
 
 
 class Target(NamedTuple):
@@ -440,13 +440,13 @@ class Route:
 
     __slots__ = (
         "_avoid",
+        "_dispatcher",
         "_earlier",
         "_followed",
         "_hops",
         "_is_confirmed",
         "_lease_ends",
         "_pause",
-        "_router",
         "_searching",
         "_trial",
         "_tried",
@@ -460,7 +460,7 @@ class Route:
         "waiting",
     )
 
-    def __init__(self, router: Router, kind: str, identity: str) -> None:
+    def __init__(self, dispatcher: Dispatcher, kind: str, identity: str) -> None:
         self.kind = kind
         self.identity = identity
         self.target: Target | None = None
@@ -472,7 +472,7 @@ class Route:
         """Reason why the last target was wrong; None once the next step was taken because of it."""
         self.reason: DbgrainsError | None = None
         """Latest `error`, for callers that cannot wait for the next step."""
-        self._router = router
+        self._dispatcher = dispatcher
         self._tried = ""
         self._is_confirmed = False
         """True if a call has run at the target."""
@@ -497,8 +497,8 @@ class Route:
     def take(self, call: ClusterCall) -> None:
         """Add a call. It is sent at once if there is a target and no other call waits."""
         may_begin_trial = not self.waiting and self._trial not in self.in_flight
-        if may_begin_trial and self._may_be_handed_over and self._router.has_no_caller(call):
-            self._trial = next(filter(self._router.has_no_caller, self.in_flight), None)
+        if may_begin_trial and self._may_be_handed_over and self._dispatcher.has_no_caller(call):
+            self._trial = next(filter(self._dispatcher.has_no_caller, self.in_flight), None)
         must_wait = self._awaits_trial(call) if self._trial in self.in_flight else bool(self.waiting)
         if self.target is not None and not must_wait:
             self._send(call, self.target)
@@ -511,7 +511,7 @@ class Route:
     @property
     def _may_be_handed_over(self) -> bool:
         """True if the target may refuse one call and run the next, because a leaving member releases the grain."""
-        return not self._is_confirmed and self._router.is_someone_leaving
+        return not self._is_confirmed and self._dispatcher.is_someone_leaving
 
     def _needs_trial(self) -> bool:
         """True while the lease of a lost owner, or a leaving member, is expected to refuse the calls.
@@ -523,7 +523,7 @@ class Route:
         if isinstance(self.reason, MovedError) and self.target and self.target.member_id == self.reason.member_id:
             return False  # the lease is the target's own: another caller may have begun the start there
         was_away = self._waits > 0 and isinstance(self.reason, MovedError | NotHereError | UnreachableError)
-        return was_away and not self.in_flight and self._router.system.clock.now() < self._lease_ends
+        return was_away and not self.in_flight and self._dispatcher.system.clock.now() < self._lease_ends
 
     def _awaits_trial(self, call: ClusterCall) -> bool:
         """True if `call` must wait for the trial. A probe must not: it makes a full receiver accept the trial."""
@@ -532,7 +532,7 @@ class Route:
     def _keep(self, call: ClusterCall) -> None:
         if call not in self.waiting:
             self.waiting[call] = None
-            self._router.parked.add(call.message)
+            self._dispatcher.parked.add(call.message)
 
     def start(self, call: ClusterCall, *, error: DbgrainsError | None, target: Target | None) -> None:
         """Begin with a call: send it if the lookup has named a target, and search otherwise."""
@@ -542,7 +542,7 @@ class Route:
             self._tried = call.place.member_id
             # Later calls come back from a wrong place as well, in order. New ones must not overtake them.
             is_wrong_place = isinstance(error, MovedError | NotHereError | UnreachableError)
-            if is_wrong_place and (last := self._router.last_behind(call)) is not None:
+            if is_wrong_place and (last := self._dispatcher.last_behind(call)) is not None:
                 self.in_flight[last] = Target(call.place.member_id, call.place.address, call.place.host_id)
         self.take(call)
         if self.waiting and not self.in_flight and not self._searching:
@@ -580,10 +580,10 @@ class Route:
     def confirm(self, call: ClusterCall) -> None:
         """Remember the place of a call that ran where it was sent."""
         self.target = target = self.in_flight.pop(call)
-        router = self._router
-        has_left = router.members.topology.get(target.member_id) is None and router.is_someone_leaving
-        if target.member_id != router.me.id and (self.in_flight or not has_left):  # new calls follow those in flight
-            router.cache.put(self.kind, self.identity, target.address, target.member_id, target.host_id)
+        dispatcher = self._dispatcher
+        has_left = dispatcher.members.topology.get(target.member_id) is None and dispatcher.is_someone_leaving
+        if target.member_id != dispatcher.me.id and (self.in_flight or not has_left):
+            dispatcher.cache.put(self.kind, self.identity, target.address, target.member_id, target.host_id)
         self._waits, self._trial, self._is_confirmed = 0, None, True
         if self.waiting and is_temporary_overload(self.error):
             if not self.in_flight:  # all that the member had room for has run
@@ -616,7 +616,7 @@ class Route:
         waited = call in self.waiting
         if waited:
             del self.waiting[call]
-            self._router.parked.remove(call.message)
+            self._dispatcher.parked.remove(call.message)
             call.last_error = call.last_error or self.reason
         else:
             self._give_up(call)
@@ -629,15 +629,15 @@ class Route:
         self.reason = _IN_TURNS
         self._keep(call)
         self._searching = True
-        self._router.slices.let_in(self._begin)
+        self._dispatcher.slices.let_in(self._begin)
 
     def _begin(self) -> None:
         """End the route, and send its calls as if they were made now."""
-        router = self._router
-        if router.routes.get((self.kind, self.identity)) is self:
-            router.remove(self)
+        dispatcher = self._dispatcher
+        if dispatcher.routes.get((self.kind, self.identity)) is self:
+            dispatcher.remove(self)
             for call in self.take_waiting():
-                router.dispatch(call, begins=True)
+                dispatcher.dispatch(call, begins=True)
 
     def fail_waiting(self, error: DbgrainsError) -> None:
         for call in self.take_waiting():
@@ -655,7 +655,7 @@ class Route:
             self.fail_waiting(
                 RequestCancelledError(f"{self.kind}/{self.identity:.80}: the cluster stopped before it was found")
             )
-            self._router.remove(self)
+            self._dispatcher.remove(self)
             raise
         if found is not None:
             self._send_waiting()
@@ -666,7 +666,7 @@ class Route:
     def _search(self) -> None:
         """Begin to search, now or when it is the turn of this route."""
         self._searching = True
-        slices = self._router.slices
+        slices = self._dispatcher.slices
         if slices.has_room():
             self._begin_search()
         else:
@@ -674,8 +674,8 @@ class Route:
 
     def _begin_search(self) -> None:
         if self.waiting:
-            self._router.searches.spawn(self.search(), f"dbgrains route {self.kind}")
-        else:  # the callers have given up, or the router has taken their calls
+            self._dispatcher.searches.spawn(self.search(), f"dbgrains route {self.kind}")
+        else:  # the callers have given up, or the dispatcher has taken their calls
             self._searching = False
             self._continue()
 
@@ -687,16 +687,16 @@ class Route:
         elif self.waiting:
             self._search()
         else:
-            self._router.remove(self)
+            self._dispatcher.remove(self)
 
     async def _next(self) -> Target | None:
         """Return the next target, after a pause if needed; None when no call waits any more."""
-        router = self._router
+        dispatcher = self._dispatcher
         while self.waiting:
             error, self.error = self.error, None
             if error is not None:
                 self.reason = error
-                now = router.system.clock.now()
+                now = dispatcher.system.clock.now()
                 if isinstance(error, MovedError) and error.lease_left_s > 0:
                     self._lease_ends = now + error.lease_left_s
                 relay = None
@@ -710,14 +710,14 @@ class Route:
                         waits=self._waits,
                         hops=self._hops,
                         repeatable=True,  # calls that must not be sent again do not wait here
-                        jitter=router.system.random.random(),
+                        jitter=dispatcher.system.random.random(),
                         unreachable=self._avoid,
                         lease_ends=self._lease_ends,
                         relays=relay is not None,
-                        has_no_caller=any(map(router.has_no_caller, self.waiting)),
+                        has_no_caller=any(map(dispatcher.has_no_caller, self.waiting)),
                     ),
-                    retry_min_s=router.config.retry_min_s,
-                    retry_max_s=router.config.retry_max_s,
+                    retry_min_s=dispatcher.config.retry_min_s,
+                    retry_max_s=dispatcher.config.retry_max_s,
                 )
                 if isinstance(step, Follow):
                     self._hops += 1
@@ -728,13 +728,13 @@ class Route:
                     self.target = relay
                     return relay
                 await self._prepare(step, error)
-                if not router.slices.has_room():  # thousands may have waited for the same thing
-                    await router.slices.room()
+                if not dispatcher.slices.has_room():  # thousands may have waited for the same thing
+                    await dispatcher.slices.room()
                 if not self.waiting:
                     break
             if self.target is None:
                 try:
-                    member = await router.lookup.locate(ClusterIdentity(self.kind, self.identity), self._avoid)
+                    member = await dispatcher.lookup.locate(ClusterIdentity(self.kind, self.identity), self._avoid)
                 except Exception as raised:  # noqa: BLE001  a lookup is foreign code, its bug must reach the callers
                     self._located(None, raised)
                 else:
@@ -753,7 +753,7 @@ class Route:
             case Wait(until, fails_callers):
                 if fails_callers:
                     for call in self.take_waiting():
-                        if self._router.has_no_caller(call):
+                        if self._dispatcher.has_no_caller(call):
                             self._keep(call)
                         else:
                             call.settle(error.again())
@@ -774,10 +774,10 @@ class Route:
         elif isinstance(error, DbgrainsError):
             self.error = error
         elif error is not None:
-            router = self._router
+            dispatcher = self._dispatcher
             log.error(
                 "lookup failed",
-                member=router.me.id,
+                member=dispatcher.me.id,
                 kind=self.kind,
                 identity=self.identity,
                 **failure_fields(error),
@@ -788,11 +788,11 @@ class Route:
             self.error.__cause__ = error
         else:
             self.error = NoMemberForKindError(
-                f"No member can host kind {self.kind!r} ({self._router.members.describe()})"
-                f"{self._router.members.guess(ClusterIdentity(self.kind, self.identity))}.\n"
-                f"{_advice(self._router.members, self.kind)}"
+                f"No member can host kind {self.kind!r} ({self._dispatcher.members.describe()})"
+                f"{self._dispatcher.members.guess(ClusterIdentity(self.kind, self.identity))}.\n"
+                f"{_advice(self._dispatcher.members, self.kind)}"
             )
-            if self._router.remote is None:  # no other member can come, so waiting for one would not help
+            if self._dispatcher.remote is None:  # no other member can come, so waiting for one would not help
                 self.error.retryable = False
 
     def _relay_to(self, member_id: str) -> Target | None:
@@ -800,18 +800,18 @@ class Route:
 
         Members of 0.1.0 can relay only for kinds that they host, so these are preferred.
         """
-        router = self._router
-        topology = router.members.topology
+        dispatcher = self._dispatcher
+        topology = dispatcher.members.topology
         usable: list[Member] = []
         for members in (topology.hosting(self.kind), topology.members):
             usable = usable or [
                 member
                 for member in members
-                if member.id not in (router.me.id, member_id) and member.id not in self._avoid
+                if member.id not in (dispatcher.me.id, member_id) and member.id not in self._avoid
             ]
         if not usable or member_id not in topology:
             return None
-        relay = usable[int(router.system.random.random() * len(usable))]
+        relay = usable[int(dispatcher.system.random.random() * len(usable))]
         return Target(relay.id, relay.address, member_id)
 
     def _send_waiting(self) -> None:
@@ -821,24 +821,24 @@ class Route:
         for number, call in enumerate(sorted(self.take_waiting(), key=lambda call: call.number)):
             if not call.abandoned:
                 if self.target is target and target is not None and number < at_once and not self._awaits_trial(call):
-                    if needs_trial and self._router.has_no_caller(call):
+                    if needs_trial and self._dispatcher.has_no_caller(call):
                         self._trial = call
                     self._send(call, target)
                 else:  # an earlier call came back at once or is a trial, or the member has no room for so many
                     self._keep(call)
 
     def _send(self, call: ClusterCall, target: Target) -> None:
-        router = self._router
+        dispatcher = self._dispatcher
         self.in_flight[call] = call.place = target
         call.request_id = 0
         if (fenced := refusal(call.call_headers)) is not None:  # it may have waited for longer than its sender's lease
             call.settle(fenced)
             self.drop(call)
-        elif target.member_id == router.me.id:
-            router.activator.post_request(
+        elif target.member_id == dispatcher.me.id:
+            dispatcher.activator.post_request(
                 self.kind, self.identity, call.local_message(), call, call.call_headers, call.due
             )
-        elif router.remote is None:
+        elif dispatcher.remote is None:
             call.settle(
                 RequestError(
                     f"{self.kind}/{self.identity:.80} is on {target.member_id}, and this cluster opens no connections"
@@ -846,7 +846,7 @@ class Route:
             )
             self.drop(call)
         else:
-            call.request_id = router.remote.post_request(
+            call.request_id = dispatcher.remote.post_request(
                 target.address,
                 target.member_id,
                 place_name(self.kind, self.identity, target.host_id, via_activator=call.via_activator),
@@ -858,13 +858,13 @@ class Route:
 
     async def _wait(self, until: float) -> None:
         """Pause until `until`, until the topology changes, or until no call waits."""
-        router = self._router
+        dispatcher = self._dispatcher
         self._pause = asyncio.get_running_loop().create_future()
-        changed = router.members.on_next_change()
+        changed = dispatcher.members.on_next_change()
         try:
             await asyncio.wait(
                 (self._pause, changed),
-                timeout=max(0.0, until - router.system.clock.now()),
+                timeout=max(0.0, until - dispatcher.system.clock.now()),
                 return_when=asyncio.FIRST_COMPLETED,
             )
         finally:
@@ -874,7 +874,7 @@ class Route:
     def take_waiting(self) -> list[ClusterCall]:
         taken = list(self.waiting)
         for call in taken:
-            self._router.parked.remove(call.message)
+            self._dispatcher.parked.remove(call.message)
         self.waiting.clear()
         return taken
 

@@ -1,7 +1,7 @@
 """HeldCalls: calls that wait while this process joins the cluster again.
 
 When the other members have blocked this process, it joins again under a new id. Until then this object keeps the
-calls that have certainly not started, new ones included. The next router sends them in the order in which they were
+calls that have certainly not started, new ones included. The next dispatcher sends them in the order in which they were
 made. Each call keeps its own deadline. How a process joins again is in `cluster`.
 """
 
@@ -12,20 +12,20 @@ from typing import TYPE_CHECKING
 from dbgrains.actor.fence import refusal
 
 if TYPE_CHECKING:
-    from dbgrains.activation.parked_requests import ParkedRequests
+    from dbgrains.activation.request_queue import QueueLimit
     from dbgrains.errors import DbgrainsError
     from dbgrains.messaging.call import ClusterCall
-    from dbgrains.messaging.dispatcher import Router
+    from dbgrains.messaging.dispatcher import Dispatcher
 
 
 class HeldCalls:
     """Calls of one lost incarnation. `pass_on` sends them and later ones; `fail` ends them."""
 
-    def __init__(self, reason: DbgrainsError, parked: ParkedRequests) -> None:
+    def __init__(self, reason: DbgrainsError, parked: QueueLimit) -> None:
         self._reason = reason
         self._parked = parked
         self._calls: dict[ClusterCall, None] = {}
-        self._next: Router | None = None
+        self._next: Dispatcher | None = None
         self._error: DbgrainsError | None = None
 
     def hold(self, call: ClusterCall) -> None:
@@ -47,13 +47,13 @@ class HeldCalls:
         self._parked.remove(call.message)
         return True
 
-    def pass_on(self, router: Router) -> None:
-        """Send the held calls, and those that still come back, through `router`: the process has joined again."""
-        self._next = router
+    def pass_on(self, dispatcher: Dispatcher) -> None:
+        """Send the held calls, and those that still come back, through `dispatcher`: the process has joined again."""
+        self._next = dispatcher
         for call in self._take():
             if not call.abandoned:
                 if (fenced := refusal(call.call_headers)) is None:
-                    call.resend_through(router)
+                    call.resend_through(dispatcher)
                 else:  # an activation of the lost incarnation made it
                     call.settle(fenced)
 

@@ -34,7 +34,7 @@ from dbgrains.util.limits import backoff_s
 if TYPE_CHECKING:
     from dbgrains.actor.process import Headers
     from dbgrains.messaging.call import ClusterCall
-    from dbgrains.messaging.dispatcher import Router
+    from dbgrains.messaging.dispatcher import Dispatcher
     from dbgrains.model.topology import Member
     from dbgrains.versioning.contract_check import ContractCheck
 
@@ -54,10 +54,10 @@ def refused_by(headers: Headers | None) -> list[str]:
 
 
 class UnreadCalls:
-    """Calls of one router that look for a member that can read them."""
+    """Calls of one dispatcher that look for a member that can read them."""
 
-    def __init__(self, router: Router, contracts: ContractCheck | None) -> None:
-        self._router = router
+    def __init__(self, dispatcher: Dispatcher, contracts: ContractCheck | None) -> None:
+        self._dispatcher = dispatcher
         self._contracts = contracts
         self._searches: dict[ClusterCall, asyncio.Task[None]] = {}
 
@@ -71,7 +71,7 @@ class UnreadCalls:
             case UnknownMessageTypeError() | SerializationError():
                 goes_on = error.by_receiver and self._may_be_read(call, error, call.place.member_id)
             case StorageUnavailableError() | ActivationFailedError() if any(text in str(error) for text in NEWER_STATE):
-                hosts = self._router.members.topology.hosting(call.kind)
+                hosts = self._dispatcher.members.topology.hosting(call.kind)
                 goes_on = any(host.id not in refused_by for host in hosts)
             case _:
                 return False
@@ -81,15 +81,15 @@ class UnreadCalls:
 
     def send_on(self, call: ClusterCall, refused_by: tuple[str, ...], error: MessageError | RequestError) -> None:
         """Find a member for a call that these members can't read; `error` is the latest refusal."""
-        router = self._router
-        if (refusal := router.parked.refusal(call.kind, call.identity)) is not None:
+        dispatcher = self._dispatcher
+        if (refusal := dispatcher.parked.refusal(call.kind, call.identity)) is not None:
             call.settle(refusal)
             return
         call.refused_by = refused_by
         older = ", ".join(sorted(set(refused_by)))
         call.last_error = type(error)(f"{error}\nNo newer member could take the call. Too old for it: {older}")
-        router.parked.add(call.message)
-        self._searches[call] = router.searches.spawn(self._send_on(call), f"dbgrains newer member for {call.kind}")
+        dispatcher.parked.add(call.message)
+        self._searches[call] = dispatcher.searches.spawn(self._send_on(call), f"dbgrains newer member for {call.kind}")
 
     def drop(self, call: ClusterCall) -> bool:
         """Forget a call whose caller has given up. Returns whether it was waiting here."""
@@ -97,7 +97,7 @@ class UnreadCalls:
         if search is None:
             return False
         search.cancel()
-        self._router.parked.remove(call.message)
+        self._dispatcher.parked.remove(call.message)
         return True
 
     def take_back(self) -> list[ClusterCall]:
@@ -117,24 +117,24 @@ class UnreadCalls:
 
     async def _send_on(self, call: ClusterCall) -> None:
         """Send the call to a member that hasn't refused it, as soon as there is one."""
-        router = self._router
+        dispatcher = self._dispatcher
         times = call.refused_by.count(call.refused_by[-1])
         if times > 1:  # its grain is still there: it ends later, or there is no later member to which it could move
-            config, random = router.config, router.system.random.random()
+            config, random = dispatcher.config, dispatcher.system.random.random()
             pause_s = backoff_s(
                 times - 2, first_s=config.retry_min_s, max_s=config.retry_max_s, jitter=0.5, random=random
             )
-            await self._change(router.members.on_next_change(), pause_s)
+            await self._change(dispatcher.members.on_next_change(), pause_s)
         while True:
-            changed = router.members.on_next_change()
+            changed = dispatcher.members.on_next_change()
             if (member := await self._find(call)) is not None:
                 changed.cancel()
                 break
             await self._change(changed)
         del self._searches[call]
-        router.parked.remove(call.message)
+        dispatcher.parked.remove(call.message)
         call.call_headers = with_header(call.call_headers, REFUSED_BY, " ".join(dict.fromkeys(call.refused_by)))
-        router.send_to(call, member)
+        dispatcher.send_to(call, member)
 
     @staticmethod
     async def _change(changed: asyncio.Future[None], timeout_s: float | None = None) -> None:
@@ -149,14 +149,14 @@ class UnreadCalls:
         Only members that were started after the last one can take the grain from there, so these come first. Members
         of released versions don't, and send the call back there. So each time only the newer half of them is left.
         """
-        last, hosts = call.refused_by[-1], self._router.members.topology.hosting(call.kind)
+        last, hosts = call.refused_by[-1], self._dispatcher.members.topology.hosting(call.kind)
         too_old = frozenset(call.refused_by)
         if self._contracts is not None and isinstance(call.message, CallMessage):
             too_old |= self._contracts.without(call.message.method)
         later = sorted((host.id for host in hosts if is_older(last, host.id)), key=by_age)
         count = max(1, len(later) >> call.refused_by.count(last) - 1)
         for avoid in (too_old.union(host.id for host in hosts if host.id not in later[-count:]), too_old):
-            member = await self._router.lookup.locate(ClusterIdentity(call.kind, call.identity), avoid)
+            member = await self._dispatcher.lookup.locate(ClusterIdentity(call.kind, call.identity), avoid)
             if member is not None and member.id not in avoid:
                 return member
         return None

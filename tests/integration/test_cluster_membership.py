@@ -633,7 +633,7 @@ class TestLeaving:
         async with fixture_in("member", diary) as fixture:
             member = fixture.members[0]
             waiting = asyncio.create_task(member.request("1", "nobody-hosts-this", Say("a"), timeout=60.0))
-            await until(lambda: member._node.router.routes)
+            await until(lambda: member._node.dispatcher.routes)
 
         with pytest.raises((ClusterNotRunningError, RequestError)):
             await waiting

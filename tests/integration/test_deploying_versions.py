@@ -158,7 +158,7 @@ async def test_a_call_waits_for_a_member_that_knows_its_method_and_holds_up_no_o
     async with cluster_of(1, kinds=[Old], client=True) as cluster:
         cart = cluster.client.grain(New, "ada", timeout=20)
         clear = asyncio.create_task(cart.clear())
-        await until(lambda: "UnreadCalls(1)" in repr(cluster.client._router.unread))
+        await until(lambda: "UnreadCalls(1)" in repr(cluster.client._dispatcher.unread))
         assert await cart.add("tea") == "old"
         assert not clear.done()
 

@@ -118,7 +118,7 @@ async def test_a_call_that_waits_for_its_turn_has_done_little_before(cluster):
     await asyncio.sleep(0)
     sys.setprofile(None)
 
-    waiting = cluster._router.parked.count
+    waiting = cluster._dispatcher.parked.count
     assert waiting > MANY / 2
     assert functions / waiting < 32
     await asyncio.gather(*calls)
@@ -164,7 +164,7 @@ async def test_a_call_that_cannot_wait_does_not_stand_in_line_behind_thousands_t
     await asyncio.sleep(0)
 
     assert log.count("quick") == 1
-    assert cluster._router.routes
+    assert cluster._dispatcher.routes
     await asyncio.gather(quick, *calls)
 
 
@@ -182,7 +182,7 @@ async def test_a_call_to_an_active_grain_does_not_wait_for_thousands_of_others_t
         answer = await cluster.request("active", "kind", Say("again"))
 
         assert answer == "again"
-        assert len(cluster._router.routes) > MANY / 2
+        assert len(cluster._dispatcher.routes) > MANY / 2
         await others
 
 
@@ -241,8 +241,8 @@ async def test_a_call_to_a_grain_that_starts_does_not_wait_for_thousands_of_othe
         second = asyncio.create_task(cluster.request("slow", "kind", Say("second")))
         await asyncio.sleep(0)
 
-        assert cluster._router.routes
-        assert ("kind", "slow") not in cluster._router.routes
+        assert cluster._dispatcher.routes
+        assert ("kind", "slow") not in cluster._dispatcher.routes
         may_start.set()
         await asyncio.gather(first, second, *calls)
 
@@ -269,7 +269,7 @@ async def test_a_call_whose_time_ends_before_its_turn_did_not_start(cluster, log
 
     assert caught.value.outcome is Outcome.NOT_STARTED
     assert not log
-    assert cluster._router.parked.count == 0
+    assert cluster._dispatcher.parked.count == 0
 
 
 async def test_a_caller_that_gives_up_leaves_the_line(cluster, log):
@@ -280,8 +280,8 @@ async def test_a_caller_that_gives_up_leaves_the_line(cluster, log):
 
     await asyncio.gather(*calls, return_exceptions=True)
     assert len(log) == MANY // 2
-    await until(lambda: not cluster._router.routes)
-    assert cluster._router.parked.count == 0
+    await until(lambda: not cluster._dispatcher.routes)
+    assert cluster._dispatcher.parked.count == 0
 
 
 async def test_a_call_that_cannot_be_encoded_takes_no_room_in_the_line(kind):
@@ -297,7 +297,7 @@ async def test_a_call_that_cannot_be_encoded_takes_no_room_in_the_line(kind):
             await cluster.grain(Notes, "x").add([1])  # type: ignore[list-item]
 
         await asyncio.gather(*calls)
-        assert cluster._router.parked.count == 0
+        assert cluster._dispatcher.parked.count == 0
 
 
 async def test_calls_past_the_bound_of_the_line_are_refused_at_once(kind):

@@ -1,4 +1,4 @@
-"""The router sends no call twice without permission, and no call overtakes an earlier one during a search."""
+"""The dispatcher sends no call twice without permission, and no call overtakes an earlier one during a search."""
 
 from __future__ import annotations
 
@@ -24,9 +24,9 @@ from dbgrains import (
 from dbgrains.grains.idempotency_key import with_key
 from dbgrains.membership.member_list import MemberList
 from dbgrains.messaging.call import ClusterCall
-from dbgrains.messaging.dispatcher import Router
+from dbgrains.messaging.dispatcher import Dispatcher
 from dbgrains.messaging.location_cache import PidCache
-from tests.unit.messaging.router_world import CONFIG, ME, A, B, FakeLookup, FakeRemote, NobodyHere, Sent, SlowLookup
+from tests.unit.messaging.dispatcher_fakes import CONFIG, ME, A, B, FakeLookup, FakeRemote, NobodyHere, Sent, SlowLookup
 from tests.waiting import until
 
 
@@ -37,14 +37,16 @@ class Scene:
         self.lookup = lookup
         self.members = MemberList(self.system.clock.now, lambda change: None)
         self.cache = PidCache(100, 60.0, self.system.clock.now)
-        self.router = Router(
+        self.dispatcher = Dispatcher(
             self.system, ME, config, lookup=lookup, members=self.members, cache=self.cache,
             activator=NobodyHere(), remote=self.remote,
         )  # fmt: skip
 
     def call(self, message: object, *, timeout_s: float = 5.0, repeatable: bool = False) -> ClusterCall:
-        call = ClusterCall(self.router, "user", "1", message, timeout_s, with_key(None, "k" if repeatable else None))
-        self.router.dispatch(call)
+        call = ClusterCall(
+            self.dispatcher, "user", "1", message, timeout_s, with_key(None, "k" if repeatable else None)
+        )
+        self.dispatcher.dispatch(call)
         return call
 
     async def sent(self, count: int) -> list[Sent]:
@@ -57,7 +59,7 @@ class Scene:
 async def scene(request):
     scene = Scene(request.param())
     yield scene
-    await scene.router.close(ClusterNotRunningError("the end"))
+    await scene.dispatcher.close(ClusterNotRunningError("the end"))
     await scene.system.shutdown()
 
 
@@ -75,7 +77,7 @@ async def test_first_calls_are_sent_in_order_before_the_place_is_confirmed(scene
     sent[0].call.reply("done")
     assert await calls[0] == "done"
     assert scene.cache.get("user", "1").member_id == "a.0"
-    assert not scene.router.routes
+    assert not scene.dispatcher.routes
 
 
 async def test_a_confirmed_place_is_asked_as_the_activation(scene):
@@ -167,7 +169,7 @@ async def test_redirects_in_a_circle_end_with_the_deadline(scene):
     assert info.value.outcome is Outcome.NOT_STARTED
     assert isinstance(info.value.__cause__, MovedError)
     assert 0 < hops < 500
-    assert not scene.router.routes
+    assert not scene.dispatcher.routes
 
 
 async def test_what_may_have_run_is_not_sent_again_unasked(scene):
@@ -187,7 +189,7 @@ async def test_a_full_queue_is_the_callers_to_know(scene):
 
     with pytest.raises(OverloadedError):
         await call
-    assert not scene.router.routes
+    assert not scene.dispatcher.routes
 
 
 async def test_calls_that_a_member_without_waiting_lines_refuses_are_sent_again_when_it_has_room(scene):
@@ -206,7 +208,7 @@ async def test_calls_that_a_member_without_waiting_lines_refuses_are_sent_again_
     for one in again:
         one.call.reply("done")
     assert await asyncio.gather(*calls) == ["done"] * 5
-    assert not scene.router.routes
+    assert not scene.dispatcher.routes
 
 
 async def test_a_call_that_never_finds_room_hears_what_was_full(scene):
@@ -235,8 +237,8 @@ async def test_nobody_to_host_it_until_the_deadline_is_said_as_such(scene):
 
     with pytest.raises(NoMemberForKindError, match="No member can host kind 'user'"):
         await scene.call(0, timeout_s=0.5)
-    assert not scene.router.routes
-    assert scene.router.parked.count == 0
+    assert not scene.dispatcher.routes
+    assert scene.dispatcher.parked.count == 0
 
 
 async def test_who_waits_less_long_than_others_is_told_the_same_reason(scene):
@@ -269,7 +271,7 @@ async def test_a_withdrawn_call_that_was_sent_is_cancelled_there(scene):
     call.withdraw()
 
     assert scene.remote.cancelled == [call.request_id]
-    assert not scene.router.routes
+    assert not scene.dispatcher.routes
 
 
 async def test_a_call_whose_answer_is_late_ends_with_its_deadline(scene):
@@ -291,11 +293,11 @@ async def test_so_many_calls_may_wait_and_no_more():
     for call in calls[3:]:
         with pytest.raises(OverloadedError, match="parked_requests_max"):
             await call
-    await scene.router.close(ClusterNotRunningError("the end"))
+    await scene.dispatcher.close(ClusterNotRunningError("the end"))
     for call in calls[:3]:
         with pytest.raises(Exception, match=r"stopped before it was found|the end"):
             await call
     with pytest.raises(ClusterNotRunningError):
         await scene.call(9)
-    assert scene.router.parked.count == 0
+    assert scene.dispatcher.parked.count == 0
     await scene.system.shutdown()

@@ -12,7 +12,7 @@ from dbgrains import (
     MovedError,
     OverloadedError,
 )
-from tests.unit.messaging.router_world import ME, Caller, running
+from tests.unit.messaging.dispatcher_fakes import ME, Caller, running
 from tests.waiting import until
 
 
@@ -34,7 +34,7 @@ async def test_its_answer_makes_the_place_a_remembered_one(caller):
 
     assert await asked == "done"
     assert caller.cache.get("user", "1").member_id == "a.0"
-    assert caller.router.routes == {}
+    assert caller.dispatcher.routes == {}
 
 
 async def test_calls_behind_one_that_was_sent_to_the_wrong_member_follow_it_in_order(caller):
@@ -66,7 +66,7 @@ async def test_what_may_have_run_is_its_callers_to_know(caller):
     with pytest.raises(ConnectionLostError):
         await asked
     assert caller.sent.sent == []
-    assert caller.router.routes == {}
+    assert caller.dispatcher.routes == {}
 
 
 async def test_a_cancelled_caller_withdraws_it_and_the_next_one_is_a_first_call_again(caller):
@@ -97,7 +97,7 @@ async def test_one_that_its_outbox_refuses_fails_at_once(caller, monkeypatch):
 
     with pytest.raises(OverloadedError):
         await caller.ask("hello")
-    assert caller.router.routes == {}
+    assert caller.dispatcher.routes == {}
 
 
 async def test_the_lookup_is_asked_once_also_when_it_names_this_member(caller, monkeypatch):
@@ -107,13 +107,13 @@ async def test_the_lookup_is_asked_once_also_when_it_names_this_member(caller, m
         placed.append((kind, identity, message))
         sender.reply("done")
 
-    monkeypatch.setattr(caller.router.activator, "post_request", place, raising=False)
-    caller.router.lookup.members = [ME]
+    monkeypatch.setattr(caller.dispatcher.activator, "post_request", place, raising=False)
+    caller.dispatcher.lookup.members = [ME]
 
     assert await caller.ask("hello") == "done"
 
     assert placed == [("user", "1", "hello")]
-    assert caller.router.lookup.asked == 1
+    assert caller.dispatcher.lookup.asked == 1
 
 
 @pytest.mark.parametrize(("identity", "kind"), [("", "user"), ("1", ""), ("a\nb", "user"), ("1", "x" * 1025)])
@@ -125,11 +125,11 @@ async def test_names_are_checked_before_anything_is_sent(caller, identity: str, 
 
 
 async def test_a_move_to_a_newer_member_that_is_cancelled_does_not_wait_on(caller):
-    caller.router.lookup.members = []
+    caller.dispatcher.lookup.members = []
     moving = asyncio.create_task(caller.move_to_newer("1", "user", ("a.0",), 5.0))
-    await until(lambda: caller.router.parked.count)
+    await until(lambda: caller.dispatcher.parked.count)
 
     moving.cancel()
     await asyncio.wait((moving,))
 
-    assert not caller.router.parked.count
+    assert not caller.dispatcher.parked.count

@@ -97,14 +97,14 @@ class Scene:
 
 
 async def lookup(scene: Scene) -> None:
-    router = scene.caller.cluster._router
-    locate, router.locates_at_once = router.lookup.locate, False
+    dispatcher = scene.caller.cluster._dispatcher
+    locate, dispatcher.locates_at_once = dispatcher.lookup.locate, False
 
     async def slowly(*arguments: Any) -> Any:
         await asyncio.sleep(HELD_S)
         return await locate(*arguments)
 
-    router.lookup.locate = slowly
+    dispatcher.lookup.locate = slowly
     scene.identity = "new"
 
 

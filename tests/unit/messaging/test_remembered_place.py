@@ -8,7 +8,7 @@ import pytest
 
 from dbgrains import ActorFailedError, ConnectionLostError, NotHereError, Outcome
 from dbgrains.errors import RequestTimeoutError
-from tests.unit.messaging.router_world import Caller, call_of, running
+from tests.unit.messaging.dispatcher_fakes import Caller, call_of, running
 from tests.waiting import until
 
 
@@ -152,4 +152,4 @@ async def test_a_caller_that_is_cancelled_while_its_call_is_placed_anew_withdraw
 
     await until(lambda: again.abandoned)
     assert again.request_id in caller.sent.cancelled
-    assert not caller.router.routes
+    assert not caller.dispatcher.routes

@@ -1,4 +1,4 @@
-"""Fakes for tests of the router: a lookup that names members, and a remote that keeps outgoing requests."""
+"""Fakes for tests of the dispatcher: a lookup that names members, and a remote that keeps outgoing requests."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from dbgrains import (
 from dbgrains.membership.member_list import MemberList
 from dbgrains.messaging.call import ClusterCall
 from dbgrains.messaging.client import RequestPath
-from dbgrains.messaging.dispatcher import Router
+from dbgrains.messaging.dispatcher import Dispatcher
 from dbgrains.messaging.location_cache import PidCache
 
 ME, A, B = (Member(name, f"{name}:1", frozenset({"user"})) for name in ("me.0", "a.0", "b.0"))
@@ -133,12 +133,12 @@ class Caller(RequestPath):
         self.sent = FakeRemote()
         self.actors = self.system = ActorSystem("test")
         self.cache = PidCache(100, 60.0, self.actors.clock.now)
-        self._router = self.router = Router(
+        self._dispatcher = self.dispatcher = Dispatcher(
             self.actors, ME, CONFIG, lookup=FakeLookup(), cache=self.cache,
             members=MemberList(self.actors.clock.now, lambda change: None),
             activator=NobodyHere(), remote=self.sent,
         )  # fmt: skip
-        self._routes = self.router.routes
+        self._routes = self.dispatcher.routes
         self.cache.put("user", "1", "b:1", "b.0")
 
     def ask(self, message: object, timeout: float = 5.0) -> asyncio.Task[object]:
@@ -151,5 +151,5 @@ async def running(caller: Caller) -> AsyncIterator[Caller]:
     try:
         yield caller
     finally:
-        await caller.router.close(ClusterNotRunningError("the end"))
+        await caller.dispatcher.close(ClusterNotRunningError("the end"))
         await caller.actors.shutdown()

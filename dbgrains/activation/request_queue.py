@@ -1,0 +1,93 @@
+"""The queue for requests that cannot be delivered yet, and the limit that such queues share.
+
+A request is parked while its grain is being located, activated or migrated, and while this process rejoins the cluster.
+A queue only orders and counts its requests. Each request times out at its own deadline, and its owner then removes it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Generic, TypeVar
+
+from dbgrains.errors import OverloadedError
+
+if TYPE_CHECKING:
+    from dbgrains.actor.system import ActorSystem
+    from dbgrains.config import ClusterConfig
+
+T = TypeVar("T")
+
+
+class QueueLimit:
+    """The combined size of all queues that wait for the same kind of event, and its limit.
+
+    Parked requests count against the limit of the process's wait queues (`waiting_line`). Without wait queues, the
+    limit is `parked_requests_max`.
+    """
+
+    __slots__ = ("_count_max", "_lines", "_reason", "count")
+
+    def __init__(self, system: ActorSystem, config: ClusterConfig, reason: str) -> None:
+        """`reason` completes the error message "12 requests wait ..."."""
+        self.count = 0
+        self._lines = system.waiting_lines
+        self._count_max = config.parked_requests_max if config.waiting_line is None else None
+        self._reason = reason
+
+    def add(self, message: object) -> None:
+        self.count += 1
+        self._lines.enter(message)
+
+    def remove(self, message: object) -> None:
+        self.count -= 1
+        self._lines.leave(message)
+
+    def refusal(self, kind: str, identity: str) -> OverloadedError | None:
+        """The error for a new request to this grain if the limit is reached, otherwise None."""
+        if self._lines.have_room() if self._count_max is None else self.count < self._count_max:
+            return None
+        limit = self._lines.describe() if self._count_max is None else " (parked_requests_max)"
+        return OverloadedError(
+            f"{self.count} requests wait {self._reason}{limit}; {kind}/{identity:.80} was not called", is_final=True
+        )
+
+
+class RequestQueue(Generic[T]):
+    """A FIFO queue with constant-time removal. Requests are compared by identity, so they need not be hashable.
+
+    `add` does not enforce the limit, because a request that was accepted once must not be rejected when it is queued
+    again. Check `QueueLimit.refusal` before adding a new request.
+    """
+
+    __slots__ = ("_entries", "limit")
+
+    def __init__(self, limit: QueueLimit) -> None:
+        self.limit = limit
+        self._entries: dict[int, tuple[T, object]] = {}
+
+    def add(self, request: T, message: object) -> None:
+        """Append `request` unless it is already queued. The size of `message` counts against the limit."""
+        key = id(request)
+        if key not in self._entries:
+            self._entries[key] = request, message
+            self.limit.add(message)
+
+    def remove(self, request: T) -> bool:
+        """Remove `request`, and return whether it was queued."""
+        entry = self._entries.pop(id(request), None)
+        if entry is not None:
+            self.limit.remove(entry[1])
+        return entry is not None
+
+    def take_all(self) -> list[T]:
+        """Empty the queue, and return its requests in order."""
+        entries, self._entries = self._entries.values(), {}
+        for _, message in entries:
+            self.limit.remove(message)
+        return [request for request, _ in entries]
+
+    def __iter__(self) -> Iterator[T]:
+        return (request for request, _ in self._entries.values())
+
+    def __len__(self) -> int:
+        return len(self._entries)
