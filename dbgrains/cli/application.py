@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import importlib
 import os
+import re
 import sys
 from collections.abc import Mapping, Sequence
 from typing import Annotated, Any, Final, cast, get_args
@@ -55,6 +56,7 @@ class _Command(TyperCommand):
         return [_as_flag(one) for one in super().get_params(ctx)]
 
     def make_context(self, info_name: str | None, args: list[str], *rest: Any, **options: Any) -> Any:
+        given = list(args)  # parsing consumes the list
         try:
             return super().make_context(info_name, args, *rest, **options)
         except _USAGE_ERROR as error:
@@ -62,7 +64,17 @@ class _Command(TyperCommand):
             if name and "requires an argument" in error.message:
                 option: Any = next(one for one in self.params if name in one.opts)
                 error.message = f"{error.message} {option.help}"
+            error.message = _without_credentials(error.message, given)
             raise
+
+
+def _without_credentials(message: str, arguments: Sequence[str]) -> str:
+    """Hide misplaced arguments that may contain a password, such as a database URL without its option."""
+    for argument in arguments:
+        if ("://" in argument and "@" in argument) or "password=" in argument:
+            value = re.sub(r"^--[\w-]+=(?=.)", "", argument)
+            message = message.replace(repr(value)[1:-1], "<hidden>").replace(value, "<hidden>")
+    return message
 
 
 def _as_flag(option: Any) -> Any:

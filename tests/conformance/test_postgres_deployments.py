@@ -253,20 +253,6 @@ async def test_a_server_that_is_missing_is_named():
     assert "s3cret" not in str(caught.value)
 
 
-@pytest.mark.parametrize(
-    ("dsn", "place"),
-    [
-        ("postgresql://a:p@h1:1,h2:2/shop", "h1:1,h2:2/shop"),
-        ("postgresql://a:p/w#x@y@h/shop?sslmode=require&password=p", "h/shop"),
-        ("postgresql:///shop?host=/run/postgresql", "/run/postgresql/shop"),
-        ("postgresql://a:p?w@h/shop", "address not shown"),
-        ("a:p@h/shop", ""),
-    ],
-)
-def test_errors_show_no_part_of_a_password(dsn: str, place: str):
-    assert postgres_pool.place_of(dsn) == place
-
-
 def test_an_option_that_the_driver_does_not_know_is_refused():
     with pytest.raises(ConfigError, match="got colour, which asyncpg"):
         PostgresStateStore("postgresql://localhost/shop", colour="red")

@@ -307,7 +307,7 @@ async def test_a_server_that_cannot_be_used_is_named(server: PostgresServer):
 
 
 def test_an_address_that_is_no_text_is_refused_before_anything_starts():
-    with pytest.raises(ConfigError, match=r"dsn: got 5 \(int\); expected text"):
+    with pytest.raises(ConfigError, match=r"dsn: got a value of type int; expected a string"):
         PostgresStateStore(5)
 
 

@@ -11,11 +11,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Iterator, Mapping
 from contextlib import asynccontextmanager, contextmanager, suppress
+from pathlib import Path
 from socket import gaierror
+from ssl import CERT_NONE, SSLCertVerificationError, SSLContext
 from types import MappingProxyType
 from typing import Any, Final
-from urllib.parse import parse_qsl
 
+from dbgrains.backends.postgres.url import SSL_MODES, PostgresUrl
 from dbgrains.errors import (
     ClusterNotRunningError,
     DbgrainsError,
@@ -24,6 +26,7 @@ from dbgrains.errors import (
     StorageConfigError,
     StorageUnavailableError,
 )
+from dbgrains.logger import get_logger
 from dbgrains.util.own_loop import check_own_loop
 from dbgrains.util.reading_timeout import ReadingTimeout
 
@@ -54,13 +57,15 @@ WHERE NOT has_table_privilege(name, needed)
 _PASSING: Final = ("08", "25", "40", "53", "55", "57", "58", "XX")
 """Classes of errors that may pass by themselves (PostgreSQL, Appendix A): of connections, resources and restarts."""
 
+log = get_logger(__name__)
+
 
 class PostgresPool:
     """Connects when a connection is first needed. `tables` has the statement that creates each table and index."""
 
     def __init__(
         self,
-        dsn: str,
+        url: PostgresUrl,
         tables: Mapping[str, str],
         *,
         timeout_s: float,
@@ -70,13 +75,13 @@ class PostgresPool:
         optional: Mapping[str, str] = MappingProxyType({}),
     ) -> None:
         """`optional` are tables without which everything else works."""
-        self._dsn = dsn
+        self._url = url
         self._tables = tables
         self._optional = optional
         self._timeout_s = timeout_s
         self._connections = connections
-        self._options = options
-        self.place = place_of(dsn)
+        self._options = {**url.options, **options}
+        self.place = url.place
         """The server and the database, without credentials."""
         self._name = f"{name} ({self.place})"
         self._pool: Any = None
@@ -253,6 +258,7 @@ class PostgresPool:
         """A pool whose first connection has been tried."""
         import asyncpg
 
+        self._check_tls()
         given = self._options.get("server_settings") or {}
         pool = await self._new_pool(server_settings={_IDLE: f"{IDLE_S}s", **given})
         try:
@@ -271,6 +277,16 @@ class PostgresPool:
         await pool.close()
         self._is_shared = True
         return await self._new_pool(**{"statement_cache_size": 0, **self._options})
+
+    def _check_tls(self) -> None:
+        """Reject missing certificate files, and warn if the option `ssl` weakens the URL's `sslmode`."""
+        option, wanted = self._options.get("ssl"), self._url.sslmode
+        if option is None:
+            missing = [key for key, path in self._url.files.items() if not Path(path).exists()]
+            if missing and wanted in ("require", "verify-ca", "verify-full"):
+                raise StorageConfigError(f"postgres: {self._name}: the file in {missing[0]}= does not exist")
+        elif wanted is not None and SSL_MODES.index(_mode_of(option)) < SSL_MODES.index(wanted):
+            log.warning("postgres option ssl overrides a stricter sslmode in the URL", store=self._name, sslmode=wanted)
 
     async def _new_pool(self, **more: Any) -> Any:
         import asyncpg
@@ -303,7 +319,7 @@ class PostgresPool:
             "timeout": self._timeout_s,
             "command_timeout": self._timeout_s,
         }
-        return await asyncpg.create_pool(self._dsn, **{**options, **self._options, **more})
+        return await asyncpg.create_pool(self._url.dsn, **{**options, **self._options, **more})
 
     async def _prepare(self, connection: Any, tables: Mapping[str, str]) -> None:
         """Create the tables that are missing, and check that this role may use them.
@@ -336,12 +352,13 @@ class PostgresPool:
         return f"PostgresPool({self._name})"
 
 
-def place_of(dsn: str) -> str:
-    """Host and database in a DSN, without anything that may belong to a password."""
-    address, _, query = dsn.partition("://")[2].partition("?")
-    if "@" in query:  # a password may have a question mark
-        return "address not shown"
-    return dict(parse_qsl(query)).get("host", "") + address.rpartition("@")[2]
+def _mode_of(option: object) -> str:
+    """The `sslmode` that a value of asyncpg's option `ssl` amounts to."""
+    if isinstance(option, SSLContext) and not option.check_hostname:
+        return "require" if option.verify_mode == CERT_NONE else "verify-ca"
+    if isinstance(option, str) and option in SSL_MODES:
+        return option
+    return "verify-full" if option else "disable"
 
 
 def may_be_committed(error: StorageUnavailableError) -> bool:
@@ -358,6 +375,8 @@ def _help_for(error: BaseException) -> str:
 
     if isinstance(error, TargetServerAttributeNotMatched):
         return "no server there takes writes, as during a fail-over: "
+    if isinstance(error, SSLCertVerificationError):
+        return "the server's certificate was not accepted; check the host name, or name its CA with sslrootcert=PATH: "
     if isinstance(error, ConnectionRefusedError | FileNotFoundError | gaierror):
         return "nothing answers there, start PostgreSQL or correct the address: "
     return ""

@@ -28,8 +28,9 @@ from dbgrains.activation.atomic_step import ATOMIC_STEP
 from dbgrains.backends.postgres.indexes import INDEX_TABLES, REMOVE_GRAIN, PostgresIndexes, change_entries
 from dbgrains.backends.postgres.pool import PostgresPool, may_be_committed
 from dbgrains.backends.postgres.reminders import REMINDER_TABLES, PostgresReminderStore, write_with_states
+from dbgrains.backends.postgres.url import parse_url
 from dbgrains.config import check_count, check_positive
-from dbgrains.config.checks import check_installed, check_text
+from dbgrains.config.checks import check_installed
 from dbgrains.errors import ConfigError, DbgrainsError, StorageUnavailableError
 from dbgrains.interfaces.state_index import entry_of, split_write_id
 from dbgrains.interfaces.state_store import (
@@ -175,7 +176,9 @@ ON CONFLICT (cluster, grain, name, key) DO UPDATE SET value = excluded.value
 class PostgresStateStore(PostgresIndexes):
     """Keeps the declared states of a cluster's grains in PostgreSQL 12 or newer. Needs `dbgrains[postgres]`.
 
-    `dsn` and `options` are for `asyncpg.create_pool`. The tables, whose names begin with `dbgrains_`, are created where
+    `dsn` is a URL or a libpq connection string. `options` are for `asyncpg.create_pool`, and override it.
+
+    The tables, whose names begin with `dbgrains_`, are created where
     the connection finds its schema, unless they are there. `timeout_s` limits each statement. `connections` is the
     largest number of connections of this member.
     """
@@ -192,7 +195,7 @@ class PostgresStateStore(PostgresIndexes):
         self._added: dict[str, int] = {}
         """Numbers that are added to the tokens of grains: see `token_of`."""
         self.pool = PostgresPool(
-            check_text("PostgresStateStore: dsn", dsn),
+            parse_url(dsn, "PostgresStateStore: dsn"),
             _TABLES | REMINDER_TABLES,
             timeout_s=check_positive("timeout_s", timeout_s),
             connections=check_count("connections", connections),

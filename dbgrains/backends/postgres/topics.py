@@ -12,8 +12,9 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from dbgrains.backends.postgres.pool import PostgresPool, may_be_committed
+from dbgrains.backends.postgres.url import parse_url
 from dbgrains.config import check_count, check_positive
-from dbgrains.config.checks import check_installed, check_text
+from dbgrains.config.checks import check_installed
 from dbgrains.errors import ConfigError, StorageCorruptError, StorageUnavailableError
 from dbgrains.model.identity import check_cluster_name, check_topic
 from dbgrains.pubsub.message_log import Changed, LogSummary, StoredBatch
@@ -164,7 +165,7 @@ _NOTHING: Final = _Measured(Position(0, 0), Position(0, 0), 0)
 class PostgresSubscriberStore:
     """The SubscriberStore of a cluster in PostgreSQL 12 or newer. Needs `dbgrains[postgres]`.
 
-    `dsn` and `options` are for `asyncpg.create_pool`. `timeout_s` limits each statement. `connections` is the largest
+    `dsn` and `options` are as in `PostgresStateStore`. `timeout_s` limits each statement. `connections` is the largest
     number of connections of this member.
     """
 
@@ -175,7 +176,7 @@ class PostgresSubscriberStore:
         check_installed("PostgresSubscriberStore", "asyncpg", extra="postgres")
         self._cluster = ""
         self._pool: PostgresPool | None = None
-        self._dsn = check_text("PostgresSubscriberStore: dsn", dsn)
+        self._url = parse_url(dsn, "PostgresSubscriberStore: dsn")
         self._timeout_s = check_positive("timeout_s", timeout_s)
         self._connections = check_count("connections", connections)
         self._options = options
@@ -187,7 +188,7 @@ class PostgresSubscriberStore:
             raise ConfigError("postgres: this subscriber store is started already; one store serves one cluster")
         self._cluster = check_cluster_name(cluster)
         self._pool = PostgresPool(
-            self._dsn,
+            self._url,
             TABLES,
             timeout_s=self._timeout_s,
             connections=self._connections,

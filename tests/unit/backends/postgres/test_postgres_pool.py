@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from dbgrains.backends.postgres.pool import QUEUE_S, PostgresPool
+from dbgrains.backends.postgres.url import parse_url
 from dbgrains.errors import StorageUnavailableError
 from dbgrains.testing import virtual_clock
 
@@ -28,7 +29,7 @@ class Connections:
 
 
 def pool_of(count: int) -> PostgresPool:
-    pool = PostgresPool("postgresql:///shop", {}, timeout_s=5, connections=count, options={}, name="pool")
+    pool = PostgresPool(parse_url("postgresql:///shop"), {}, timeout_s=5, connections=count, options={}, name="pool")
     pool._pool = Connections(count)
     return pool
 

@@ -1,0 +1,202 @@
+"""Translates the connection strings of libpq, SQLAlchemy, Django and hosted services for asyncpg.
+
+asyncpg accepts only a subset of libpq's URLs, and sends every parameter that it does not know to the server as a
+setting. Errors here never quote the input: in a malformed URL, any part may belong to the password.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import re
+import ssl
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, Final
+from urllib.parse import parse_qsl, quote, unquote, urlencode
+
+from dbgrains.errors import StorageConfigError
+
+SSL_MODES: Final = ("disable", "allow", "prefer", "require", "verify-ca", "verify-full")
+"""The values of `sslmode`, weakest first."""
+
+_SSL_FLAGS: Final = {"true": "require", "1": "require", "false": "disable", "0": "disable"}
+
+_SCHEME: Final = re.compile(r"(?:postgres|postgresql|postgis|pgsql)(?:\+\w+)?://", re.IGNORECASE)
+
+_HOST: Final = r"(?:\[[0-9A-Za-z:.%]+\]|[\w.%~-]*)(?::\d{0,5})?"
+
+_LOCATION: Final = re.compile(
+    rf"(?P<hosts>{_HOST}(?:,{_HOST})*)(?P<path>/[^?@]*|/[^?/]*)?(?:\?(?P<query>(?:[\w.]+=[^&]*(?:&|$))*))?"
+)
+"""The part of a URL after the credentials."""
+
+_KEYWORD: Final = re.compile(r"([\w.]+)\s*=\s*(?:'((?:[^'\\]|\\.)*)'|(?!')((?:[^\s\\]|\\.)*))(?:\s+|$)")
+
+_IGNORED: Final = (
+    "keepalives", "keepalives_idle", "keepalives_interval", "keepalives_count", "load_balance_hosts", "sslcompression",
+    "sslsni", "prepared_statement_cache_size", "async_fallback", "conn_max_age", "conn_health_checks", "pgbouncer",
+)  # fmt: skip
+"""Parameters that tune other clients, and do not affect security."""
+
+_UNSUPPORTED: Final = ("gssencmode", "hostaddr", "require_auth", "requirepeer", "sslcertmode", "sslcrldir")
+"""Parameters of libpq that asyncpg lacks. Ignoring them could reach another server, or skip a check."""
+
+_FILES: Final = ("sslrootcert", "sslcert", "sslkey", "sslcrl")
+
+
+@dataclass(frozen=True)
+class PostgresUrl:
+    """A parsed connection string. Its `repr` contains no credentials."""
+
+    place: str
+    """The hosts and the database, for messages."""
+
+    dsn: str = field(repr=False)
+    """The URL for asyncpg."""
+
+    options: Mapping[str, Any] = field(repr=False)
+    """Parameters that asyncpg accepts only as keyword arguments."""
+
+    files: Mapping[str, str] = field(repr=False)
+    """Paths of certificates and keys, by parameter."""
+
+    sslmode: str | None
+
+
+def parse_url(text: object, name: str = "dsn") -> PostgresUrl:
+    """Parse a URL, or libpq's `key=value` format. Raises StorageConfigError, whose message starts with `name`."""
+    try:
+        return _parse(text)
+    except StorageConfigError as error:
+        raise StorageConfigError(f"{name}: {error}") from None
+
+
+def _parse(text: object) -> PostgresUrl:
+    if not isinstance(text, str):
+        raise StorageConfigError(f"got a value of type {type(text).__name__}; expected a string")
+    if re.search("[\ud800-\udfff]", text):
+        raise StorageConfigError("not valid Unicode")
+    text = text.strip()
+    credentials = hosts = path = ""
+    is_ambiguous = False
+    if scheme := _SCHEME.match(text):
+        credentials, location = _split_credentials(text[scheme.end() :])
+        hosts, path, is_ambiguous = location["hosts"], location["path"] or "", "@" in location[0]
+        pairs = parse_qsl(location["query"] or "")
+    else:
+        pairs = _keywords(text)
+    parameters = dict(pairs)
+    if "host" in parameters:  # SQLAlchemy repeats the parameter for each host
+        parameters["host"] = ",".join(value for key, value in pairs if key == "host")
+    if re.fullmatch(r":\d+", hosts):  # the port of a Unix socket
+        hosts, parameters["port"] = "", hosts[1:]
+    if not re.fullmatch(r"\d+(,\d+)*", parameters.get("port", "0")):
+        raise StorageConfigError("port must be a number")
+
+    _translate_tls(parameters)
+    options = _take_options(parameters)
+    database = path[1:] or parameters.get("dbname", "")
+    place = f"{hosts or parameters.get('host', '')}{f'/{database}' if database else ''}"
+    if not hosts and "port" in parameters:
+        place = f"{parameters.get('host', '')}:{parameters['port']}/{database}"
+    query = urlencode(parameters, quote_via=quote)
+    return PostgresUrl(
+        place="address not shown; write any @ in the URL's password as %40" if is_ambiguous else place,
+        dsn=f"postgresql://{credentials}{hosts}{quote(unquote(path))}?{query}",
+        options=options,
+        files={key: parameters[key] for key in _FILES if key in parameters},
+        sslmode=parameters.get("sslmode"),
+    )
+
+
+def _split_credentials(rest: str) -> tuple[str, re.Match[str]]:
+    """Return the percent-encoded `user:password@`, and what follows it.
+
+    Pasted passwords contain unescaped `@`, `/`, `?` and `#`, and query values contain `@` too. So the credentials end
+    at the first position after which the URL is well-formed. For a valid URL, that is the standard reading.
+    """
+    for start in (0, *(at.end() for at in re.finditer("@", rest))):
+        if location := _LOCATION.fullmatch(rest, start):
+            user, _, password = (quote(unquote(part), safe="") for part in rest[: max(start - 1, 0)].partition(":"))
+            return f"{user}:{password}@" if start else "", location
+    raise StorageConfigError("not a valid URL; expected postgresql://user:password@host:port/database?name=value")
+
+
+def _keywords(text: str) -> list[tuple[str, str]]:
+    pairs, position = [], 0
+    while position < len(text):
+        if (pair := _KEYWORD.match(text, position)) is None:
+            raise StorageConfigError(
+                "expected postgresql://user:password@host:port/database, or host=... dbname=... as for libpq"
+            )
+        if value := re.sub(r"\\(.)", r"\1", pair[2] or pair[3] or ""):
+            pairs.append((pair[1], value))
+        position = pair.end()
+    return pairs
+
+
+def _translate_tls(parameters: dict[str, str]) -> None:
+    """Express the TLS parameters as `sslmode` and `sslrootcert`, at least as strictly as they were given."""
+    modes = {parameters.pop(key).lower() for key in ("sslmode", "ssl", "requiressl") if key in parameters}
+    modes = {_SSL_FLAGS.get(mode, mode) for mode in modes}
+    if not modes <= set(SSL_MODES):
+        raise StorageConfigError(f"sslmode (or ssl) must be one of {', '.join(SSL_MODES)}")
+    mode = max(modes, key=SSL_MODES.index, default=None)
+
+    binding = parameters.pop("channel_binding", "prefer")
+    if binding not in ("disable", "prefer", "require"):
+        raise StorageConfigError("channel_binding must be disable, prefer or require")
+    if binding == "require":
+        # asyncpg has no channel binding. Verifying the certificate stops the same attack, a man in the middle.
+        parameters.setdefault("sslrootcert", os.environ.get("PGSSLROOTCERT") or "system")
+    if binding == "require" or parameters.get("sslrootcert") == "system":
+        if mode == "disable":
+            raise StorageConfigError("channel_binding=require and sslrootcert=system need TLS; remove sslmode=disable")
+        mode = "verify-full"
+    if parameters.get("sslrootcert") == "system":
+        parameters["sslrootcert"] = _system_ca_bundle()
+    if mode is not None:
+        parameters["sslmode"] = mode
+
+
+def _system_ca_bundle() -> str:
+    """Find the system's CA bundle. asyncpg needs a file, but some Python builds know only a directory."""
+    paths = ssl.get_default_verify_paths()
+    if paths.cafile:
+        return paths.cafile
+    for name in ("ca-certificates.crt", "ca-bundle.crt"):
+        if paths.capath and (bundle := Path(paths.capath, name)).exists():
+            return str(bundle)
+    raise StorageConfigError(
+        "no CA bundle found to verify the server; install ca-certificates, or add sslrootcert=PATH"
+    )
+
+
+def _take_options(parameters: dict[str, str]) -> dict[str, Any]:
+    """Remove the parameters that are meant for the client. Return those that asyncpg takes as keyword arguments."""
+    for key in _IGNORED:
+        parameters.pop(key, None)
+    if parameters.get("gssencmode") in ("disable", "prefer"):
+        del parameters["gssencmode"]
+    if unsupported := [key for key in _UNSUPPORTED if key in parameters]:
+        raise StorageConfigError(
+            f"asyncpg does not support {', '.join(unsupported)}; remove it, and use sslmode=verify-full"
+        )
+    if "fallback_application_name" in parameters:
+        parameters.setdefault("application_name", parameters.pop("fallback_application_name"))
+    options: dict[str, Any] = {}
+    for key in ("timeout", "connect_timeout"):
+        if key in parameters and (seconds := _number(parameters, key)):  # 0 is "no limit": `timeout_s` applies
+            options["timeout"] = seconds
+    if "statement_cache_size" in parameters:
+        options["statement_cache_size"] = int(_number(parameters, "statement_cache_size"))
+    return options
+
+
+def _number(parameters: dict[str, str], key: str) -> float:
+    text = parameters.pop(key)
+    if not re.fullmatch(r"\d+(\.\d+)?", text) or not math.isfinite(float(text)):
+        raise StorageConfigError(f"{key} must be a number, 0 or greater")
+    return float(text)
