@@ -12,6 +12,7 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import Literal
 
 from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.sampling import ParentBased, TraceIdRatioBased
@@ -26,6 +27,7 @@ from dbgrains.interfaces.plugins import IdentityLookup
 from dbgrains.lookups.consistent_hash import ConsistentHashIdentityLookup
 from dbgrains.lookups.db.lookup import DbIdentityLookup
 from dbgrains.lookups.partition.lookup import PartitionIdentityLookup
+from dbgrains.remote.transport.factory import TRANSPORT_VARIABLE
 from dbgrains.run import run
 from dbgrains.telemetry.tracing import Tracing
 from dbgrains.testing.member_process import MemberProcess, announce, parent_gone
@@ -96,6 +98,7 @@ class Site:
     crowd: bool = False
     certificates: str = ""
     traces: float | None = None
+    transport: Literal["native", "grpcio"] | None = None
 
     async def start(self, node: str) -> MemberProcess:
         """Start another member, or one again that has ended."""
@@ -105,6 +108,7 @@ class Site:
             "--lookup", self.lookup, *(["--crowd"] if self.crowd else []),
             "--certificates", self.certificates,
             *([] if self.traces is None else ["--traces", str(self.traces)]),
+            environment={TRANSPORT_VARIABLE: self.transport} if self.transport else None,
         )  # fmt: skip
         self.members[node] = process
         return process
@@ -132,16 +136,17 @@ async def a_site(
     crowd: bool = False,
     certificates: str = "",
     traces: float | None = None,
+    transport: Literal["native", "grpcio"] | None = None,
 ) -> AsyncIterator[Site]:
     """A site with members of these names, each with a crowd if asked for; everything is gone afterwards."""
     async with AsyncExitStack() as stack:
         redis = await stack.enter_async_context(EmbeddedRedis())
         name = f"bench-{uuid.uuid4().hex[:8]}"
-        remote = loopback(certificates)
+        remote = replace(loopback(certificates), transport=transport)
         client = await stack.enter_async_context(
             cluster_of(redis.url, name, lease, client=True, lookup=lookup, remote=remote, traces=traces)
         )
-        site = Site(redis, name, lease, client, {}, lookup, crowd, certificates, traces)
+        site = Site(redis, name, lease, client, {}, lookup, crowd, certificates, traces, transport)
         stack.push_async_callback(_end, site)
         for node in nodes:
             await site.start(node)

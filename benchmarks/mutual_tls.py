@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import AsyncExitStack
 from functools import partial
 from pathlib import Path
@@ -16,7 +16,7 @@ from typing import Final
 import trustme
 
 from benchmarks.counter import QUICK, Increment
-from benchmarks.member import a_site
+from benchmarks.member import Site, a_site
 from benchmarks.questions import Effort
 from benchmarks.report import Row, Target
 from benchmarks.runner import Case, Result, Sample, callers, interleave, measured
@@ -58,31 +58,32 @@ async def measure(effort: Effort) -> dict[str, Result]:
             "plain text": await stack.enter_async_context(a_site(["a"])),
             "mutual TLS": await stack.enter_async_context(a_site(["a"], certificates=certificates)),
         }
-        identities = [f"counter-{number}" for number in range(GRAINS)]
+        return await compare(sites, effort)
 
-        async def calls(client: Cluster, count: int, operations: int) -> Sample:
-            message = Increment()
 
-            async def caller(numbers: Iterator[int]) -> None:
-                for number in numbers:
-                    await client.request(identities[number % GRAINS], QUICK, message, TIMEOUT_S)
+async def compare(sites: Mapping[str, Site], effort: Effort) -> dict[str, Result]:
+    """Measure the sites in alternating rounds. The keys of the result are "<site> <calls in flight>"."""
+    identities = [f"counter-{number}" for number in range(GRAINS)]
 
-            return await measured(callers(count, operations, caller), operations)
+    async def calls(client: Cluster, count: int, operations: int) -> Sample:
+        message = Increment()
 
-        for site in sites.values():
-            await asyncio.gather(
-                *(site.client.request(identity, QUICK, Increment(), TIMEOUT_S) for identity in identities)
-            )
-        return await interleave(
-            [
-                Case(
-                    f"{name} {count}", partial(calls, site.client, count, effort.operations(min(60_000, 3_000 * count)))
-                )
-                for count in IN_FLIGHT
-                for name, site in sites.items()
-            ],
-            rounds=effort.rounds,
-        )
+        async def caller(numbers: Iterator[int]) -> None:
+            for number in numbers:
+                await client.request(identities[number % GRAINS], QUICK, message, TIMEOUT_S)
+
+        return await measured(callers(count, operations, caller), operations)
+
+    for site in sites.values():
+        await asyncio.gather(*(site.client.request(identity, QUICK, Increment(), TIMEOUT_S) for identity in identities))
+    return await interleave(
+        [
+            Case(f"{name} {count}", partial(calls, site.client, count, effort.operations(min(60_000, 3_000 * count))))
+            for count in IN_FLIGHT
+            for name, site in sites.items()
+        ],
+        rounds=effort.rounds,
+    )
 
 
 def _write_certificates(folder: Path) -> None:

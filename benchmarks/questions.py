@@ -14,6 +14,7 @@ NAMES: Final = (
     "many_calls",
     "remote_request",
     "mutual_tls",
+    "transports",
     "remote_peers",
     "activation",
     "memory",
