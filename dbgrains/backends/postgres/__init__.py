@@ -1,1 +1,1 @@
-"""PostgreSQL: state, indexes, reminders and topics. Start with `state`; `pool` manages the connections."""
+"""PostgreSQL: state, indexes, reminders and topics. Start with `state`; `pool` connects, `url` parses URLs."""
