@@ -72,7 +72,7 @@ async def measure(seconds: float, redis_url: str | None, step: Callable[[str], N
     async with AsyncExitStack() as stack:
         name = f"bench-{uuid.uuid4().hex[:8]}"
         if redis_url is None:
-            redis_url = (await stack.enter_async_context(EmbeddedRedis())).url
+            redis_url = (await stack.enter_async_context(EmbeddedRedis(skip_quarantine=True))).url
         else:
             stack.push_async_callback(forget_cluster, redis_url, name)
         redis = client_for(parse_deployment(redis_url), timeout_s=REQUEST_TIMEOUT_S, needed="+get", connections=1)

@@ -100,7 +100,7 @@ async def _supervise(program: str, workers: int, log_level: str, *, reload: bool
             if _answers(url):
                 print(f"Using the server at {url}.", file=sys.stderr)
             else:
-                await stack.enter_async_context(EmbeddedRedis(port=urlsplit(url).port))
+                await stack.enter_async_context(EmbeddedRedis(port=urlsplit(url).port, skip_quarantine=True))
                 print(f"Started a server at {url}. It forgets everything when this command ends.", file=sys.stderr)
             os.environ.setdefault(REDIS_VARIABLE, url)
         return await WorkerProcesses(command, workers).run(Path.cwd() if reload else None)

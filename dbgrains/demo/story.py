@@ -76,7 +76,7 @@ async def play(settings: DemoSettings, screen: Screen) -> DemoReport:
         name = f"demo-{uuid.uuid4().hex[:8]}"
         url = settings.redis_url
         if url is None:
-            server = await stack.enter_async_context(EmbeddedRedis())
+            server = await stack.enter_async_context(EmbeddedRedis(skip_quarantine=True))
             url = server.url
             screen.tell(f"An embedded Valkey listens on {url}.")
         else:
@@ -139,15 +139,8 @@ class _Story:
     async def _spread(self, report: DemoReport) -> None:
         """Act 1: call each counter once, which activates it."""
         progress = self._load.progress
-        if self._settings.lookup != "db":
-            self._screen.tell(
-                f"The list of members is new, so members might be missing: {LEASE.ttl_s:g} s to register."
-            )
-        elif self._settings.redis_url is None:
-            self._screen.tell(
-                f"The database is new, so it might have forgotten who owns what: it grants nothing for "
-                f"{LEASE.quarantine_s:g} s."
-            )
+        if self._settings.redis_url is not None:
+            self._screen.tell(f"On your Redis, the first call may wait for up to {LEASE.quarantine_s:g} s.")
         deadline = self._loop.time() + RETURN_TIMEOUT_S
         while len(progress.places) < len(self._counters):
             if self._loop.time() > deadline:

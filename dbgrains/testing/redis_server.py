@@ -88,6 +88,9 @@ class RedisServer(ServerContext):
 
     Subclasses differ in the executable that they start, `binary`. `options` override the settings made here. `tls` has
     the paths of certificate, key and CA; the server then speaks only TLS.
+
+    With `skip_quarantine`, a cluster can activate grains immediately. Use it only for a server that replaces no other.
+    It ends with the first restart or flush.
     """
 
     def __init__(
@@ -100,6 +103,7 @@ class RedisServer(ServerContext):
         options: Options | None = None,
         password: str | None = None,
         tls: tuple[str, str, str] | None = None,
+        skip_quarantine: bool = False,
     ) -> None:
         found = self.binary() if binary is None else binary
         if found is None:
@@ -110,6 +114,7 @@ class RedisServer(ServerContext):
         self._options = dict(options or {})
         self._password = password
         self._tls = tls
+        self._skip_quarantine = skip_quarantine
         self._port = port or 0
         self._directory: Path | None = None
         self._process: subprocess.Popen[bytes] | None = None
@@ -234,7 +239,8 @@ class RedisServer(ServerContext):
 
     def _launch(self, timeout_s: float) -> None:
         folder = self._folder()
-        config = folder / "server.conf"
+        # `_first_quarantine.lua` reads this name from INFO. Unlike a key, it cannot outlive the process.
+        config = folder / ("first-start.conf" if self._skip_quarantine else "server.conf")
         config.write_text("\n".join(self._configuration()) + "\n")
         with (folder / "server.log").open("wb") as output:
             self._process = subprocess.Popen(
@@ -255,6 +261,7 @@ class RedisServer(ServerContext):
                 self.kill()
                 raise RedisServerError(f"{self._binary} does not answer after {timeout_s:g} s:\n{self.log}")
             time.sleep(_READY_POLL_S)
+        self._skip_quarantine = False
 
     def _end(self, how: signal.Signals, timeout_s: float) -> None:
         process = self._process

@@ -69,6 +69,7 @@ async def on_fakeredis(monkeypatch: pytest.MonkeyPatch, seed: int, operations: i
     time = StillTime()
     monkeypatch.setattr("fakeredis.commands_mixins.server_mixin.time.time", time)
     async with twins_on(factory.client(), factory.create, seed) as twins:
+        twins.database.history_readable = False  # scripts cannot call INFO on fakeredis
         for _ in range(operations):
             time.microseconds += twins.rng.choice([1, 10, 1000, 5000, 12_000, 30_000])
             if twins.rng.random() < 0.02:
@@ -87,13 +88,14 @@ async def test_on_fakeredis_with_a_clock_that_is_stepped(monkeypatch: pytest.Mon
 
 @pytest.mark.thorough
 async def test_random_operations_meet_every_answer(monkeypatch: pytest.MonkeyPatch):
-    seen = await on_fakeredis(monkeypatch, 1, 1500)
+    seen = await on_fakeredis(monkeypatch, 2, 2000)
 
     assert seen >= ANSWERS
 
 
 async def on_server(server: RedisServer, seed: int, operations: int) -> None:
     client = Redis(port=server.port, protocol=2)
+    await client.flushall()  # otherwise the server's uptime would shorten the first quarantine
     async with twins_on(client, lambda: RedisIdentityStorage(server.url), seed) as twins:
         for _ in range(operations):
             chance = twins.rng.random()

@@ -118,6 +118,7 @@ async def test_a_member_on_a_new_redis_is_ready_when_grains_can_start_and_logs_h
     server: RedisServer, make: Callable[[RedisServer], IdentityLookup]
 ):
     lease = LeaseConfig.fast()
+    server.reply_to("CONFIG", "RESETSTAT")  # so that its uptime does not shorten the quarantine
     with capture_logs() as lines:
         async with cluster_on(server, kinds=[Basket], lookup=make(server), config=ClusterConfig(lease=lease)) as member:
             waiting = asyncio.create_task(member.grain(Basket, "ada", timeout=30.0).add())

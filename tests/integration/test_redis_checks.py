@@ -308,9 +308,19 @@ async def test_read_only_scripts_are_used_where_they_exist(info: dict[str, Any],
     assert client.can_run_read_only is read_only
 
 
+async def test_an_unknown_eviction_policy_is_a_warning(server: RedisServer):
+    client = InfoClient(server, {"redis_version": "7.2.4"})
+    with capture_logs() as logs:
+        await check_server(client, allow_eviction=False)
+
+    [line] = logs
+    assert line["log_level"] == "warning"
+    assert "does not report its eviction policy" in line["event"]
+
+
 @pytest.mark.parametrize(("field", "version"), [("dragonfly_version", "df-1.0"), ("keydb_version", "6.3.4")])
 async def test_a_server_that_is_not_tested_is_used_and_named(field: str, version: str, server: RedisServer):
-    client = InfoClient(server, {"redis_version": "7.2.4", field: version})
+    client = InfoClient(server, {"redis_version": "7.2.4", "maxmemory_policy": "noeviction", field: version})
     client.start()
     try:
         with capture_logs() as logs:
@@ -542,7 +552,7 @@ class TestAcl:
 
         assert isinstance(reply, Claimed)
         assert [log["log_level"] for log in logs] == ["warning", "warning"]
-        assert logs[1]["event"] == "redis restarts are not detected"
+        assert logs[1]["event"] == "short redis failovers may not be detected"
         with pytest.raises(StorageConfigError, match="master_replid"):
             await start_on(self.url(guarded, "noinfo"), continuity="strict")
 

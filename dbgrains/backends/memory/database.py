@@ -70,7 +70,7 @@ class MemoryDatabase:
         self.on_reply: Hook | None = None
         """Awaited with the verb after an operation took effect. It may wait or raise (the reply is lost)."""
         self.history_readable = True
-        """True if storages can read the history id. Without it they don't notice restarts, as behind some proxies."""
+        """True if storages can read the history id. Without it, only a lost token reveals a restart."""
 
     @property
     def now_us(self) -> int:
@@ -216,7 +216,7 @@ class MemoryShard:
 
     def join(self, at: Moment, terms: Terms, member: str, nonce: str, address: str, token_seen: int) -> LeaseReply:
         # Its own settings may be others, which the members refuse.
-        history = self._begin(at, terms if self.history is None else self.history.terms or terms)
+        history = self._begin(at, terms if self.history is None else self.history.terms or terms, token_seen)
         row = self.leases.get(member)
         if row is not None and row.nonce != nonce:
             return self._answer(LeaseCode.DUPLICATE, at, 0, history)
@@ -238,7 +238,7 @@ class MemoryShard:
         generation: int,
         more: bool,
     ) -> LeaseReply:
-        history = self._begin(at, terms)
+        history = self._begin(at, terms, token_seen)
         history.terms = terms
         if history.generation != generation:
             self._keep_closed(at, terms, history)
@@ -479,8 +479,8 @@ class MemoryShard:
 
     # -- the guard
 
-    def _begin(self, at: Moment, terms: Terms) -> ShardHistory:
-        history = self._continue(at, terms)
+    def _begin(self, at: Moment, terms: Terms, token_seen: int) -> ShardHistory:
+        history = self._continue(at, terms, token_seen)
         if history is None:
             history = self.history = ShardHistory(
                 generation=at.now,
@@ -492,17 +492,21 @@ class MemoryShard:
             )
         return history
 
-    def _continue(self, at: Moment, terms: Terms) -> ShardHistory | None:
+    def _continue(self, at: Moment, terms: Terms, token_seen: int = 0) -> ShardHistory | None:
         history = self.history
         if history is None:
             return None
-        if at.history_id and at.history_id != history.id:
+        if at.history_id:
+            is_broken = at.history_id != history.id
+        else:  # only a token that this database has not granted reveals a failover
+            is_broken, history.token = token_seen > history.token, max(history.token, token_seen)
+        if is_broken:
             opens, since = at.now + terms.quarantine, max(history.last, history.closed_until)
             history.generation = max(history.generation + 1, at.now)
             history.token = max(history.token, since) + max(
                 opens - since, terms.quarantine if at.now < history.last else 0
             )
-            history.closed_until, history.closed_at, history.id = opens, at.now, at.history_id
+            history.closed_until, history.closed_at, history.id = opens, at.now, at.history_id or history.id
         elif at.now - history.last > terms.gap:
             if history.gap_until <= at.now:
                 history.gap_began = history.last

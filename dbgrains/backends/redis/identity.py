@@ -27,6 +27,7 @@ from dbgrains.backends.redis.client.url import (
     Password,
     RedisTls,
     SingleServer,
+    is_loopback,
     parse_deployment,
 )
 from dbgrains.backends.redis.reminders import RedisReminderStore, ReminderKeys, scan_keys, write_arguments
@@ -249,7 +250,8 @@ class RedisIdentityStorage:
     async def join(self, shard: int, member: str, nonce: str, address: str, token_seen: int) -> LeaseReply:
         # Everything may have been deleted since the start: store the layout again before another member chooses one.
         await self._agree_on_layout(self._shards)
-        arguments = (member, nonce, self._ttl, self._quarantine, self._gap, address, token_seen)
+        is_local = token_seen == 0 and is_loopback(self._deployment)  # a token proves an earlier history
+        arguments = (member, nonce, self._ttl, self._quarantine, self._gap, address, token_seen, int(is_local))
         return lease_reply(await self._run("join", self._keys[shard].head, arguments, lease=True))
 
     async def renew(

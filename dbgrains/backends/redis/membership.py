@@ -40,7 +40,7 @@ from dbgrains.backends.discovery.kv_rules import UNREAD_TTLS, MemberData, Standi
 from dbgrains.backends.discovery.refresh_loop import RefreshLoop, log_fields
 from dbgrains.backends.redis.client.client import ClientFactory, ScriptClient, load_scripts
 from dbgrains.backends.redis.client.opening import RedisAccess
-from dbgrains.backends.redis.client.url import Deployment, Password, RedisTls, parse_deployment
+from dbgrains.backends.redis.client.url import Deployment, Password, RedisTls, is_loopback, parse_deployment
 from dbgrains.errors import (
     AlreadyStartedError,
     ClusterNotRunningError,
@@ -218,7 +218,7 @@ class RedisProvider:
             unwanted = "\n".join(sorted(services.blocked & (self._reported or {}).keys())) if strict else ""
             arguments = (
                 member.id, ttl_us, self._generation, member.address, data, self._yields_to, strict, unwanted,
-                gap_us, _microseconds(lease.quarantine_s), self._view,
+                gap_us, _microseconds(lease.quarantine_s), self._view, int(is_loopback(self.deployment)),
             )  # fmt: skip
             reply = await self._run(client, "beat", arguments)
         match reply:

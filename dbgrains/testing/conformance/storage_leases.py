@@ -157,5 +157,5 @@ class LeaseRules(Rules):
 
         reply = await (a.join(token_seen=seen) if by == "join" else a.renew(token_seen=seen))
 
-        assert reply.token_floor == seen
+        assert reply.token_floor >= seen
         assert await a.own("k/b") > seen

@@ -20,12 +20,14 @@ local function run_id()
 end
 
 -- Compare this server with the fields `rid` and `run` that were stored with the data. Returns whether data may be
--- missing, and then, if they have changed, the two fields to store.
+-- missing, or nil if scripts cannot call INFO; and then, if they have changed, the two fields to store.
 local function compare_server(rid, run)
   local info = redis.pcall('INFO', 'replication')
   info = type(info) == 'string' and info or ''
   local replid = string.match(info, 'master_replid:(%w+)')
-  if not replid or (replid == rid and string.sub(run or '', 1, #replid) == replid) then
+  if not replid then
+    return nil
+  elseif replid == rid and string.sub(run or '', 1, #replid) == replid then
     return false
   end
   local process = run_id()

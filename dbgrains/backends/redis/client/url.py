@@ -5,7 +5,9 @@
     redis+cluster://host-a,host-b:7000               a Redis Cluster; the other nodes are found through these
 
 Each has a form with TLS: `rediss://`, `rediss+sentinel://`, `rediss+cluster://`. One server may also be
-`unix:///path`. Several hosts are named so that one of them may be away when a member starts.
+`unix:///path`. Several hosts are named so that one of them may be down when a member starts.
+
+The spellings of Valkey and Celery are translated to these. `url_options` reads the query.
 
 Start reading with `parse_deployment`. Nothing here prints a password.
 """
@@ -16,9 +18,12 @@ import re
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
+from ipaddress import ip_address
 from typing import Any, Final, TypeAlias
-from urllib.parse import SplitResult, parse_qsl, unquote, urlsplit
+from urllib.parse import SplitResult, parse_qsl, quote, unquote, urlencode, urlsplit
 
+from dbgrains.backends.redis.client.url_options import RedisTls as RedisTls
+from dbgrains.backends.redis.client.url_options import read_options, tls_of
 from dbgrains.errors import ConfigError, StorageAuthError
 from dbgrains.util.failure_text import summary_of
 
@@ -28,6 +33,10 @@ SERVER_PORT: Final = 6379
 
 _SCHEMES: Final = ("redis", "rediss", "unix")
 
+_ALIASES: Final = {"valkey": "redis", "valkeys": "rediss", "redis+socket": "unix", "valkey+socket": "unix"}
+
+_SCHEME: Final = re.compile(r"[a-z][a-z+]{0,20}")
+
 _SENTINEL: Final = "+sentinel"
 
 _CLUSTER: Final = "+cluster"
@@ -35,24 +44,12 @@ _CLUSTER: Final = "+cluster"
 _SECRET_LENGTH_MIN: Final = 4
 """Shortest password that is removed from texts: a shorter one occurs in any text, and its gaps would show it."""
 
-_PASSWORD_IN_URL: Final = re.compile(r"(://[^\s/@:]*:)\S*@")
+_PASSWORD_IN_URL: Final = re.compile(r"(://(?:[^\s/@:]*:)?)\S*@")
+
+_PASSWORD_IN_QUERY: Final = re.compile(r"([?&]\w*password=)\S*")
 
 Password: TypeAlias = str | Callable[[], str]
 """A password, or a function that returns the present one for each new connection, so that it can be changed."""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class RedisTls:
-    """TLS settings for `rediss://`. Paths name PEM files."""
-
-    ca_path: str | None = None
-    """Certificates of the authorities that may have signed the server's certificate; None for those of the system."""
-
-    certificate_path: str | None = None
-    key_path: str | None = None
-    """Our certificate, if the server wants one."""
-
-    check_hostname: bool = True
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,7 +61,7 @@ class RedisTarget:
     port: int
     path: str
     db: int
-    username: str | None
+    username: str | None = field(repr=False)
     password: Password | None = field(repr=False)
     tls: RedisTls | None = None
     _used: deque[str] = field(default_factory=lambda: deque(maxlen=2), init=False, repr=False, compare=False)
@@ -82,39 +79,48 @@ class RedisTarget:
         """Read the URL of one server. Credentials in the arguments win over those in the URL."""
         if not isinstance(url, str):
             raise TypeError(f"redis url must be str, got {type(url).__name__}")
-        split_url(url)
+        scheme, server, rest = split_url(url)
+        if scheme not in _SCHEMES:
+            got = f"scheme {scheme!r}" if _SCHEME.fullmatch(scheme) else "an invalid scheme"
+            raise ConfigError(f"redis url: got {got}; expected redis://, rediss:// (TLS) or unix:// (socket path)")
         try:
-            parts = urlsplit(url)
+            parts = urlsplit(f"{scheme}://{server}{rest}")
         except ValueError:
             raise ConfigError(
                 "redis url: got no host that can be read; expected redis://host:6379/0, or redis://[::1]:6379/0"
             ) from None
-        if parts.scheme not in _SCHEMES:
-            raise ConfigError(
-                f"redis url: got scheme {parts.scheme!r}; expected redis://, rediss:// (TLS) or unix:// (socket path)"
-            )
-        if tls is not None and parts.scheme != "rediss":
-            raise ConfigError(f"redis url: got TLS settings with {parts.scheme}://; expected rediss://")
-        options = dict(parse_qsl(parts.query, keep_blank_values=True))
-        db = options.pop("db", None) or (parts.path.strip("/") if parts.scheme != "unix" else "") or "0"
-        if options:
-            raise ConfigError(
-                f"redis url: got options {', '.join(sorted(options))}; expected only db (use the keyword arguments)"
-            )
-        if not db.isascii() or not db.isdigit():
-            raise ConfigError(f"redis url: got database {db!r}; expected a number such as redis://host:6379/0")
-        if parts.scheme == "unix" and (parts.hostname or not parts.path):
+        is_unix = scheme == "unix"
+        # Host and port first: if the @ is missing, what follows them is the rest of a password.
+        if is_unix and (server.rpartition("@")[2] or not parts.path):
             raise ConfigError("redis url: got no socket path; expected unix:///path/to/redis.sock")
+        port = _port(parts)
+        options = read_options(parts.query)
+        db = options.get("db") or options.get("virtual_host") or ("" if is_unix else parts.path.strip("/")) or "0"
+        if not db.isascii() or not db.isdigit():
+            raise ConfigError("redis url: got a database that is not a number; expected redis://host:6379/0")
         return cls(
-            scheme=parts.scheme,
-            host=(parts.hostname or "localhost") if parts.scheme != "unix" else "",
-            port=_port(parts),
-            path=unquote(parts.path) if parts.scheme == "unix" else "",
+            scheme=scheme,
+            host="" if is_unix else parts.hostname or "localhost",
+            port=port,
+            path=unquote(parts.path) if is_unix else "",
             db=int(db),
-            username=username if username is not None else _decoded(parts.username),
-            password=password if password is not None else _decoded(parts.password),
-            tls=tls if tls is not None or parts.scheme != "rediss" else RedisTls(),
+            username=username if username is not None else _decoded(parts.username) or options.get("username"),
+            password=password if password is not None else _decoded(parts.password) or options.get("password"),
+            tls=tls_of(scheme, options, tls),
         )
+
+    @property
+    def printable_username(self) -> str | None:
+        """None without a password: in `redis://SECRET@host`, the user name is usually a misplaced password."""
+        return self.username if self.password else None
+
+    @property
+    def is_loopback(self) -> bool:
+        """True for a Unix socket, `localhost` or a loopback address. No name is resolved."""
+        try:
+            return ip_address(self.host).is_loopback
+        except ValueError:
+            return self.scheme == "unix" or self.host == "localhost"
 
     def options(self) -> dict[str, Any]:
         """Keyword arguments of `redis.asyncio.Redis` that lead to this target."""
@@ -128,7 +134,9 @@ class RedisTarget:
                 "ssl_ca_certs": self.tls.ca_path,
                 "ssl_certfile": self.tls.certificate_path,
                 "ssl_keyfile": self.tls.key_path,
-                "ssl_check_hostname": self.tls.check_hostname,
+                "ssl_check_hostname": self.tls.check_hostname and self.tls.verify,
+                "ssl_cert_reqs": "required" if self.tls.verify else "none",
+                **dict(self.tls.extra_options),
             }
         return where
 
@@ -151,14 +159,13 @@ class RedisTarget:
 
         It asks no function for the password: that may take long, and thousands of commands fail together.
         """
-        for password in self._used if callable(self.password) else [self.password or ""]:
+        for password in self._used if callable(self.password) else [self.password or self.username or ""]:
             if len(password) >= _SECRET_LENGTH_MIN:
                 text = text.replace(password, "***")
         return text
 
     def __str__(self) -> str:
-        user = self.username or ""
-        credentials = f"{user}{':***' if self.password else ''}@" if user or self.password else ""
+        credentials = f"{self.username or ''}:***@" if self.password else "***@" if self.username else ""
         if self.scheme == "unix":
             return f"unix://{credentials}{self.path}"
         host = f"[{self.host}]" if ":" in self.host else self.host
@@ -173,7 +180,7 @@ class SingleServer:
 
     @property
     def username(self) -> str | None:
-        return self.target.username
+        return self.target.printable_username
 
     def __str__(self) -> str:
         return str(self.target)
@@ -192,7 +199,7 @@ class WatchedPrimary:
 
     @property
     def username(self) -> str | None:
-        return self.primary.username
+        return self.primary.printable_username
 
     def at(self, host: str, port: int) -> RedisTarget:
         """The server at an address that a Sentinel named."""
@@ -210,7 +217,7 @@ class ClusterNodes:
 
     @property
     def username(self) -> str | None:
-        return self.seeds[0].username
+        return self.seeds[0].printable_username
 
     def at(self, host: str, port: int) -> RedisTarget:
         """Another node, with the credentials of these."""
@@ -238,6 +245,8 @@ def parse_deployment(
     """
     if not isinstance(url, str):
         raise TypeError(f"redis url must be str, got {type(url).__name__}")
+    if url.lower().startswith("sentinel://"):
+        url = _from_celery_sentinels(url)
     scheme, servers, rest = split_url(url)
     if not scheme.endswith(_SENTINEL) and (sentinel_username is not None or sentinel_password is not None):
         raise ConfigError(f"redis url: got credentials of a Sentinel with {scheme}://; expected redis+sentinel://")
@@ -256,11 +265,18 @@ def parse_deployment(
     return SingleServer(RedisTarget.parse(url, username=username, password=password, tls=tls))
 
 
+def is_loopback(deployment: Deployment) -> bool:
+    """True for a single server with an address on this machine."""
+    return isinstance(deployment, SingleServer) and deployment.target.is_loopback
+
+
 def split_url(url: str) -> tuple[str, str, str]:
     """Scheme, credentials with hosts, and the rest. Errors show nothing that may be part of a password."""
     scheme, mark, after = url.partition("://")
     if not mark:
         raise ConfigError("redis url: got no ://; expected redis://host:6379/0")
+    base, plus, topology = scheme.lower().partition("+")
+    scheme = _ALIASES.get(scheme.lower(), _ALIASES.get(base, base) + plus + topology)
     hosts = re.split("[/?#]", after, maxsplit=1)[0]
     rest = after[len(hosts) :]
     if "@" in rest and scheme != "unix":
@@ -268,7 +284,26 @@ def split_url(url: str) -> tuple[str, str, str]:
             "redis url: got /, ? or # before the @; expected %2F, %3F or %23 where they are part of a password, or "
             "password=... instead"
         )
-    return scheme.lower(), hosts, rest
+    return scheme, hosts, rest
+
+
+def _from_celery_sentinels(url: str) -> str:
+    """Translate `sentinel://a/0;sentinel://b/0?master_name=shop`.
+
+    As in Celery, the first URL has the credentials and the database of the primary. Celery takes the primary's name
+    from its transport options, so here it must be added to the query.
+    """
+    urls = [split_url(each) for each in re.split(r";(?=sentinel://)", url.rstrip(";"), flags=re.IGNORECASE)]
+    options = dict(pair for _, _, rest in urls for pair in parse_qsl(rest.partition("?")[2], keep_blank_values=True))
+    if not (name := options.pop("master_name", "")):
+        raise ConfigError(
+            "redis url: got sentinel:// without the name of the primary; expected ?master_name=NAME at its end, with "
+            "the master_name of Celery's transport options"
+        )
+    (_, first, rest), *others = urls
+    hosts = ",".join([first, *(server.rpartition("@")[2] for _, server, _ in others)])
+    scheme = "rediss" if any(option.startswith("ssl_") for option in options) else "redis"
+    return f"{scheme}{_SENTINEL}://{hosts}/{name}{rest.partition('?')[0]}?{urlencode(options, quote_via=quote)}"
 
 
 def _without_name(rest: str) -> tuple[str, str]:
@@ -292,7 +327,7 @@ def _each_host(scheme: str, servers: str, rest: str, default_port: int) -> list[
     urls = []
     for host in hosts.split(","):
         if not host.strip():
-            raise ConfigError(f"redis url: got an empty host in {hosts!r}; expected host,host:port,...")
+            raise ConfigError("redis url: got an empty host; expected host,host:port,...")
         has_port = host.rpartition("]")[2].rpartition(":")[1]
         urls.append(f"{scheme}://{credentials}{at}{host if has_port else f'{host}:{default_port}'}{rest}")
     return urls
@@ -318,7 +353,7 @@ def _port(parts: SplitResult) -> int:
 
 def without_passwords(text: str) -> str:
     """`text` without the passwords of the URLs in it."""
-    return _PASSWORD_IN_URL.sub(r"\1***@", text)
+    return _PASSWORD_IN_URL.sub(r"\1***@", _PASSWORD_IN_QUERY.sub(r"\1***", text))
 
 
 def _several(targets: tuple[RedisTarget, ...]) -> str:

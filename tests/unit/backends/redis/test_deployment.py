@@ -48,7 +48,7 @@ def test_a_cluster_is_named_by_some_of_its_nodes():
         ("redis+sentinel://a,b", "no name of a primary"),
         ("redis+sentinel://a,,b/shop", "an empty host"),
         ("redis+sentinel:///shop", "an empty host"),
-        ("redis+sentinel://a/shop/zero", "database 'zero'"),
+        ("redis+sentinel://a/shop/zero", "database that is not a number"),
         ("redis+cluster://a/1", "only database 0"),
         ("redis+cluster://a:port", "port is not a number"),
         ("redis+cluster://a,[::1", "no host that can be read"),

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import ssl
+
 import pytest
 
 from dbgrains.backends.redis.client.url import RedisTarget, RedisTls, parse_deployment, without_passwords
@@ -18,6 +20,12 @@ from dbgrains.errors import ConfigError, StorageAuthError
         ("rediss://h", "rediss://h:6379/0"),
         ("unix:///run/redis.sock", "unix:///run/redis.sock"),
         ("unix:///run/a%20b.sock?db=2", "unix:///run/a b.sock"),
+        ("valkey://h/2?socket_timeout=5&health_check_interval=30", "redis://h:6379/2"),
+        ("VALKEYS://h", "rediss://h:6379/0"),
+        ("redis+socket:///run/redis.sock?virtual_host=1", "unix:///run/redis.sock"),
+        ("redis://s3cret@h", "redis://***@h:6379/0"),
+        ("redis://h?username=user&password=s3cret", "redis://user:***@h:6379/0"),
+        ("rediss://h?ssl_password=s3cret", "rediss://h:6379/0"),
         ("redis://:s3cret@h", "redis://:***@h:6379/0"),
         ("redis://user:s3cret@h", "redis://user:***@h:6379/0"),
         ("unix://user:s3cret@/run/redis.sock", "unix://user:***@/run/redis.sock"),
@@ -42,9 +50,16 @@ def test_a_url_names_its_server_and_hides_its_password(url: str, shown: str):
         ("redis://h:0", "port is not a number"),
         ("redis://::1:6379", "an IPv6 address needs brackets: redis://[::1]:6379"),
         ("redis://[::1", "no host that can be read"),
-        ("redis://h/zero", "database 'zero'"),
-        ("redis://h/-1", "database '-1'"),
-        ("redis://h?retry=3&timeout=1", "options retry, timeout"),
+        ("redis://h/zero", "database that is not a number"),
+        ("redis://h/-1", "database that is not a number"),
+        ("redis://h?retry=3&timeout=1", "options retry;"),
+        ("redis://h?ssl_ca_certs=/ca.pem", "expected rediss://"),
+        ("redis://h?ssl=true", "expected rediss://"),
+        ("rediss://h?ssl=false", "expected redis://"),
+        ("rediss://h?ssl_cert_reqs=", "invalid ssl_cert_reqs"),
+        ("rediss://h?ssl_check_hostname=maybe", "invalid ssl_check_hostname"),
+        ("rediss://h?ssl_min_version=1", "invalid ssl_min_version"),
+        ("rediss://h?ssl_validate_ocsp=true", "options ssl_validate_ocsp"),
         ("unix://", "no socket path"),
         ("unix://run/redis.sock", "expected unix:///path/to/redis.sock"),
     ],
@@ -64,6 +79,58 @@ def test_a_password_that_is_not_encoded_is_explained_and_not_shown(scheme: str, 
 
     assert "s3c" not in str(raised.value)
     assert "ret" not in str(raised.value)
+
+
+@pytest.mark.parametrize(
+    "url",
+    [
+        "redis://:pw/s3cret",
+        "redis://:pw?s3cret",
+        "redis://h/s3cret",
+        "redis://h?password=pw&s3cret",
+        "s3cret@redis://h",
+        "unix://:pw/s3cret@/run/redis.sock",
+        "redis+cluster://:s3cret,,h",
+        "sentinel://:s3cret@a;sentinel://:s3cret@b",
+    ],
+)
+def test_the_error_for_a_malformed_url_hides_the_password(url: str):
+    with pytest.raises(ConfigError, match="redis url") as raised:
+        parse_deployment(url)
+
+    assert "s3cret" not in str(raised.value)
+
+
+def test_a_password_in_the_place_of_the_user_name_is_hidden():
+    assert parse_deployment("redis://s3cret@h").username is None
+    assert RedisTarget.parse("redis://s3cret@h").without_secrets("no user s3cret") == "no user ***"
+    assert without_passwords("redis://s3cret@h redis://h?password=s3cret") == "redis://***@h redis://h?password=***"
+
+
+@pytest.mark.parametrize(
+    ("value", "verifies"),
+    [("none", False), ("CERT_NONE", False), ("optional", True), ("CERT_REQUIRED", True), ("required", True)],
+)
+def test_only_an_explicit_none_turns_certificate_verification_off(value: str, verifies: bool):
+    options = RedisTarget.parse(f"rediss://h?ssl_cert_reqs={value}").options()
+
+    assert (options["ssl_cert_reqs"], options["ssl_check_hostname"]) == ("required" if verifies else "none", verifies)
+
+
+def test_tls_options_of_the_url_reach_the_connection():
+    query = "ssl_ca_certs=%2Fca.pem&ssl_certfile=/c.pem&ssl_keyfile=/k.pem&ssl_min_version=772&ssl_check_hostname=no"
+    options = RedisTarget.parse(f"rediss://h?{query}").options()
+
+    names = ("ssl_ca_certs", "ssl_certfile", "ssl_keyfile", "ssl_min_version", "ssl_check_hostname")
+    assert [options[name] for name in names] == ["/ca.pem", "/c.pem", "/k.pem", ssl.TLSVersion.TLSv1_3, False]
+    with pytest.raises(ConfigError, match="only one of them"):
+        RedisTarget.parse(f"rediss://h?{query}", tls=RedisTls())
+
+
+def test_the_sentinel_url_of_celery_is_translated():
+    celery = parse_deployment("sentinel://:p;w@a:1/2;sentinel://:p;w@b/2?master_name=shop")
+
+    assert celery == parse_deployment("redis+sentinel://:p;w@a:1,b/shop/2")
 
 
 def test_a_url_is_text():

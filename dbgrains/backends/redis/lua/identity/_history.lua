@@ -2,12 +2,16 @@
 --
 --   nothing stored          first use, or everything was deleted     closed for `quarantine`, new generation
 --   another server          restarted, or promoted from a replica    closed, new generation
+--   a token is missing      the same, if scripts cannot call INFO     closed, new generation
 --   silent for over `gap`   no member renewed, or the clock jumped   closed, but renew may open it early
 --   clock behind `last`     stepped back                             nothing may outlast what it could have had
 --
 -- While a shard is closed, no record gets another owner. Returns nil when there is no history and `may_begin` is false,
 -- else { generation, opens, closed_until, gap_until, token, view }. The shard opens when `closed_until` and `gap_until`
 -- have both passed.
+--
+-- Without INFO, a failover shows as a member that has `seen` a larger token than this server has granted. No new grant
+-- can hide that if the failover lasted for `gap`: the shard is then closed until every member has renewed.
 -- include ../../client/_server.lua
 
 -- The largest token that may have been granted before a break. Grants that were acknowledged and then lost used tokens
@@ -21,7 +25,8 @@ local function token_after_break(token, last, closed_until, opens, quarantine)
   return math.max(token, since) + math.max(opens - since, now < last and quarantine or 0)
 end
 
-local function history(quarantine, gap, may_begin)
+-- `shorten` may replace the quarantine of a first use: see _first_quarantine.lua.
+local function history(quarantine, gap, may_begin, seen, shorten)
   local stored = redis.call('HMGET', KEYS[1], 'gen', 'rid', 'ep', 'oa', 'last', 'og', 'vv', 'run', 'ix')
   local is_broken, replid, run = compare_server(stored[2], stored[8])
 
@@ -29,12 +34,13 @@ local function history(quarantine, gap, may_begin)
     if not may_begin then
       return nil
     end
+    local is_unused = shorten and redis.call('EXISTS', KEYS[2]) == 0
+    local opens = now + (is_unused and shorten(quarantine, gap) or quarantine)
     redis.call('HSET', KEYS[1], 'v', '1', 'gen', dec(now), 'rid', replid or '?', 'ep', dec(now),
-      'oa', dec(now + quarantine), 'oc', dec(now), 'last', dec(now), 'run', run or '? ?')
+      'oa', dec(opens), 'oc', dec(now), 'last', dec(now), 'run', run or '? ?')
     if stored[9] == '' then
       redis.call('HSET', KEYS[1], 'ix', dec(now))
     end
-    local opens = now + quarantine
     return { generation = now, opens = opens, closed_until = opens, gap_until = 0, token = now, view = 0 }
   end
 
@@ -49,6 +55,10 @@ local function history(quarantine, gap, may_begin)
   if replid then
     change('rid', replid)
     change('run', run)
+  end
+
+  if is_broken == nil and (seen or 0) > token then
+    is_broken, token = true, seen
   end
 
   if is_broken then

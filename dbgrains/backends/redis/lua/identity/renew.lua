@@ -5,7 +5,7 @@
 -- include _history.lua
 local member, nonce, ttl, quarantine = ARGV[1], ARGV[2], int(ARGV[3]), int(ARGV[4])
 local seen, known_generation, more = int(ARGV[6]), int(ARGV[7]), ARGV[8] == '1'
-local past = history(quarantine, int(ARGV[5]), true)
+local past = history(quarantine, int(ARGV[5]), true, seen)
 remember_terms(quarantine, int(ARGV[5]))
 if past.generation ~= known_generation then
   keep_closed(past, quarantine)

@@ -24,10 +24,11 @@
 -- `terms` are the ttl, gap and quarantine of the members. A process that comes new goes by them: it may have other
 -- settings, and be refused by the members.
 -- include ../../client/_server.lua
+-- include ../../client/_first_quarantine.lua
 
 -- `known` and `seen` are generation and number of the last list that the member has had. Changes `rows`, and returns
 -- the generation.
-local function history(rows, ttl, gap, quarantine, known, seen)
+local function history(rows, ttl, gap, quarantine, known, seen, is_local)
   local stored = redis.call('HMGET', KEYS[1], 'gen', 'last', 'view', 'list', 'rid', 'run', 'seen', 'made', 'terms')
   local generation, last, number, list = stored[1], int(stored[2]), int(stored[3]), stored[4] or ''
   local may_lack_data, replid, run = compare_server(stored[5], stored[6])
@@ -81,7 +82,8 @@ local function history(rows, ttl, gap, quarantine, known, seen)
     if generation and last >= opens then
       before = number -- otherwise no member has had this number
     end
-    opens = now + quarantine
+    local is_first_use = is_local and known == '' and not generation and not next(rows)
+    opens = now + (is_first_use and first_quarantine(quarantine, gap) or quarantine)
     if may_lack_members then
       generation = dec(opens - ttl) ~= generation and dec(opens - ttl) or dec(opens - ttl - 1)
     end

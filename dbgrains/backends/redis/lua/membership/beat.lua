@@ -1,5 +1,6 @@
 -- Register or renew a member, and list all members.
--- KEYS M R   ARGV member ttl generation address data yields_to uses_views unwanted gap quarantine seen
+-- KEYS M R   ARGV member ttl generation address data yields_to uses_views unwanted gap quarantine seen is_local
+-- `is_local` is 1 for a single server on loopback.
 -- `generation` and `seen`, a number, are those of the last list that the member has had; '' and 0 at first. If the list
 -- has another generation, it was made anew: the member registers again. If it has the same one without the member's
 -- row, other members have removed it.
@@ -22,7 +23,7 @@ redis.call('HDEL', KEYS[1], '')
 local member, ttl, known, address, data, yields_to = ARGV[1], int(ARGV[2]), ARGV[3], ARGV[4], ARGV[5], ARGV[6]
 local uses_views, unwanted = ARGV[7] == '1', ARGV[8]
 local rows = read_rows()
-local generation = history(rows, ttl, int(ARGV[9]), int(ARGV[10]), known, int(ARGV[11]))
+local generation = history(rows, ttl, int(ARGV[9]), int(ARGV[10]), known, int(ARGV[11]), ARGV[12] == '1')
 local voted = redis.call('HMGET', KEYS[1], 'votes', 'revoked')
 
 if uses_views and rows[member] and rows[member].ends <= now then
