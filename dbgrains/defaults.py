@@ -4,19 +4,29 @@
     Cluster("shop", kinds=[Counter], redis="redis://localhost:6379")     members that find each other in Redis
 
 `Cluster` imports this module when it needs it, because the parts stand above it. Parts that a program passes itself
-stay as they are.
+stay as they are. The stores that `redis=` creates share one Redis client.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple, Protocol, TypeVar
 
 from dbgrains.config.durability import Durability, check_durability, is_replicated
 from dbgrains.errors import ConfigError
 from dbgrains.interfaces.plugins import ClusterProvider, Extension, IdentityLookup
 from dbgrains.pubsub.topics import Topics
 from dbgrains.reminders.extension import Reminders
+
+if TYPE_CHECKING:
+    from dbgrains.backends.redis.client.opening import RedisAccess
+
+
+class _UsesRedis(Protocol):
+    _redis: RedisAccess
+
+
+_RedisStore = TypeVar("_RedisStore", bound=_UsesRedis)
 
 
 class ClusterParts(NamedTuple):
@@ -33,7 +43,8 @@ def complete(
     lookup: IdentityLookup | None,
     provider: ClusterProvider | None,
     extensions: Sequence[Extension],
-    durability: Durability = "primary",
+    durability: Durability,
+    storage_timeout_s: float,
 ) -> ClusterParts:
     """Return the parts of a cluster, with those that are missing."""
     if check_durability(durability) == "replicated":
@@ -44,24 +55,31 @@ def complete(
     has_topics = any(isinstance(extension, Topics) for extension in extensions)
     has_reminders = any(isinstance(extension, Reminders) for extension in extensions)
     if redis is not None:
+        from dbgrains.backends.redis.client.opening import SharedClient
         from dbgrains.backends.redis.identity import RedisIdentityStorage
         from dbgrains.backends.redis.membership import RedisProvider
         from dbgrains.backends.redis.reminders import RedisReminderStore
         from dbgrains.backends.redis.subscribers import RedisSubscriberStore
         from dbgrains.lookups.db import DbIdentityLookup
 
+        client = SharedClient(timeout_s=storage_timeout_s)
+
+        def shared(store: _RedisStore, *, background: bool) -> _RedisStore:
+            store._redis.share(client, background=background)
+            return store
+
         if not has_topics:
-            added.append(Topics(RedisSubscriberStore(redis, durability=durability)))
+            added.append(Topics(shared(RedisSubscriberStore(redis, durability=durability), background=True)))
         for extension in extensions:
             if isinstance(extension, Topics) and extension.lacks_store:
-                extension.use(RedisSubscriberStore(redis, durability=durability))
+                extension.use(shared(RedisSubscriberStore(redis, durability=durability), background=True))
         if not has_reminders:
-            added.append(Reminders(RedisReminderStore(redis, durability=durability)))
-        return ClusterParts(
-            DbIdentityLookup(RedisIdentityStorage(redis, durability=durability)) if lookup is None else lookup,
-            RedisProvider(redis) if provider is None else provider,
-            [*extensions, *added],
-        )
+            added.append(Reminders(shared(RedisReminderStore(redis, durability=durability), background=True)))
+        if lookup is None:
+            lookup = DbIdentityLookup(shared(RedisIdentityStorage(redis, durability=durability), background=False))
+        if provider is None:
+            provider = shared(RedisProvider(redis), background=False)
+        return ClusterParts(lookup, provider, [*extensions, *added])
     if lookup is not None:
         if not has_reminders and hasattr(getattr(lookup, "storage", None), "reminder_store"):
             added.append(Reminders())

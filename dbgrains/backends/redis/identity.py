@@ -239,13 +239,16 @@ class RedisIdentityStorage:
         return as_text(await self._command("HGET", self._keys[shard].cell(key), "m") or b"").split()
 
     def reminder_store(self) -> RedisReminderStore:
-        """A store for the reminders of the same cluster, on the same server, with connections of its own."""
-        return RedisReminderStore.beside(
+        """A store for the reminders of the same cluster, on the same server. It joins a shared client."""
+        store = RedisReminderStore.beside(
             self._deployment,
             allow_eviction=self._allow_eviction,
             client_factory=self._client_factory,
             durability=self.durability,
         )
+        if self._redis.shared is not None:
+            store._redis.share(self._redis.shared, background=True)
+        return store
 
     async def join(self, shard: int, member: str, nonce: str, address: str, token_seen: int) -> LeaseReply:
         # Everything may have been deleted since the start: store the layout again before another member chooses one.

@@ -28,6 +28,8 @@ from dbgrains.config.durability import Durability
 from dbgrains.errors import ConfigError, StorageUnavailableError
 from dbgrains.interfaces.state_store import ReminderWrite
 from dbgrains.model.identity import check_cluster_name, encoded, shard_of
+from dbgrains.reminders.queue_poller import QueuePoller
+from dbgrains.reminders.schedule import SECOND_US
 from dbgrains.reminders.store import PAGE_MAX, QUEUES_MIN, DuePage, ListPage, Place, ReminderChange, StoredReminder
 from dbgrains.reminders.store_clock import StoreClock
 
@@ -40,6 +42,9 @@ CHANGES_MAX: Final = 64
 
 PAUSE_S: Final = 0.04
 """Time between two looks at the queues that are not behind: what is due within it is read together."""
+
+_SET_BACK_POLLS: Final = 8
+"""Polls that wake every queue after the clock was set back. A queue needs two reads to confirm it."""
 
 POLL_S: Final = 0.25
 """Interval at which a queue is looked at: a reminder that is set for the next second must not wait for a later one."""
@@ -122,7 +127,7 @@ class RedisReminderStore:
         client_factory: ClientFactory | None,
         durability: Durability = "primary",
     ) -> RedisReminderStore:
-        """The store on the server of an identity storage, with connections of its own."""
+        """The store on the server of an identity storage."""
         store = cls.__new__(cls)
         store._wanted_shards = None
         store._begin(deployment, 2.0, allow_eviction, client_factory, durability)
@@ -144,6 +149,9 @@ class RedisReminderStore:
         self._shards = 0
         self._keys = ReminderKeys("", 1)
         self._clock = StoreClock()
+        self._poller = QueuePoller(self._due_soon, POLL_S)
+        self._polled_us = 0
+        self._set_back_until = 0.0
 
     @property
     def durability(self) -> Durability:
@@ -185,6 +193,7 @@ class RedisReminderStore:
             raise
 
     async def stop(self) -> None:
+        await self._poller.stop()
         await self._redis.close()
 
     async def set(
@@ -214,17 +223,17 @@ class RedisReminderStore:
 
     async def get(self, grain: str, name: str) -> StoredReminder | None:
         field = encoded(name)
-        found = await self._client().command("HGET", self._keys.of(grain)[0], field)
+        found = await self._redis.command("HGET", self._keys.of(grain)[0], field)
         return None if found is None else _entry(grain, field, found)
 
     async def of_grain(self, grain: str) -> Sequence[StoredReminder]:
-        found = await self._client().command("HGETALL", self._keys.of(grain)[0])
+        found = await self._redis.command("HGETALL", self._keys.of(grain)[0])
         if isinstance(found, dict):
             return [_entry(grain, as_text(field), entry) for field, entry in found.items()]
         return [_entry(grain, as_text(field), entry) for field, entry in zip(found[::2], found[1::2], strict=True)]
 
     async def count(self, grain: str) -> int:
-        return int(await self._client().command("HLEN", self._keys.of(grain)[0]))
+        return int(await self._redis.command("HLEN", self._keys.of(grain)[0]))
 
     async def due(self, queue: int, place: Place, count: int) -> DuePage:
         last = "" if place.last is None else f"{place.last[0]}|{encoded(place.last[1])}"
@@ -258,20 +267,34 @@ class RedisReminderStore:
 
     async def page(self, queue: int, begin: int, *, failed: bool) -> ListPage:
         key = self._keys.failed(queue) if failed else self._keys.queue(queue)
-        members = await self._client().command("ZRANGE", key, begin, begin + PAGE_MAX - 1)
+        members = await self._redis.command("ZRANGE", key, begin, begin + PAGE_MAX - 1)
         entries = await self._read(queue, [as_text(member) for member in members])
         following = begin + PAGE_MAX if len(members) == PAGE_MAX else 0
         return ListPage([entry for entry in entries if entry is not None], following)
 
     async def used(self, queues: Sequence[int]) -> Sequence[int]:
-        found: list[int] = []
-        for shard in sorted({queue % self._shards for queue in queues}):
+        return await self._select("used", queues)
+
+    async def _due_soon(self, queues: Sequence[int]) -> Sequence[int]:
+        """The queues with an entry that is in flight, due, or due before the next poll; all if the clock went back."""
+        found = await self._select("soon", queues, round((POLL_S + PAUSE_S) * SECOND_US))
+        before_us, self._polled_us = self._polled_us, self.now_us
+        if self._polled_us < before_us:
+            self._set_back_until = asyncio.get_running_loop().time() + _SET_BACK_POLLS * POLL_S
+        return queues if asyncio.get_running_loop().time() < self._set_back_until else found
+
+    async def _select(self, script: str, queues: Sequence[int], *arguments: int) -> Sequence[int]:
+        """Run a script that returns a flag for each queue, on all shards concurrently."""
+
+        async def in_shard(shard: int) -> list[int]:
             some = [queue for queue in queues if queue % self._shards == shard]
             note_answer = self._clock.begin_request()
-            now, *flags = await self._run("used", [self._keys.queue(queue) for queue in some])
+            now, *flags = await self._run(script, [self._keys.queue(queue) for queue in some], arguments)
             note_answer(int(now))
-            found += [queue for queue, flag in zip(some, flags, strict=True) if flag]
-        return found
+            return [queue for queue, flag in zip(some, flags, strict=True) if flag]
+
+        found = await asyncio.gather(*map(in_shard, sorted({queue % self._shards for queue in queues})))
+        return [queue for some in found for queue in some]
 
     async def grains(self, kind: str) -> AsyncIterator[Sequence[str]]:
         """All grains of a kind, or of all kinds (''), that have reminders. Some may come twice."""
@@ -279,9 +302,10 @@ class RedisReminderStore:
             yield grains
 
     async def wait(self, queue: int, seconds: float) -> None:
-        # Until the next moment at which all queues of this process are looked at, so that their commands go together.
-        pause_s = min(seconds, POLL_S)
-        await asyncio.sleep(pause_s + PAUSE_S - (asyncio.get_running_loop().time() + pause_s) % PAUSE_S)
+        if seconds > POLL_S:
+            await self._poller.wait(queue, seconds)
+        else:  # until the next tick, so that the commands of all queues share a pipeline
+            await asyncio.sleep(seconds + PAUSE_S - (asyncio.get_running_loop().time() + seconds) % PAUSE_S)
 
     async def _read(self, queue: int, members: Sequence[str]) -> list[StoredReminder | None]:
         """The entries behind members of a queue. Members without an entry leave the queue."""

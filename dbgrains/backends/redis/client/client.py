@@ -4,11 +4,14 @@ A caller never runs redis-py itself. It leaves a command in a `CommandQueue` and
 queue talk to the server. So a cancelled caller can't leave half a reply in a connection, and a command ends at its
 deadline, whatever the connection does. Commands before it in the queue don't count, as long as they are answered.
 
-A client has three queues, each with connections of its own, so that one sort of command never waits for another:
+A client has four queues, each with connections of its own, so that one sort of command never waits for another:
 
     leases      renewals: sent also while the breaker is open, and their outcome opens and closes the breaker
     rest        everything else: fails at once while the server is known not to answer
-    confirmed   writes that a replica must confirm: has no connection until the first of them
+    background  reminders and topics, where they share a member's client: a burst of jobs must not delay saves
+    confirmed   writes that a replica must confirm
+
+A connection is opened when a queue first needs it.
 
 Scripts are files, which `load_scripts` reads. Sentinels and Redis Clusters have clients of their own: see `sentinel`
 and `cluster`.
@@ -48,6 +51,12 @@ from dbgrains.util.reading_timeout import ROUNDS, ReadingTimeout
 from dbgrains.util.tasks import TaskSet, new_task
 
 START_ATTEMPTS: Final = 3
+
+_BACKGROUND_TIMEOUT_S: Final = 2.0
+"""Minimum timeout of the background queue. The other queues have the short timeout that a lease needs."""
+
+_SHARED_WAITING_MAX: Final = 2048
+"""Capacity of a queue that several stores use."""
 
 _READ_ONLY_SCRIPTS_SINCE: Final = (7, 0)
 
@@ -103,8 +112,9 @@ class ScriptClient(Protocol):
         *,
         weight: int = 1,
         lease: bool = False,
+        background: bool = False,
     ) -> Any:
-        """The script's reply. `weight` is how many records it handles; with `lease` it uses the queue of renewals."""
+        """The script's reply. `weight` is how many records it handles; `lease` and `background` select a queue."""
 
     async def run_confirmed(
         self, script: Script, keys: Sequence[str | bytes], arguments: Sequence[str | bytes | int] = (), weight: int = 1
@@ -114,7 +124,7 @@ class ScriptClient(Protocol):
         StorageUnavailableError if no replica confirms in time. The script has run on the primary in that case.
         """
 
-    async def command(self, *words: str | bytes | int, lease: bool = False) -> Any:
+    async def command(self, *words: str | bytes | int, lease: bool = False, background: bool = False) -> Any:
         """The reply to a plain command whose second word is its key."""
 
     def primaries(self) -> Sequence[RedisClient]:
@@ -157,9 +167,23 @@ class RedisClient:
             "rest", connect, self._record_outcome, connections=connections, timeout_s=timeout_s
         )
         self._confirmed_queue = CommandQueue(
-            "confirmed", connect, self._record_outcome, connections=1, timeout_s=timeout_s, follow_up=wait
+            "confirmed",
+            connect,
+            self._record_outcome,
+            connections=1,
+            timeout_s=timeout_s,
+            follow_up=wait,
+            waiting_max=_SHARED_WAITING_MAX,
         )
-        self._queues = (self._lease_queue, self._rest_queue, self._confirmed_queue)
+        self._background_queue = CommandQueue(
+            "background",
+            connect,
+            self._record_outcome,
+            connections=1,
+            timeout_s=max(timeout_s, _BACKGROUND_TIMEOUT_S),
+            waiting_max=_SHARED_WAITING_MAX,
+        )
+        self._queues = (self._lease_queue, self._rest_queue, self._background_queue, self._confirmed_queue)
 
     @property
     def can_run_read_only(self) -> bool:
@@ -200,9 +224,12 @@ class RedisClient:
         *,
         weight: int = 1,
         lease: bool = False,
+        background: bool = False,
     ) -> Any:
-        """The script's reply. `weight` is how many records it handles; with `lease` it uses the queue of renewals."""
-        return await self._send(self.script_command(script, keys, arguments, weight=weight), lease=lease)
+        """The script's reply. `weight` is how many records it handles; `lease` and `background` select a queue."""
+        return await self._send(
+            self.script_command(script, keys, arguments, weight=weight), lease=lease, background=background
+        )
 
     async def run_confirmed(
         self, script: Script, keys: Sequence[str | bytes], arguments: Sequence[str | bytes | int] = (), weight: int = 1
@@ -210,8 +237,8 @@ class RedisClient:
         command = self.script_command(*with_marker(script, keys), arguments, weight=weight)
         return self.confirmation(await self.exchange(command, confirmed=True))
 
-    async def command(self, *words: str | bytes | int, lease: bool = False) -> Any:
-        return await self._send(Command(words), lease=lease)
+    async def command(self, *words: str | bytes | int, lease: bool = False, background: bool = False) -> Any:
+        return await self._send(Command(words), lease=lease, background=background)
 
     def primaries(self) -> Sequence[RedisClient]:
         return (self,)
@@ -233,7 +260,9 @@ class RedisClient:
             return Command((by_text, script.text, *rest), weight=weight, asking=True)
         return Command((by_hash, script.sha, *rest), (by_text, script.text, *rest), weight=weight)
 
-    async def exchange(self, command: Command, *, lease: bool = False, confirmed: bool = False) -> Any:
+    async def exchange(
+        self, command: Command, *, lease: bool = False, confirmed: bool = False, background: bool = False
+    ) -> Any:
         """Send a command. An error reply is returned as an exception object; raises when there is no reply."""
         if not lease:
             self._breaker, wait_s = self._breaker.admit(asyncio.get_running_loop().time())
@@ -243,7 +272,8 @@ class RedisClient:
                 )
                 away.was_sent = False
                 raise away
-        queue = self._lease_queue if lease else self._confirmed_queue if confirmed else self._rest_queue
+        queue = self._background_queue if background else self._rest_queue
+        queue = self._lease_queue if lease else self._confirmed_queue if confirmed else queue
         try:
             return await queue.send(command)
         except FAILURES as error:
@@ -262,8 +292,8 @@ class RedisClient:
             )
         return reply
 
-    async def _send(self, command: Command, *, lease: bool) -> Any:
-        reply = await self.exchange(command, lease=lease)
+    async def _send(self, command: Command, *, lease: bool, background: bool) -> Any:
+        reply = await self.exchange(command, lease=lease, background=background)
         if isinstance(reply, Exception):
             raise self.translated(reply) from reply
         return reply

@@ -111,6 +111,7 @@ class ClusterClient:
         *,
         weight: int = 1,
         lease: bool = False,
+        background: bool = False,
     ) -> Any:
         """The script's reply, from the node that serves its keys."""
         script, keys = _whole_or_refused(script, keys)
@@ -118,7 +119,7 @@ class ClusterClient:
         def command(client: RedisClient, asking: bool) -> Command:
             return client.script_command(script, keys, arguments, weight=weight, asking=asking)
 
-        client, reply = await self._ask(_slot(keys[0]), command, lease=lease)
+        client, reply = await self._ask(_slot(keys[0]), command, lease=lease, background=background)
         if isinstance(reply, Exception):
             raise client.translated(reply) from reply
         return reply
@@ -135,13 +136,13 @@ class ClusterClient:
         client, reply = await self._ask(_slot(keys[0]), command, confirmed=True)
         return client.confirmation(reply)
 
-    async def command(self, *words: str | bytes | int, lease: bool = False) -> Any:
+    async def command(self, *words: str | bytes | int, lease: bool = False, background: bool = False) -> Any:
         """The reply to a plain command whose second word is its key."""
 
         def command(client: RedisClient, asking: bool) -> Command:
             return Command(words, asking=asking)
 
-        client, reply = await self._ask(_slot(words[1]), command, lease=lease)
+        client, reply = await self._ask(_slot(words[1]), command, lease=lease, background=background)
         if isinstance(reply, Exception):
             raise client.translated(reply) from reply
         return reply
@@ -156,6 +157,7 @@ class ClusterClient:
         *,
         lease: bool = False,
         confirmed: bool = False,
+        background: bool = False,
     ) -> tuple[RedisClient, Any]:
         """Run a command on the node of the slot; returns that node's client and the reply.
 
@@ -168,7 +170,9 @@ class ClusterClient:
         client, asking = self._client(owner), False
         for _ in range(REDIRECTIONS_MAX):
             try:
-                reply = await client.exchange(command(client, asking), lease=lease, confirmed=confirmed)
+                reply = await client.exchange(
+                    command(client, asking), lease=lease, confirmed=confirmed, background=background
+                )
             except StorageUnavailableError:
                 self._refresher.refresh_soon()
                 raise

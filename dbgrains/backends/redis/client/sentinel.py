@@ -74,9 +74,11 @@ class SentinelClient(RedisClient):
         await super().connect(check)
         self._check = check
 
-    async def exchange(self, command: Command, *, lease: bool = False, confirmed: bool = False) -> Any:
+    async def exchange(
+        self, command: Command, *, lease: bool = False, confirmed: bool = False, background: bool = False
+    ) -> Any:
         try:
-            reply = await super().exchange(command, lease=lease, confirmed=confirmed)
+            reply = await super().exchange(command, lease=lease, confirmed=confirmed, background=background)
         except StorageUnavailableError:
             self._refresher.refresh_soon()
             raise
