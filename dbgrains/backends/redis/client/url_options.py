@@ -29,9 +29,10 @@ _PASSED_ON: Final = ("ssl_ca_data", "ssl_ca_path", "ssl_ciphers", "ssl_min_versi
 
 _TLS: Final = ("ssl", "ssl_ca_certs", "ssl_cert_reqs", "ssl_certfile", "ssl_check_hostname", "ssl_keyfile", *_PASSED_ON)
 
-_BOOLEANS: Final = dict.fromkeys(("1", "t", "true", "y", "yes"), True) | dict.fromkeys(
-    ("0", "f", "false", "n", "no"), False
-)
+_BOOLEANS: Final[Mapping[str, bool]] = {
+    **dict.fromkeys(("1", "t", "true", "y", "yes"), True),
+    **dict.fromkeys(("0", "f", "false", "n", "no"), False),
+}
 
 _VERIFIES: Final = {"none": False, "optional": True, "required": True}
 """By `ssl_cert_reqs`. For a TLS client, `optional` means the same as `required`."""
