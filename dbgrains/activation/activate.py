@@ -27,10 +27,9 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 from dbgrains.activation.activation import GrainCell
+from dbgrains.activation.call_chain import call_name, calls_in
 from dbgrains.activation.hosted_kind import PendingPhase, deliver, refuse
-from dbgrains.activation.turn import call_name, calls_in
-from dbgrains.actor.process import ReplyTo, has_given_up
-from dbgrains.actor.turn import step_to_end
+from dbgrains.actor.process import ReplyTo, is_abandoned
 from dbgrains.errors import (
     ActivationFailedError,
     DbgrainsError,
@@ -43,9 +42,10 @@ from dbgrains.errors import (
 from dbgrains.interfaces.plugins import BulkLookup, Elsewhere, Granted, Later
 from dbgrains.logger import get_logger
 from dbgrains.model.identity import ClusterIdentity
+from dbgrains.util.awaitables import step_to_end
 from dbgrains.util.can_wait import Handling, handling_of
 from dbgrains.util.failure_text import failure_fields, summary_of
-from dbgrains.util.limits import budget_of, by_demand
+from dbgrains.util.rate_limit import budget_of, by_demand
 from dbgrains.versioning.rerouting import refused_by
 
 if TYPE_CHECKING:
@@ -54,7 +54,7 @@ if TYPE_CHECKING:
     from dbgrains.actor.system import ActorSystem
     from dbgrains.config import ActivationBudgetConfig
     from dbgrains.interfaces.plugins import Admission, IdentityLookup
-    from dbgrains.util.limits import TokenBucket
+    from dbgrains.util.rate_limit import TokenBucket
 
 INTERVAL_S: Final = 0.02
 """Time between two checks for waiting activations whose turn has come."""
@@ -437,7 +437,7 @@ class AdmissionRequests:
         until = self._now() + (later.retry_after_s if later.sooner is None else 0.0)
         for item in pending.take_parked():
             _, sender, _, deadline = item
-            if not has_given_up(sender, deadline, until):
+            if not is_abandoned(sender, deadline, until):
                 pending.park(item)
             elif isinstance(sender, ReplyTo):
                 sender.fail(

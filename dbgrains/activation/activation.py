@@ -22,7 +22,9 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 from weakref import WeakSet
 
-from dbgrains.activation.effects import Operation, has_effects, note_effect
+from dbgrains.activation.call_chain import begin_call, call_name, calls_in, calls_made_by, waits_for_any
+from dbgrains.activation.effects import Operation, has_effects, record_effect
+from dbgrains.activation.job_attempt import OUTBOX_HEADER
 from dbgrains.activation.one_way import SENT_ON_HEADER, OnewayLine, OnewaySender, OwnLine
 from dbgrains.activation.turn import (
     CURRENT_TURN,
@@ -30,17 +32,12 @@ from dbgrains.activation.turn import (
     RunningTurns,
     Turn,
     TurnHeaders,
-    begin_call,
-    call_name,
-    calls_in,
-    calls_made_by,
     is_marked,
     mailbox_turn,
     method_turn,
     responsible_turns,
     running_turn,
     waits_for,
-    waits_for_any,
 )
 from dbgrains.actor.actor_cell import ActorCell
 from dbgrains.actor.fence import with_header
@@ -50,30 +47,20 @@ from dbgrains.actor.mailbox.batching import BatchReply
 from dbgrains.actor.messages import STARTED, Lifecycle, Started, Stopped, Stopping
 from dbgrains.actor.pid import PID
 from dbgrains.actor.process import (
-    FIRST_STEP,
-    LATER_STEP,
-    OUTBOX_HEADER,
+    FOLLOW_UP,
     OWN_MESSAGE_HEADER,
+    SELF_LOOP,
     Headers,
     ReplyTo,
     Sender,
-    has_given_up,
+    is_abandoned,
     passed_on,
     turn_not_reached,
 )
 from dbgrains.actor.propagation import queued
+from dbgrains.actor.reply import GatedReply
 from dbgrains.actor.scheduler.workers import Waiting
-from dbgrains.actor.turn import (
-    APPLIED,
-    APPLIED_IN_METHOD,
-    BLOCKED,
-    ENDED,
-    MAY_WAIT,
-    RUNNING,
-    STOPPED,
-    SYSTEM_TURN,
-    GatedReply,
-)
+from dbgrains.actor.status import APPLIED, APPLIED_IN_METHOD, BLOCKED, ENDED, MAY_WAIT, RUNNING, STOPPED, SYSTEM_TURN
 from dbgrains.errors import (
     ActorFailedError,
     CallCycleError,
@@ -218,7 +205,7 @@ class GrainCell(ActorCell):
             method = turn.method if isinstance(turn, Turn) else self.name_of(self._message)
             callback = self._system.propagation.resumed(self, method, callback)
         callback = partial(self._run_callback, turn, callback)
-        note_effect(responsible_turns(self))  # what `awaitable` does is not seen
+        record_effect(responsible_turns(self))  # what `awaitable` does is not seen
         CURRENT_TURN.set(None)  # the turn doesn't wait for `awaitable`: a task made for it is not part of the turn
         try:
             super().reenter_after(awaitable, callback)
@@ -241,21 +228,21 @@ class GrainCell(ActorCell):
 
     def send(self, target: PID | ReplyTo, message: object, headers: Headers | None = None) -> None:
         super().send(target, message, headers)
-        note_effect(responsible_turns(self))
+        record_effect(responsible_turns(self))
 
     def _gated(self, target: PID | ReplyTo, headers: Headers | None) -> Headers | None:
         headers = super()._gated(target, headers)
         if target is self._pid and (self._system.in_turn or not self._system.in_timer):  # not sent by a timer
             works_for_itself = self._rare is not None and self._rare.idle_since is not None
-            return with_header(headers, OWN_MESSAGE_HEADER, LATER_STEP if works_for_itself else FIRST_STEP)
+            return with_header(headers, OWN_MESSAGE_HEADER, SELF_LOOP if works_for_itself else FOLLOW_UP)
         return headers
 
     def _spawn(self, props: Props, name: str) -> PID:
-        note_effect(responsible_turns(self))  # what the child does is not seen
+        record_effect(responsible_turns(self))  # what the child does is not seen
         return super()._spawn(props, name)
 
     def _timer_started(self) -> None:
-        note_effect(responsible_turns(self))
+        record_effect(responsible_turns(self))
 
     async def _send_wait(self, target: PID, message: object, timeout: float | None) -> None:
         with Operation(responsible_turns(self)):
@@ -310,7 +297,7 @@ class GrainCell(ActorCell):
         return type(message).__name__
 
     @property
-    def awaited_step(self) -> PendingActivation | None:
+    def transition(self) -> PendingActivation | None:
         """The start or stop that runs in the current turn, with the calls that wait for it; None in other turns."""
         if not isinstance(self._message, Lifecycle):
             return None
@@ -320,7 +307,7 @@ class GrainCell(ActorCell):
     @property
     def start_headers(self) -> Headers | None:
         """The headers of the oldest call that waits for the start that runs in the current turn."""
-        step = self.awaited_step
+        step = self.transition
         return step.parked[0][2] if step is not None and step.parked else None
 
     def waits_for(self, headers: Headers) -> bool:
@@ -389,9 +376,9 @@ class GrainCell(ActorCell):
         return {name: text for name, text in headers.items() if name != IDEMPOTENCY_HEADER}
 
     @property
-    def copy_answer(self) -> Callable[[object], object]:
+    def copy_response(self) -> Callable[[object], object]:
         """The function that copies answers as if they went to another process: by their own codec, if any."""
-        return self._system.copy_to_travel
+        return self._system.copy_for_wire
 
     def _answers_later(self, sender: ReplyTo) -> None:
         super()._answers_later(sender)
@@ -416,23 +403,23 @@ class GrainCell(ActorCell):
         """Messages that wait for room in the mailbox."""
         return 0 if self.box is None else len(self.box.line or ())
 
-    def accept_left_behind(self, marks: Collection[str] | None) -> None:
+    def accept_buffered(self, marks: Collection[str] | None) -> None:
         """Accept the one-way calls that wait for room, of the grains with these marks. None: of all grains."""
         if self._running_turns is not None and (line := self._running_turns.one_way_line) is not None:
-            line.accept_left_behind(marks)
+            line.accept_buffered(marks)
         if marks is not None and (own_line := self.get(OwnLine)) is not None:
-            own_line.accept_left_behind(marks)
+            own_line.accept_buffered(marks)
 
     # --- the activator is told ----------------------------------------------------------------------
 
     @property
-    def is_awaited(self) -> bool:
-        return super().is_awaited or self._activator.one_way_calls.holds_back((self.kind, self.identity))
+    def has_pending_replies(self) -> bool:
+        return super().has_pending_replies or self._activator.one_way_calls.holds_back((self.kind, self.identity))
 
     @property
-    def has_first_steps(self) -> bool:
-        """True if the mailbox has a message that is marked as `FIRST_STEP`."""
-        return any((item[2] or NO_HEADERS).get(OWN_MESSAGE_HEADER) == FIRST_STEP for item in self.box or ())
+    def has_follow_ups(self) -> bool:
+        """True if the mailbox has a message that is marked as `FOLLOW_UP`."""
+        return any((item[2] or NO_HEADERS).get(OWN_MESSAGE_HEADER) == FOLLOW_UP for item in self.box or ())
 
     @property
     def has_oneway_calls(self) -> bool:
@@ -445,11 +432,11 @@ class GrainCell(ActorCell):
         return False
 
     @property
-    def end_waits_for_methods(self) -> bool:
+    def is_draining_methods(self) -> bool:
         """True if the activation stops as soon as those methods have ended."""
         return False
 
-    def end_without_turns(self) -> bool:
+    def stop_inline(self) -> bool:
         """End an idle activation in this step, if no code of its class has to run for that. Returns whether it has."""
         return False
 
@@ -578,7 +565,7 @@ class TypedCell(GrainCell):
 
     def respond(self, message: object, headers: Headers | None = None) -> None:
         if (turn := self._turn_beside) is not None:
-            self._answer(turn.caller, self.copy_answer(message), passed_on(headers))
+            self._answer(turn.caller, self.copy_response(message), passed_on(headers))
         elif (self._status & RUNNING or self._sender is not None) and not self._is_background_task:
             super().respond(message, headers)
         else:
@@ -859,12 +846,12 @@ class TypedCell(GrainCell):
         elif isinstance(sender, ReplyTo):
             sender.fail(self.not_started_fenced())
 
-    def has_given_up(self) -> bool:
+    def is_abandoned(self) -> bool:
         """True if the caller has given up, or its deadline has passed, so that the method need not begin.
 
         The sender is told in any case: it may record which calls have run, as that of an idempotency key does.
         """
-        if not has_given_up(self._sender, getattr(self._sender, "deadline", None), self.system.clock.now()):
+        if not is_abandoned(self._sender, getattr(self._sender, "deadline", None), self.system.clock.now()):
             return False
         self.fail_call(turn_not_reached(type(self._message).__name__, self.describe()))
         return True
@@ -990,25 +977,25 @@ class TypedCell(GrainCell):
         return super().is_idle and (self._running_turns is None or not self._running_turns.is_busy)
 
     @property
-    def is_awaited(self) -> bool:
+    def has_pending_replies(self) -> bool:
         turns = self._running_turns
         if self.box and self._activator.may_be_last(self.kind) and self.has_oneway_calls:
             return True  # it runs these calls first, because perhaps no other activation follows
         if turns is not None and any(later.is_oneway for later in turns.deferred):
             return True  # a one-way call has not ended, and its caller has gone on
-        return super().is_awaited or (turns is not None and self._any_waits(turns.callers))
+        return super().has_pending_replies or (turns is not None and self._any_waits(turns.callers))
 
     @property
     def has_interleaved_methods(self) -> bool:
         return self._running_turns is not None and bool(self._running_turns.interleaved_methods)
 
     @property
-    def end_waits_for_methods(self) -> bool:
+    def is_draining_methods(self) -> bool:
         return self.has_interleaved_methods and self.running_turns.is_finishing
 
-    def end_without_turns(self) -> bool:
+    def stop_inline(self) -> bool:
         actor = self._actor  # a `GrainActor`, unless middleware stands around it
-        if self._rare is not None or self.box is not None or not self.is_idle or self.is_awaited:
+        if self._rare is not None or self.box is not None or not self.is_idle or self.has_pending_replies:
             return False
         if not getattr(actor, "has_no_end", False):
             return False

@@ -186,7 +186,7 @@ class Activator:
             return
         pending = hosted.pending.get(identity)
         if pending is not None and pending.cell is not None and GONE_ON_HEADER in (headers or ()):
-            pending.cell.accept_left_behind(None)  # a grain that ends answers no probe, so all its callers go on
+            pending.cell.accept_buffered(None)  # a grain that ends answers no probe, so all its callers go on
         # A grain may call others when it ends. If this is the last member, they are started here.
         is_late = self.starts_late and (
             type(headers) is GatedHeaders or (isinstance(sender, ClusterCall) and sender.is_of_last_turn)

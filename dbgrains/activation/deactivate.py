@@ -29,11 +29,11 @@ from dbgrains.actor.fence import Gate
 from dbgrains.actor.messages import POISON_PILL, PoisonPill, Stopped, Stopping
 from dbgrains.actor.process import ReplyTo
 from dbgrains.actor.scheduler.budget import Slices
-from dbgrains.actor.turn import step_to_end
 from dbgrains.errors import ActivationFailedError, DbgrainsError, FencedError, Outcome, RequestCancelledError
 from dbgrains.grains.context import GrainBase
 from dbgrains.interfaces.plugins import BulkRelease
 from dbgrains.logger import get_logger
+from dbgrains.util.awaitables import step_to_end
 from dbgrains.util.can_wait import Handling, handling_of
 from dbgrains.util.log_summary import LogSummary
 
@@ -137,7 +137,7 @@ class ActivationStopper:
             self._waiting_count -= 1
 
     def passivate(self, cell: GrainCell, answers_until: float | None = None) -> None:
-        if cell.end_without_turns():
+        if cell.stop_inline():
             return
         is_active = cell.hosted.active.get(cell.identity) is cell
         pending = self._begin(cell)
@@ -183,10 +183,10 @@ class ActivationStopper:
             return False
         if self._activator.closed is None:
             return cell.has_oneway_calls or cell.has_interleaved_methods
-        if cell.is_awaited:
+        if cell.has_pending_replies:
             return True
         is_early = self._system.clock.now() < self.own_messages_until
-        return is_early and (cell.has_first_steps or cell.has_interleaved_methods)
+        return is_early and (cell.has_follow_ups or cell.has_interleaved_methods)
 
     def _check_answers(
         self, pending: PendingActivation, cell: GrainCell, pause_s: float, held_since: float | None
@@ -382,7 +382,7 @@ class ActivationStopper:
 
     def _methods_are_late(self, cell: GrainCell) -> None:
         """Cancel only interleaved methods: other turns and `on_stopping` have their usual time."""
-        if cell.end_waits_for_methods:
+        if cell.is_draining_methods:
             self._is_late(cell)
 
     def _is_late(self, cell: GrainCell) -> None:
@@ -463,7 +463,7 @@ async def sweep_idle(activator: Activator, hosted: HostedKind, idle_timeout_s: f
         used_before = coarse.refresh() - idle_timeout_s - pause_s
         for number, (identity, cell) in enumerate(list(hosted.active.items()), start=1):
             # `may_act`: the grain may want to save something when it ends.
-            is_idle = cell.idle_since < used_before and cell.is_idle and not cell.is_awaited
+            is_idle = cell.idle_since < used_before and cell.is_idle and not cell.has_pending_replies
             if is_idle and cell.may_act and identity not in hosted.kind.always:
                 activator.passivate(cell)
             if number % CELLS_PER_STEP == 0:

@@ -45,12 +45,12 @@ def has_effects(turn: CountsEffects | None) -> bool:
     return turn is not None and (turn.effects > 0 or turn.shares_effects or _has_failed_elsewhere(turn))
 
 
-def note_effect(turns: Collection[CountsEffects | SharedEffects]) -> None:
+def record_effect(turns: Collection[CountsEffects | SharedEffects]) -> None:
     for turn in turns:
         turn.effects += 1
 
 
-def note_failure(turn: CountsEffects | SharedEffects, error: BaseException, *, was_counted: bool) -> None:
+def record_failure(turn: CountsEffects | SharedEffects, error: BaseException, *, was_counted: bool) -> None:
     """Note that an operation of the turn has failed. `was_counted`: it began as an effect, and was no read."""
     if isinstance(error, asyncio.CancelledError):
         return
@@ -82,9 +82,9 @@ class Operation:
             for turn in self._turns:
                 if turn.job is not None:
                     turn.job.check_not_suspended()
-            note_effect(self._turns)
+            record_effect(self._turns)
 
     def __exit__(self, _: object, error: BaseException | None, __: object) -> None:
         if error is not None:
             for turn in self._turns:
-                note_failure(turn, error, was_counted=not self._is_repeatable)
+                record_failure(turn, error, was_counted=not self._is_repeatable)

@@ -21,21 +21,21 @@ from itertools import islice
 from math import inf
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from dbgrains.activation.call_chain import CALLS_MAX
 from dbgrains.activation.deduplication import DIGEST_HEADER, IdempotencyCache
 from dbgrains.activation.one_way import OnewaySender
 from dbgrains.activation.request_queue import QueueLimit
-from dbgrains.activation.turn import CALLS_MAX
 from dbgrains.actor.future import Future
 from dbgrains.actor.mailbox import Overflow, bounded
 from dbgrains.actor.mailbox.batching import MessageBatch
-from dbgrains.actor.process import CHAIN_HEADER, GIVEN_UP, Headers, ReplyTo, has_given_up, turn_not_reached
+from dbgrains.actor.process import ABANDONED, CHAIN_HEADER, Headers, ReplyTo, is_abandoned, turn_not_reached
 from dbgrains.errors import DbgrainsError, MovedError, StorageUnavailableError
 from dbgrains.grains.context import ForgetGrain
 from dbgrains.grains.idempotency_key import IDEMPOTENCY_HEADER, unsure_since
 from dbgrains.grains.method import CallMessage
 from dbgrains.logger import get_logger
 from dbgrains.messaging.call import GONE_ON_HEADER, IN_LINE_HEADER, MAX_ACTIVE_HEADER, Activate
-from dbgrains.util.limits import backoff_s
+from dbgrains.util.backoff import backoff_s
 from dbgrains.util.tasks import TaskSet
 
 if TYPE_CHECKING:
@@ -111,7 +111,7 @@ class HostedKind:
         always = self.kind.always
         others = (one for identity, one in self.active.items() if one is not newest and identity not in always)
         first = list(islice(others, LEAST_USED_MAX))
-        return min(first, key=lambda one: (one.is_awaited, not one.is_idle), default=None)
+        return min(first, key=lambda one: (one.has_pending_replies, not one.is_idle), default=None)
 
     def failed(self, identity: str, error: DbgrainsError, now: float) -> None:
         """Remember a failed activation, so that the next attempt comes after a pause."""
@@ -339,7 +339,7 @@ class PendingActivation:
         if self.phase is not PendingPhase.STARTING or not self.parked:
             return None
         message, sender, headers, deadline = self.parked[0]
-        if type(message) is not ForgetGrain or not isinstance(sender, ReplyTo) or has_given_up(sender, deadline, now):
+        if type(message) is not ForgetGrain or not isinstance(sender, ReplyTo) or is_abandoned(sender, deadline, now):
             return None
         self.only_forgets = True
         self.unpark(sender)
@@ -358,13 +358,13 @@ class PendingActivation:
             self._room = None
 
     def has_callers(self, now: float) -> bool:
-        return any(not has_given_up(sender, deadline, now) for _, sender, _, deadline in self.parked)
+        return any(not is_abandoned(sender, deadline, now) for _, sender, _, deadline in self.parked)
 
     def take_wanted(self, now: float) -> list[Queued]:
         """Remove and return the requests whose callers still wait, in order. The others are refused."""
         wanted: list[Queued] = []
         for item in self.take_parked():
-            if has_given_up(item[1], item[3], now):
+            if is_abandoned(item[1], item[3], now):
                 self.expire(item)
             else:
                 wanted.append(item)
@@ -372,7 +372,7 @@ class PendingActivation:
 
     def is_wanted(self, now: float) -> bool:
         """True if a caller still waits. Requests whose caller has given up are refused."""
-        if any(has_given_up(sender, deadline, now) for _, sender, _, deadline in self.parked):
+        if any(is_abandoned(sender, deadline, now) for _, sender, _, deadline in self.parked):
             self.park_first(self.take_wanted(now))
         return bool(self.parked)
 
@@ -397,7 +397,7 @@ class PendingActivation:
         """Time at which the last caller gives up that waits for the start: see `ReplyTo.waits_until`."""
         if self.phase is not PendingPhase.STARTING:
             return None
-        latest = GIVEN_UP
+        latest = ABANDONED
         for _, sender, _, deadline in self.parked:
             until = sender.waits_until if isinstance(sender, ReplyTo) else deadline
             if until is None:
@@ -443,7 +443,7 @@ def deliver(item: Queued, cell: GrainCell, config: ClusterConfig) -> None:
     if type(message) is Activate:
         marks = None if headers is None else headers.get(GONE_ON_HEADER)
         if marks:
-            cell.accept_left_behind(frozenset(marks.split()))
+            cell.accept_buffered(frozenset(marks.split()))
         if isinstance(sender, ReplyTo):
             news = {} if marks is None else {IN_LINE_HEADER: str(cell.in_line)}
             if (limit := cell.hosted.kind.max_active) is not None and len(cell.hosted.active) >= limit:
@@ -462,7 +462,7 @@ def deliver(item: Queued, cell: GrainCell, config: ClusterConfig) -> None:
                 cell.system.clock.now,
                 cell.system.loop.call_later,
                 partial(Future, cell.system),
-                cell.system.copy_to_travel,
+                cell.system.copy_for_wire,
             )
         as_sent = headers.get(DIGEST_HEADER)
         digest = message.digest(as_sent) if isinstance(message, CallMessage) else as_sent

@@ -19,12 +19,11 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any, ClassVar
 
 from dbgrains.activation.cancellation import limited
-from dbgrains.activation.job_attempt import run_attempt
+from dbgrains.activation.job_attempt import OUTBOX_HEADER, run_attempt
 from dbgrains.activation.turn import CURRENT_TURN, DeferredReply, InterleavedTurn, Turn, mailbox_turn
 from dbgrains.actor.messages import Restarting, Started, Stopped, Stopping
-from dbgrains.actor.process import OUTBOX_HEADER, Headers, ReplyTo
+from dbgrains.actor.process import Headers, ReplyTo
 from dbgrains.actor.scheduler.workers import WAITS
-from dbgrains.actor.turn import step_to_end
 from dbgrains.errors import ConfigError, DbgrainsError, Outcome, RequestCancelledError
 from dbgrains.grains.context import ForgetGrain, GrainBase, GrainForgotten
 from dbgrains.grains.hooks import awaitable
@@ -32,6 +31,7 @@ from dbgrains.grains.method import InvalidValue
 from dbgrains.grains.reentrancy import TurnDecision, TurnMode
 from dbgrains.grains.resources import Resources
 from dbgrains.grains.streams import StreamCancel, StreamNext, check_stream_count, open_stream, stream_message
+from dbgrains.util.awaitables import step_to_end
 from dbgrains.util.can_wait import Handling, cannot_wait, handling_of, may_wait
 
 if TYPE_CHECKING:
@@ -173,7 +173,7 @@ class InlineGrainActor(GrainActor):
                 step_to_end(self._begin(context, hook) if isinstance(message, Started) else hook())
             return None
         try:
-            return context.system.copy_to_travel(step_to_end(self._on_receive(context, message)))
+            return context.system.copy_for_wire(step_to_end(self._on_receive(context, message)))
         except BaseException as error:  # noqa: BLE001 - whatever `on_receive` raises is for the sender
             self._fail_message(context, error)
             return None
@@ -288,7 +288,7 @@ class WaitingGrainActor(GrainActor):
             context.fail_call(context.method_cycle_error(method, context.headers))
         elif not context.may_act:
             context.refuse_call()
-        elif not method.oneway and context.has_given_up():  # the caller of a one-way method has its answer already
+        elif not method.oneway and context.is_abandoned():  # the caller of a one-way method has its answer already
             return None
         elif method.is_stream:
             return self._open_stream(context, handler, message, context.headers, answer=context.fail_call)
@@ -440,7 +440,7 @@ class WaitingGrainActor(GrainActor):
         return self._on_message(context, message)
 
     async def _start(self, context: TypedCell) -> None:
-        pending = context.awaited_step
+        pending = context.transition
         if pending is not None and (request := pending.take_forget_request(context.system.clock.now())) is not None:
             await self._start_to_forget(context, *request)
             return
@@ -508,7 +508,7 @@ class WaitingGrainActor(GrainActor):
             work = self._on_receive(context, message)
             limit_s = self._kind.turn_timeout_s
             answer = await (work if limit_s is None else limited(work, limit_s))
-            return context.system.copy_to_travel(answer)
+            return context.system.copy_for_wire(answer)
         except BaseException as error:  # noqa: BLE001 - whatever `on_receive` raises is for the sender
             self._fail_message(context, error)
             return None

@@ -11,6 +11,9 @@ from dbgrains.activation.turn import CURRENT_TURN, Turn
 from dbgrains.errors import FeatureUnavailableError, GrainError, NonRetryableError, Outcome
 from dbgrains.grains.method import InvalidValue
 
+OUTBOX_HEADER: Final = "dbgrains-outbox"
+"""Marks a call as a job. The value names the grain that stores the job, and the job's number."""
+
 TIMEOUT_HEADER: Final = "dbgrains-job-timeout"
 """The job's `timeout` option, in seconds."""
 

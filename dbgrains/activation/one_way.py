@@ -14,7 +14,7 @@ from typing import Any, Final, NamedTuple
 
 from dbgrains.actor.mailbox import Mailbox
 from dbgrains.actor.mailbox.backpressure import Place
-from dbgrains.actor.process import GIVEN_UP, Headers, ReplyTo
+from dbgrains.actor.process import ABANDONED, Headers, ReplyTo
 from dbgrains.errors import DbgrainsError, Outcome
 
 SENT_ON_HEADER: Final = "dbgrains-sent-on"
@@ -46,7 +46,7 @@ class OnewaySender(ReplyTo):
 
     def accept(self) -> None:
         """Answer: the call is in the mailbox, or has begun. Does nothing if it was refused or cancelled before."""
-        if self.is_in_line or (self._sender is not None and self._sender.waits_until == GIVEN_UP):
+        if self.is_in_line or (self._sender is not None and self._sender.waits_until == ABANDONED):
             return
         sender, self._sender = self._sender, None
         if sender is not None:
@@ -104,7 +104,7 @@ class OnewayLine:
             sender.is_in_line = True
             self._waiting[sender] = headers.get(TOLD_BY_HEADER), place
 
-    def accept_left_behind(self, marks: Collection[str] | None) -> None:
+    def accept_buffered(self, marks: Collection[str] | None) -> None:
         """Accept the calls of the grains with these marks. None: of all grains."""
         for sender, (mark, _) in list(self._waiting.items()):
             if mark is not None and (marks is None or mark in marks):
@@ -141,4 +141,4 @@ class OnewayLine:
 class OwnLine(NamedTuple):
     """Stored in the context of a grain that lets calls wait outside its mailbox, as a topic does."""
 
-    accept_left_behind: Callable[[Collection[str]], None]
+    accept_buffered: Callable[[Collection[str]], None]

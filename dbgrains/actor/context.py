@@ -17,9 +17,9 @@ if TYPE_CHECKING:
     from dbgrains.actor.future import Future
     from dbgrains.actor.pid import PID
     from dbgrains.actor.props import Props
+    from dbgrains.actor.reply import SharedRequest
     from dbgrains.actor.system import ActorSystem
     from dbgrains.actor.timers import Timers
-    from dbgrains.actor.turn import SharedRequest
 
 T = TypeVar("T")
 

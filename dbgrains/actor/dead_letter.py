@@ -15,7 +15,7 @@ from dbgrains.actor.process import OWN_MESSAGE_HEADER, Headers, Process, ReplyTo
 from dbgrains.errors import DbgrainsError, NotHereError, Outcome
 from dbgrains.logger import get_logger
 from dbgrains.serialization.message_copy import copied
-from dbgrains.util.limits import LogThrottle
+from dbgrains.util.rate_limit import LogThrottle
 
 if TYPE_CHECKING:
     from dbgrains.actor.system import ActorSystem

@@ -20,19 +20,17 @@ Headers: TypeAlias = Mapping[str, str]
 CHAIN_HEADER: Final = "dbgrains-chain"
 """The header with the call chain, by which `grains.turns` finds cycles."""
 
-OUTBOX_HEADER: Final = "dbgrains-outbox"
-"""Header of a call that the outbox makes: the grain with whose reminders it is stored, and its number."""
 
 OWN_MESSAGE_HEADER: Final = "dbgrains-own-message"
 """Marks a message that a grain has sent to itself, with one of the next two values. Timers don't set it."""
 
-FIRST_STEP: Final = "first"
+FOLLOW_UP: Final = "first"
 """The grain sent it while it handled a call or message of another sender."""
 
-LATER_STEP: Final = "later"
+SELF_LOOP: Final = "later"
 """The grain sent it while it handled one of its own, as a loop does."""
 
-GIVEN_UP: Final = float("-inf")
+ABANDONED: Final = float("-inf")
 """`waits_until` of a caller that does not wait any more."""
 
 
@@ -140,7 +138,7 @@ class ReplyTo:
 
     @property
     def waits_until(self) -> float | None:
-        """Time at which the caller gives up, in `Clock.now` time; `GIVEN_UP` if it has.
+        """Time at which the caller gives up, in `Clock.now` time; `ABANDONED` if it has.
 
         None: it waits without a limit, or has its answer.
         """
@@ -150,7 +148,7 @@ class ReplyTo:
 Sender: TypeAlias = PID | ReplyTo | None
 
 
-def has_given_up(sender: Sender, deadline: float | None, now: float) -> bool:
+def is_abandoned(sender: Sender, deadline: float | None, now: float) -> bool:
     """True if a request need not begin: its caller doesn't wait any more. A plain message has no caller that could give
     up; its deadline was for the wait for room."""
     return (

@@ -114,7 +114,7 @@ class Propagation:
             headers = propagator.carry(headers)
         return headers or None
 
-    def carried_again(self, context: Any) -> Headers | None:
+    def carried_recurring(self, context: Any) -> Headers | None:
         """Return the headers for what happens again and again after the running code of `context`.
 
         A trace would have no end. What a grain sets up when it starts belongs to no caller: it is for all who call.

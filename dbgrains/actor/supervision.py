@@ -30,15 +30,15 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias
 from dbgrains.actor.messages import STARTED
 from dbgrains.actor.pid import PID
 from dbgrains.actor.process import Headers, Sender
-from dbgrains.actor.turn import SharedRequest
+from dbgrains.actor.reply import SharedRequest
 from dbgrains.config import check_count, check_function, check_positive
 from dbgrains.errors import ConfigError
 from dbgrains.logger import get_logger
+from dbgrains.util.backoff import Failures, RestartPolicy, backoff_s
 from dbgrains.util.failure_text import repr_of
-from dbgrains.util.limits import Failures, RestartPolicy, backoff_s
 
 if TYPE_CHECKING:
-    from dbgrains.actor.lifecycle import LivingCell
+    from dbgrains.actor.lifecycle import LifecycleCell
     from dbgrains.actor.system import ActorSystem
 
 _log = get_logger(__name__)
@@ -222,7 +222,7 @@ DEFAULT_STRATEGY: Final[SupervisorStrategy] = OneForOne()
 class Failure:
     """System message to a parent that decides itself: `child` failed on `message`."""
 
-    child: LivingCell
+    child: LifecycleCell
     reason: BaseException
     message: object
 
@@ -256,7 +256,7 @@ class Continuation:
     message: object
     sender: Sender
     headers: Headers | None
-    is_tie: bool = True
+    is_dependent: bool = True
     """False if it doesn't matter when the actor ends before this turn."""
     request: SharedRequest | None = None
     """None if the message has no sender."""
@@ -269,7 +269,7 @@ class Supervising:
 
     _system: ActorSystem
 
-    def _cells_of(self, pids: Sequence[PID]) -> list[LivingCell]:
+    def _cells_of(self, pids: Sequence[PID]) -> list[LifecycleCell]:
         raise NotImplementedError
 
     def now(self) -> float:
@@ -297,20 +297,20 @@ class Supervising:
 class Guardian(Supervising):
     """Supervisor of actors without a parent. Actors with the same strategy object count as siblings."""
 
-    def __init__(self, cell: LivingCell) -> None:
+    def __init__(self, cell: LifecycleCell) -> None:
         self._system = cell._system
         self._strategy: SupervisorStrategy = cell.props.guardian or DEFAULT_STRATEGY
         self._first = cell
 
-    def handle(self, cell: LivingCell, reason: BaseException, message: object) -> None:
+    def handle(self, cell: LifecycleCell, reason: BaseException, message: object) -> None:
         """Let the strategy decide about `cell`, which failed."""
         apply_strategy(self._strategy, self, cell, reason, message)
 
-    def _cells(self) -> list[LivingCell]:
+    def _cells(self) -> list[LifecycleCell]:
         own = self._first.props.guardian
         if own is None:
             return [self._first]
-        siblings: list[LivingCell] = [cell for cell in self._system.root_cells() if cell.props.guardian is own]
+        siblings: list[LifecycleCell] = [cell for cell in self._system.root_cells() if cell.props.guardian is own]
         return siblings if self._first in siblings else [self._first, *siblings]
 
     @property
@@ -321,13 +321,13 @@ class Guardian(Supervising):
         _log.error("failure escalated beyond the root: the actor is stopped", actor=self._first.describe())
         self._first.stop_cell()
 
-    def _cells_of(self, pids: Sequence[PID]) -> list[LivingCell]:
+    def _cells_of(self, pids: Sequence[PID]) -> list[LifecycleCell]:
         ids = {pid.id for pid in pids}
         return [cell for cell in self._cells() if cell.id in ids]
 
 
 def apply_strategy(
-    strategy: SupervisorStrategy, supervisor: Supervisor, child: LivingCell, reason: BaseException, message: object
+    strategy: SupervisorStrategy, supervisor: Supervisor, child: LifecycleCell, reason: BaseException, message: object
 ) -> None:
     """Let `strategy` decide about `child`. If the strategy raises an error, the child is stopped."""
     rare = child._rare_state()

@@ -67,7 +67,7 @@ class Timer:
         self._owner = owner
         self._target = target
         is_local = owner.system.registry.is_local(target)
-        self._message = copied(message) if is_local else owner.system.copy_to_travel(message)
+        self._message = copied(message) if is_local else owner.system.copy_for_wire(message)
         self._interval_s = interval_s
         self._requests = requests
         propagation = owner.system.propagation
@@ -76,7 +76,7 @@ class Timer:
         elif interval_s is None:
             self._headers = propagation.carried() or {}
         else:
-            self._headers = propagation.carried_again(owner) or {}
+            self._headers = propagation.carried_recurring(owner) or {}
         loop = owner.system.loop
         self._due_at = loop.time() + delay_s
         self._handle: asyncio.TimerHandle | None = loop.call_at(self._due_at, self._fire)

@@ -18,7 +18,7 @@ from weakref import WeakValueDictionary
 
 from dbgrains.asgi.refusal import Refused
 from dbgrains.config import check_count, check_positive
-from dbgrains.util.limits import TokenBucket
+from dbgrains.util.rate_limit import TokenBucket
 
 if TYPE_CHECKING:
     from starlette.requests import Request

@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Final
 
 from dbgrains.member_process import EXIT_LEFT, EXIT_MISCONFIGURED
-from dbgrains.util.limits import backoff_s
+from dbgrains.util.backoff import backoff_s
 
 PAUSE_FIRST_S: Final = 0.5
 PAUSE_MAX_S: Final = 10.0

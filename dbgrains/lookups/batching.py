@@ -1,7 +1,7 @@
 """Many small pieces of work on one event loop: sent together, or done in steps.
 
-`Batcher` joins the requests of one loop iteration into few calls to a database or a peer. `in_steps` does the opposite:
-it cuts long work into parts, so that other tasks get their turn in between. `StopSignal` ends loops that mostly pause.
+`Batcher` joins the requests of one loop iteration into few calls to a database or a peer.
+`StopSignal` ends loops that mostly pause.
 `AwaitedAdmission` lets a caller await one answer of a `BulkLookup`.
 """
 
@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from typing import TYPE_CHECKING, Final, Generic, TypeVar
 
 from dbgrains.errors import DbgrainsError, OverloadedError, StorageError, StorageUnavailableError
@@ -26,8 +26,6 @@ CALLS_MAX: Final = 3
 ANSWERS_PER_STEP: Final = 64
 """Answers that are passed on before the event loop may do something else: each may start a grain."""
 
-ITEMS_PER_STEP: Final = 100
-"""Items per step where each takes some 10 us: finding owners, remembering entries."""
 
 ACTIVATIONS_PER_STEP: Final = 32
 """Activations per step that begin to end, or to start: each may run a turn."""
@@ -134,17 +132,6 @@ class Batcher(Generic[Item, Answer]):
         self._calls -= 1
         if self._waiting and not self._flush_due:
             self._flush(has_waited=True)
-
-
-async def in_steps(items: Sequence[T], at_once: int = ITEMS_PER_STEP) -> AsyncIterator[Sequence[T]]:
-    """Yield `items` in parts, with an iteration of the event loop after each part.
-
-    Use this for work on all activations of a member, or on much of what a peer has sent. A step takes about a
-    millisecond of processor time, so an unrelated call waits for one step and not for the whole work.
-    """
-    for start in range(0, len(items), at_once):
-        yield items[start : start + at_once]
-        await asyncio.sleep(0)
 
 
 class StopSignal:

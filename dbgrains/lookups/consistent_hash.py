@@ -16,7 +16,7 @@ from typing import Final
 from dbgrains.errors import ClusterNotRunningError
 from dbgrains.interfaces.plugins import Activation, Admission, ClusterServices, Elsewhere, Granted, Placement
 from dbgrains.logger import get_logger
-from dbgrains.lookups.batching import ACTIVATIONS_PER_STEP, in_steps
+from dbgrains.lookups.batching import ACTIVATIONS_PER_STEP
 from dbgrains.lookups.handover import Handover
 from dbgrains.lookups.handover_codec import HeldIdentity
 from dbgrains.lookups.handover_lookup import NOT_STARTED, HandoverLookup
@@ -24,6 +24,7 @@ from dbgrains.lookups.handover_rules import Ownership, Tenure, next_token
 from dbgrains.model.identity import ClusterIdentity
 from dbgrains.model.placement import SLOTS
 from dbgrains.model.topology import Member
+from dbgrains.util.time_slice import in_steps
 
 DRAIN_TIMEOUT_S: Final = 5.0
 """Time that a turn may go on when its grain must move; then it is cancelled."""

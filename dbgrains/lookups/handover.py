@@ -33,7 +33,7 @@ from google.protobuf.message import Message
 from dbgrains.errors import MessageError, NotHereError, RequestError, SerializationError, UnreachableError
 from dbgrains.interfaces.plugins import Activation, ClusterServices, Later, Placement
 from dbgrains.logger import get_logger
-from dbgrains.lookups.batching import ACTIVATIONS_PER_STEP, in_steps
+from dbgrains.lookups.batching import ACTIVATIONS_PER_STEP
 from dbgrains.lookups.handover_codec import (
     ANSWER_TIMEOUT_S,
     SERVICE,
@@ -68,6 +68,7 @@ from dbgrains.membership.heartbeat import GossipKeys, MemberHeartbeat, MemberSta
 from dbgrains.model.identity import NAME_BYTES_MAX, ClusterIdentity
 from dbgrains.model.topology import NO_VIEW, Member, View, ViewTag
 from dbgrains.util.tasks import TaskSet
+from dbgrains.util.time_slice import in_steps
 from dbgrains.wire.lookup_pb2 import Chunk, ChunkReply, Find, Found, Pull, PullReply
 
 PAUSE_MIN_S: Final = 0.02

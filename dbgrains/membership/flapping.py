@@ -10,7 +10,7 @@ from __future__ import annotations
 from typing import Final
 
 from dbgrains.model.topology import Member
-from dbgrains.util.limits import backoff_s
+from dbgrains.util.backoff import backoff_s
 
 LOSSES_MIN: Final = 3
 """Losses at one address from which its next member counts as flapping."""

@@ -132,7 +132,7 @@ class ClusterCall(Future):
         """
         if not self.has_key or isinstance(self.message, CallMessage) or self.kind.startswith(OWN_KINDS):
             return self.message
-        return self._dispatcher.system.copy_to_travel(self.message)
+        return self._dispatcher.system.copy_for_wire(self.message)
 
     def resend_through(self, dispatcher: Dispatcher) -> None:
         """Send the call again through `dispatcher`, that of the next incarnation of this process."""

@@ -31,7 +31,7 @@ from dbgrains.grains.idempotency_key import IDEMPOTENCY_HEADER, with_key
 from dbgrains.grains.method import CallMessage
 from dbgrains.messaging.call import Activate, ClusterCall
 from dbgrains.model.identity import check_name
-from dbgrains.util.limits import SWEEP_S
+from dbgrains.util.clock import SWEEP_S
 
 if TYPE_CHECKING:
     from dbgrains.activation.activation import GrainCell
@@ -65,7 +65,7 @@ class Requests:
 
         Cancelling the caller cancels a running turn only if its method is `@cancellable`.
         """
-        sent = self.system.copy_to_travel(message)
+        sent = self.system.copy_for_wire(message)
         own = _headers_for(self.system, sent, headers, idempotency_key)
         return self.send_request(identity, kind, sent, timeout, own)
 
@@ -82,7 +82,7 @@ class Requests:
         """Like `request`, but return None if the call times out or the handler does not respond. The call may have run,
         or may still run.
         """
-        sent = self.system.copy_to_travel(message)
+        sent = self.system.copy_for_wire(message)
         own = _headers_for(self.system, sent, headers, idempotency_key)
         return _or_none(self.send_request, identity, kind, sent, timeout, own)
 

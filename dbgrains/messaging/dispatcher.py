@@ -20,7 +20,6 @@ from dbgrains.activation.request_queue import QueueLimit
 from dbgrains.actor.fence import refusal
 from dbgrains.actor.process import CHAIN_HEADER
 from dbgrains.actor.scheduler.budget import Slices
-from dbgrains.actor.turn import step_to_end
 from dbgrains.errors import (
     ActorFailedError,
     ClusterNotRunningError,
@@ -51,6 +50,7 @@ from dbgrains.messaging.retry import (
     next_step,
 )
 from dbgrains.model.identity import ClusterIdentity, check_name
+from dbgrains.util.awaitables import step_to_end
 from dbgrains.util.can_wait import Handling, handling_of
 from dbgrains.util.failure_text import failure_fields, summary_of
 from dbgrains.util.tasks import TaskSet

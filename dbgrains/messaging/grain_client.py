@@ -12,9 +12,10 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Callable, Coroutine, Mapping
 from typing import TYPE_CHECKING, Any, overload
 
+from dbgrains.activation.call_chain import begin_call
 from dbgrains.activation.effects import Operation
 from dbgrains.activation.one_way import TOLD_BY_HEADER
-from dbgrains.activation.turn import begin_call, responsible_turns
+from dbgrains.activation.turn import responsible_turns
 from dbgrains.actor.fence import GatedHeaders
 from dbgrains.actor.pid import PID
 from dbgrains.actor.process import Headers

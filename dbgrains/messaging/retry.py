@@ -46,7 +46,7 @@ from dbgrains.errors import (
     StorageUnavailableError,
     UnreachableError,
 )
-from dbgrains.util.limits import backoff_s
+from dbgrains.util.backoff import backoff_s
 
 HOPS_MAX: Final = 4
 """Steps in a row without a pause. Two are usual (a stale place, then a redirect)."""

@@ -22,7 +22,7 @@ from math import inf
 from typing import TYPE_CHECKING, Any, Final
 
 from dbgrains.activation.atomic_step import ATOMIC_STEP
-from dbgrains.activation.effects import Operation, note_effect
+from dbgrains.activation.effects import Operation, record_effect
 from dbgrains.activation.turn import responsible_turns
 from dbgrains.config import BatchingProducerConfig
 from dbgrains.config.topics import BatchAction
@@ -366,7 +366,7 @@ class BatchingProducer:
         """Queue a message, and start a sender unless one runs."""
         self._queue.put(produced)
         if (context := self._publisher.grain_context) is not None:
-            note_effect(responsible_turns(context))
+            record_effect(responsible_turns(context))
         if self._sender is None or self._sender.done():
             name, context = f"dbgrains producer {self.topic}", self._context.copy()
             self._sender = new_task(self._send(), name=name, context=context, loop=self._loop)

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final
 from dbgrains.errors import DbgrainsError
 from dbgrains.pubsub.message_log import log_of
 from dbgrains.pubsub.messages import TOPIC_KIND, ReadKept
-from dbgrains.util.limits import backoff_s
+from dbgrains.util.backoff import backoff_s
 
 if TYPE_CHECKING:
     from dbgrains.cluster.cluster import Cluster

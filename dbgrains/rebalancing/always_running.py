@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from dbgrains.errors import DbgrainsError
 from dbgrains.model.identity import ClusterIdentity
 from dbgrains.model.topology import by_age
-from dbgrains.util.limits import backoff_s
+from dbgrains.util.backoff import backoff_s
 
 if TYPE_CHECKING:
     from dbgrains.activation.activation import GrainCell

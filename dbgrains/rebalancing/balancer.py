@@ -33,7 +33,7 @@ from dbgrains.rebalancing.rules import (
     share_of,
 )
 from dbgrains.util.failure_text import failure_fields
-from dbgrains.util.limits import TokenBucket
+from dbgrains.util.rate_limit import TokenBucket
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -233,7 +233,7 @@ class Balancer:
             and cell.may_act
             and (
                 cell.identity in kind.always
-                or (not cell.has_ties and kind.may_move(cell) and not self._is_subscribed(cell.id))
+                or (not cell.has_dependents and kind.may_move(cell) and not self._is_subscribed(cell.id))
             )
         )
 

@@ -16,10 +16,9 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from urllib.parse import unquote
 
 from dbgrains.activation.deduplication import WHILE_RUNNING
-from dbgrains.activation.job_attempt import TIMEOUT_HEADER
+from dbgrains.activation.job_attempt import OUTBOX_HEADER, TIMEOUT_HEADER
 from dbgrains.activation.turn import Turn
 from dbgrains.actor.pid import PID
-from dbgrains.actor.process import OUTBOX_HEADER
 from dbgrains.errors import (
     ActivationFailedError,
     ActorFailedError,

@@ -26,7 +26,7 @@ from msgspec.structs import replace
 
 from dbgrains.errors import ConfigError
 from dbgrains.reminders.schedule import NEVER_US, SECOND_US, Cron, Every, Schedule
-from dbgrains.util.limits import backoff_s
+from dbgrains.util.backoff import backoff_s
 
 JobStatus: TypeAlias = Literal["pending", "waiting", "failed"]
 

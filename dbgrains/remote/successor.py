@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Final
 
 from dbgrains.errors import ConnectionLostError, UnreachableError
 from dbgrains.remote.handshake import HandshakeRefusedError, Lane, RefusalCode, greet
-from dbgrains.util.limits import backoff_s
+from dbgrains.util.backoff import backoff_s
 
 if TYPE_CHECKING:
     from dbgrains.remote.endpoint import RemoteParts

@@ -23,7 +23,7 @@ from itertools import pairwise
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from dbgrains.activation.turn import original_of
-from dbgrains.actor.turn import PassedOnReply
+from dbgrains.actor.reply import PassedOnReply
 from dbgrains.errors import Outcome, StateError
 from dbgrains.logger import get_logger
 from dbgrains.model.identity import encoded

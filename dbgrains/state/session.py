@@ -33,7 +33,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 from urllib.parse import unquote
 
 from dbgrains.activation.atomic_step import step_of
-from dbgrains.activation.effects import Operation, note_effect
+from dbgrains.activation.effects import Operation, record_effect
 from dbgrains.activation.turn import MessageTurn, Turn, mailbox_turn, method_turn, responsible_turns, running_turn
 from dbgrains.actor.messages import Stopping
 from dbgrains.actor.propagation import around_step
@@ -422,13 +422,13 @@ class StateSession:
         method = method_turn(self.context)
         if method is None and not always and isinstance(error, StorageUnavailableError | asyncio.CancelledError):
             if any(save.is_in_place for save in saves):  # the next save stores the change
-                note_effect(responsible_turns(self.context))
+                record_effect(responsible_turns(self.context))
             return
         others_run = method is not None and (method.mode is TurnMode.FREE or bool(method.owner.interleaved))
         for save in saves:
             save.failed()
             if (others_run and save.is_in_place) or save.is_overtaken:  # others may save this change with theirs
-                note_effect(responsible_turns(self.context))
+                record_effect(responsible_turns(self.context))
                 if isinstance(error, StorageUnavailableError):
                     error.outcome = Outcome.MAY_HAVE_RUN
         with suppress(StoppedError):
@@ -507,7 +507,7 @@ class StateSession:
             error.mark_as_write()
             if not error.was_sent:
                 return
-        note_effect(responsible_turns(self.context))  # it may have been written
+        record_effect(responsible_turns(self.context))  # it may have been written
         if isinstance(turn, Turn):
             self._end_doubt()
             self._doubts += (turn,)

@@ -10,7 +10,8 @@ import asyncio
 from typing import Any, Final, Literal
 
 from dbgrains.activation.atomic_step import step_of
-from dbgrains.activation.turn import MessageTurn, Turn, calls_in, calls_made_by, waits_for_any
+from dbgrains.activation.call_chain import calls_in, calls_made_by, waits_for_any
+from dbgrains.activation.turn import MessageTurn, Turn
 from dbgrains.errors import StateError
 
 WAIT_S: Final = 30.0

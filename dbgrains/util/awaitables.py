@@ -18,3 +18,29 @@ def as_coroutine(awaitable: Any) -> Coroutine[Any, Any, Any]:
 
 async def _awaiting(awaitable: Any) -> Any:
     return await awaitable
+
+
+def step_to_end(coroutine: Any) -> Any:
+    """Run an `async def` that cannot wait, and return its result."""
+    try:
+        coroutine.send(None)
+    except StopIteration as stop:
+        return stop.value
+    raise has_waited(coroutine)
+
+
+def has_waited(coroutine: Any) -> RuntimeError:
+    """Close a coroutine that has waited although it cannot, and return the error for that."""
+    coroutine.close()
+    return RuntimeError(f"{coroutine.__qualname__} waited, although it contains no await")
+
+
+def returned_awaitable(actor: object, result: Any) -> TypeError:
+    if type(result) is CoroutineType:
+        result.close()
+    receive = getattr(actor, "receive", actor)
+    name = getattr(receive, "__qualname__", None) or type(actor).__qualname__
+    return TypeError(
+        f"{name} is a plain def and returned {type(result).__name__}, which is never awaited. "
+        "Write it as `async def` and await there."
+    )

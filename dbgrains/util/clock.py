@@ -21,6 +21,9 @@ SHORTEST_TIMER_S: Final = 0.001
 """Shortest time for a timer that waits for a moment of `boottime`. The loop has another clock: what is left may be less
 than a float can add to its time, and the timer would end again and again at the same moment."""
 
+SWEEP_S: Final = 0.05
+"""Resolution of request deadlines: the interval at which the timer wheel expires waits."""
+
 BOOT_CLOCK: Final = "CLOCK_MONOTONIC" if sys.platform == "darwin" else "CLOCK_BOOTTIME"
 """The name in `time` of the clock that runs during sleep. `time.monotonic` stops then, on Linux and on macOS."""
 

@@ -29,7 +29,7 @@ from dbgrains.errors import (
 from dbgrains.grains.method import CallMessage
 from dbgrains.model.identity import ClusterIdentity
 from dbgrains.model.topology import by_age, is_older
-from dbgrains.util.limits import backoff_s
+from dbgrains.util.backoff import backoff_s
 
 if TYPE_CHECKING:
     from dbgrains.actor.process import Headers

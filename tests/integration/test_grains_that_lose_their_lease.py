@@ -28,7 +28,7 @@ from dbgrains import (
 from dbgrains.activation import deactivate as stopping
 from dbgrains.activation.activation import GrainCell
 from dbgrains.actor.fence import Gate
-from dbgrains.actor.turn import PARKED
+from dbgrains.actor.status import PARKED
 from dbgrains.interfaces.plugins import Admission, Extension, Granted
 from dbgrains.model.identity import ClusterIdentity
 from dbgrains.model.topology import Member

@@ -1,4 +1,4 @@
-"""GivenUpMessages: messages whose callers have given up leave the mailboxes of busy actors.
+"""MailboxPurger: messages whose callers have given up leave the mailboxes of busy actors.
 
 A turn may take minutes, or never end. Callers don't wait that long, and most of them have gone when their turn comes.
 What they sent would stay in memory until then, and take the room of others. So mailboxes in which messages pile up are
@@ -28,7 +28,7 @@ messages are refused when their turns come.
 """
 
 
-class GivenUpMessages:
+class MailboxPurger:
     """The crowded mailboxes of one actor system."""
 
     __slots__ = ("_cells", "_slices", "_system", "_timer")
@@ -53,10 +53,10 @@ class GivenUpMessages:
         self._timer = None
         for cell in cells:
             if cell.box is not None and len(cell.box) <= LOOKED_AT_MAX:
-                cell.drop_given_up()
+                cell.purge_abandoned()
             if cell.box:
                 self.watch(cell)
             yield
 
     def __repr__(self) -> str:
-        return f"GivenUpMessages({len(self._cells)} crowded mailboxes)"
+        return f"MailboxPurger({len(self._cells)} crowded mailboxes)"

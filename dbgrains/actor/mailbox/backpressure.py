@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Final, Generic, NamedTuple, TypeVar
 
 from dbgrains.config import WaitingLineConfig
 from dbgrains.errors import DbgrainsError, OverloadedError, QueueTimeoutError
-from dbgrains.util.limits import SWEEP_S
+from dbgrains.util.clock import SWEEP_S
 
 if TYPE_CHECKING:
     from dbgrains.actor.future import Bucket

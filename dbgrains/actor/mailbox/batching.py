@@ -17,8 +17,8 @@ from dbgrains.actor.mailbox import Envelope, Mailbox, MailboxFactory, Queued, Se
 from dbgrains.actor.mailbox.wrapper import MailboxWrapper
 from dbgrains.actor.messages import Lifecycle, PoisonPill
 from dbgrains.actor.pid import PID
-from dbgrains.actor.process import Headers, Keeper, ReplyTo, has_given_up, turn_not_reached
-from dbgrains.actor.turn import PassedOnReply
+from dbgrains.actor.process import Headers, Keeper, ReplyTo, is_abandoned, turn_not_reached
+from dbgrains.actor.reply import PassedOnReply
 from dbgrains.config import check_count
 from dbgrains.errors import DbgrainsError, GrainError
 from dbgrains.util.clock import Clock, SystemClock
@@ -129,7 +129,7 @@ class BatchingMailbox(MailboxWrapper):
                 self.inner.push_front(item)
                 break
             if isinstance(sender, ReplyTo):
-                if has_given_up(sender, deadline, now):
+                if is_abandoned(sender, deadline, now):
                     sender.fail(turn_not_reached(type(message).__name__, "an actor that takes batches"))
                     continue
                 if isinstance(sender, Future):

@@ -18,7 +18,7 @@ from dbgrains.actor.process import Headers, Keeper, Process, ReplyTo, Sender
 from dbgrains.actor.props import SpawnCall
 from dbgrains.actor.router.strategies import Broadcast, Routees, Strategy
 from dbgrains.actor.scheduler.workers import Waiting
-from dbgrains.actor.turn import ALWAYS_BOX, ENDED, SCHEDULED, SUSPENDED, SYSTEM, UNSTARTED
+from dbgrains.actor.status import ALWAYS_BOX, ENDED, SCHEDULED, SUSPENDED, SYSTEM, UNSTARTED
 from dbgrains.actor.turns import TurnCell
 from dbgrains.actor.watching import may_be_of_one_process
 from dbgrains.errors import (

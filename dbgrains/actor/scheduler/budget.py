@@ -1,7 +1,7 @@
 """Slices: long work in short pieces, with one share of the event loop for all of it.
 
 Work that takes more than a few milliseconds is cut into pieces, which are added to a line one at a time. Each part of
-dbgrains has a line of its own and can close it, and `LoopShare` serves them all in turns. In each iteration of the
+dbgrains has a line of its own and can close it, and `TimeBudget` serves them all in turns. In each iteration of the
 event loop they get about `SLICE_S` of time together, however many topics or grains wait. So timers, connections and the
 renewal of leases are served in between.
 
@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from dbgrains.util.limits import SLICE_S
+from dbgrains.util.time_slice import SLICE_S
 
 if TYPE_CHECKING:
     from dbgrains.actor.system import ActorSystem
@@ -30,7 +30,7 @@ BEGUN_MAX: Final = 100
 BEGUN_MIN: Final = 10
 
 
-class LoopShare:
+class TimeBudget:
     """The time that the lines of one actor system have together in each iteration of its event loop."""
 
     __slots__ = ("_ends_at", "_is_running", "_is_scheduled", "_stopwatch", "_system", "_waiting")
@@ -97,7 +97,7 @@ class LoopShare:
                 self._system.loop.call_soon(self._run)
 
     def __repr__(self) -> str:
-        return f"LoopShare({len(self._waiting)} lines, {sum(len(slices.line) for slices in self._waiting)} pieces)"
+        return f"TimeBudget({len(self._waiting)} lines, {sum(len(slices.line) for slices in self._waiting)} pieces)"
 
 
 class Slices:
@@ -107,7 +107,7 @@ class Slices:
 
     def __init__(self, system: ActorSystem) -> None:
         self._system = system
-        self._share = system.loop_share
+        self._share = system.time_budget
         self.line: deque[Callable[[], object]] = deque()
         self.is_waiting = False
         """The share serves this line."""

@@ -14,26 +14,21 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Iterator
-from contextvars import Context
 from enum import Enum
-from types import CoroutineType
-from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 from dbgrains.actor.fence import GatedHeaders
 from dbgrains.actor.future import Future
 from dbgrains.actor.messages import PoisonPill
 from dbgrains.actor.process import Headers, ReplyTo, Sender
 from dbgrains.actor.scheduler.workers import WAITS
-from dbgrains.actor.turn import ASYNC, MAY_WAIT, RUNNING, returned_awaitable
+from dbgrains.actor.status import ASYNC, MAY_WAIT, RUNNING
 from dbgrains.serialization.message_copy import FIXED
-from dbgrains.util.awaitables import is_awaitable
-from dbgrains.util.tasks import is_cancelled
+from dbgrains.util.awaitables import is_awaitable, returned_awaitable
 
 if TYPE_CHECKING:
     from dbgrains.actor.turns import TurnCell
 
-SenderT = TypeVar("SenderT", bound=ReplyTo)
 
 ENABLED = os.environ.get("DBGRAINS_INLINE_TURNS", "1") != "0"
 
@@ -47,9 +42,6 @@ class NotInline(Enum):
 
 NOT_INLINE: Final = NotInline.NOT_INLINE
 """Result when no turn has begun: post the message to the mailbox."""
-
-_NEEDS_NEW_CONTEXT: Final = object()
-"""A turn of a series has set a context variable or cancelled its Task, and the next one must not notice that."""
 
 
 class InlineCaller(ReplyTo):
@@ -104,7 +96,7 @@ def run_inline(cell: TurnCell, message: object, sender: Sender, headers: Headers
         if status:
             result = runner.run(runner.send, cell._actor.receive(cell))
             if runner.turns.gi_yieldfrom is not None:
-                raise _was_replaced(cell)
+                raise replaced_handler_error(cell)
         else:
             result = runner.run(cell._actor.receive, cell)
             if result is not None and is_awaitable(result):
@@ -136,10 +128,10 @@ def run_inline(cell: TurnCell, message: object, sender: Sender, headers: Headers
         raise cell._fenced()
     if result is None:
         raise cell._no_reply(message)
-    return result if type(result) in FIXED or cell.has_methods else cell.copy_answer(result)
+    return result if type(result) in FIXED or cell.has_methods else cell.copy_response(result)
 
 
-def _was_replaced(cell: TurnCell) -> TypeError:
+def replaced_handler_error(cell: TurnCell) -> TypeError:
     """Error for a turn that waits although its actor could not. It must not go on in the place of the next turn."""
     return TypeError(
         f"`receive` of {cell.describe()} had no await, and was replaced by a function that waits or is a plain def. "
@@ -182,93 +174,6 @@ def call_inline(cell: TurnCell, message: object, headers: Headers | None, timeou
             cell._settle(result)
             cell._end_turn()
     return answer.result() if answer.done else answer
-
-
-class Series(Generic[SenderT]):
-    """Runs many messages of one sender in one context and one Task, because entering these costs more than a turn.
-
-    It can be used again for the next actor, as long as `has_last_turn` is False.
-    """
-
-    __slots__ = ("_context", "_count", "_messages", "has_last_turn", "sender")
-
-    _context: Context
-    """The one in which `_turns` runs. It is empty unless a variable is set."""
-    _count: int
-    _messages: Iterator[tuple[object, Headers]]
-
-    def __init__(self, sender: SenderT) -> None:
-        self.sender = sender
-        self.has_last_turn = False
-        """True if a turn waits, fails, answers or keeps the sender. `sender` is told how that one turn ends."""
-
-    def run(self, cell: TurnCell, messages: Iterator[tuple[object, Headers]]) -> int:
-        """Run messages now, as long as `cell` is idle, and each turn ends at once, returns None and leaves the sender
-        alone. Returns how many did so. The last turn may follow them; the messages after it have not begun."""
-        status = cell._status
-        system = cell._system
-        if status > MAY_WAIT or system.in_turn or not ENABLED or (status == MAY_WAIT and not system.workers.may_begin):
-            return 0
-        cell._status = status | RUNNING
-        cell._sender = self.sender
-        cell.last_used = system.coarse.now
-        self._messages, self._count = messages, 0
-        runner = system.runner
-        result: Any = _NEEDS_NEW_CONTEXT
-        system.in_turn = True
-        try:
-            while result is _NEEDS_NEW_CONTEXT:
-                if status == MAY_WAIT:
-                    self._context = system.workers.next_context()
-                    result = system.workers.begin(cell, self._turns, cell)
-                else:
-                    self._context = runner.context
-                    result = runner.run(runner.send, self._turns(cell))
-                    if runner.turns.gi_yieldfrom is not None:
-                        raise _was_replaced(cell)
-                    if runner.context:
-                        runner.renew()
-        except BaseException as error:  # noqa: BLE001 - every way to fail is answered and supervised
-            runner.reset()
-            system.in_turn = False
-            self.has_last_turn = True
-            cell._turn_failed(error)
-            cell._end_turn()
-            return self._count
-        system.in_turn = False
-        if result is WAITS:
-            self.has_last_turn = True
-        else:
-            if self.has_last_turn:
-                cell._settle(result)
-            cell._end_turn()
-        return self._count
-
-    async def _turns(self, cell: TurnCell) -> Any:
-        """Returns the result of the last turn, or `_NEEDS_NEW_CONTEXT`."""
-        running, sender, gate, actor = cell._status, self.sender, cell.gate, cell._actor
-        context, task = self._context, asyncio.current_task() if running & MAY_WAIT else None
-        for message, headers in self._messages:
-            if gate is not None and gate.boottime() >= gate.valid_until:
-                break
-            if cell._rare is not None:
-                cell._note_message(message, headers)
-            cell._message = message
-            cell._headers = headers
-            result = actor.receive(cell)
-            if result is not None and (type(result) is CoroutineType or is_awaitable(result)):
-                if running == RUNNING:
-                    raise returned_awaitable(cell._actor, result)
-                result = await result
-            if self.has_last_turn or result is not None or cell._status != running or cell._sender is not sender:
-                self.has_last_turn = True
-                return result
-            self._count += 1
-            if cell.box is not None or (cell._rare is not None and cell._rare.urgent):
-                break  # other turns wait
-            if context or (task is not None and is_cancelled(task)):
-                return _NEEDS_NEW_CONTEXT
-        return None
 
 
 async def call_inline_and_yield(cell: TurnCell, message: object, headers: Headers | None, timeout_s: float) -> Any:

@@ -24,8 +24,8 @@ from typing import Any, Final, Protocol, TypeAlias
 
 from dbgrains.actor.scheduler.turn_context import StartContext, WaitingTurnRunner
 from dbgrains.util.clock import CoarseClock
-from dbgrains.util.limits import SLICE_S
 from dbgrains.util.tasks import is_cancelled, new_task
+from dbgrains.util.time_slice import SLICE_S
 
 PARKED_MAX: Final = 1024
 """Parked workers that are kept for the next burst. To make a new one takes longer than most turns; a thousand

@@ -15,10 +15,10 @@ from typing import NamedTuple
 
 from dbgrains.interfaces.plugins import Admission, Elsewhere, Granted, Later, Placement
 from dbgrains.logger import get_logger
-from dbgrains.lookups.batching import in_steps
 from dbgrains.lookups.handover import Handover
 from dbgrains.lookups.handover_codec import HeldIdentity
 from dbgrains.lookups.handover_rules import DirectoryEntry, Ownership, Tenure, merge, next_token
+from dbgrains.util.time_slice import in_steps
 
 log = get_logger(__name__)
 

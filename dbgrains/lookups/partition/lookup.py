@@ -14,7 +14,7 @@ from typing import Final, Literal
 from dbgrains.errors import ClusterNotRunningError, ConfigError, RequestError
 from dbgrains.interfaces.plugins import Activation, Admission, Asker, ClusterServices, Granted, Later, Placement
 from dbgrains.logger import get_logger
-from dbgrains.lookups.batching import AwaitedAdmission, StopSignal, in_steps
+from dbgrains.lookups.batching import AwaitedAdmission, StopSignal
 from dbgrains.lookups.handover import Handover
 from dbgrains.lookups.handover_codec import (
     ANSWER_TIMEOUT_S,
@@ -31,6 +31,7 @@ from dbgrains.model.identity import ClusterIdentity
 from dbgrains.model.placement import SLOTS
 from dbgrains.model.topology import Member
 from dbgrains.util.tasks import TaskSet
+from dbgrains.util.time_slice import in_steps
 from dbgrains.wire.lookup_pb2 import Supersede, SupersedeReply
 
 SUPERSEDE_ATTEMPTS: Final = 60

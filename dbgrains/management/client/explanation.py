@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from dbgrains.activation.turn import call_name
+from dbgrains.activation.call_chain import call_name
 from dbgrains.errors import ClusterStateError, DbgrainsError, UnknownMessageTypeError
 from dbgrains.management.client.reminders import describe_waiting_jobs
 from dbgrains.management.member.messages import ActivationReport, AwaitedRow, ReportActivation, TurnReport

@@ -15,11 +15,12 @@ from pathlib import Path
 from types import FrameType
 from typing import TYPE_CHECKING, Any, Final
 
+from dbgrains.activation.call_chain import calls_in
 from dbgrains.activation.hosted_kind import PendingPhase
-from dbgrains.activation.turn import InterleavedTurn, TurnHeaders, calls_in
+from dbgrains.activation.turn import InterleavedTurn, TurnHeaders
 from dbgrains.actor.pid import PID
-from dbgrains.actor.process import GIVEN_UP, ReplyTo
-from dbgrains.actor.turn import ENDED, PARKED, RUNNING, SCHEDULED, SUSPENDED, UNSTARTED
+from dbgrains.actor.process import ABANDONED, ReplyTo
+from dbgrains.actor.status import ENDED, PARKED, RUNNING, SCHEDULED, SUSPENDED, UNSTARTED
 from dbgrains.errors import MovedError
 from dbgrains.grains.method import CallMessage
 from dbgrains.grains.reentrancy import TurnMode
@@ -199,7 +200,7 @@ def _waiting_row(item: Queued, method: str, now: float) -> WaitingRow:
     return WaitingRow(
         method=method or _name_of(message),
         caller=list(callers)[-1] if callers else "",
-        gives_up_in_s=None if until is None else 0.0 if until == GIVEN_UP else max(0.0, until - now),
+        gives_up_in_s=None if until is None else 0.0 if until == ABANDONED else max(0.0, until - now),
     )
 
 

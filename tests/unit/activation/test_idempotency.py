@@ -22,7 +22,7 @@ from structlog.testing import capture_logs
 
 from dbgrains.activation import deduplication as idempotency
 from dbgrains.activation.deduplication import WHILE_RUNNING, IdempotencyCache, digest_of
-from dbgrains.actor.process import ReplyTo, has_given_up
+from dbgrains.actor.process import ReplyTo, is_abandoned
 from dbgrains.errors import (
     ActorFailedError,
     ConfigError,
@@ -464,6 +464,6 @@ def test_a_stored_call_that_was_withdrawn_before_its_turn_comes_again_as_a_new_r
     again = book.enter(f"{WHILE_RUNNING}k", second)
 
     withdrawn.begins()  # as a call that has waited for a @readonly method does
-    assert has_given_up(withdrawn, None, 0.0)
+    assert is_abandoned(withdrawn, None, 0.0)
     again.reply("done")
     assert second.got == "done"

@@ -15,8 +15,8 @@ from dbgrains.actor.mailbox import Envelope
 from dbgrains.actor.messages import Lifecycle, Started
 from dbgrains.actor.pid import PID
 from dbgrains.actor.props import Props, SpawnCall
+from dbgrains.actor.status import MAY_WAIT
 from dbgrains.actor.system import ActorSystem
-from dbgrains.actor.turn import MAY_WAIT
 from dbgrains.errors import ActorFailedError, ConfigError, NoReplyError
 from tests.waiting import until
 

@@ -24,9 +24,9 @@ from dbgrains.actor.messages import Restarting, Started, Stopped, Stopping, Term
 from dbgrains.actor.pid import PID
 from dbgrains.actor.process import Headers, ReplyTo
 from dbgrains.actor.props import Props
+from dbgrains.actor.reply import GatedReply
 from dbgrains.actor.supervision import AllForOne, AlwaysRestart, Directive, ExponentialBackoff, OneForOne
 from dbgrains.actor.system import ActorSystem
-from dbgrains.actor.turn import GatedReply
 from dbgrains.config import ActorSystemConfig
 from dbgrains.errors import DbgrainsError, FencedError, NoReplyError, RequestError
 from dbgrains.util.clock import SystemClock

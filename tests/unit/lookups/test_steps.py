@@ -11,7 +11,7 @@ import pytest
 
 from dbgrains.activation.deactivate import ActivationStopper
 from dbgrains.errors import RequestError
-from dbgrains.lookups.batching import ACTIVATIONS_PER_STEP, ITEMS_PER_STEP, in_steps
+from dbgrains.lookups.batching import ACTIVATIONS_PER_STEP
 from dbgrains.lookups.consistent_hash import ConsistentHashIdentityLookup
 from dbgrains.lookups.handover_rules import CHUNK_COUNT_MAX, Ownership
 from dbgrains.lookups.partition.lookup import PartitionIdentityLookup
@@ -19,6 +19,7 @@ from dbgrains.model.identity import ClusterIdentity
 from dbgrains.testing.cluster_fixture import MemorySite, cluster_of
 from dbgrains.testing.conformance.lookup_grains import MESSAGES, Add, Nap, Witness, grain_kind
 from dbgrains.testing.waiting import until
+from dbgrains.util.time_slice import ITEMS_PER_STEP, in_steps
 
 MANY = 1_500
 LOOKUPS = [PartitionIdentityLookup, ConsistentHashIdentityLookup]

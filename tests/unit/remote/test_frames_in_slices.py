@@ -14,7 +14,7 @@ from dbgrains.config import RemoteConfig
 from dbgrains.grains.kind import ClusterKind
 from dbgrains.lookups.consistent_hash import ConsistentHashIdentityLookup
 from dbgrains.remote.inbound import FRAME_S
-from dbgrains.util.limits import SLICE_S
+from dbgrains.util.time_slice import SLICE_S
 from tests.integration.grains import Say
 from tests.waiting import until
 

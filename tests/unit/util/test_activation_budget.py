@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dbgrains.config import ActivationBudgetConfig
-from dbgrains.util.limits import budget_of, by_demand
+from dbgrains.util.rate_limit import budget_of, by_demand
 
 demands = st.dictionaries(st.text(max_size=4), st.integers(0, 5), max_size=60)
 

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dbgrains.util.limits import backoff_s
+from dbgrains.util.backoff import backoff_s
 
 attempts = st.integers(0, 10_000)
 seconds = st.floats(0.001, 1000.0)

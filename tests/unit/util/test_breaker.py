@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dbgrains.util.limits import Breaker, BreakerConfig
+from dbgrains.util.circuit_breaker import Breaker, BreakerConfig
 
 CONFIG = BreakerConfig(failures_max=2, pause_min_s=0.1, pause_max_s=1.0)
 

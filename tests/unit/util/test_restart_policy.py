@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dbgrains.util.limits import Failures, RestartPolicy
+from dbgrains.util.backoff import Failures, RestartPolicy
 
 times = st.lists(st.floats(0.0, 1000.0), max_size=50).map(sorted)
 retries = st.integers(0, 10)

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dbgrains.errors import ConfigError
-from dbgrains.util.limits import LogThrottle, TokenBucket
+from dbgrains.util.rate_limit import LogThrottle, TokenBucket
 
 
 def test_the_first_few_of_an_interval_pass_and_the_next_interval_tells_how_many_did_not() -> None:

@@ -45,7 +45,7 @@ from dbgrains.backends.redis.client.errors import (
 from dbgrains.backends.redis.client.url import RedisTarget
 from dbgrains.errors import DbgrainsError, StorageError, StorageUnavailableError
 from dbgrains.logger import get_logger
-from dbgrains.util.limits import Breaker
+from dbgrains.util.circuit_breaker import Breaker
 from dbgrains.util.own_loop import check_own_loop
 from dbgrains.util.reading_timeout import ROUNDS, ReadingTimeout
 from dbgrains.util.tasks import TaskSet, new_task

@@ -30,7 +30,7 @@ from dbgrains.backends.redis.client.refresher import AGREED_FOR_S, Refresher
 from dbgrains.backends.redis.client.url import RedisTarget, WatchedPrimary
 from dbgrains.errors import StorageConfigError, StorageError, StorageUnavailableError
 from dbgrains.logger import get_logger
-from dbgrains.util.limits import Breaker
+from dbgrains.util.circuit_breaker import Breaker
 
 _LOOK_EVERY_S: Final = 1.0
 

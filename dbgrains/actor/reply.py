@@ -13,8 +13,7 @@ The state of a cell is one number, so that one comparison is enough for the comm
 from __future__ import annotations
 
 from collections.abc import Callable
-from types import CoroutineType
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from typing import TYPE_CHECKING, Protocol
 
 from dbgrains.actor.pid import PID
 from dbgrains.actor.process import Headers, Keeper, ReplyTo, has_changed_nothing, passed_on
@@ -24,46 +23,6 @@ from dbgrains.util.failure_text import text_of
 
 if TYPE_CHECKING:
     from dbgrains.actor.system import ActorSystem
-
-ASYNC: Final = 1
-"""The handler is an `async def` that cannot wait: its coroutine is stepped to the end."""
-MAY_WAIT: Final = 2
-"""Turns may wait, so they need a worker."""
-ALWAYS_BOX: Final = 4
-"""Every message passes through the mailbox, also while the actor is idle."""
-SCHEDULED: Final = 8
-"""In the workers' queue."""
-RUNNING: Final = 16
-"""A turn runs, or a worker is between two turns of this cell."""
-SYSTEM: Final = 32
-"""System messages wait."""
-SUSPENDED: Final = 64
-"""The actor failed, and its supervisor has not decided yet."""
-PARKED: Final = 128
-"""The gate is shut; `gate_opened` goes on."""
-UNSTARTED: Final = 256
-"""The Started turn has not ended yet."""
-STOPPING: Final = 512
-STOPPED: Final = 1024
-KEPT: Final = 2048
-"""The handler has taken the sender of the current message: an answer may come later."""
-RESPONDED: Final = 4096
-"""The current message has been answered."""
-SYSTEM_TURN: Final = 8192
-"""The turn that waits is a step of the lifecycle, not a user message."""
-SHARED: Final = 16384
-"""Other turns may answer the current message, too: see `SharedRequest`."""
-APPLIED: Final = 32768
-"""`apply` has replaced the message and the sender with which the turn began."""
-APPLIED_IN_METHOD: Final = 65536
-"""That message was the call of a method. What the method returns is for its own caller all the same."""
-
-BLOCKED: Final = SUSPENDED | PARKED | UNSTARTED | STOPPING | STOPPED
-"""Bits with which no user message is run."""
-BUSY: Final = SCHEDULED | RUNNING
-"""Bits with which the queues will be checked anyway, so the cell must not be scheduled."""
-ENDED: Final = STOPPING | STOPPED
-OF_ONE_TURN: Final = KEPT | RESPONDED | SYSTEM_TURN | SHARED | APPLIED | APPLIED_IN_METHOD
 
 
 class SharedRequest:
@@ -226,32 +185,6 @@ class RemoteReply(_WrappedReply):
                 about = {"target": str(self._target), "help": "call `respond` before `forward`, or use `send`"}
                 self._system.summary.warning("forwarded request may not have run", about, error=str(error))
         self.sender.fail(error)
-
-
-def step_to_end(coroutine: Any) -> Any:
-    """Run an `async def` that cannot wait, and return its result."""
-    try:
-        coroutine.send(None)
-    except StopIteration as stop:
-        return stop.value
-    raise has_waited(coroutine)
-
-
-def has_waited(coroutine: Any) -> RuntimeError:
-    """Close a coroutine that has waited although it cannot, and return the error for that."""
-    coroutine.close()
-    return RuntimeError(f"{coroutine.__qualname__} waited, although it contains no await")
-
-
-def returned_awaitable(actor: object, result: Any) -> TypeError:
-    if type(result) is CoroutineType:
-        result.close()
-    receive = getattr(actor, "receive", actor)
-    name = getattr(receive, "__qualname__", None) or type(actor).__qualname__
-    return TypeError(
-        f"{name} is a plain def and returned {type(result).__name__}, which is never awaited. "
-        "Write it as `async def` and await there."
-    )
 
 
 def actor_failed(what: str, error: BaseException) -> ActorFailedError:
