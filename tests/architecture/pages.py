@@ -66,13 +66,19 @@ def examples(page: Path) -> list[Block]:
     return found
 
 
+def empty_module(name: str) -> ModuleType:
+    """A module to run the examples of a page in."""
+    module = ModuleType(name)
+    del module.__spec__  # on Python 3.15, formatting a traceback warns about a spec without a loader
+    return module
+
+
 def run_examples(page: Path, request: pytest.FixtureRequest) -> None:
     """Run the page's Python, and compare what it prints with what the page says."""
     monkeypatch, capsys = request.getfixturevalue("monkeypatch"), request.getfixturevalue("capsys")
     request.getfixturevalue("no_logs")
     python = examples(page)
-    module = ModuleType(f"documentation_{page.stem.replace('-', '_')}")
-    del module.__spec__  # on Python 3.15, formatting a traceback warns about a spec without a loader
+    module = empty_module(f"documentation_{page.stem.replace('-', '_')}")
     monkeypatch.setitem(sys.modules, module.__name__, module)  # what looks up a class's annotations finds them here
     servers = {REDIS_URL: "redis_url", POSTGRES_URL: "postgres_url"}
     shown = "".join(block.text for block in python)

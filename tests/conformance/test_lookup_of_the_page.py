@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import sys
-from types import ModuleType
 
 import pytest
 
@@ -12,14 +11,14 @@ from dbgrains.testing.cluster_fixture import MemorySite, cluster_of
 from dbgrains.testing.conformance.identity_lookup import IdentityLookupConformance
 from dbgrains.testing.conformance.lookup_changes import NODE_NAMES
 from dbgrains.testing.conformance.lookup_grains import MESSAGES, Witness, grain_kind
-from tests.architecture.pages import examples
+from tests.architecture.pages import empty_module, examples
 from tests.architecture.source import ROOT
 
 pytestmark = pytest.mark.thorough
 
 PAGE = ROOT / "docs" / "identity-lookups.md"
 
-_shown = ModuleType("lookup_of_the_page")
+_shown = empty_module("lookup_of_the_page")
 sys.modules[_shown.__name__] = _shown
 for _block in examples(PAGE):
     if "OneHostLookup" in _block.text:

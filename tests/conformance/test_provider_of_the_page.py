@@ -3,18 +3,17 @@
 from __future__ import annotations
 
 import sys
-from types import ModuleType
 
 import pytest
 
-from tests.architecture.pages import examples
+from tests.architecture.pages import empty_module, examples
 from tests.architecture.source import ROOT
 
 pytestmark = pytest.mark.thorough
 
 PAGE = ROOT / "docs" / "providers.md"
 
-_shown = ModuleType("provider_of_the_page")
+_shown = empty_module("provider_of_the_page")
 sys.modules[_shown.__name__] = _shown
 for _block in examples(PAGE):
     if "SqliteRegistry" in _block.text or "FolderProvider" in _block.text:

@@ -5,16 +5,15 @@ from __future__ import annotations
 import asyncio
 import sys
 from collections import Counter
-from types import ModuleType
 
 from dbgrains import GrainError
 from dbgrains.testing.cluster_fixture import cluster_of
-from tests.architecture.pages import examples
+from tests.architecture.pages import empty_module, examples
 from tests.architecture.source import ROOT
 
 PAGE = ROOT / "docs" / "recipes.md"
 
-_shown = ModuleType("recipes_of_the_page")
+_shown = empty_module("recipes_of_the_page")
 sys.modules[_shown.__name__] = _shown
 for _block in examples(PAGE):
     if "async with Cluster" not in _block.text:
