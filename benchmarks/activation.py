@@ -23,7 +23,7 @@ from benchmarks.questions import Effort
 from benchmarks.redis_floor import BareClaims
 from benchmarks.report import Row, Target
 from benchmarks.runner import Case, Result, Sample, callers, interleave, measured
-from dbgrains.cluster.cluster import Cluster
+from dbgrains.api.cluster import Cluster
 from dbgrains.errors import DbgrainsError
 from dbgrains.interfaces.plugins import Admission, BulkLookup, Granted
 from dbgrains.lookups.single_node import SingleNodeIdentityLookup

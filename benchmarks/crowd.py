@@ -16,7 +16,7 @@ import msgspec
 from benchmarks.counter import Increment, QuickCounter
 from benchmarks.runner import callers
 from dbgrains.actor.props import Props
-from dbgrains.cluster.cluster import Cluster
+from dbgrains.api.cluster import Cluster
 from dbgrains.errors import RequestError
 from dbgrains.grains.kind import ClusterKind
 

@@ -19,7 +19,7 @@ from benchmarks.loop_probe import LoopProbe
 from benchmarks.own_process import figures_of, say_figures
 from benchmarks.questions import Effort
 from benchmarks.report import Row, Target
-from dbgrains.cluster.cluster import Cluster
+from dbgrains.api.cluster import Cluster
 from dbgrains.config import ClusterConfig, TopicsConfig
 from dbgrains.lookups.single_node import SingleNodeIdentityLookup
 from dbgrains.model.identity import ClusterIdentity

@@ -13,7 +13,7 @@ from benchmarks.floors import BareActors, await_in_a_loop, nothing
 from benchmarks.questions import Effort
 from benchmarks.report import Row, Target
 from benchmarks.runner import Case, Result, Sample, callers, interleave, measured
-from dbgrains.cluster.cluster import Cluster
+from dbgrains.api.cluster import Cluster
 from dbgrains.lookups.single_node import SingleNodeIdentityLookup
 
 CALLERS: Final = 256

@@ -15,7 +15,7 @@ from typing import Final
 
 import msgspec
 
-from dbgrains.cluster.cluster import Cluster
+from dbgrains.api.cluster import Cluster
 
 TICK_S: Final = 0.001
 

@@ -17,7 +17,7 @@ from benchmarks.counter import SUSPENDING, Increment, kinds
 from benchmarks.loop_probe import LoopProbe
 from benchmarks.questions import Effort
 from benchmarks.report import Row, Target
-from dbgrains.cluster.cluster import Cluster
+from dbgrains.api.cluster import Cluster
 from dbgrains.lookups.single_node import SingleNodeIdentityLookup
 
 CALLS: Final = 50_000

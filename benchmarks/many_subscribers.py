@@ -16,7 +16,7 @@ from benchmarks.questions import Effort
 from benchmarks.report import Row, Target
 from benchmarks.runner import Sample, measured
 from benchmarks.topic_member import CONFIG
-from dbgrains.cluster.cluster import Cluster
+from dbgrains.api.cluster import Cluster
 from dbgrains.lookups.single_node import SingleNodeIdentityLookup
 from dbgrains.pubsub.subscriber_store import MemorySubscriberStore
 from dbgrains.pubsub.topics import Topics

@@ -21,7 +21,7 @@ from benchmarks.counter import AskLoopLag, Increment, ProcessorTime, ToldBytes, 
 from benchmarks.crowd import CallAll, crowd_kinds
 from benchmarks.loop_probe import LoopLag, LoopProbe
 from dbgrains import RedisIdentityStorage, RedisProvider
-from dbgrains.cluster.cluster import Cluster
+from dbgrains.api.cluster import Cluster
 from dbgrains.config import ClusterConfig, LeaseConfig, RemoteConfig, TlsConfig
 from dbgrains.interfaces.plugins import IdentityLookup
 from dbgrains.lookups.consistent_hash import ConsistentHashIdentityLookup

@@ -17,7 +17,7 @@ import uvloop
 from benchmarks.counter import QUICK, Increment, QuickCounter, kinds
 from benchmarks.questions import Effort
 from benchmarks.report import Row, Target
-from dbgrains.cluster.cluster import Cluster
+from dbgrains.api.cluster import Cluster
 from dbgrains.lookups.single_node import SingleNodeIdentityLookup
 from dbgrains.testing.member_process import MemberProcess, announce
 

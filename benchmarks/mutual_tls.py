@@ -20,7 +20,7 @@ from benchmarks.member import Site, a_site
 from benchmarks.questions import Effort
 from benchmarks.report import Row, Target
 from benchmarks.runner import Case, Result, Sample, callers, interleave, measured
-from dbgrains.cluster.cluster import Cluster
+from dbgrains.api.cluster import Cluster
 
 IN_FLIGHT: Final = (1, 4, 16, 64, 256)
 

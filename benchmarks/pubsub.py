@@ -20,7 +20,7 @@ from benchmarks.runner import Case, Result, Sample, interleave, measured
 from benchmarks.topic_latency import latency_cases, latency_rows
 from benchmarks.topic_member import CONFIG, topic_cluster
 from dbgrains import RedisSubscriberStore
-from dbgrains.cluster.cluster import Cluster
+from dbgrains.api.cluster import Cluster
 from dbgrains.config import BatchingProducerConfig, RemoteConfig
 from dbgrains.lookups.single_node import SingleNodeIdentityLookup
 from dbgrains.pubsub.subscriber_store import MemorySubscriberStore

@@ -13,7 +13,7 @@ from datetime import datetime
 from functools import cache
 from typing import Final
 
-from dbgrains.cluster.cluster import Cluster
+from dbgrains.api.cluster import Cluster
 from dbgrains.config import ClusterConfig, LeaseConfig, RemoteConfig
 from dbgrains.grains.grain import Grain
 from dbgrains.run import run

@@ -26,8 +26,8 @@ from benchmarks.redis_floor import BareReminders
 from benchmarks.reminder_member import register_of, reminder_cluster
 from benchmarks.report import Row, Target
 from benchmarks.runner import callers
+from dbgrains.api.cluster import Cluster
 from dbgrains.backends.redis.reminders import RedisReminderStore
-from dbgrains.cluster.cluster import Cluster
 from dbgrains.model.identity import key_form
 from dbgrains.reminders.rules import Plan
 from dbgrains.reminders.store import ReminderStore

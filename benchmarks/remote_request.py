@@ -18,7 +18,7 @@ from benchmarks.member import a_site
 from benchmarks.questions import Effort
 from benchmarks.report import Row, Target
 from benchmarks.runner import Case, Result, Sample, callers, interleave, measured
-from dbgrains.cluster.cluster import Cluster
+from dbgrains.api.cluster import Cluster
 
 CALLERS: Final = 256
 GRAINS: Final = 1000

@@ -21,7 +21,7 @@ from typing import Any, Final
 from benchmarks.questions import Effort
 from benchmarks.report import Row, Target
 from benchmarks.runner import Case, Result, Sample
-from dbgrains.cluster.cluster import Cluster
+from dbgrains.api.cluster import Cluster
 
 SIZES: Final = (1, 1000)
 MESSAGES: Final = {1: 1_000, 1000: 200}

@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 from dbgrains import RedisIdentityStorage, RedisProvider, RedisSubscriberStore
-from dbgrains.cluster.cluster import Cluster
+from dbgrains.api.cluster import Cluster
 from dbgrains.config import ClusterConfig, LeaseConfig, RemoteConfig, TopicsConfig
 from dbgrains.lookups.db.lookup import DbIdentityLookup
 from dbgrains.pubsub.topics import Topics

@@ -18,7 +18,7 @@ from benchmarks.counter import QUICK, WAITING, Increment, done, kinds
 from benchmarks.questions import Effort
 from benchmarks.report import Row, Target
 from benchmarks.runner import Case, Result, Sample, interleave, measured
-from dbgrains.cluster.cluster import Cluster
+from dbgrains.api.cluster import Cluster
 from dbgrains.grains import generated
 from dbgrains.grains.context import GrainContext
 from dbgrains.grains.grain import Grain

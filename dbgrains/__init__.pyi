@@ -26,6 +26,8 @@ from dbgrains.actor.supervision import Directive as Directive
 from dbgrains.actor.supervision import ExponentialBackoff as ExponentialBackoff
 from dbgrains.actor.supervision import OneForOne as OneForOne
 from dbgrains.actor.system import ActorSystem as ActorSystem
+from dbgrains.api.cluster import Cluster as Cluster
+from dbgrains.api.cluster import Extension as Extension
 from dbgrains.backends.discovery.consul import ConsulProvider as ConsulProvider
 from dbgrains.backends.discovery.consul import ConsulTls as ConsulTls
 from dbgrains.backends.discovery.ecs import EcsProvider as EcsProvider
@@ -41,10 +43,9 @@ from dbgrains.backends.redis.identity import RedisIdentityStorage as RedisIdenti
 from dbgrains.backends.redis.membership import RedisProvider as RedisProvider
 from dbgrains.backends.redis.reminders import RedisReminderStore as RedisReminderStore
 from dbgrains.backends.redis.subscribers import RedisSubscriberStore as RedisSubscriberStore
-from dbgrains.cluster.cluster import Cluster as Cluster
-from dbgrains.cluster.cluster import ClusterState as ClusterState
-from dbgrains.cluster.cluster import JoinedAgain as JoinedAgain
 from dbgrains.cluster.health import LoopStalled as LoopStalled
+from dbgrains.cluster.lifecycle import ClusterState as ClusterState
+from dbgrains.cluster.lifecycle import JoinedAgain as JoinedAgain
 from dbgrains.config import AccessPolicy as AccessPolicy
 from dbgrains.config import Action as Action
 from dbgrains.config import ActivationBudgetConfig as ActivationBudgetConfig
@@ -123,7 +124,6 @@ from dbgrains.grains.search import Page as Page
 from dbgrains.grains.search import Search as Search
 from dbgrains.interfaces.plugins import ClusterProvider as ClusterProvider
 from dbgrains.interfaces.plugins import ClusterServices as ClusterServices
-from dbgrains.interfaces.plugins import Extension as Extension
 from dbgrains.interfaces.plugins import IdentityLookup as IdentityLookup
 from dbgrains.interfaces.plugins import OrderedProvider as OrderedProvider
 from dbgrains.interfaces.plugins import StoredProvider as StoredProvider

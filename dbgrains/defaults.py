@@ -1,22 +1,29 @@
-"""Defaults: the parts of a cluster that was given only a name, or the address of a Redis.
+"""The components that a cluster gets without asking for them.
 
-    Cluster("shop", kinds=[Counter])                                     one process; nothing is written anywhere
+    Cluster("shop", kinds=[Counter])                                     one process, everything in memory
     Cluster("shop", kinds=[Counter], redis="redis://localhost:6379")     members that find each other in Redis
 
-`Cluster` imports this module when it needs it, because the parts stand above it. Parts that a program passes itself
-stay as they are. The stores that `redis=` creates share one Redis client.
+`complete` adds the lookup, provider and extensions that the application did not pass. `install_builtins` adds the
+capabilities that every cluster has. Backends are imported on demand, because most processes use only one. The
+stores that `redis=` creates share one Redis client.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, NamedTuple, Protocol, TypeVar
+from typing import TYPE_CHECKING, Protocol, TypeVar
 
+from dbgrains.cluster.cluster import CoreCluster
+from dbgrains.config import check_text
 from dbgrains.config.durability import Durability, check_durability, is_replicated
 from dbgrains.errors import ConfigError
-from dbgrains.interfaces.plugins import ClusterProvider, Extension, IdentityLookup
+from dbgrains.interfaces.plugins import ClusterProvider, ExtensionOf, IdentityLookup
+from dbgrains.json_api.calls import install_json_calls
+from dbgrains.json_api.host_service import HostService
+from dbgrains.management.member.operator import install_operator_service
 from dbgrains.pubsub.topics import Topics
 from dbgrains.reminders.extension import Reminders
+from dbgrains.state.search.find import install_search
 
 if TYPE_CHECKING:
     from dbgrains.backends.redis.client.opening import RedisAccess
@@ -26,15 +33,16 @@ class _UsesRedis(Protocol):
     _redis: RedisAccess
 
 
+C = TypeVar("C", bound=CoreCluster)
 _RedisStore = TypeVar("_RedisStore", bound=_UsesRedis)
 
 
-class ClusterParts(NamedTuple):
-    """The lookup, the provider and the extensions of a cluster."""
-
-    lookup: IdentityLookup
-    provider: ClusterProvider | None
-    extensions: Sequence[Extension]
+def install_builtins(cluster: CoreCluster) -> None:
+    """Plug in the capabilities that need no configuration. Call it after the extensions have added their kinds."""
+    install_operator_service(cluster)
+    host_service = HostService(cluster)
+    install_json_calls(cluster, host_service)
+    install_search(cluster, host_service)
 
 
 def complete(
@@ -42,16 +50,18 @@ def complete(
     redis: str | None,
     lookup: IdentityLookup | None,
     provider: ClusterProvider | None,
-    extensions: Sequence[Extension],
+    extensions: Sequence[ExtensionOf[C]],
     durability: Durability,
     storage_timeout_s: float,
-) -> ClusterParts:
-    """Return the parts of a cluster, with those that are missing."""
+) -> tuple[IdentityLookup, ClusterProvider | None, Sequence[ExtensionOf[C]]]:
+    """Return the lookup, the provider and the extensions, with defaults for the missing ones."""
+    if redis is not None:
+        check_text("redis", redis)
     if check_durability(durability) == "replicated":
         _check_replicated(name, redis, lookup, extensions)
     elif is_replicated(getattr(lookup, "storage", None)):
         durability = "replicated"
-    added: list[Extension] = []
+    added: list[ExtensionOf[C]] = []
     has_topics = any(isinstance(extension, Topics) for extension in extensions)
     has_reminders = any(isinstance(extension, Reminders) for extension in extensions)
     if redis is not None:
@@ -79,11 +89,11 @@ def complete(
             lookup = DbIdentityLookup(shared(RedisIdentityStorage(redis, durability=durability), background=False))
         if provider is None:
             provider = shared(RedisProvider(redis), background=False)
-        return ClusterParts(lookup, provider, [*extensions, *added])
+        return (lookup, provider, [*extensions, *added])
     if lookup is not None:
         if not has_reminders and hasattr(getattr(lookup, "storage", None), "reminder_store"):
             added.append(Reminders())
-        return ClusterParts(lookup, provider, [*extensions, *added])
+        return (lookup, provider, [*extensions, *added])
     if provider is not None:
         raise ConfigError(
             f"cluster {name!r}: got a provider and no lookup, which decides where a grain runs; add "
@@ -95,11 +105,11 @@ def complete(
         added.append(Topics())
     if not has_reminders:
         added.append(Reminders())
-    return ClusterParts(SingleNodeIdentityLookup(), None, [*extensions, *added])
+    return (SingleNodeIdentityLookup(), None, [*extensions, *added])
 
 
 def _check_replicated(
-    name: str, redis: str | None, lookup: IdentityLookup | None, extensions: Sequence[Extension]
+    name: str, redis: str | None, lookup: IdentityLookup | None, extensions: Sequence[object]
 ) -> None:
     """Reject a cluster in which some Redis writes would be acknowledged without a replica."""
     if redis is None:

@@ -21,7 +21,7 @@ from dataclasses import replace
 from types import FrameType
 from typing import Any, Final, NoReturn
 
-from dbgrains.cluster.cluster import Cluster
+from dbgrains.api.cluster import Cluster
 from dbgrains.cluster.garbage_collection import THRESHOLD as GC_THRESHOLD  # noqa: F401  old name, in released docs
 from dbgrains.config import described
 from dbgrains.errors import ConfigError, DbgrainsError, HandshakeError

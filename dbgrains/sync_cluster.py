@@ -26,7 +26,7 @@ from types import TracebackType
 from typing import Any, Concatenate, Final, Generic, ParamSpec, Self, TypeVar, cast
 
 from dbgrains.actor.scheduler.turn_context import StartContext
-from dbgrains.cluster.cluster import Cluster
+from dbgrains.api.cluster import Cluster
 from dbgrains.errors import ClusterNotRunningError, ConfigError, DbgrainsError, Outcome, StreamLostError, WrongLoopError
 from dbgrains.grains.kind import HasClusterKind
 from dbgrains.grains.reference import GrainReference, attribute_of, contract_of

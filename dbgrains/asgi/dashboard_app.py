@@ -29,12 +29,12 @@ from urllib.parse import parse_qs, unquote
 
 import msgspec
 
+from dbgrains.api.cluster import Cluster
 from dbgrains.asgi.dashboard_guard import Refusal, api_refusal, page_refusal
 from dbgrains.asgi.grains import http_status
 from dbgrains.asgi.lifespan import cluster_of
 from dbgrains.asgi.paths import public_root, route_path
 from dbgrains.asgi.protocols import Receive, Scope, Send, is_http
-from dbgrains.cluster.cluster import Cluster
 from dbgrains.config import Action, check_flag, check_list, check_positive, check_text, described
 from dbgrains.errors import AccessDeniedError, ClusterStateError, ConfigError, DbgrainsError, InvalidIdentityError
 from dbgrains.management.client.explanation import GrainView, explain

@@ -16,7 +16,7 @@ from dbgrains.pubsub.messages import Unreadable
 from dbgrains.pubsub.rules import Position, TopicGap
 
 if TYPE_CHECKING:
-    from dbgrains.cluster.cluster import OneTimeEvent
+    from dbgrains.cluster.lifecycle import OneTimeEvent
     from dbgrains.pubsub.replay import KeptMessage, MessageReader
 
 _UNESCAPED: Final = string.punctuation.replace("%", "")

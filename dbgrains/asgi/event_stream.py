@@ -21,7 +21,7 @@ from dbgrains.util.tasks import new_task
 
 if TYPE_CHECKING:
     from dbgrains.asgi.protocols import Receive, Send
-    from dbgrains.cluster.cluster import OneTimeEvent
+    from dbgrains.cluster.lifecycle import OneTimeEvent
 
 FIRST_ITEM_S: Final = 1.0
 """Time for which the answer to a stream waits for its first item, because until then it can tell an error."""

@@ -7,10 +7,11 @@ from collections.abc import Awaitable, Callable, Mapping
 from http import HTTPStatus
 from typing import Any, Final
 
+from dbgrains.api.cluster import Cluster
 from dbgrains.asgi.lifespan import cluster_of
 from dbgrains.asgi.paths import route_path
 from dbgrains.asgi.protocols import Receive, Scope, Send, is_http
-from dbgrains.cluster.cluster import Cluster, ClusterState
+from dbgrains.cluster.lifecycle import ClusterState
 from dbgrains.config import described
 from dbgrains.config.checks import check_installed
 from dbgrains.errors import ConfigError

@@ -6,9 +6,9 @@ from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import AbstractAsyncContextManager, ExitStack, asynccontextmanager
 from typing import Any, Final
 
+from dbgrains.api.cluster import Cluster
 from dbgrains.asgi.shutdown import ServerShutdown, sigterm_postponed
 from dbgrains.asgi.workers import warning_of_isolated_workers
-from dbgrains.cluster.cluster import Cluster
 from dbgrains.config import check_positive, described
 from dbgrains.errors import ConfigError
 

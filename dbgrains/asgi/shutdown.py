@@ -14,7 +14,7 @@ import threading
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 
-from dbgrains.cluster.cluster import Cluster
+from dbgrains.api.cluster import Cluster
 from dbgrains.logger import get_logger
 from dbgrains.signals import LOOK_INTERVAL_S, FirstHandler
 from dbgrains.util.tasks import new_task

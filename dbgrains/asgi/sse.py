@@ -24,8 +24,9 @@ if TYPE_CHECKING:
     from starlette.requests import Request
     from starlette.responses import Response
 
+    from dbgrains.api.cluster import Cluster
     from dbgrains.asgi.protocols import Receive, Scope, Send
-    from dbgrains.cluster.cluster import Cluster, OneTimeEvent
+    from dbgrains.cluster.lifecycle import OneTimeEvent
 
 T = TypeVar("T")
 

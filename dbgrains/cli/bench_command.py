@@ -17,12 +17,12 @@ from typing import Annotated, Any, Final
 import typer
 from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn
 
+from dbgrains.api.cluster import Cluster
 from dbgrains.backends.redis.client.client import ScriptClient
 from dbgrains.backends.redis.client.opening import client_for
 from dbgrains.backends.redis.client.url import parse_deployment
 from dbgrains.cli.options import AsJson
 from dbgrains.cli.output import carry_out, console, show_json, table
-from dbgrains.cluster.cluster import Cluster
 from dbgrains.demo.counter import KIND, Increment, ReadCounter
 from dbgrains.demo.load import Latencies
 from dbgrains.demo.members import client_cluster, forget_cluster

@@ -14,12 +14,12 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, Final
 
+from dbgrains.api.cluster import Cluster
 from dbgrains.backends.discovery.consul import ConsulProvider
 from dbgrains.backends.discovery.kubernetes import KubernetesProvider
 from dbgrains.backends.redis.client.opening import client_for
 from dbgrains.backends.redis.client.url import parse_deployment
 from dbgrains.backends.redis.membership import RedisProvider
-from dbgrains.cluster.cluster import Cluster
 from dbgrains.config import ClusterConfig, LeaseConfig, RemoteConfig, TlsConfig
 from dbgrains.errors import ClusterStateError, ConfigError, StorageError
 from dbgrains.management.client.inspector import Inspector
@@ -107,6 +107,8 @@ def _without_credentials(deployment: object) -> str:
 
 class Observer(Inspector):
     """A connection to one cluster, which `observing` makes: an `Inspector` that finds members by what was typed."""
+
+    cluster: Cluster
 
     def member(self, name: str) -> Member:
         """The member with this id, or the only one whose id begins or ends so, or both: `vm BAZ9`."""

@@ -14,6 +14,7 @@ from typing import Annotated, Any, get_args
 
 import typer
 
+from dbgrains.api.cluster import Cluster
 from dbgrains.cli.observer import (
     CLUSTER_VARIABLE,
     CONSUL_VARIABLE,
@@ -23,7 +24,6 @@ from dbgrains.cli.observer import (
     Address,
 )
 from dbgrains.cli.program import load_cluster
-from dbgrains.cluster.cluster import Cluster
 from dbgrains.config import TlsConfig
 from dbgrains.errors import DbgrainsError
 from dbgrains.model.identity import read_grain_name

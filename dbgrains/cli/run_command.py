@@ -16,11 +16,11 @@ from urllib.parse import urlsplit
 
 import typer
 
+from dbgrains.api.cluster import Cluster
 from dbgrains.cli.observer import DEFAULT_REDIS_URL, REDIS_VARIABLE
 from dbgrains.cli.options import TransportName, use_transport
 from dbgrains.cli.program import load_cluster
 from dbgrains.cli.worker_processes import WorkerProcesses
-from dbgrains.cluster.cluster import Cluster
 from dbgrains.config.checks import check_installed
 from dbgrains.errors import ConfigError, DbgrainsError
 from dbgrains.member_process import EXIT_MISCONFIGURED

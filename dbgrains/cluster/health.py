@@ -108,6 +108,16 @@ class Heartbeat:
 
 
 @dataclass(frozen=True, slots=True)
+class MemberNotice:
+    """Published on the event stream to put an event of this member into the operators' event log."""
+
+    what: str
+    """A short, constant event name, such as `lease lapsed`."""
+
+    text: str
+
+
+@dataclass(frozen=True, slots=True)
 class LoopStalled:
     """Event on the event stream of the system: the event loop was blocked, and runs again."""
 

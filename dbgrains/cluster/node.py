@@ -30,13 +30,12 @@ from dbgrains.activation.deactivate import drain, drop, fence
 from dbgrains.actor.cell import Cell
 from dbgrains.actor.fence import Gate
 from dbgrains.actor.future import Future
-from dbgrains.cluster.health import HardFence, Heartbeat, LoopStalled, Watchdog
+from dbgrains.cluster.health import HardFence, Heartbeat, LoopStalled, MemberNotice, Watchdog
 from dbgrains.cluster.lapsed_registration import LapsedRegistration
 from dbgrains.cluster.service import Service
 from dbgrains.errors import AlreadyStartedError, ClusterNotRunningError, ConfigError, HandshakeError, UnreachableError
 from dbgrains.interfaces.plugins import OrderedProvider
 from dbgrains.logger import get_logger
-from dbgrains.management.member.event_log import MemberNotice
 from dbgrains.membership.block_list import MemberBlocked, MemberCleared
 from dbgrains.membership.codec import size_of
 from dbgrains.membership.features import feature_labels
@@ -67,17 +66,12 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable
 
     from dbgrains.actor.event_stream import Subscription
-    from dbgrains.actor.system import ActorSystem
-    from dbgrains.config import ClusterConfig
+    from dbgrains.cluster.cluster import CoreCluster
+    from dbgrains.cluster.extensions import NodePlugin
     from dbgrains.errors import DbgrainsError
-    from dbgrains.grains.contract import GrainContract
-    from dbgrains.grains.kind import ClusterKind
     from dbgrains.interfaces.plugins import Activation, Answer, ClusterProvider, IdentityLookup
     from dbgrains.membership.blocks import BlockEntry
-    from dbgrains.membership.gossip import Gossip
     from dbgrains.membership.gossip_state import Update
-    from dbgrains.messaging.client import RequestPath
-    from dbgrains.remote.remote import Remote
     from dbgrains.util.clock import Clock
 
 OTHERS_LEAVE_WITHIN_S: Final = 1.0
@@ -111,26 +105,14 @@ log = get_logger(__name__)
 class Node:
     """One incarnation of this process in the cluster."""
 
-    def __init__(
-        self,
-        name: str,
-        system: ActorSystem,
-        config: ClusterConfig,
-        kinds: Mapping[str, ClusterKind],
-        *,
-        is_client: bool,
-        lookup: IdentityLookup,
-        provider: ClusterProvider | None,
-        remote: Remote | None,
-        blocked: frozenset[str],
-        gossip: Gossip,
-        requests: RequestPath,
-        contracts: Callable[[], Iterable[GrainContract]],
-        on_lost: Callable[[str], None],
-        on_drained: Callable[[], Awaitable[None]],
-        on_incompatible: Callable[[str], None],
-        is_subscribed: Callable[[str], bool],
-    ) -> None:
+    def __init__(self, cluster: CoreCluster, blocked: frozenset[str]) -> None:
+        name, system, config, kinds = cluster.name, cluster.system, cluster.config, cluster.kinds
+        is_client, lookup, provider, remote = cluster.is_client, cluster.lookup, cluster.provider, cluster.remote
+        gossip, requests, contracts = cluster.gossip, cluster, cluster._contracts.by_kind.values
+        lifecycle, self._hooks = cluster._lifecycle, cluster._hooks
+        on_lost, on_drained, on_incompatible = lifecycle.lost, lifecycle.drained, lifecycle.incompatible
+        self.lost_reason: str | None = None
+        self.plugins: list[NodePlugin] = []
         self.cluster_name = name
         self.system = system
         self.config = config
@@ -152,7 +134,7 @@ class Node:
         )
         self.kinds = {} if is_client else kinds
         self.contract_check = ContractCheck(self, contracts)
-        self.balancer = Balancer(self, lookup, requests, is_subscribed)
+        self.balancer = Balancer(self, lookup, requests, lambda id: any(pins(id) for pins in self._hooks.pinned))
         self.always_running = AlwaysRunning(self, requests)
         self._lookup = lookup
         self._provider = provider
@@ -199,17 +181,15 @@ class Node:
 
     # --- start and stop --------------------------------------------------------------------------------------
 
-    async def start(self, open_stores: Callable[[], Awaitable[None]]) -> Dispatcher:
-        """Join the cluster. When a step fails, the steps before it are undone and its error is raised.
-
-        `open_stores` runs before the first grain can start, and after the lookup has laid out its database.
-        """
+    async def start(self) -> Dispatcher:
+        """Join the cluster. When a step fails, the steps before it are undone and its error is raised."""
         try:
             await self._start_remote()
             self._undo.append(("lookup", self._stop_lookup))
             await self._start_part(self._lookup, "lookup")
             self._begin_hard_fence()
-            await open_stores()
+            for open_store in self._hooks.on_open:
+                await open_store()
             dispatcher = self.dispatcher = Dispatcher(
                 self.system,
                 self.member,
@@ -260,6 +240,8 @@ class Node:
         self.activator.run_until_closed(self.always_running.run(), "dbgrains always running")
         if not self.uses_views:
             self.activator.run_until_closed(self.balancer.run(), "dbgrains balancer")
+        for plugin in self.plugins:
+            plugin.joined()
         log.info("joined", **self._log_fields(), address=self.member.address, kinds=sorted(self.kinds))
         return dispatcher
 
@@ -675,6 +657,7 @@ class Node:
         if self._lost or self._leaving:
             return
         self._lost = True
+        self.lost_reason = reason
         self.gossiper.machine.retire()
         if self.dispatcher is not None:  # first, so that calls refused by the activations go to the next incarnation
             self.dispatcher.lose(ClusterNotRunningError(f"{self.member.id} is no member any more: {reason}"))

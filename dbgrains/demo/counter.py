@@ -23,7 +23,7 @@ from dbgrains.model.identity import key_form
 
 if TYPE_CHECKING:
     from dbgrains.activation.activation import GrainCell
-    from dbgrains.cluster.cluster import Cluster
+    from dbgrains.api.cluster import Cluster
 
 
 KIND: Final = "counter"

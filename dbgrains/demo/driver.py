@@ -14,7 +14,7 @@ import sys
 import time
 from collections import Counter
 
-from dbgrains.cluster.cluster import Cluster
+from dbgrains.api.cluster import Cluster
 from dbgrains.demo.load import Ledger, Load
 from dbgrains.demo.members import CLUSTER, EXIT_COULD_NOT_RUN, client_cluster, read_counters
 from dbgrains.errors import DbgrainsError

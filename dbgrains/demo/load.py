@@ -20,7 +20,7 @@ from dbgrains.demo.counter import KIND, CounterValue, Increment
 from dbgrains.errors import DbgrainsError, Outcome
 
 if TYPE_CHECKING:
-    from dbgrains.cluster.cluster import Cluster
+    from dbgrains.api.cluster import Cluster
 
 
 WINDOW: Final = 64

@@ -17,7 +17,7 @@ from typing import Final
 
 import structlog
 
-from dbgrains.cluster.cluster import Cluster
+from dbgrains.api.cluster import Cluster
 from dbgrains.config import RemoteConfig
 from dbgrains.demo.members import CLUSTER, LOOKUPS, member_cluster
 from dbgrains.errors import DbgrainsError

@@ -11,17 +11,17 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from typing import Final, Literal
 
 from dbgrains.actor.props import Props
+from dbgrains.api.cluster import Cluster, Extension
 from dbgrains.backends.redis.client.client import RedisClient
 from dbgrains.backends.redis.client.url import RedisTarget
 from dbgrains.backends.redis.identity import RedisIdentityStorage
 from dbgrains.backends.redis.membership import RedisProvider
 from dbgrains.backends.redis.subscribers import RedisSubscriberStore
-from dbgrains.cluster.cluster import Cluster
 from dbgrains.config import ClusterConfig, LeaseConfig, RemoteConfig
 from dbgrains.demo.counter import KIND, MESSAGES, Counter, CounterValue, ReadCounter, TokenCounter, TokenStates
 from dbgrains.errors import ConfigError, DbgrainsError, StorageError
 from dbgrains.grains.kind import ClusterKind
-from dbgrains.interfaces.plugins import Extension, IdentityLookup
+from dbgrains.interfaces.plugins import IdentityLookup
 from dbgrains.logger import get_logger
 from dbgrains.lookups.consistent_hash import ConsistentHashIdentityLookup
 from dbgrains.lookups.db.lookup import DbIdentityLookup

@@ -10,7 +10,7 @@ import asyncio
 from contextlib import suppress
 from typing import Any, Final
 
-from dbgrains.cluster.cluster import Cluster
+from dbgrains.api.cluster import Cluster
 from dbgrains.config import BatchingProducerConfig
 from dbgrains.errors import DbgrainsError
 from dbgrains.pubsub.messages import TopicMessage

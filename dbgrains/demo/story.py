@@ -14,7 +14,7 @@ from contextlib import AsyncExitStack
 from dataclasses import dataclass, field
 from typing import Final
 
-from dbgrains.cluster.cluster import Cluster
+from dbgrains.api.cluster import Cluster
 from dbgrains.demo.counter import KIND, CounterValue, ReadCounter
 from dbgrains.demo.load import DemoReport, Latencies, Ledger, Load
 from dbgrains.demo.members import (

@@ -297,7 +297,7 @@ def _kind_of(given: Any) -> ClusterKind:
                 f"{cls.__qualname__}.kind(lambda: {cls.__qualname__}(...))"
             )
         text = f"kinds: got an object of {cls.__qualname__}, which a later version will refuse; pass the class"
-        warnings.warn(text, stacklevel=4)  # the call of Cluster(...)
+        warnings.warn(text, stacklevel=5)  # the call of Cluster(...)
         given = cls
     kind = given.cluster_kind() if isinstance(given, HasClusterKind) and given is not ClusterKind else None
     if not isinstance(kind, ClusterKind):

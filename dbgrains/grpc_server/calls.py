@@ -16,7 +16,7 @@ from typing import Any, Final, TypeAlias, TypeVar
 import grpc
 import grpc.aio as aio
 
-from dbgrains.cluster.cluster import Cluster
+from dbgrains.api.cluster import Cluster
 from dbgrains.config import REQUEST_TIMEOUT_S_MAX, Action, Names
 from dbgrains.config.access import listed
 from dbgrains.errors import (

@@ -8,7 +8,8 @@ from typing import Any, Final
 
 import grpc.aio as aio
 
-from dbgrains.cluster.cluster import EXTENSION_SHARE, Cluster
+from dbgrains.api.cluster import Cluster
+from dbgrains.cluster.extensions import EXTENSION_SHARE
 from dbgrains.config import GrpcServerConfig, check_function, check_list, check_settings
 from dbgrains.errors import ConfigError
 from dbgrains.grpc_server.calls import Authenticate, Calls

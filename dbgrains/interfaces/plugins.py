@@ -10,7 +10,8 @@ from __future__ import annotations
 import warnings
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Protocol, TypeAlias, runtime_checkable
+from importlib import import_module
+from typing import TYPE_CHECKING, Any, Protocol, TypeAlias, TypeVar, runtime_checkable
 
 import msgspec
 
@@ -22,10 +23,11 @@ if TYPE_CHECKING:
     import asyncio
     import random
 
-    from dbgrains.cluster.cluster import Cluster
     from dbgrains.config import ClusterConfig
     from dbgrains.errors import DbgrainsError
     from dbgrains.util.clock import Clock
+
+ClusterT_contra = TypeVar("ClusterT_contra", contravariant=True)
 
 Answer: TypeAlias = Callable[[Any, str | None], object]
 """Answers a message. The second argument is the id of the member that sent it, from its handshake; None for a client.
@@ -387,28 +389,10 @@ class StoredProvider(ClusterProvider, Protocol):
         """Reason why the database did not answer the last time; empty when it did."""
 
 
-@runtime_checkable
-class Extension(Protocol):
-    """Part of an application that runs with the cluster: started after it has joined, stopped before it leaves.
+class ExtensionOf(Protocol[ClusterT_contra]):
+    """`dbgrains.Extension` for code below the public `Cluster`, which cannot name that class."""
 
-    Three more methods are optional. The cluster calls each of them once:
-
-        def attach(self, cluster: Cluster) -> Iterable[HasClusterKind]
-            When the cluster object is made: register message types, and return the kinds that the extension adds.
-            An extension that brings topics sets `cluster.pubsub` here, one that keeps reminders `cluster.reminders`,
-            and one that keeps states `cluster.states`.
-        async def drained(self) -> None
-            When the grains of this process have ended, and calls to others still leave it.
-        async def detach(self) -> None
-            After the cluster has left or failed to start, when its activations have ended.
-
-    An extension that has the methods of `grains.interceptor.Interceptor` as well runs code around each call, and one
-    with those of `actor.propagation.Propagator` around whatever follows from calls.
-
-    `stop`, `drained` and `detach` are cancelled after a quarter of `ClusterConfig.shutdown_timeout_s`.
-    """
-
-    async def start(self, cluster: Cluster) -> None: ...
+    async def start(self, cluster: ClusterT_contra, /) -> None: ...
 
     async def stop(self) -> None: ...
 
@@ -447,8 +431,8 @@ class PubSub(Protocol):
 
 
 def __getattr__(name: str) -> Any:
-    """Find `ClusterPart`, which 0.1.0 had beside `Extension` for the two optional methods."""
-    if name == "ClusterPart":
-        warnings.warn(f"{__name__}.ClusterPart is dbgrains.Extension now", DeprecationWarning, stacklevel=2)
-        return Extension
-    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    """Keep `Extension`, and the `ClusterPart` of 0.1.0, importable from the module where releases defined them."""
+    if name not in ("Extension", "ClusterPart"):
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    warnings.warn(f"{__name__}.{name} is dbgrains.Extension now", DeprecationWarning, stacklevel=2)
+    return import_module("dbgrains").Extension

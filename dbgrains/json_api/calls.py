@@ -11,16 +11,16 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
+from dbgrains.config import Action
 from dbgrains.errors import ClusterStateError, NotHereError
 from dbgrains.grains.streams import StreamReader
-from dbgrains.json_api.host_service import ask_host
+from dbgrains.json_api.host_service import HostService, ask_host
 from dbgrains.serialization.plain import as_shown
 from dbgrains.serialization.references import in_name_of
 
 if TYPE_CHECKING:
-    from dbgrains.cluster.cluster import Cluster
+    from dbgrains.cluster.cluster import CoreCluster
     from dbgrains.json_api.method import JsonMethod
-    from dbgrains.remote.serializer import Serializers
 
 ITEMS_MAX: Final = 1_000
 
@@ -43,15 +43,17 @@ class JsonAnswer(msgspec.Struct, frozen=True):
     """True if the stream had more items than one answer takes."""
 
 
-def register_json_messages(serializers: Serializers) -> None:
-    for cls in (CallWithJson, JsonAnswer):
-        serializers.register(cls, f"dbgrains.{cls.__name__}")
+def install_json_calls(cluster: CoreCluster, service: HostService) -> None:
+    service.handlers[CallWithJson] = Action.CALL, JsonCalls(cluster).call
+    if cluster.remote is not None:
+        for cls in (CallWithJson, JsonAnswer):
+            cluster.remote.serializers.register(cls, f"dbgrains.{cls.__name__}")
 
 
 class JsonCalls:
     """Calls the grains of the kinds that this member hosts."""
 
-    def __init__(self, cluster: Cluster) -> None:
+    def __init__(self, cluster: CoreCluster) -> None:
         self._cluster = cluster
         self._methods: dict[tuple[str, str], JsonMethod] = {}
 
@@ -91,7 +93,7 @@ class JsonCalls:
         return found
 
 
-async def call_with_json(cluster: Cluster, asked: CallWithJson) -> JsonAnswer:
+async def call_with_json(cluster: CoreCluster, asked: CallWithJson) -> JsonAnswer:
     """Let a member that hosts the kind call the grain. `cluster` needs none of its classes."""
     return await ask_host(cluster, asked, JsonAnswer, asked.timeout_s)
 

@@ -7,7 +7,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from dbgrains.actor.pid import PID
@@ -27,7 +27,7 @@ from dbgrains.model.topology import Member, by_age
 from dbgrains.util.tasks import TaskSet
 
 if TYPE_CHECKING:
-    from dbgrains.cluster.cluster import Cluster
+    from dbgrains.cluster.cluster import CoreCluster
 
 HOST_SERVICE: Final = "$call"
 
@@ -45,21 +45,18 @@ log = get_logger(__name__)
 class HostService(Process):
     """Answers the questions of other processes about the kinds that this member hosts."""
 
-    def __init__(self, answers: Mapping[type, tuple[Action, Callable[[Any], Awaitable[object]]]]) -> None:
-        """`answers` has for each type of question what its sender must be allowed to do, and the function."""
-        self._answers = answers
-        self._work = TaskSet(log, "work for another process failed")
-
-    async def close(self) -> None:
-        """Cancel the open work. What has begun in a grain goes on."""
-        await self._work.close()
+    def __init__(self, cluster: CoreCluster) -> None:
+        self.handlers: dict[type, tuple[Action, Callable[[Any], Awaitable[object]]]] = {}
+        """For each request type, the permission that it needs and the function that serves it."""
+        self._work = TaskSet(log, "request of another process failed")
+        cluster._serve(HOST_SERVICE, self, self._work.close)
 
     def post_user(
         self, message: Any, sender: Sender = None, headers: Headers | None = None, deadline: float | None = None
     ) -> None:
         if not isinstance(sender, ReplyTo):
             return
-        if type(message) not in self._answers:
+        if type(message) not in self.handlers:
             sender.fail(MessageError(f"{HOST_SERVICE} takes no {type(message).__name__}"))
         elif len(self._work) >= WORK_MAX:
             sender.fail(OverloadedError(f"{WORK_MAX} calls of other processes are running; nothing was started"))
@@ -67,7 +64,7 @@ class HostService(Process):
             self._work.spawn(self._answer(message, sender), "dbgrains work for another process")
 
     def right_for(self, message: Any) -> Right:
-        action = self._answers[type(message)][0] if type(message) in self._answers else Action.CALL
+        action = self.handlers[type(message)][0] if type(message) in self.handlers else Action.CALL
         return Right(action, getattr(message, "kind", ""))
 
     def post_system(self, message: object) -> None:
@@ -75,13 +72,13 @@ class HostService(Process):
 
     async def _answer(self, asked: object, sender: ReplyTo) -> None:
         try:
-            sender.reply(await self._answers[type(asked)][1](asked))
+            sender.reply(await self.handlers[type(asked)][1](asked))
         except DbgrainsError as error:
             sender.fail(error)
 
 
 async def ask_host(
-    cluster: Cluster,
+    cluster: CoreCluster,
     asked: Any,
     reply: type[T],
     timeout_s: float,

@@ -17,7 +17,7 @@ from dbgrains.pubsub.messages import TOPIC_KIND, ReadKept
 from dbgrains.util.backoff import backoff_s
 
 if TYPE_CHECKING:
-    from dbgrains.cluster.cluster import Cluster
+    from dbgrains.cluster.cluster import CoreCluster
     from dbgrains.pubsub.runtime import TopicRuntime
 
 CONCURRENCY: Final = 50
@@ -62,7 +62,7 @@ async def reactivate_late(runtime: TopicRuntime, store: object, timeout_s: float
             runtime.summary.warning("topics not begun again", about, member=runtime.system.id)
 
 
-async def _activate_each(cluster: Cluster, topics: Iterator[str], left: dict[str, None]) -> None:
+async def _activate_each(cluster: CoreCluster, topics: Iterator[str], left: dict[str, None]) -> None:
     """Activate topics and remove them from `left`, except those that are still on a leaving member."""
     for topic in topics:
         await cluster.request(topic, TOPIC_KIND, ReadKept("", 0.0), TIMEOUT_S)

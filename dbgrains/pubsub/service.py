@@ -30,6 +30,7 @@ from dbgrains.pubsub.messages import (
     TopicDeadLetter,
 )
 from dbgrains.pubsub.rules import Position
+from dbgrains.pubsub.slot import PUBSUB
 from dbgrains.pubsub.subscriber_store import MemorySubscriberStore
 from dbgrains.pubsub.subscription import AT_LEAST_ONCE, AT_MOST_ONCE, subscription_of
 
@@ -132,7 +133,8 @@ class TopicService(Process):
 
     async def _record_redelivery(self, position: str) -> Redelivered:
         try:
-            await self._runtime.cluster.publisher().publish(REDELIVERED_TOPIC, str(Position.of(position)))
+            cluster = self._runtime.cluster
+            await PUBSUB.require(cluster).publisher(cluster).publish(REDELIVERED_TOPIC, str(Position.of(position)))
         except DbgrainsError as error:
             return Redelivered(f"it was handled, but may still be listed. Do not redeliver it. Cause: {error}")
         return Redelivered()

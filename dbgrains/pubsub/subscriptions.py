@@ -26,7 +26,7 @@ from dbgrains.util.can_wait import Handling, function_behind, handling_of
 if TYPE_CHECKING:
     from dbgrains.actor.scheduler.budget import Slices
     from dbgrains.actor.system import ActorSystem
-    from dbgrains.cluster.cluster import Cluster
+    from dbgrains.cluster.cluster import CoreCluster
     from dbgrains.pubsub.rules import TopicGap
     from dbgrains.pubsub.subscription import TopicHandler
 
@@ -231,7 +231,7 @@ def is_handler(given: object) -> bool:
     return callable(given) and _named_by(given) is None
 
 
-def subscriber_of(given: object, cluster: Cluster) -> PID | ClusterIdentity:
+def subscriber_of(given: object, cluster: CoreCluster) -> PID | ClusterIdentity:
     """The subscriber that `given` names, with its member if that is known. ConfigError if it names none."""
     named = _named_by(given)
     if isinstance(named, ClusterIdentity):
@@ -252,11 +252,11 @@ def subscriber_of(given: object, cluster: Cluster) -> PID | ClusterIdentity:
     return named
 
 
-def is_own(subscriber: PID | ClusterIdentity, cluster: Cluster) -> TypeGuard[PID]:
+def is_own(subscriber: PID | ClusterIdentity, cluster: CoreCluster) -> TypeGuard[PID]:
     return isinstance(subscriber, PID) and cluster.system.registry.is_local(subscriber)
 
 
-def check_reachable(subscriber: PID | ClusterIdentity, cluster: Cluster) -> None:
+def check_reachable(subscriber: PID | ClusterIdentity, cluster: CoreCluster) -> None:
     """ConfigError for an actor of which no member is known."""
     if isinstance(subscriber, PID) and not subscriber.member_id and not is_own(subscriber, cluster):
         raise ConfigError(
@@ -265,7 +265,7 @@ def check_reachable(subscriber: PID | ClusterIdentity, cluster: Cluster) -> None
         )
 
 
-async def wait_for_host(subscriber: PID | ClusterIdentity, cluster: Cluster, timeout_s: float) -> None:
+async def wait_for_host(subscriber: PID | ClusterIdentity, cluster: CoreCluster, timeout_s: float) -> None:
     """Wait until a member hosts the kind of a grain, as a call does: that member may still be starting.
 
     Raises NoMemberForKindError on timeout. While no member hosts any grains, every kind is accepted.

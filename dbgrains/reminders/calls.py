@@ -38,9 +38,10 @@ from dbgrains.grains.reentrancy import TurnMode
 from dbgrains.model.identity import ClusterIdentity, encoded, from_key_form
 from dbgrains.reminders.messages import REMINDERS_ID, CallReminded
 from dbgrains.reminders.schedule import from_us
+from dbgrains.reminders.slot import REMINDERS
 
 if TYPE_CHECKING:
-    from dbgrains.cluster.cluster import Cluster
+    from dbgrains.cluster.cluster import CoreCluster
     from dbgrains.grains.contract import GrainContract
     from dbgrains.grains.method import CallMessage, GrainMethod
     from dbgrains.model.topology import Member
@@ -99,7 +100,7 @@ def receiver_of(reminder: StoredReminder, plan: Plan) -> ClusterIdentity:
 
 
 async def call_grain(
-    cluster: Cluster,
+    cluster: CoreCluster,
     identity: ClusterIdentity,
     method: str,
     due_us: int,
@@ -135,7 +136,7 @@ async def call_grain(
 
 
 async def call_from_here(
-    cluster: Cluster,
+    cluster: CoreCluster,
     identity: ClusterIdentity,
     method: str,
     due_us: int,
@@ -162,7 +163,8 @@ async def call_from_here(
         return
     host = None if is_placed else await cluster.get(identity.identity, identity.kind, timeout_s)
     if host is None or host.address == cluster.system.address:
-        await cluster.reminders.job_slots.run(cluster.reminders.store, identity.kind, jobs_max, job, send)
+        reminders = REMINDERS.require(cluster)
+        await reminders.job_slots.run(reminders.store, identity.kind, jobs_max, job, send)
     else:
         request = CallReminded(identity.kind, identity.identity, method, due_us, timeout_s, dict(headers), call, True)
         await cluster.system.root.request_async(PID(host.address, REMINDERS_ID), request, timeout_s)
@@ -173,7 +175,7 @@ def is_unread(error: BaseException) -> bool:
     return isinstance(error, MethodMissingError | MessageError) and error.outcome is Outcome.NOT_STARTED
 
 
-def call_of(cluster: Cluster, kind: str, method: str, due_us: int, call: StoredCall | None = None) -> CallMessage:
+def call_of(cluster: CoreCluster, kind: str, method: str, due_us: int, call: StoredCall | None = None) -> CallMessage:
     """The call of a method of a hosted kind. MethodMissingError when its class has none of that name."""
     contract = cluster.kinds[kind].contract if kind in cluster.kinds else None
     name = method if call is None else call.method
@@ -300,7 +302,7 @@ def may_still_run(error: BaseException) -> bool:
     return isinstance(error, RequestTimeoutError) and error.outcome is Outcome.MAY_HAVE_RUN
 
 
-def jobs_max_of(cluster: Cluster, kind: str) -> int | None:
+def jobs_max_of(cluster: CoreCluster, kind: str) -> int | None:
     """The `jobs_max` of a kind, if this member hosts it."""
     return getattr(cluster.kinds.get(kind), "jobs_max", None)
 

@@ -71,12 +71,13 @@ from dbgrains.reminders.messages import (
 from dbgrains.reminders.outbox import Outbox
 from dbgrains.reminders.queue import QueueActor
 from dbgrains.reminders.rules import JobStatus, Progress
+from dbgrains.reminders.slot import install_reminders
 from dbgrains.reminders.store import AddsEntries, ReminderChange
 from dbgrains.util.failure_text import failure_fields
 from dbgrains.util.tasks import TaskSet, new_task
 
 if TYPE_CHECKING:
-    from dbgrains.cluster.cluster import Cluster
+    from dbgrains.cluster.cluster import CoreCluster
     from dbgrains.grains.context import GrainContext
     from dbgrains.reminders.rules import StoredCall
     from dbgrains.reminders.store import PassesTime, ReminderStore, StoredReminder
@@ -144,7 +145,7 @@ class Reminders:
         self._requests: asyncio.Semaphore
         self.health: JobHealth
         self._store = store
-        self._cluster: Cluster | None = None
+        self._cluster: CoreCluster | None = None
         self._is_open = False
         self._tending: asyncio.Task[None] | None = None
         self._tasks = TaskSet(log, "reminder queue not woken")
@@ -155,7 +156,7 @@ class Reminders:
         """For recently activated queues, the time until which they stay active."""
 
     @property
-    def cluster(self) -> Cluster:
+    def cluster(self) -> CoreCluster:
         if self._cluster is None:
             raise ConfigError("these reminders belong to no cluster; give them to one: Cluster(extensions=[reminders])")
         return self._cluster
@@ -309,7 +310,7 @@ class Reminders:
 
     # --- the cluster's part -------------------------------------------------------------------------------
 
-    def attach(self, cluster: Cluster) -> Iterable[ClusterKind]:
+    def attach(self, cluster: CoreCluster) -> Iterable[ClusterKind]:
         """Add the kind of the queues, and their messages. The cluster calls this when it is made."""
         if self._cluster is not None and not self._cluster.stopped.is_reached:
             raise ConfigError(f"these reminders belong to cluster {self._cluster.name!r} already; make others")
@@ -317,7 +318,7 @@ class Reminders:
         self._active_until.clear()
         self.slices = Slices(cluster.system)
         self.health = JobHealth(self, self._tasks, _row)
-        cluster.reminders = self
+        install_reminders(cluster, self)
         if cluster.remote is not None:
             register_messages(cluster.remote.serializers)
         if self._store is None:
@@ -331,7 +332,7 @@ class Reminders:
             await self.store.start(self.cluster.name)
             self._is_open = True
 
-    async def start(self, cluster: Cluster) -> None:
+    async def start(self, cluster: CoreCluster) -> None:
         """Start activating this member's queues. The cluster calls this when it has joined."""
         if cluster.is_client:
             return
@@ -446,7 +447,7 @@ class Reminders:
         return f"Reminders({self._store!r})"
 
 
-def _store_for(cluster: Cluster) -> ReminderStore | None:
+def _store_for(cluster: CoreCluster) -> ReminderStore | None:
     """The store in the database of the grains' records, or in memory. None in a client, which needs none."""
     storage = getattr(cluster.lookup, "storage", None)
     make = getattr(storage, "reminder_store", None)

@@ -23,7 +23,7 @@ from dbgrains.management.member.call_meter import Measured
 if TYPE_CHECKING:
     from dbgrains.activation.activation import TypedCell
     from dbgrains.actor.process import Headers
-    from dbgrains.cluster.cluster import Cluster
+    from dbgrains.api.cluster import Cluster
     from dbgrains.grains.interceptor import Around, Request
     from dbgrains.grains.method import GrainMethod
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 from functools import wraps
 from typing import TYPE_CHECKING, Any, cast
 
-from dbgrains.cluster.cluster import Cluster
+from dbgrains.api.cluster import Cluster
 from dbgrains.telemetry.call_metrics import CallMetrics
 from dbgrains.telemetry.opentelemetry import observe
 from dbgrains.telemetry.tracing import Tracing

@@ -14,8 +14,9 @@ from enum import Enum
 from typing import Final, TypeAlias
 
 from dbgrains.activation.hosted_kind import HostedKind
+from dbgrains.api.cluster import Cluster
 from dbgrains.backends.redis.client.operations import OperationCounts
-from dbgrains.cluster.cluster import Cluster, ClusterState
+from dbgrains.cluster.lifecycle import ClusterState
 from dbgrains.interfaces.plugins import StoredLookup
 from dbgrains.management.member.activity import longest_turns
 from dbgrains.management.member.messages import TurnRow

@@ -13,7 +13,8 @@ from collections.abc import Iterable
 from contextlib import suppress
 from typing import Final
 
-from dbgrains.cluster.cluster import Cluster, ClusterState
+from dbgrains.api.cluster import Cluster
+from dbgrains.cluster.lifecycle import ClusterState
 from dbgrains.management.client.inspector import Inspector
 from dbgrains.management.member.messages import MetricsReport, ReportMetrics
 from dbgrains.management.member.operator import FURTHER_ANSWERS

@@ -19,15 +19,15 @@ from dataclasses import dataclass, replace
 from typing import Any, Protocol, cast
 
 from dbgrains.actor.system import ActorSystem
+from dbgrains.api.cluster import Cluster, Extension
 from dbgrains.backends.memory.database import MemoryDatabase
 from dbgrains.backends.memory.identity import MemoryIdentityStorage
 from dbgrains.backends.memory.membership import InMemoryAgent, InMemoryProvider
 from dbgrains.backends.memory.transport import MemoryNetwork
-from dbgrains.cluster.cluster import Cluster
 from dbgrains.config import ActorSystemConfig, ClusterConfig, RemoteConfig, check_function
 from dbgrains.errors import StorageUnavailableError
 from dbgrains.grains.kind import HasClusterKind
-from dbgrains.interfaces.plugins import ClusterProvider, Extension, IdentityLookup
+from dbgrains.interfaces.plugins import ClusterProvider, IdentityLookup
 from dbgrains.lookups.db.lookup import DbIdentityLookup
 from dbgrains.lookups.db.storage import IdentityStorage, LeaseTerms
 from dbgrains.model.identity import ClusterIdentity

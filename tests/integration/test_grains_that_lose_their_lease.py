@@ -29,7 +29,8 @@ from dbgrains.activation import deactivate as stopping
 from dbgrains.activation.activation import GrainCell
 from dbgrains.actor.fence import Gate
 from dbgrains.actor.status import PARKED
-from dbgrains.interfaces.plugins import Admission, Extension, Granted
+from dbgrains.api.cluster import Extension
+from dbgrains.interfaces.plugins import Admission, Granted
 from dbgrains.model.identity import ClusterIdentity
 from dbgrains.model.topology import Member
 from dbgrains.pubsub.subscriber_store import MemorySubscriberStore

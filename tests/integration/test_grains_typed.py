@@ -31,7 +31,7 @@ from dbgrains import (
     SingleNodeIdentityLookup,
     reentrant,
 )
-from dbgrains.cluster.cluster import ClusterState
+from dbgrains.cluster.lifecycle import ClusterState
 from dbgrains.testing.cluster_fixture import MemorySite, cluster_of
 from tests.integration.typed_grains import (
     WORLDS,

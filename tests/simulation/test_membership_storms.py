@@ -61,7 +61,7 @@ def with_the_list_in_redis(seed: int) -> Storm:
 
 def none_was_lost(sim: Simulation) -> Checker:
     """No process had to join again."""
-    again = [member.id for member in sim.members if member.cluster._losses]
+    again = [member.id for member in sim.members if member.cluster._lifecycle._losses]
 
     def check(history: History) -> Iterable[Violation]:
         if again:

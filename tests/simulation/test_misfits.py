@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 
 from dbgrains import HandshakeError, PartitionIdentityLookup
-from dbgrains.cluster.cluster import ClusterState
+from dbgrains.cluster.lifecycle import ClusterState
 from dbgrains.testing.simulation.ordered_membership import OrderedRegistry
 from dbgrains.testing.simulation.simulation import Simulation
 from dbgrains.testing.simulation.storm import quiet

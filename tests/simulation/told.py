@@ -7,7 +7,7 @@ from contextlib import contextmanager
 
 from structlog.testing import capture_logs
 
-from dbgrains.management.member.event_log import MemberNotice
+from dbgrains.cluster.health import MemberNotice
 from dbgrains.testing.simulation.simulation import SimulatedMember
 
 

@@ -62,7 +62,7 @@ async def test_a_member_that_an_operator_tells_to_leave_while_it_joins_leaves_in
     class Lookup(SingleNodeIdentityLookup):
         async def start(self, services: ClusterServices) -> None:
             await super().start(services)
-            cluster._leave_by_command("an operator asked for it")
+            cluster._lifecycle.leave_by_command("an operator asked for it")
             await until(lambda: cluster.state is ClusterState.STOPPING)
 
     cluster = Cluster(name="served", lookup=Lookup())
@@ -195,7 +195,7 @@ async def test_a_member_that_stops_because_it_does_not_fit_has_the_exit_code_of_
     serving = asyncio.create_task(serve(cluster))
     await until(lambda: cluster.state is ClusterState.RUNNING)
 
-    cluster._incompatible("settings: they must be equal")
+    cluster._lifecycle.incompatible("settings: they must be equal")
 
     assert await serving == EXIT_MISCONFIGURED
 

@@ -21,7 +21,7 @@ from dbgrains.util.tasks import TaskSet
 
 if TYPE_CHECKING:
     from dbgrains.backends.postgres.pool import PostgresPool
-    from dbgrains.cluster.cluster import Cluster
+    from dbgrains.cluster.cluster import CoreCluster
     from dbgrains.model.topology import Member
 
 INDEX_TABLES: Final = {
@@ -166,7 +166,7 @@ class PostgresIndexes:
 
     # --- members that keep no indexes ---------------------------------------------------------------------
 
-    async def watch_members(self, cluster: Cluster) -> None:
+    async def watch_members(self, cluster: CoreCluster) -> None:
         """Note from now on which members write without the indexes that this one keeps."""
         kept = {name: kind.index_versions for name, kind in cluster.kinds.items() if kind.index_versions}
         if not kept:

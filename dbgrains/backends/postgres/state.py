@@ -48,7 +48,7 @@ from dbgrains.model.identity import encoded, key_form
 from dbgrains.util.tasks import new_task
 
 if TYPE_CHECKING:
-    from dbgrains.cluster.cluster import Cluster
+    from dbgrains.cluster.cluster import CoreCluster
 
 EMPTY_ROWS_S: Final = 60.0
 """Time between two looks for rows without anything stored. No write is under way for so long."""
@@ -221,7 +221,7 @@ class PostgresStateStore(PostgresIndexes):
 
     # --- as an extension ----------------------------------------------------------------------------------
 
-    def attach(self, cluster: Cluster) -> tuple[()]:
+    def attach(self, cluster: CoreCluster) -> tuple[()]:
         """Keep the states of this cluster. It adds no kinds."""
         self.serve(cluster.name)
         cluster.states = self
@@ -233,7 +233,7 @@ class PostgresStateStore(PostgresIndexes):
             raise ConfigError(f"{self!r} belongs to cluster {self._cluster!r} already; make another one")
         self._cluster = cluster
 
-    async def start(self, cluster: Cluster) -> None:
+    async def start(self, cluster: CoreCluster) -> None:
         """Connect, and create the tables. Grains that start earlier do that."""
         self._is_alone = cluster.provider is None
         await self.pool.open()

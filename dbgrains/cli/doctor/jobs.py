@@ -9,7 +9,7 @@ from dbgrains.management.client.reminders import read_job_problems
 from dbgrains.reminders.messages import JobProblem, ReminderRow
 
 if TYPE_CHECKING:
-    from dbgrains.cluster.cluster import Cluster
+    from dbgrains.api.cluster import Cluster
 
 NAMED_MAX: Final = 3
 

@@ -8,11 +8,11 @@ from dbgrains.actor.pid import PID
 from dbgrains.errors import ClusterStateError, DbgrainsError, Outcome, RequestError
 
 if TYPE_CHECKING:
-    from dbgrains.cluster.cluster import Cluster
+    from dbgrains.cluster.cluster import CoreCluster
 
 
 async def ask_any_member(
-    cluster: Cluster, kind: str, actor_id: str, question: Any, *, without: str, timeout_s: float | None = None
+    cluster: CoreCluster, kind: str, actor_id: str, question: Any, *, without: str, timeout_s: float | None = None
 ) -> Any:
     """Ask an actor of a member that hosts `kind`, the newest first, and the next one if the question didn't reach it.
 

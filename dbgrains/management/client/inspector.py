@@ -10,7 +10,7 @@ from dbgrains.errors import ClusterStateError, DbgrainsError
 from dbgrains.management.member.operator import ask_member
 
 if TYPE_CHECKING:
-    from dbgrains.cluster.cluster import Cluster
+    from dbgrains.cluster.cluster import CoreCluster
     from dbgrains.model.topology import Member
 
 T = TypeVar("T")
@@ -24,7 +24,7 @@ SUBSTITUTES: Final = 3
 class Inspector:
     """Asks the members of the cluster that `cluster` has joined, as a member or a client."""
 
-    def __init__(self, cluster: Cluster, timeout_s: float) -> None:
+    def __init__(self, cluster: CoreCluster, timeout_s: float) -> None:
         self.cluster = cluster
         self.timeout_s = timeout_s
         self._places = asyncio.Semaphore(ASKED_AT_ONCE_MAX)

@@ -28,7 +28,7 @@ from dbgrains.reminders.messages import (
 from dbgrains.reminders.schedule import from_us
 
 if TYPE_CHECKING:
-    from dbgrains.cluster.cluster import Cluster
+    from dbgrains.cluster.cluster import CoreCluster
     from dbgrains.model.topology import Member
     from dbgrains.reminders.messages import GiveUpReminder, RetryReminder
 
@@ -39,7 +39,7 @@ ASKED_AT_ONCE: Final = 100
 REPORT_TIMEOUT_S: Final = 3.0
 
 
-async def read_reminders(cluster: Cluster, kind: str, limit: int, *, failed: bool) -> list[ReminderRow]:
+async def read_reminders(cluster: CoreCluster, kind: str, limit: int, *, failed: bool) -> list[ReminderRow]:
     """Reminders of all queues in the order of their due times; 0 for no limit. `kind` may be empty for all kinds.
 
     Calls of an outbox belong to the kind of their receiver, too.
@@ -61,7 +61,7 @@ async def read_reminders(cluster: Cluster, kind: str, limit: int, *, failed: boo
     return sorted(found, key=lambda row: row.due_us)
 
 
-async def ask_about_reminders(cluster: Cluster, message: Any) -> Any:
+async def ask_about_reminders(cluster: CoreCluster, message: Any) -> Any:
     """Ask a member that keeps reminders. ClusterStateError when none does."""
     if cluster.remote is not None:
         register_messages(cluster.remote.serializers)
@@ -71,7 +71,7 @@ async def ask_about_reminders(cluster: Cluster, message: Any) -> Any:
     )  # fmt: skip
 
 
-async def describe_waiting_jobs(cluster: Cluster, kind: str, identity: str) -> list[str]:
+async def describe_waiting_jobs(cluster: CoreCluster, kind: str, identity: str) -> list[str]:
     """One sentence for each job that waits in a grain. Empty if no member can report them."""
     if cluster.remote is not None:
         register_messages(cluster.remote.serializers)
@@ -91,7 +91,7 @@ def waiting_text(row: ReminderRow) -> str:
 
 
 async def ask_about_failed(
-    cluster: Cluster, kind: str, question: Callable[[str, str, str], RetryReminder | GiveUpReminder]
+    cluster: CoreCluster, kind: str, question: Callable[[str, str, str], RetryReminder | GiveUpReminder]
 ) -> list[ReminderRow]:
     """Ask `question` about each reminder that has failed for good, of one kind or of all (''). Returns those found."""
     failed = await read_reminders(cluster, kind, 0, failed=True)
@@ -104,7 +104,7 @@ async def ask_about_failed(
     return done
 
 
-async def read_job_problems(cluster: Cluster) -> tuple[JobProblems, list[str]]:
+async def read_job_problems(cluster: CoreCluster) -> tuple[JobProblems, list[str]]:
     """The sum of the members' reports, and the ids of the members that sent none, such as those of 0.2.0."""
     if cluster.remote is not None:
         register_messages(cluster.remote.serializers)
@@ -138,7 +138,7 @@ class RemindersView(msgspec.Struct, frozen=True):
     problems: JobProblems = msgspec.field(default_factory=JobProblems)
 
 
-async def look_at_reminders(cluster: Cluster) -> RemindersView:
+async def look_at_reminders(cluster: CoreCluster) -> RemindersView:
     failed = await read_reminders(cluster, "", ROWS_MAX, failed=True)
     coming = await read_reminders(cluster, "", ROWS_MAX, failed=False)
     problems, _ = await read_job_problems(cluster)  # the page of the cluster lists members that do not respond

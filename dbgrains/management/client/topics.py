@@ -32,7 +32,7 @@ from dbgrains.pubsub.rules import Position
 from dbgrains.remote.serializer import JSON, MSGPACK, split_wire_type
 
 if TYPE_CHECKING:
-    from dbgrains.cluster.cluster import Cluster
+    from dbgrains.cluster.cluster import CoreCluster
 
 WAIT_S: Final = 5.0
 
@@ -54,12 +54,12 @@ class DeadLetterRow(msgspec.Struct, frozen=True):
     message: Any
 
 
-async def look_at_topic(cluster: Cluster, topic: str) -> TopicView:
+async def look_at_topic(cluster: CoreCluster, topic: str) -> TopicView:
     view: TopicView = await _ask(cluster, LookAtTopic(topic), None)
     return view
 
 
-async def read_topic(cluster: Cluster, topic: str, start: str) -> AsyncIterator[tuple[str, KeptMessage]]:
+async def read_topic(cluster: CoreCluster, topic: str, start: str) -> AsyncIterator[tuple[str, KeptMessage]]:
     """The messages of a topic from a place on, then the new ones: plain values, each with the name of its type."""
     while True:
         found: KeptMessages = await _ask(cluster, ReadTopic(topic, start, WAIT_S), 2 * WAIT_S)
@@ -72,7 +72,7 @@ async def read_topic(cluster: Cluster, topic: str, start: str) -> AsyncIterator[
         start = found.position
 
 
-async def read_dead_letters(cluster: Cluster, topic: str = "", start: str = FIRST) -> AsyncIterator[DeadLetterRow]:
+async def read_dead_letters(cluster: CoreCluster, topic: str = "", start: str = FIRST) -> AsyncIterator[DeadLetterRow]:
     """The retained dead letters of one topic, or of all, oldest first, without those that were redelivered."""
     found = await _ask(cluster, ReadDeadLetters(start), None)
     redelivered = await redelivered_positions(cluster)
@@ -94,7 +94,7 @@ async def read_dead_letters(cluster: Cluster, topic: str = "", start: str = FIRS
         found = await _ask(cluster, ReadDeadLetters(found.position), None)
 
 
-async def redelivered_positions(cluster: Cluster) -> set[str]:
+async def redelivered_positions(cluster: CoreCluster) -> set[str]:
     """The positions of the dead letters that their subscribers have handled."""
     positions: set[str] = set()
     start = FIRST
@@ -106,7 +106,7 @@ async def redelivered_positions(cluster: Cluster) -> set[str]:
     return positions
 
 
-async def redeliver_dead_letter(cluster: Cluster, position: str) -> str:
+async def redeliver_dead_letter(cluster: CoreCluster, position: str) -> str:
     """Give a dead letter to the subscriber that failed. Returns the error, or "" if the subscriber has handled it."""
     result: Redelivered = await _ask(cluster, RedeliverDeadLetter(position), REDELIVERY_TIMEOUT_S)
     return result.error
@@ -123,7 +123,7 @@ def _plain(serializer: int, payload: bytes) -> Any:
     return f"{len(payload)} bytes"
 
 
-async def _ask(cluster: Cluster, question: Any, timeout_s: float | None) -> Any:
+async def _ask(cluster: CoreCluster, question: Any, timeout_s: float | None) -> Any:
     """Ask a member that hosts topics. ClusterStateError when none does."""
     if cluster.remote is not None:
         register_messages(cluster.remote.serializers)

@@ -22,7 +22,7 @@ from dbgrains.version import __version__
 
 if TYPE_CHECKING:
     from dbgrains.actor.system import ActorSystem
-    from dbgrains.cluster.cluster import Cluster
+    from dbgrains.cluster.cluster import CoreCluster
     from dbgrains.cluster.node import Node
     from dbgrains.management.member.call_meter import CallMeter
     from dbgrains.management.member.event_log import EventLog
@@ -40,7 +40,7 @@ _STATM: Final = Path("/proc/self/statm")
 
 
 def report_activity(
-    asked: ReportActivity, cluster: Cluster, node: Node, up_s: float, meter: CallMeter, events: EventLog
+    asked: ReportActivity, cluster: CoreCluster, node: Node, up_s: float, meter: CallMeter, events: EventLog
 ) -> ActivityReport:
     calls = meter.figures()
     kinds = [
@@ -70,7 +70,7 @@ def report_activity(
     )
 
 
-def storage_trouble(cluster: Cluster) -> str:
+def storage_trouble(cluster: CoreCluster) -> str:
     """Reason why no new grains can start on this member now; empty if they can."""
     return str(getattr(cluster.lookup, "trouble", ""))  # isinstance(..., StoredLookup) takes half of a report's time
 
@@ -119,13 +119,13 @@ def _turn_row(running: object, now: float) -> TurnRow | None:
 _age: Final = attrgetter("runs_for_s")
 
 
-def _topics(cluster: Cluster) -> list[TopicRow]:
+def _topics(cluster: CoreCluster) -> list[TopicRow]:
     busiest = next((found for one in cluster.extensions if (found := getattr(one, "busiest", None))), None)
     topics: list[Any] = [] if busiest is None else busiest(ROWS_MAX)
     return [TopicRow(one.topic, len(one.subscribers), one.pending_count, one.log.retained_count) for one in topics]
 
 
-def _figures(cluster: Cluster) -> dict[str, dict[str, float]]:
+def _figures(cluster: CoreCluster) -> dict[str, dict[str, float]]:
     """The numbers of the extensions that keep statistics."""
     found = {}
     for extension in cluster.extensions:

@@ -7,13 +7,12 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
-from dataclasses import dataclass
 from itertools import count
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from dbgrains.cluster.health import LoopStalled
+from dbgrains.cluster.health import LoopStalled, MemberNotice
 from dbgrains.management.member.messages import EventRow
 from dbgrains.membership.block_list import MemberBlocked, MemberCleared
 from dbgrains.membership.member_list import TopologyChanged
@@ -31,16 +30,6 @@ TEXT_MAX: Final = 500
 
 LEFT_SILENTLY: Final = "without a word: its process ended, or was cut off"
 """Text of `left` for a member that was lost."""
-
-
-@dataclass(frozen=True, slots=True)
-class MemberNotice:
-    """Event on the event stream: a lookup or provider tells operators of something that happened to this member."""
-
-    what: str
-    """Short name of the event, the same each time: `lease lapsed`."""
-
-    text: str
 
 
 class EventLog:

@@ -26,6 +26,7 @@ import msgspec
 
 from dbgrains.actor.future import Future
 from dbgrains.actor.process import Headers, Process, ReplyTo, Sender
+from dbgrains.cluster.extensions import NodePlugin, Slot
 from dbgrains.config import Action, Right
 from dbgrains.errors import (
     ActivationFailedError,
@@ -54,10 +55,9 @@ from dbgrains.util.tasks import TaskSet
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from dbgrains.cluster.cluster import Cluster
+    from dbgrains.cluster.cluster import CoreCluster
     from dbgrains.cluster.node import Node
     from dbgrains.model.topology import Member
-    from dbgrains.remote.remote import Remote
 
 ROWS_MAX: Final = 1000
 """Largest number of activations in one answer. Ask for the rest with an offset."""
@@ -68,7 +68,7 @@ LOOKUPS_MAX: Final = 64
 
 NAME_LENGTH_MAX: Final = 200
 
-FURTHER_ANSWERS: Final[dict[type, Callable[[Any, Cluster], object]]] = {}
+FURTHER_ANSWERS: Final[dict[type, Callable[[Any, Any], object]]] = {}
 """Functions that answer questions about parts above this one, by the type of the question."""
 
 T = TypeVar("T")
@@ -213,26 +213,31 @@ COMMANDS: Final = (DrainMember, DeactivateGrain, ForgetGrain)
 """Messages that change something. An `AccessPolicy` leaves them to operators."""
 
 
-def register_operator_messages(remote: Remote) -> None:
-    for cls in MESSAGES:
-        remote.serializers.register(cls, f"dbgrains.operator.{cls.__name__}")
+OPERATOR: Final[Slot[OperatorService]] = Slot("operator service")
 
 
-class OperatorService(Process):
-    """Answers the questions of operators to one process, in all its incarnations."""
+def install_operator_service(cluster: CoreCluster) -> None:
+    service = OperatorService(cluster)
+    OPERATOR.fill(cluster, service)
+    cluster._serve(OPERATOR_SERVICE, service, service.close)
+    cluster._hooks.on_node.append(lambda node: node.plugins.append(service))
+    if cluster.remote is not None:
+        for cls in MESSAGES:
+            cluster.remote.serializers.register(cls, f"dbgrains.operator.{cls.__name__}")
 
-    __slots__ = ("_cluster", "_drain", "_events", "_joined_at", "_lookups", "_meter", "_node")
 
-    def __init__(self, cluster: Cluster, node: Callable[[], Node | None], drain: Callable[[str], None]) -> None:
+class OperatorService(Process, NodePlugin):
+    """Serves the requests of operators to one process, across its incarnations."""
+
+    def __init__(self, cluster: CoreCluster) -> None:
         self._cluster = cluster
-        self._node = node
-        self._drain = drain
         self._joined_at: dict[str, float] = {}
         self._lookups = TaskSet(log, "lookup for an operator failed")
         self._events = EventLog(cluster.system, self._has_announced_leaving)
         self._meter = CallMeter(cluster.system, cluster.kinds.values())
 
-    def joined(self, node: Node) -> None:
+    def joined(self) -> None:
+        node = self._running()
         self._joined_at = {node.member.id: self._cluster.system.clock.now()}
         if not node.is_client:
             self._events.joined(node.member.id, len(node.members.members))
@@ -275,11 +280,11 @@ class OperatorService(Process):
         """Ignore the message: this service cannot be stopped or watched."""
 
     def _has_announced_leaving(self, member_id: str) -> bool:
-        node = self._node()
+        node = self._cluster._node
         return node is not None and node.gossiper.has_announced_leaving(member_id)
 
     def _running(self) -> Node:
-        node = self._node()
+        node = self._cluster._node
         if node is None:
             raise ClusterNotRunningError(f"this process has not joined cluster {self._cluster.name!r} yet")
         return node
@@ -341,7 +346,7 @@ class OperatorService(Process):
         asked_by = asked.asked_by[:NAME_LENGTH_MAX] or "unnamed"
         log.warning("asked to leave by an operator", cluster=self._cluster.name, member=me.id, asked_by=asked_by)
         begun = DrainBegun(activations=node.activator.count, budget_s=self._cluster.leaves_within_s)
-        self._drain(f"an operator asked for it: {asked_by}")
+        self._cluster._lifecycle.leave_by_command(f"an operator asked for it: {asked_by}")
         return begun
 
     def _deactivate(self, asked: DeactivateGrain, node: Node) -> DeactivationBegun:
@@ -442,12 +447,12 @@ def _defect(what: str, error: Exception) -> ActorFailedError:
     return ActorFailedError(f"the {what} failed: {text}", type_name=type(error).__name__, text=text)
 
 
-async def ask_member(cluster: Cluster, member: Member, message: object, reply: type[T], timeout_s: float) -> T:
+async def ask_member(cluster: CoreCluster, member: Member, message: object, reply: type[T], timeout_s: float) -> T:
     """Send a question to one member and return its answer. `cluster` is a client or member of the same cluster."""
     remote = cluster.remote
     answer = Future(cluster.system, target=f"{OPERATOR_SERVICE} of {member.id}", asked=type(message), timeout=timeout_s)
     if member.id == cluster.member_id and not cluster.is_client:
-        cluster.operator_service.post_user(message, answer)
+        OPERATOR.require(cluster).post_user(message, answer)
     elif remote is None:
         raise UnreachableError(f"{member.id} was not asked: this cluster opens no connections")
     else:

@@ -6,20 +6,21 @@ processes ask one. `state/search/finder` does the work.
 
 from __future__ import annotations
 
+from functools import partial
 from typing import TYPE_CHECKING
 from urllib.parse import unquote
 
 import msgspec
 
+from dbgrains.config import Action
 from dbgrains.errors import ClusterStateError, NotHereError
 from dbgrains.interfaces.state_index import FindGrains, FoundGrains, IndexProgress, identity_in
-from dbgrains.json_api.host_service import ask_host
+from dbgrains.json_api.host_service import HostService, ask_host
 from dbgrains.membership.features import Feature
 
 if TYPE_CHECKING:
-    from dbgrains.cluster.cluster import Cluster
+    from dbgrains.cluster.cluster import CoreCluster
     from dbgrains.grains.context import GrainBase, StateLoader
-    from dbgrains.remote.serializer import Serializers
 
 
 class FindTyped(msgspec.Struct, frozen=True):
@@ -42,12 +43,18 @@ class AddToIndexes(msgspec.Struct, frozen=True):
     """False to ask only how far it is."""
 
 
-def register_find_messages(serializers: Serializers) -> None:
-    for cls in (FindGrains, FoundGrains, FindTyped, AddToIndexes, IndexProgress):
-        serializers.register(cls, f"dbgrains.{cls.__name__}")
+def install_search(cluster: CoreCluster, service: HostService) -> None:
+    service.handlers[FindGrains] = Action.CALL, partial(find_here, cluster)
+    service.handlers[FindTyped] = Action.CALL, partial(find_typed, cluster)
+    service.handlers[AddToIndexes] = Action.OPERATE, partial(add_to_indexes, cluster)
+    if cluster.remote is not None:
+        for cls in (FindGrains, FoundGrains, FindTyped, AddToIndexes, IndexProgress):
+            cluster.remote.serializers.register(cls, f"dbgrains.{cls.__name__}")
 
 
-async def find_entries(cluster: Cluster, search: FindGrains | FindTyped, timeout_s: float | None = None) -> FoundGrains:
+async def find_entries(
+    cluster: CoreCluster, search: FindGrains | FindTyped, timeout_s: float | None = None
+) -> FoundGrains:
     """Run a search here if this member hosts the kind, or else on a member that does and understands the search."""
     cluster.system.check_loop()
     if not cluster.is_client and search.kind in cluster.kinds:
@@ -56,7 +63,7 @@ async def find_entries(cluster: Cluster, search: FindGrains | FindTyped, timeout
     return await ask_host(cluster, search, FoundGrains, timeout_s or cluster.config.request_timeout_s, feature=feature)
 
 
-async def find_for_people(cluster: Cluster, asked: FindTyped, timeout_s: float) -> tuple[list[str], bytes]:
+async def find_for_people(cluster: CoreCluster, asked: FindTyped, timeout_s: float) -> tuple[list[str], bytes]:
     """The identities that a person looks for, `count` at most, and the entry to go on after if there are more."""
     asked = msgspec.structs.replace(asked, count=asked.count + 1)
     entries = (await find_entries(cluster, asked, timeout_s)).entries
@@ -64,13 +71,13 @@ async def find_for_people(cluster: Cluster, asked: FindTyped, timeout_s: float) 
     return [unquote(identity_in(entry)) for entry in shown], shown[-1] if len(entries) > len(shown) else b""
 
 
-async def find_here(cluster: Cluster, search: FindGrains) -> FoundGrains:
+async def find_here(cluster: CoreCluster, search: FindGrains) -> FoundGrains:
     """The answer to a search for grains that this member hosts."""
     cls, states = _class_of(cluster, search.kind)
     return await states.find(cls, cluster, search)
 
 
-async def find_typed(cluster: Cluster, asked: FindTyped) -> FoundGrains:
+async def find_typed(cluster: CoreCluster, asked: FindTyped) -> FoundGrains:
     cls, states = _class_of(cluster, asked.kind)
     try:
         search = states.typed_search(cls, asked.kind, asked.conditions)
@@ -80,12 +87,12 @@ async def find_typed(cluster: Cluster, asked: FindTyped) -> FoundGrains:
     return await find_here(cluster, search.after(asked.after) if asked.after else search)
 
 
-async def add_to_indexes(cluster: Cluster, asked: AddToIndexes) -> IndexProgress:
+async def add_to_indexes(cluster: CoreCluster, asked: AddToIndexes) -> IndexProgress:
     cls, states = _class_of(cluster, asked.kind)
     return states.add_to_indexes(cls, cluster, asked.kind, begins=asked.begins)
 
 
-def _class_of(cluster: Cluster, name: str) -> tuple[type[GrainBase], StateLoader]:
+def _class_of(cluster: CoreCluster, name: str) -> tuple[type[GrainBase], StateLoader]:
     """The class of a kind that this member hosts, and what knows its states."""
     kind = cluster.kinds.get(name)
     if kind is None:

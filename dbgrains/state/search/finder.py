@@ -37,7 +37,7 @@ from dbgrains.state.search.index_build import IndexBuild, check_hosts, not_ready
 from dbgrains.util.tasks import TaskSet
 
 if TYPE_CHECKING:
-    from dbgrains.cluster.cluster import Cluster
+    from dbgrains.cluster.cluster import CoreCluster
     from dbgrains.model.topology import Topology
 
 BUILD_WAIT_S: Final = 3.0
@@ -76,8 +76,8 @@ def search_for(cls: type, indexes: ClassIndexes, kind: str, conditions: Sequence
 class Finder:
     """Searches for the grains of one cluster."""
 
-    def __init__(self, cluster: Cluster, store: Any) -> None:
-        self._cluster: Cluster = weakref.proxy(cluster)  # which keeps this object
+    def __init__(self, cluster: CoreCluster, store: Any) -> None:
+        self._cluster: CoreCluster = weakref.proxy(cluster)  # which keeps this object
         self._store = store
         self._builds: dict[tuple[str, tuple[str, ...]], IndexBuild] = {}
         """The latest build by kind and index names. Concurrent searches share it."""

@@ -26,7 +26,7 @@ from dbgrains.state.search.index import ClassIndexes
 from dbgrains.util.failure_text import summary_of
 
 if TYPE_CHECKING:
-    from dbgrains.cluster.cluster import Cluster
+    from dbgrains.cluster.cluster import CoreCluster
 
 CONCURRENCY: Final = 50
 """Grains that are read and indexed concurrently."""
@@ -46,7 +46,7 @@ def not_ready(text: str) -> ClusterStateError:
     return error
 
 
-def check_hosts(cluster: Cluster, kind: str, versions: str, *, ignores_upgrades: bool = False) -> None:
+def check_hosts(cluster: CoreCluster, kind: str, versions: str, *, ignores_upgrades: bool = False) -> None:
     """Raise ClusterStateError if a member hosts the kind without maintaining these index versions."""
     for member in cluster.member_list.topology.hosting(kind):
         label = member.labels.get(f"{INDEX_LABEL}{kind}", "")
@@ -60,7 +60,9 @@ def check_hosts(cluster: Cluster, kind: str, versions: str, *, ignores_upgrades:
 class IndexBuild:
     """One attempt to complete some indexes of a kind."""
 
-    def __init__(self, cluster: Cluster, store: Any, kind: str, indexes: ClassIndexes, names: tuple[str, ...]) -> None:
+    def __init__(
+        self, cluster: CoreCluster, store: Any, kind: str, indexes: ClassIndexes, names: tuple[str, ...]
+    ) -> None:
         self._cluster = cluster
         self._store = store
         self._kind = kind

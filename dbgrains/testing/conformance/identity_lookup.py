@@ -17,7 +17,7 @@ import contextlib
 
 import pytest
 
-from dbgrains.cluster.cluster import Cluster
+from dbgrains.api.cluster import Cluster
 from dbgrains.errors import (
     ConnectionLostError,
     FencedError,

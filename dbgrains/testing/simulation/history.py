@@ -20,7 +20,7 @@ from dbgrains.testing.simulation.timeline import SimulatedProcess, Timeline
 
 if TYPE_CHECKING:
     from dbgrains.activation.activation import GrainCell
-    from dbgrains.cluster.cluster import Cluster
+    from dbgrains.api.cluster import Cluster
 
 FOREVER = float("inf")
 

@@ -305,7 +305,7 @@ class TestLameDuck:
     async def test_an_operator_ends_the_server_first_and_the_cluster_with_it(self, heard: list[int]):
         cluster = new_cluster()
         async with running(application(cluster, lame_duck_s=0.1)):
-            cluster._leave_by_command("an operator asked for it")
+            cluster._lifecycle.leave_by_command("an operator asked for it")
             await until(lambda: heard == [signal.SIGTERM])
 
             assert cluster.state is ClusterState.RUNNING
@@ -317,7 +317,7 @@ class TestLameDuck:
         config = ClusterConfig(shutdown_timeout_s=0.1)
         cluster = Cluster(name="web", lookup=SingleNodeIdentityLookup(), config=config)
         async with running(application(cluster)):
-            cluster._leave_by_command("an operator asked for it")
+            cluster._lifecycle.leave_by_command("an operator asked for it")
 
             await until(lambda: cluster.state is ClusterState.STOPPED)
         assert heard == [signal.SIGTERM]

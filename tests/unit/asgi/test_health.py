@@ -89,7 +89,8 @@ async def test_a_cluster_that_has_stopped_by_itself_is_not_alive(world: World):
 
 async def test_a_member_that_an_operator_made_leave_is_not_alive(world: World):
     await world.cluster.start_member()
-    world.cluster.asked_to_leave = "an operator asked for it"
+    world.cluster.on_leave_command(lambda: None, 60.0)
+    world.cluster._lifecycle.leave_by_command("an operator asked for it")
     await world.cluster.shutdown()
 
     assert await world.probe("livez") == (503, {"loop": "ok", "cluster": "it has left, an operator asked for it"})

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from dbgrains import Cluster, ClusterNotRunningError, SingleNodeIdentityLookup
-from dbgrains.cluster.cluster import ClusterState
+from dbgrains.cluster.lifecycle import ClusterState
 from tests.waiting import until
 
 

@@ -11,8 +11,8 @@ import pytest
 from structlog.testing import capture_logs
 
 from dbgrains import Grain
+from dbgrains.api.cluster import Cluster
 from dbgrains.backends.memory.membership import InMemoryAgent, InMemoryProvider
-from dbgrains.cluster.cluster import Cluster
 from dbgrains.config import ClusterConfig
 from dbgrains.errors import AlreadyStartedError, ClusterNotRunningError, ConfigError, HandshakeError
 from dbgrains.interfaces.plugins import ClusterServices, IdentityLookup

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from dbgrains.actor.future import Future
-from dbgrains.cluster.cluster import Cluster
+from dbgrains.api.cluster import Cluster
 from dbgrains.errors import MessageError
 from dbgrains.lookups.consistent_hash import ConsistentHashIdentityLookup
 from dbgrains.lookups.handover_codec import SERVICE, HeldIdentity, identities_to_wire

@@ -14,7 +14,7 @@ from dbgrains.actor.context import Context
 from dbgrains.actor.messages import Started
 from dbgrains.actor.props import Props
 from dbgrains.actor.scheduler.budget import BEGUN_MAX, Slices
-from dbgrains.cluster.cluster import Cluster
+from dbgrains.api.cluster import Cluster
 from dbgrains.config import ClusterConfig, WaitingLineConfig
 from dbgrains.errors import Outcome, OverloadedError, RequestTimeoutError, SerializationError
 from dbgrains.grains.grain import Grain

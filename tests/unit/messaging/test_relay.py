@@ -11,7 +11,8 @@ import pytest
 from dbgrains import ClusterConfig, ClusterKind, Props, idempotent
 from dbgrains import Grain as TypedGrain
 from dbgrains.actor.future import Future
-from dbgrains.cluster.cluster import Cluster, ClusterState
+from dbgrains.api.cluster import Cluster
+from dbgrains.cluster.lifecycle import ClusterState
 from dbgrains.errors import MessageError, NotHereError, Outcome, RequestError, UnknownMessageTypeError
 from dbgrains.interfaces.plugins import IdentityLookup
 from dbgrains.lookups.consistent_hash import ConsistentHashIdentityLookup

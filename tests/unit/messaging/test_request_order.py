@@ -9,8 +9,8 @@ import pytest
 from dbgrains.activation.activation import GrainCell
 from dbgrains.actor.context import Context
 from dbgrains.actor.props import Props
+from dbgrains.api.cluster import Cluster
 from dbgrains.backends.memory.membership import InMemoryAgent, InMemoryProvider
-from dbgrains.cluster.cluster import Cluster
 from dbgrains.config import ClusterConfig
 from dbgrains.grains.kind import ClusterKind
 from dbgrains.lookups.single_node import SingleNodeIdentityLookup

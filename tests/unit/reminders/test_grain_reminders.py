@@ -9,7 +9,7 @@ from typing import Any, ClassVar
 
 import pytest
 
-from dbgrains.cluster.cluster import Cluster
+from dbgrains.api.cluster import Cluster
 from dbgrains.errors import ConfigError, GrainError
 from dbgrains.grains.grain import Grain, oneway, reentrant
 from dbgrains.lookups.single_node import SingleNodeIdentityLookup

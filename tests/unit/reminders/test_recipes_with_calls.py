@@ -8,7 +8,7 @@ from datetime import timedelta
 
 import pytest
 
-from dbgrains.cluster.cluster import Cluster
+from dbgrains.api.cluster import Cluster
 from dbgrains.errors import GrainError
 from tests.integration import test_recipes
 from tests.waiting import until

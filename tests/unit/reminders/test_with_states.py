@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
+from dbgrains.api.cluster import Cluster
 from dbgrains.backends.redis.reminders import RedisReminderStore
-from dbgrains.cluster.cluster import Cluster
 from dbgrains.errors import GrainError, ReminderOutdatedError
 from dbgrains.grains.grain import Grain
 from dbgrains.lookups.single_node import SingleNodeIdentityLookup

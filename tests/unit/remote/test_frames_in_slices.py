@@ -8,8 +8,8 @@ from itertools import pairwise
 from dbgrains.actor.context import Context
 from dbgrains.actor.mailbox import bounded
 from dbgrains.actor.props import Props
+from dbgrains.api.cluster import Cluster
 from dbgrains.backends.memory.membership import InMemoryAgent, InMemoryProvider
-from dbgrains.cluster.cluster import Cluster
 from dbgrains.config import RemoteConfig
 from dbgrains.grains.kind import ClusterKind
 from dbgrains.lookups.consistent_hash import ConsistentHashIdentityLookup

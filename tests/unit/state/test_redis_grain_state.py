@@ -14,10 +14,10 @@ import pytest
 from dbgrains.actor.fence import Gate
 from dbgrains.actor.messages import Started
 from dbgrains.actor.props import Props
+from dbgrains.api.cluster import Cluster
 from dbgrains.backends.memory.database import MemoryDatabase
 from dbgrains.backends.memory.identity import MemoryIdentityStorage
 from dbgrains.backends.redis.grain_state import RedisGrainState
-from dbgrains.cluster.cluster import Cluster
 from dbgrains.errors import (
     ActivationFailedError,
     ConfigError,

@@ -1,0 +1,144 @@
+"""The public `Cluster`: a `CoreCluster` with default plug-ins and the entry points of the capabilities."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import TYPE_CHECKING, Protocol, runtime_checkable
+
+from dbgrains import defaults
+from dbgrains.cluster.cluster import CoreCluster
+from dbgrains.config import ClusterConfig, check_list, check_part, check_settings
+from dbgrains.management.member.operator import OPERATOR
+from dbgrains.messaging.grain_client import TopicRequests
+from dbgrains.model.identity import check_cluster_name
+from dbgrains.pubsub.slot import PUBSUB, install_pubsub
+from dbgrains.reminders.slot import REMINDERS, install_reminders
+from dbgrains.state.memory import MemoryStateStore
+from dbgrains.state.search.find import find_entries
+
+if TYPE_CHECKING:
+    from dbgrains.actor.system import ActorSystem
+    from dbgrains.config import RemoteConfig
+    from dbgrains.config.durability import Durability
+    from dbgrains.grains.kind import HasClusterKind
+    from dbgrains.interfaces.plugins import ClusterProvider, IdentityLookup, PubSub
+    from dbgrains.interfaces.state_index import FindGrains, FoundGrains
+    from dbgrains.reminders.extension import Reminders
+    from dbgrains.reminders.outbox import Outbox
+    from dbgrains.remote.transport import Transport
+
+
+class Cluster(CoreCluster, TopicRequests):
+    """This process's membership in a cluster: as a member that hosts grains, or as a client that calls them.
+
+        async with Cluster("shop", kinds=[Counter], redis="redis://localhost:6379") as cluster:
+            await cluster.grain(Counter, "click-counter").increment()
+
+    `redis` is the URL of a Redis or Valkey server, used for membership, grain locations, state, topics and reminders.
+    The components behind these (`lookup`, `provider`, and `Topics` and `Reminders` in `extensions`) can also be passed
+    individually. Without any of them, the cluster is this one process and everything is in memory.
+
+    With `durability="replicated"`, Redis acknowledges a write of state, reminders, outbox calls or topics only when a
+    replica has it, so the write survives a failover to that replica.
+
+    `messages` lists the types that are sent between processes besides protobuf messages: dataclasses, msgspec Structs
+    and pydantic models, as for `register_messages`.
+
+    Without a provider the cluster has one member, and without `remote` as well it opens no port. A `Cluster` object
+    starts once; create another one to join again.
+    """
+
+    extensions: Sequence[Extension]
+
+    def __init__(
+        self,
+        name: str,
+        *,
+        kinds: Iterable[HasClusterKind] = (),
+        redis: str | None = None,
+        durability: Durability = "primary",
+        lookup: IdentityLookup | None = None,
+        provider: ClusterProvider | None = None,
+        messages: Iterable[type] = (),
+        remote: RemoteConfig | None = None,
+        config: ClusterConfig | None = None,
+        client: bool = False,
+        extensions: Sequence[Extension] = (),
+        system: ActorSystem | None = None,
+        transport: Transport | None = None,
+    ) -> None:
+        name, extensions = check_cluster_name(name), _checked_extensions(extensions)
+        config = ClusterConfig() if config is None else check_settings("config", config, ClusterConfig)
+        lookup, provider, completed = defaults.complete(
+            name, redis, lookup, provider, extensions, durability, config.lease.storage_timeout_s
+        )
+        super().__init__(
+            name, kinds=kinds, lookup=lookup, provider=provider, remote=remote, config=config, client=client,
+            extensions=completed, messages=messages, system=system, transport=transport,
+        )  # fmt: skip
+        self.own_states = MemoryStateStore()
+        """Holds the state of grains if there is no database and no other process can be a member."""
+        self._attach_extensions()
+        defaults.install_builtins(self)
+        self.operator_service = OPERATOR.require(self)
+        """Serves the command line's and the dashboard's queries about this member."""
+
+    @property
+    def pubsub(self) -> PubSub:
+        return PUBSUB.require(self)
+
+    @pubsub.setter
+    def pubsub(self, pubsub: PubSub) -> None:
+        install_pubsub(self, pubsub)
+
+    @property
+    def reminders(self) -> Reminders:
+        """The extension that stores reminders. Raises ConfigError if there is none."""
+        return REMINDERS.require(self)
+
+    @reminders.setter
+    def reminders(self, reminders: Reminders) -> None:
+        install_reminders(self, reminders)
+
+    @property
+    def outbox(self) -> Outbox:
+        """Stores calls and retries them until they succeed. Needs the `Reminders` extension."""
+        return self.reminders.outbox
+
+    async def find_entries(self, search: FindGrains) -> FoundGrains:
+        return await find_entries(self, search)
+
+
+@runtime_checkable
+class Extension(Protocol):
+    """An application component that runs with the cluster: started after it has joined, stopped before it leaves.
+
+    Three more methods are optional. The cluster calls each of them once:
+
+        def attach(self, cluster: Cluster) -> Iterable[HasClusterKind]
+            While the cluster object is constructed. Register message types, and return the kinds to add. An extension
+            that provides topics, reminders or a state store sets `cluster.pubsub`, `cluster.reminders` or
+            `cluster.states` here.
+        async def drained(self) -> None
+            After this process's grains are deactivated, while it can still call other members.
+        async def detach(self) -> None
+            After the cluster has left or failed to start, when no activation remains.
+
+    An extension that also implements `grains.interceptor.Interceptor` runs code around each call. One that implements
+    `actor.propagation.Propagator` carries context into everything that a call causes.
+
+    `stop`, `drained` and `detach` are cancelled after a quarter of `ClusterConfig.shutdown_timeout_s`.
+    """
+
+    async def start(self, cluster: Cluster) -> None: ...
+
+    async def stop(self) -> None: ...
+
+
+def _checked_extensions(extensions: object) -> tuple[Extension, ...]:
+    example = "Topics(RedisSubscriberStore(url))"
+    found = tuple(check_list("extensions", extensions, example))
+    for extension in found:
+        for method in ("start", "stop"):
+            check_part("extensions", extension, method, example)
+    return found

@@ -1,0 +1,118 @@
+"""The ways in which capabilities and users' extensions plug into a cluster that does not import them.
+
+* `ExtensionHost` runs the life cycle methods of the objects in `Cluster(extensions=...)`.
+* `Hooks` are the extension points that a capability registers callbacks with.
+* A `Slot` stores a capability's object on a cluster, and finds it again with its type.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
+
+from dbgrains.errors import ConfigError
+from dbgrains.logger import get_logger
+from dbgrains.util.failure_text import failure_fields, repr_of
+from dbgrains.util.tasks import ends_task
+
+if TYPE_CHECKING:
+    from dbgrains.cluster.cluster import CoreCluster
+    from dbgrains.cluster.node import Node
+    from dbgrains.interfaces.plugins import ExtensionOf
+
+EXTENSION_SHARE: Final = 0.25
+"""Fraction of `shutdown_timeout_s` that each extension gets to stop, and that queued calls get to start."""
+
+T = TypeVar("T")
+
+log = get_logger(__name__)
+
+
+@dataclass(slots=True)
+class Hooks:
+    """Callbacks of capabilities. Each list is called in order."""
+
+    on_node: list[Callable[[Node], None]] = field(default_factory=list)
+    """Called with each new incarnation before it starts. The place to add a `NodePlugin`."""
+
+    on_open: list[Callable[[], Awaitable[None]]] = field(default_factory=list)
+    """Awaited on each join, after the lookup has started and before the first grain can activate. Grains may activate
+    before extensions have started, so the stores that they need are opened here."""
+
+    on_close: list[Callable[[], Awaitable[None]]] = field(default_factory=list)
+    """Awaited at shutdown, after the extensions have detached and before the connections close."""
+
+    pinned: list[Callable[[str], bool]] = field(default_factory=list)
+    """Predicates on the local ID of an activation. True means that rebalancing must not move it."""
+
+
+class NodePlugin:
+    """Base class for the part of a capability that lives as long as one incarnation. Append it to `Node.plugins`."""
+
+    def joined(self) -> None:
+        """Called when the node has joined the cluster."""
+
+
+@dataclass(frozen=True, eq=False)
+class Slot(Generic[T]):
+    """A typed key for an object of which a cluster has at most one, such as its reminders."""
+
+    name: str
+    missing: str = ""
+    """Rest of the error message for a cluster that has none."""
+
+    def get(self, cluster: CoreCluster) -> T | None:
+        found: T | None = cluster._slots.get(self)
+        return found
+
+    def require(self, cluster: CoreCluster) -> T:
+        found = self.get(cluster)
+        if found is None:
+            raise ConfigError(f"cluster {cluster.name!r} has no {self.name}; {self.missing}")
+        return found
+
+    def fill(self, cluster: CoreCluster, value: T) -> None:
+        if self in cluster._slots:
+            raise ConfigError(f"cluster {cluster.name!r} has {self.name} already; pass only one extension for them")
+        cluster._slots[self] = value
+
+
+class ExtensionHost:
+    """Starts extensions in order and stops them in reverse. A failure to stop is logged, and the shutdown continues."""
+
+    def __init__(self, cluster: CoreCluster) -> None:
+        self._cluster = cluster
+        self._started: list[ExtensionOf[Any]] = []
+
+    async def start(self) -> None:
+        for extension in self._cluster.extensions:
+            self._started.append(extension)  # also stopped if its start fails halfway
+            await extension.start(self._cluster)
+
+    async def stop(self) -> None:
+        await self._call(self._started, "stop", "extension failed to stop")
+
+    async def drained(self) -> None:
+        await self._call(self._started, "drained", "extension failed to send the last messages")
+
+    async def detach(self) -> None:
+        await self._call(self._cluster.extensions, "detach", "extension failed to detach")
+        for close in self._cluster._hooks.on_close:
+            await close()
+
+    async def _call(self, extensions: Sequence[object], method: str, failed: str) -> None:
+        name, limit_s = self._cluster.name, self._cluster.config.shutdown_timeout_s * EXTENSION_SHARE
+        for extension in reversed(extensions):
+            if (call := getattr(extension, method, None)) is None:
+                continue
+            try:
+                async with asyncio.timeout(limit_s):
+                    await call()
+            except TimeoutError:
+                log.warning("stopping took too long", cluster=name, what=repr_of(extension), budget_s=limit_s)
+            except BaseException as error:
+                if ends_task(error):
+                    raise
+                log.error(failed, cluster=name, extension=repr_of(extension), **failure_fields(error))

@@ -1,0 +1,21 @@
+"""The slot in which a cluster holds its topics."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from dbgrains.cluster.extensions import Slot
+
+if TYPE_CHECKING:
+    from dbgrains.cluster.cluster import CoreCluster
+    from dbgrains.interfaces.plugins import PubSub
+
+PUBSUB: Final[Slot[PubSub]] = Slot(
+    "topics", "add them: Cluster(extensions=[Topics(RedisSubscriberStore(url))]), and Topics() in a client"
+)
+
+
+def install_pubsub(cluster: CoreCluster, pubsub: PubSub) -> None:
+    PUBSUB.fill(cluster, pubsub)
+    cluster._hooks.on_open.append(pubsub.open)
+    cluster._hooks.pinned.append(pubsub.is_subscribed)  # a subscription by PID would not follow the grain
