@@ -6,6 +6,7 @@ import array
 import asyncio
 import datetime
 import enum
+import inspect
 import threading
 from collections import ChainMap, Counter, OrderedDict, UserDict, UserList, defaultdict, deque
 from collections.abc import Callable
@@ -351,7 +352,7 @@ async def _answer_later(context: Context, items: list[int]) -> object:
 @pytest.mark.parametrize("answer", [_answer_at_once, _respond, _answer_later])
 async def test_what_a_caller_does_with_an_answer_does_not_reach_the_actor(system: ActorSystem, answer: Any):
     items = [1]
-    if asyncio.iscoroutinefunction(answer):
+    if inspect.iscoroutinefunction(answer):
 
         async def later(context: Context) -> object:
             return await answer(context, items)
