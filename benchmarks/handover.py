@@ -21,7 +21,7 @@ from benchmarks.loop_probe import LoopLag
 from benchmarks.member import LOOKUPS, Site, a_site
 from benchmarks.questions import Effort
 from benchmarks.report import Row, Target
-from dbgrains.lookups.handover_rules import Ownership
+from dbgrains.lookups.handover.rules import Ownership
 from dbgrains.model.topology import Member, Topology, View
 from dbgrains.util.time_slice import in_steps
 

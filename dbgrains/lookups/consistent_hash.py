@@ -17,10 +17,10 @@ from dbgrains.errors import ClusterNotRunningError
 from dbgrains.interfaces.plugins import Activation, Admission, ClusterServices, Elsewhere, Granted, Placement
 from dbgrains.logger import get_logger
 from dbgrains.lookups.batching import ACTIVATIONS_PER_STEP
-from dbgrains.lookups.handover import Handover
-from dbgrains.lookups.handover_codec import HeldIdentity
-from dbgrains.lookups.handover_lookup import NOT_STARTED, HandoverLookup
-from dbgrains.lookups.handover_rules import Ownership, Tenure, next_token
+from dbgrains.lookups.handover.codec import HeldIdentity
+from dbgrains.lookups.handover.exchange import Handover
+from dbgrains.lookups.handover.lookup import NOT_STARTED, HandoverLookup, new_handover
+from dbgrains.lookups.handover.rules import Ownership, Tenure, next_token
 from dbgrains.model.identity import ClusterIdentity
 from dbgrains.model.placement import SLOTS
 from dbgrains.model.topology import Member
@@ -57,7 +57,7 @@ class ConsistentHashIdentityLookup(HandoverLookup):
         return f"lookup=consistent-hash hash=rendezvous/{self._slots}"
 
     def _new_handover(self, services: ClusterServices) -> Handover:
-        return Handover(services, self._slots, self, pull=False)
+        return new_handover(services, self._slots, self, pull=False)
 
     async def locate(self, identity: ClusterIdentity, avoid: frozenset[str]) -> Member | None:
         """The owner by the newest view of this process. `avoid` changes nothing: no other member can be asked."""
@@ -74,7 +74,7 @@ class ConsistentHashIdentityLookup(HandoverLookup):
         owner = tenure.now.owner_of(identity.kind, identity.identity)
         if owner is not None and owner.id != tenure.me:
             return Elsewhere(owner.id, owner.address)
-        if owner is None or not handover.may_act or not handover.settled(identity.kind, identity.identity):
+        if owner is None or not handover.is_registered or not handover.settled(identity.kind, identity.identity):
             return handover.later()
         self._last_token = token = next_token(self._last_token, tenure.now.view, services.clock.wall)
         return Granted(token, services.registration)
@@ -130,14 +130,14 @@ class ConsistentHashIdentityLookup(HandoverLookup):
         """Return nothing: activations that other members own have ended."""
         return ()
 
-    def take(self, source: str, rows: Sequence[HeldIdentity]) -> list[int]:
+    def merge_report(self, source: str, rows: Sequence[HeldIdentity]) -> list[int]:
         """Take over nothing: activations of our share have ended on other members."""
         return []
 
-    def end_younger(self, activations: Sequence[Activation]) -> None:
+    def deactivate_duplicates(self, activations: Sequence[Activation]) -> None:
         """Do nothing: without a directory no member finds duplicates."""
 
-    def told(self, member_id: str) -> None:
+    def report_acknowledged(self, member_id: str) -> None:
         """Do nothing: no list is kept for the member."""
 
     def _active_here(self, identity: ClusterIdentity) -> Placement | None:

@@ -13,9 +13,9 @@ import pytest
 import structlog
 
 from dbgrains.interfaces.plugins import IdentityLookup
-from dbgrains.lookups import handover
-from dbgrains.lookups.handover import Handover
-from dbgrains.lookups.handover_rules import Piece, SourceProgress, Taken, Tenure, take
+from dbgrains.lookups.handover import exchange
+from dbgrains.lookups.handover.exchange import Handover
+from dbgrains.lookups.handover.rules import ChunkHeader, Receipt, SourceProgress, Tenure, receive_chunk
 from dbgrains.messaging.relay import MemberRequests
 from dbgrains.model.topology import ViewTag
 from dbgrains.testing import virtual_clock
@@ -71,7 +71,7 @@ def test_without_an_order_of_lists_there_is_one_of_each_again_in_peace(seed: int
     assert run.world.violations[:3] == [], f"seed {seed}, schedule: {run.schedule}"
 
 
-@pytest.mark.parametrize(("law", "instead"), [("settled", Tenure.owns), ("kept", lambda *_: True)])
+@pytest.mark.parametrize(("law", "instead"), [("settled", Tenure.owns), ("owned_throughout", lambda *_: True)])
 def test_the_judge_sees_what_an_owner_does_that_does_not_wait(law: str, instead: object, monkeypatch):
     """Without one of the two laws of a tenure the storms must fail, or they would prove nothing."""
     monkeypatch.setattr(Tenure, law, instead)
@@ -92,17 +92,19 @@ def test_no_identity_runs_twice_or_waits_in_the_scenes_that_storms_seldom_hit(lo
         assert virtual_clock.run(scene(seed, LOOKUPS[lookup])).violations[:3] == [], f"seed {seed}"
 
 
-def _accept_gaps(tenure: Tenure, progress: SourceProgress, piece: Piece, *, had_all: ViewTag | None) -> Taken:
+def _accept_gaps(
+    tenure: Tenure, progress: SourceProgress, header: ChunkHeader, *, reported_in: ViewTag | None
+) -> Receipt:
     """Takes "only what changed" for everything."""
-    return take(tenure, progress, replace(piece, since=None), had_all=had_all)
+    return receive_chunk(tenure, progress, replace(header, since=None), reported_in=reported_in)
 
 
 @pytest.mark.parametrize(
     ("where", "name", "instead", "scene"),
     daily(
         [
-            (Handover, "stands", lambda *_: True, changes_while_many_start),
-            (handover, "take", _accept_gaps, guest_whom_one_member_never_saw),
+            (Handover, "is_current", lambda *_: True, changes_while_many_start),
+            (exchange, "receive_chunk", _accept_gaps, guest_whom_one_member_never_saw),
             (MemberRequests, "_ways", lambda *_: [None], newcomer_whom_one_member_never_reaches),
         ]
     ),

@@ -28,8 +28,8 @@ from dbgrains import (
     StorageUnavailableError,
 )
 from dbgrains.backends.discovery.ecs import Ecs
-from dbgrains.lookups.handover import Handover
-from dbgrains.lookups.handover_codec import identities_from_wire
+from dbgrains.lookups.handover.codec import identities_from_wire
+from dbgrains.lookups.handover.exchange import Handover
 from dbgrains.testing.simulation.checkers import one_at_a_time
 from dbgrains.testing.simulation.simulation import SimulatedMember, Simulation, Stage
 from dbgrains.testing.simulation.storm import quiet
@@ -353,7 +353,7 @@ def test_a_lost_member_that_only_one_other_can_connect_to_runs_again(monkeypatch
 
 
 def test_duplicates_end_when_a_piece_is_repeated_without_a_grain_that_has_ended(monkeypatch):
-    answer = Handover._chunk_came
+    answer = Handover._on_chunk
     sim, ended = simulation_of(0, monkeypatch), []
 
     def lose_answer_once(handover: Handover, chunk: Chunk) -> ChunkReply:
@@ -380,7 +380,7 @@ def test_duplicates_end_when_a_piece_is_repeated_without_a_grain_that_has_ended(
 
         await sim.until(lambda: ended and not a.active(KIND).keys() & b.active(KIND).keys())
 
-    monkeypatch.setattr(Handover, "_chunk_came", lose_answer_once)
+    monkeypatch.setattr(Handover, "_on_chunk", lose_answer_once)
     with quiet():
         sim.run(story)
 

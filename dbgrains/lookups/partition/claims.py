@@ -16,9 +16,8 @@ from dbgrains.errors import DbgrainsError, RequestError, StorageError, StorageUn
 from dbgrains.interfaces.plugins import Admission, Asker, Elsewhere, Granted, Later
 from dbgrains.logger import get_logger
 from dbgrains.lookups.batching import Batcher, StopSignal
-from dbgrains.lookups.handover import Handover, rows_max
-from dbgrains.lookups.handover_codec import (
-    ANSWER_TIMEOUT_S,
+from dbgrains.lookups.handover.codec import (
+    RPC_TIMEOUT_S,
     SERVICE,
     HeldIdentity,
     identities_from_wire,
@@ -26,7 +25,9 @@ from dbgrains.lookups.handover_codec import (
     tag_from_wire,
     tag_to_wire,
 )
-from dbgrains.lookups.handover_rules import PieceVerdict, judge
+from dbgrains.lookups.handover.exchange import Handover
+from dbgrains.lookups.handover.rules import Verdict, check_view
+from dbgrains.lookups.handover.sender import rows_max
 from dbgrains.lookups.partition.directory import Directory
 from dbgrains.model.topology import NO_VIEW, Member
 from dbgrains.util.tasks import TaskSet
@@ -70,8 +71,8 @@ class ClaimService:
         """Grants to give back, each with the future of the caller that waits for it."""
         self._releasing = False
         self._stop = StopSignal()
-        handover.serve(Claims, self._claims_came)
-        handover.serve(Releases, self._releases_came)
+        handover.serve(Claims, self._on_claims)
+        handover.serve(Releases, self._on_releases)
 
     # --- asking -------------------------------------------------------------------------------------------
 
@@ -113,25 +114,27 @@ class ClaimService:
     async def _perform(self, owner: Member, batch: list[_Claim]) -> Sequence[Admission | UnreachableError]:
         view = self._handover.tenure.now.view
         for claim in batch:
-            claim.view, claim.reminders = view, self._handover.reminders
+            claim.view, claim.report_epoch = view, self._handover.report_epoch
         claims = Claims(
             view=tag_to_wire(view.tag),
             member_id=self._handover.tenure.me,
             wanted=identities_to_wire([claim.held for claim in batch]),
         )
         try:
-            reply = await self._services.ask(owner, SERVICE, claims, ANSWER_TIMEOUT_S)
+            reply = await self._services.ask(owner, SERVICE, claims, RPC_TIMEOUT_S)
         except RequestError as error:
             return [self._unanswered(owner, error)] * len(batch)
         self._silent_since.pop(owner.id, None)
         if not isinstance(reply, ClaimsReply):
             raise StorageUnavailableError(f"{owner.id} answered a claim with {type(reply).__name__}")
-        verdict = PieceVerdict(reply.verdict)
-        if verdict in (PieceVerdict.OLDER, PieceVerdict.STRANGER):
+        verdict = Verdict(reply.verdict)
+        if verdict in (Verdict.OLDER, Verdict.NOT_MEMBER):
             self._services.refresh_view()
-        if verdict is not PieceVerdict.ACCEPTED or len(reply.outcomes) != len(batch):
+        if verdict is not Verdict.ACCEPTED or len(reply.outcomes) != len(batch):
             return [
-                Later(self._handover.again_s, f"its owner {owner.id} has another list of members ({verdict.value})")
+                Later(
+                    self._handover.retry_after_s, f"its owner {owner.id} has another list of members ({verdict.value})"
+                )
             ] * len(batch)
         return [self._admission(reply, row) for row in range(len(batch))]
 
@@ -150,18 +153,18 @@ class ClaimService:
                 member = self._handover.tenure.now.view.topology.get(reply.members[reply.member_rows[row]])
                 if member is not None:
                     return Elsewhere(member.id, member.address)
-                return Later(self._handover.again_s, "it is on a member that has left")
+                return Later(self._handover.retry_after_s, "it is on a member that has left")
             case _:
-                return Later(self._handover.again_s, reply.reason)
+                return Later(self._handover.retry_after_s, reply.reason)
 
     def _answered(self, claim: _Claim, admission: Admission | UnreachableError) -> None:
         if isinstance(admission, UnreachableError):
             claim.asker.refused(admission.again())
             return
         # Checked for each answer: they are passed on in steps, and members may change in between.
-        is_outdated = not self._handover.stands(claim.view) or claim.reminders != self._handover.reminders
+        is_outdated = not self._handover.is_current(claim.view) or claim.report_epoch != self._handover.report_epoch
         if isinstance(admission, Granted) and is_outdated:
-            admission = Later(self._handover.again_s, "members changed while its owner was asked")
+            admission = Later(self._handover.retry_after_s, "members changed while its owner was asked")
         admission = self.checked(claim.held.kind, claim.held.identity, admission)
         if not claim.asker.admitted(admission) and isinstance(admission, Granted):
             held = claim.held._replace(token=admission.token)
@@ -173,7 +176,7 @@ class ClaimService:
         Where views have no order, two owners may give the same token. The old release would then free the new grant.
         """
         if isinstance(admission, Granted) and HeldIdentity(kind, identity, admission.token) in self._unreleased:
-            return Later(self._handover.again_s, "its last activation had the same token")
+            return Later(self._handover.retry_after_s, "its last activation had the same token")
         return admission
 
     # --- giving back --------------------------------------------------------------------------------------
@@ -222,7 +225,7 @@ class ClaimService:
         """Give grants back to one owner. Returns how many it has taken note of."""
         releases = Releases(member_id=self._handover.tenure.me, ended=identities_to_wire(rows))
         try:
-            reply = await self._services.ask(owner, SERVICE, releases, ANSWER_TIMEOUT_S)
+            reply = await self._services.ask(owner, SERVICE, releases, RPC_TIMEOUT_S)
         except RequestError:
             reply = None
         foreign = set(reply.foreign) if isinstance(reply, ReleasesReply) else set(range(len(rows)))
@@ -252,16 +255,16 @@ class ClaimService:
         self._stop.set()
         for batcher in self._batchers.values():
             batcher.abandon(StorageUnavailableError("this member is stopping"))
-        await self._tasks.idle(ANSWER_TIMEOUT_S + STOP_TIMEOUT_S)
+        await self._tasks.idle(RPC_TIMEOUT_S + STOP_TIMEOUT_S)
 
     # --- answering ----------------------------------------------------------------------------------------
 
-    def _claims_came(self, claims: Claims) -> ClaimsReply:
-        verdict = judge(self._handover.tenure, tag_from_wire(claims.view), claims.member_id)
+    def _on_claims(self, claims: Claims) -> ClaimsReply:
+        verdict = check_view(self._handover.tenure, tag_from_wire(claims.view), claims.member_id)
         reply = ClaimsReply(verdict=verdict.value)  # type: ignore[arg-type]
-        if verdict is PieceVerdict.NEWER:
+        if verdict is Verdict.NEWER:
             self._services.refresh_view()
-        if verdict is not PieceVerdict.ACCEPTED:
+        if verdict is not Verdict.ACCEPTED:
             return reply
         members: dict[str, int] = {}
         outcomes, tokens, member_rows = [], [], []
@@ -284,7 +287,7 @@ class ClaimService:
         reply.members.extend(members)
         return reply
 
-    def _releases_came(self, releases: Releases) -> ReleasesReply:
+    def _on_releases(self, releases: Releases) -> ReleasesReply:
         rows = identities_from_wire(releases.ended)
         foreign = [row for row, held in enumerate(rows) if not self._directory.release(releases.member_id, held)]
         return ReleasesReply(foreign=foreign)
@@ -293,13 +296,13 @@ class ClaimService:
 class _Claim:
     """One identity that is to be started here."""
 
-    __slots__ = ("asker", "held", "reminders", "view")
+    __slots__ = ("asker", "held", "report_epoch", "view")
 
     def __init__(self, held: HeldIdentity, asker: Asker) -> None:
         self.held = held
         self.asker = asker
         self.view = NO_VIEW
-        self.reminders = 0
+        self.report_epoch = 0
 
 
 def _failed(claim: _Claim, error: StorageError) -> None:

@@ -15,9 +15,9 @@ from typing import NamedTuple
 
 from dbgrains.interfaces.plugins import Admission, Elsewhere, Granted, Later, Placement
 from dbgrains.logger import get_logger
-from dbgrains.lookups.handover import Handover
-from dbgrains.lookups.handover_codec import HeldIdentity
-from dbgrains.lookups.handover_rules import DirectoryEntry, Ownership, Tenure, merge, next_token
+from dbgrains.lookups.handover.codec import HeldIdentity
+from dbgrains.lookups.handover.exchange import Handover
+from dbgrains.lookups.handover.rules import DirectoryEntry, Ownership, Tenure, merge, next_token
 from dbgrains.util.time_slice import in_steps
 
 log = get_logger(__name__)
@@ -68,15 +68,17 @@ class Directory:
         """Decide whether `member_id`, which has no activation of the identity, may start one."""
         handover = self._handover
         tenure = handover.tenure
-        if not handover.may_act or not handover.settled(kind, identity):
-            return Later(handover.again_s, handover.why_not_settled())
+        if not handover.is_registered or not handover.settled(kind, identity):
+            return Later(handover.retry_after_s, handover.why_not_settled())
         entry = self._get(kind, identity)
         if entry is not None and entry.member_id != member_id:
             member = tenure.now.view.topology.get(entry.member_id)
             if member is not None:
                 return Elsewhere(member.id, member.address)
             if handover.may_still_run(entry.member_id, kind, identity):
-                return Later(handover.again_s, f"{entry.member_id} left the list of members, and may still run it")
+                return Later(
+                    handover.retry_after_s, f"{entry.member_id} left the list of members, and may still run it"
+                )
         self._last_token = token = next_token(self._last_token, tenure.now.view, handover.services.clock.wall)
         self._layers[-1].put(kind, identity, DirectoryEntry(member_id, token))
         return Granted(token, None)
@@ -93,7 +95,7 @@ class Directory:
 
     def find(self, kind: str, identity: str) -> Placement | None:
         """Return where an identity is active. None while other members may go on without this one."""
-        entry = self._get(kind, identity) if self._handover.may_act else None
+        entry = self._get(kind, identity) if self._handover.is_registered else None
         member = None if entry is None else self._handover.tenure.now.view.topology.get(entry.member_id)
         if entry is None or member is None:
             return None
@@ -114,13 +116,13 @@ class Directory:
                     for identity in identities:
                         entry = self._get(kind, identity)
                         if entry is not None and (
-                            entry.member_id in view or self._handover.may_still_hold(entry.member_id)
+                            entry.member_id in view or entry.member_id in self._handover.departed
                         ):
                             newest.put(kind, identity, entry)
                         entries.pop(identity, None)
             self._layers.remove(layer)
 
-    def take(self, source: str, rows: Sequence[HeldIdentity]) -> list[Superseded]:
+    def merge_report(self, source: str, rows: Sequence[HeldIdentity]) -> list[Superseded]:
         """Take over the activations of `source` in our share. Returns the duplicates that must end."""
         superseded, view = [], self._handover.tenure.now.view
         for held in rows:
@@ -153,7 +155,7 @@ class Directory:
 
     def _is_complete_for(self, kind: str, identity: str) -> bool:
         """True if the directory knows the activation of an identity without being told."""
-        return self._handover.services.orders_views and self._handover.tenure.settled(kind, identity)
+        return self._handover.is_ordered and self._handover.tenure.settled(kind, identity)
 
     # --- layers -------------------------------------------------------------------------------------------
 
@@ -168,7 +170,7 @@ class Directory:
         for layer in reversed(self._layers[:-1]):
             entry = layer.get(kind, identity)
             if entry is not None:
-                return entry if tenure.kept(kind, identity, tuple(since)) else None
+                return entry if tenure.owned_throughout(kind, identity, tuple(since)) else None
             since.append(layer.ownership)
         return None
 

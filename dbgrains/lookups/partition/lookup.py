@@ -15,16 +15,16 @@ from dbgrains.errors import ClusterNotRunningError, ConfigError, RequestError
 from dbgrains.interfaces.plugins import Activation, Admission, Asker, ClusterServices, Granted, Later, Placement
 from dbgrains.logger import get_logger
 from dbgrains.lookups.batching import AwaitedAdmission, StopSignal
-from dbgrains.lookups.handover import Handover
-from dbgrains.lookups.handover_codec import (
-    ANSWER_TIMEOUT_S,
+from dbgrains.lookups.handover.codec import (
+    RPC_TIMEOUT_S,
     SERVICE,
     HeldIdentity,
     identities_from_wire,
     identities_to_wire,
 )
-from dbgrains.lookups.handover_lookup import NOT_STARTED, HandoverLookup
-from dbgrains.lookups.handover_rules import Ownership, Tenure
+from dbgrains.lookups.handover.exchange import Handover
+from dbgrains.lookups.handover.lookup import NOT_STARTED, HandoverLookup, new_handover
+from dbgrains.lookups.handover.rules import Ownership, Tenure
 from dbgrains.lookups.partition.claims import ClaimService
 from dbgrains.lookups.partition.directory import Directory, Superseded
 from dbgrains.model.identity import ClusterIdentity
@@ -80,7 +80,7 @@ class PartitionIdentityLookup(HandoverLookup):
         member = self._member
         view = None if member is None else member.handover.tenure.now.view
         admission = await waiter.answer
-        if isinstance(admission, Granted) and member is not None and not member.handover.stands(view):
+        if isinstance(admission, Granted) and member is not None and not member.handover.is_current(view):
             return member.handover.later()  # the view changed between the grant and the end of this wait
         return admission
 
@@ -126,19 +126,19 @@ class _PartitionMember:
 
     def __init__(self, services: ClusterServices, slots: int, *, pull: bool) -> None:
         self._services = services
-        self.handover = Handover(services, slots, self, pull=pull)
+        self.handover = new_handover(services, slots, self, pull=pull)
         self.directory = Directory(self.handover)
         self._claims = ClaimService(self.handover, self.directory)
         self._by_owner = _ActivationsByOwner(services)
         self._tasks = TaskSet(log)
         self._stop = StopSignal()
-        self.handover.serve(Supersede, self._supersede_came)
+        self.handover.serve(Supersede, self._on_supersede)
 
     def ask(self, kind: str, identity: str, asker: Asker) -> None:
         handover = self.handover
         tenure = handover.tenure
         owner = tenure.now.owner_of(kind, identity)
-        if owner is None or not tenure.is_member or not handover.may_act:
+        if owner is None or not tenure.is_member or not handover.is_registered:
             asker.admitted(handover.later())
         elif owner.id != tenure.me:
             self._claims.ask(owner, kind, identity, asker)
@@ -166,7 +166,7 @@ class _PartitionMember:
         """End what is left when the handover has ended."""
         self._stop.set()
         await self._claims.stop()
-        await self._tasks.idle(ANSWER_TIMEOUT_S)
+        await self._tasks.idle(RPC_TIMEOUT_S)
 
     # --- what this member holds (see Holdings) -------------------------------------------------------------
 
@@ -181,7 +181,7 @@ class _PartitionMember:
         await self._by_owner.sort(tenure.now, before)
         async for own in in_steps(self._by_owner.share_of(tenure.me, everything=True)):
             names = [(a, a.cluster_identity) for a in own if self._runs(a)]
-            self.take(tenure.me, [HeldIdentity(name.kind, name.identity, a.token) for a, name in names])
+            self.merge_report(tenure.me, [HeldIdentity(name.kind, name.identity, a.token) for a, name in names])
         self._by_owner.forget(tenure.me)
         await self.directory.update_entries()
 
@@ -189,23 +189,23 @@ class _PartitionMember:
         """The activations here that `member_id` owns."""
         return self._by_owner.share_of(member_id, everything=everything)
 
-    def take(self, source: str, rows: Sequence[HeldIdentity]) -> list[int]:
+    def merge_report(self, source: str, rows: Sequence[HeldIdentity]) -> list[int]:
         """Remember where the identities are active.
 
         Of two activations the younger must end. Returns those of `source`; other members get a message.
         """
         numbers = {held: row for row, held in enumerate(rows)}
         ending: list[int] = []
-        for duplicate in self.directory.take(source, rows):
+        for duplicate in self.directory.merge_report(source, rows):
             if duplicate.member_id == source:
                 ending.append(numbers[duplicate.held])
             else:
                 self._tasks.spawn(self._supersede(duplicate), "end a duplicate")
         if source == self.handover.tenure.me:
-            self.end_younger([a for row in ending if (a := self._activation(rows[row])) is not None])
+            self.deactivate_duplicates([a for row in ending if (a := self._activation(rows[row])) is not None])
         return ending
 
-    def end_younger(self, activations: Sequence[Activation]) -> None:
+    def deactivate_duplicates(self, activations: Sequence[Activation]) -> None:
         """End activations after their turn, because there are older ones."""
         for activation in activations:
             if self._runs(activation):
@@ -220,7 +220,7 @@ class _PartitionMember:
                 )
                 self._services.passivate(activation)
 
-    def told(self, member_id: str) -> None:
+    def report_acknowledged(self, member_id: str) -> None:
         self._by_owner.forget(member_id)
 
     # --- duplicates ---------------------------------------------------------------------------------------
@@ -233,7 +233,7 @@ class _PartitionMember:
         tenure = self.handover.tenure
         if duplicate.member_id == tenure.me:
             activation = self._activation(duplicate.held)
-            self.end_younger([] if activation is None else [activation])
+            self.deactivate_duplicates([] if activation is None else [activation])
             return
         message = Supersede(member_id=tenure.me, superseded=identities_to_wire([duplicate.held]))
         for attempt in range(1, SUPERSEDE_ATTEMPTS + 1):
@@ -241,7 +241,7 @@ class _PartitionMember:
             if member is None:
                 return
             try:
-                await self._services.ask(member, SERVICE, message, ANSWER_TIMEOUT_S)
+                await self._services.ask(member, SERVICE, message, RPC_TIMEOUT_S)
             except RequestError as error:
                 if attempt == SUPERSEDE_ATTEMPTS or not await self._stop.pause(SUPERSEDE_PAUSE_S):
                     log.warning(
@@ -256,10 +256,10 @@ class _PartitionMember:
             else:
                 return
 
-    def _supersede_came(self, message: Supersede) -> SupersedeReply:
+    def _on_supersede(self, message: Supersede) -> SupersedeReply:
         if message.member_id in self.handover.tenure.now.view:
             rows = identities_from_wire(message.superseded)
-            self.end_younger([a for held in rows if (a := self._activation(held)) is not None])
+            self.deactivate_duplicates([a for held in rows if (a := self._activation(held)) is not None])
         return SupersedeReply()
 
     def _activation(self, held: HeldIdentity) -> Activation | None:

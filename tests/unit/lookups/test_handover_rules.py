@@ -8,22 +8,22 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dbgrains.lookups.handover_rules import (
-    FRESH,
+from dbgrains.lookups.handover.rules import (
+    NO_PROGRESS,
+    ChunkHeader,
     DirectoryEntry,
     Finished,
     Ownership,
-    Piece,
-    PieceVerdict,
-    SendAgain,
+    Resend,
     SendAll,
-    SendPiece,
+    SendChunk,
     SourceProgress,
     Tenure,
-    after,
+    Verdict,
     install,
     merge,
-    take,
+    next_step,
+    receive_chunk,
 )
 from dbgrains.model.topology import NO_VIEW, Member, Topology, View, ViewTag
 
@@ -36,28 +36,28 @@ BEFORE, NOW = view(4, "abc"), view(5, "ab")
 TENURE = install(install(Tenure("a", Ownership(NO_VIEW)), BEFORE, frozenset("bc")), NOW, frozenset("b"))
 
 
-def piece(number: int = 0, **named: object) -> Piece:
+def header(number: int = 0, **named: object) -> ChunkHeader:
     values = {
         "view": NOW.tag, "source": "b", "session": 1, "number": number, "last": False, "since": None, **named
     }  # fmt: skip
-    return Piece(**values)  # type: ignore[arg-type]
+    return ChunkHeader(**values)  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize(
     ("arrives", "progress", "verdict", "expected"),
     [
-        (piece(0), FRESH, PieceVerdict.ACCEPTED, 1),
-        (piece(1), SourceProgress(1, 1), PieceVerdict.ACCEPTED, 2),
-        (piece(0), SourceProgress(1, 1), PieceVerdict.REPEATED, 1),
-        (piece(2), SourceProgress(1, 1), PieceVerdict.GAP, 1),
-        (piece(3), FRESH, PieceVerdict.GAP, 0),
-        (piece(0, session=2), SourceProgress(1, 4), PieceVerdict.ACCEPTED, 1),
-        (piece(2, session=2), SourceProgress(1, 2), PieceVerdict.GAP, 0),
-        (piece(0, view=BEFORE.tag), FRESH, PieceVerdict.OLDER, 0),
-        (piece(0, view=view(6, "ab").tag), FRESH, PieceVerdict.NEWER, 0),
-        (piece(0, view=ViewTag(0, 99)), FRESH, PieceVerdict.DIFFERENT, 0),
-        (piece(0, source="c"), FRESH, PieceVerdict.STRANGER, 0),
-        (piece(0, source="nobody"), FRESH, PieceVerdict.STRANGER, 0),
+        (header(0), NO_PROGRESS, Verdict.ACCEPTED, 1),
+        (header(1), SourceProgress(1, 1), Verdict.ACCEPTED, 2),
+        (header(0), SourceProgress(1, 1), Verdict.DUPLICATE, 1),
+        (header(2), SourceProgress(1, 1), Verdict.GAP, 1),
+        (header(3), NO_PROGRESS, Verdict.GAP, 0),
+        (header(0, session=2), SourceProgress(1, 4), Verdict.ACCEPTED, 1),
+        (header(2, session=2), SourceProgress(1, 2), Verdict.GAP, 0),
+        (header(0, view=BEFORE.tag), NO_PROGRESS, Verdict.OLDER, 0),
+        (header(0, view=view(6, "ab").tag), NO_PROGRESS, Verdict.NEWER, 0),
+        (header(0, view=ViewTag(0, 99)), NO_PROGRESS, Verdict.DIFFERENT, 0),
+        (header(0, source="c"), NO_PROGRESS, Verdict.NOT_MEMBER, 0),
+        (header(0, source="nobody"), NO_PROGRESS, Verdict.NOT_MEMBER, 0),
     ],
     ids=[
         "the first", "the next", "twice", "one is missing", "the first is missing", "a new session",
@@ -65,75 +65,75 @@ def piece(number: int = 0, **named: object) -> Piece:
         "a stranger",
     ],
 )  # fmt: skip
-def test_each_piece_has_its_answer(arrives: Piece, progress: SourceProgress, verdict: PieceVerdict, expected: int):
-    taken = take(TENURE, progress, arrives, had_all=BEFORE.tag)
+def test_each_piece_has_its_answer(arrives: ChunkHeader, progress: SourceProgress, verdict: Verdict, expected: int):
+    taken = receive_chunk(TENURE, progress, arrives, reported_in=BEFORE.tag)
 
     assert (taken.verdict, taken.progress.expected) == (verdict, expected)
 
 
 @pytest.mark.parametrize(
-    ("since", "had_all", "verdict"),
+    ("since", "reported_in", "verdict"),
     [
-        (None, None, PieceVerdict.ACCEPTED),
-        (BEFORE.tag, BEFORE.tag, PieceVerdict.ACCEPTED),
-        (BEFORE.tag, None, PieceVerdict.INCOMPLETE),
-        (BEFORE.tag, view(3, "abc").tag, PieceVerdict.INCOMPLETE),
-        (view(3, "abc").tag, view(3, "abc").tag, PieceVerdict.INCOMPLETE),
+        (None, None, Verdict.ACCEPTED),
+        (BEFORE.tag, BEFORE.tag, Verdict.ACCEPTED),
+        (BEFORE.tag, None, Verdict.INCOMPLETE),
+        (BEFORE.tag, view(3, "abc").tag, Verdict.INCOMPLETE),
+        (view(3, "abc").tag, view(3, "abc").tag, Verdict.INCOMPLETE),
     ],
     ids=["everything", "both come from there", "nothing was told", "not told then", "we were elsewhere in between"],
 )
 def test_only_what_changed_is_enough_only_if_both_come_from_there(
-    since: ViewTag | None, had_all: ViewTag | None, verdict: PieceVerdict
+    since: ViewTag | None, reported_in: ViewTag | None, verdict: Verdict
 ):
-    assert take(TENURE, FRESH, piece(since=since), had_all=had_all).verdict is verdict
+    assert receive_chunk(TENURE, NO_PROGRESS, header(since=since), reported_in=reported_in).verdict is verdict
 
 
 def test_who_left_without_numbered_views_may_still_tell():
     tenure = install(TENURE, view(0, "ab"), frozenset("bc"))
 
-    taken = take(tenure, FRESH, piece(view=tenure.now.view.tag, source="c"), had_all=None)
+    taken = receive_chunk(tenure, NO_PROGRESS, header(view=tenure.now.view.tag, source="c"), reported_in=None)
 
-    assert taken.verdict is PieceVerdict.ACCEPTED
+    assert taken.verdict is Verdict.ACCEPTED
 
 
 @pytest.mark.parametrize(
     ("verdict", "last", "step"),
     [
-        (PieceVerdict.ACCEPTED, False, SendPiece(3)),
-        (PieceVerdict.ACCEPTED, True, Finished()),
-        (PieceVerdict.REPEATED, False, SendPiece(3)),
-        (PieceVerdict.REPEATED, True, Finished()),
-        (PieceVerdict.GAP, True, SendPiece(1)),
-        (PieceVerdict.INCOMPLETE, False, SendAll()),
-        (PieceVerdict.OLDER, False, SendAgain(refresh=True)),
-        (PieceVerdict.STRANGER, True, SendAgain(refresh=True)),
-        (PieceVerdict.NEWER, False, SendAgain(refresh=False)),
-        (PieceVerdict.DIFFERENT, False, SendAgain(refresh=False)),
+        (Verdict.ACCEPTED, False, SendChunk(3)),
+        (Verdict.ACCEPTED, True, Finished()),
+        (Verdict.DUPLICATE, False, SendChunk(3)),
+        (Verdict.DUPLICATE, True, Finished()),
+        (Verdict.GAP, True, SendChunk(1)),
+        (Verdict.INCOMPLETE, False, SendAll()),
+        (Verdict.OLDER, False, Resend(refresh=True)),
+        (Verdict.NOT_MEMBER, True, Resend(refresh=True)),
+        (Verdict.NEWER, False, Resend(refresh=False)),
+        (Verdict.DIFFERENT, False, Resend(refresh=False)),
     ],
 )
-def test_each_answer_has_its_next_step(verdict: PieceVerdict, last: bool, step: object):
-    assert after(verdict, 2, 1, last=last) == step
+def test_each_answer_has_its_next_step(verdict: Verdict, last: bool, step: object):
+    assert next_step(verdict, 2, 1, last=last) == step
 
 
 @given(st.integers(1, 12), st.integers())
 def test_every_piece_is_taken_over_once_by_a_network_that_loses_and_repeats(count: int, seed: int):
     draw = random.Random(seed)
-    progress, number, steps = FRESH, 0, 0
+    progress, number, steps = NO_PROGRESS, 0, 0
     taken_over: list[int] = []
     while True:
         steps += 1
-        verdict = PieceVerdict.NEWER  # as good as no answer
+        verdict = Verdict.NEWER  # as good as no answer
         for sent in [number] * draw.choice((0, 1, 1, 1, 2)):
-            answer = take(TENURE, progress, piece(sent, last=sent == count - 1), had_all=None)
+            answer = receive_chunk(TENURE, progress, header(sent, last=sent == count - 1), reported_in=None)
             progress = answer.progress
-            if answer.verdict is PieceVerdict.ACCEPTED:
+            if answer.verdict is Verdict.ACCEPTED:
                 taken_over.append(sent)
             if draw.random() < 0.7:
                 verdict = answer.verdict
-        match after(verdict, number, progress.expected, last=number == count - 1):
+        match next_step(verdict, number, progress.expected, last=number == count - 1):
             case Finished():
                 break
-            case SendPiece(number):
+            case SendChunk(number):
                 continue
         if steps > 1000:
             pytest.fail("it never ends")
@@ -168,8 +168,8 @@ def test_of_two_activations_the_older_one_stays(
 
 @given(st.permutations([DirectoryEntry("a", 5), DirectoryEntry("b", 3), DirectoryEntry("c", 8)]))
 def test_the_order_of_news_does_not_matter(entries: list[DirectoryEntry]):
-    kept: DirectoryEntry | None = None
+    owned_throughout: DirectoryEntry | None = None
     for entry in entries:
-        kept = merge(kept, entry).keep
+        owned_throughout = merge(owned_throughout, entry).keep
 
-    assert kept == DirectoryEntry("b", 3)
+    assert owned_throughout == DirectoryEntry("b", 3)

@@ -11,10 +11,10 @@ from structlog.testing import capture_logs
 
 from dbgrains.errors import SerializationError, UnreachableError
 from dbgrains.interfaces.plugins import Admission, Granted, Later
-from dbgrains.lookups import handover as telling
 from dbgrains.lookups.consistent_hash import ConsistentHashIdentityLookup
-from dbgrains.lookups.handover_codec import SERVICE, HeldIdentity, identities_to_wire, tag_to_wire
-from dbgrains.lookups.handover_rules import Ownership, PieceVerdict
+from dbgrains.lookups.handover import sender
+from dbgrains.lookups.handover.codec import SERVICE, HeldIdentity, identities_to_wire, tag_to_wire
+from dbgrains.lookups.handover.rules import Ownership, Verdict
 from dbgrains.lookups.partition import claims
 from dbgrains.lookups.partition.lookup import PartitionIdentityLookup
 from dbgrains.model.identity import ClusterIdentity
@@ -74,14 +74,14 @@ def test_a_claim_by_another_view_or_by_a_stranger_grants_nothing():
         tag = owner.view.tag
         name = own_names(owner)[0]
         cases = {
-            PieceVerdict.OLDER: (other.id, ViewTag(tag.number - 1, 5)),
-            PieceVerdict.NEWER: (other.id, ViewTag(tag.number + 1, 5)),
-            PieceVerdict.DIFFERENT: (other.id, ViewTag(tag.number, 5)),
-            PieceVerdict.STRANGER: ("nobody.1", tag),
+            Verdict.OLDER: (other.id, ViewTag(tag.number - 1, 5)),
+            Verdict.NEWER: (other.id, ViewTag(tag.number + 1, 5)),
+            Verdict.DIFFERENT: (other.id, ViewTag(tag.number, 5)),
+            Verdict.NOT_MEMBER: ("nobody.1", tag),
         }
         for verdict, (by, claimed_tag) in cases.items():
             reply = claim(owner, name, by=by, tag=claimed_tag)
-            assert (PieceVerdict(reply.verdict), list(reply.outcomes)) == (verdict, [])
+            assert (Verdict(reply.verdict), list(reply.outcomes)) == (verdict, [])
 
         assert await owner.lookup.find(ClusterIdentity(KIND, name)) is None
 
@@ -192,19 +192,19 @@ def test_pieces_that_are_missing_repeated_out_of_order_or_from_a_stranger():
         names = own_names(owner)
         rows = [[HeldIdentity(KIND, name, 5 + number)] for number, name in enumerate(names)]
 
-        def send(number: int, **named: Any) -> tuple[PieceVerdict, int]:
+        def send(number: int, **named: Any) -> tuple[Verdict, int]:
             reply = owner.answer(SERVICE, chunk(number, rows[number], **{"by": one.id, "tag": tag, **named}))
-            return PieceVerdict(reply.verdict), reply.expected
+            return Verdict(reply.verdict), reply.expected
 
-        assert send(1) == (PieceVerdict.GAP, 0)
-        assert send(0, by="nobody.1") == (PieceVerdict.STRANGER, 0)
-        assert send(0, tag=ViewTag(tag.number - 1, 1)) == (PieceVerdict.OLDER, 0)
-        assert send(0) == (PieceVerdict.ACCEPTED, 1)
-        assert send(0) == (PieceVerdict.REPEATED, 1)
-        assert send(2) == (PieceVerdict.GAP, 1)
-        assert send(1) == (PieceVerdict.ACCEPTED, 2)
-        assert send(2, last=True) == (PieceVerdict.ACCEPTED, 3)
-        assert send(2, last=True) == (PieceVerdict.REPEATED, 3)
+        assert send(1) == (Verdict.GAP, 0)
+        assert send(0, by="nobody.1") == (Verdict.NOT_MEMBER, 0)
+        assert send(0, tag=ViewTag(tag.number - 1, 1)) == (Verdict.OLDER, 0)
+        assert send(0) == (Verdict.ACCEPTED, 1)
+        assert send(0) == (Verdict.DUPLICATE, 1)
+        assert send(2) == (Verdict.GAP, 1)
+        assert send(1) == (Verdict.ACCEPTED, 2)
+        assert send(2, last=True) == (Verdict.ACCEPTED, 3)
+        assert send(2, last=True) == (Verdict.DUPLICATE, 3)
 
         for name in names:
             placement = await owner.lookup.find(ClusterIdentity(KIND, name))
@@ -284,7 +284,7 @@ def test_columns_that_do_not_fit_together_are_refused(make: type):
 
         with pytest.raises(SerializationError, match="rows name up to 7 of 1 kinds"):
             owner.answer(SERVICE, message)
-        with pytest.raises(SerializationError, match="does not know ViewTag"):
+        with pytest.raises(SerializationError, match="does not support ViewTag"):
             owner.answer(SERVICE, tag_to_wire(owner.view.tag))
 
     in_a_cluster(story, lambda: make(slots=SLOTS))
@@ -311,8 +311,8 @@ def test_who_is_reminded_by_a_stranger_or_an_older_view_sends_nothing(make: type
         stranger = owner.answer(SERVICE, Pull(view=tag_to_wire(tag), member_id="nobody.1"))
         older = owner.answer(SERVICE, Pull(view=tag_to_wire(ViewTag(tag.number - 1, 1)), member_id=one.id))
 
-        assert PieceVerdict(stranger.verdict) is PieceVerdict.STRANGER
-        assert PieceVerdict(older.verdict) is PieceVerdict.OLDER
+        assert Verdict(stranger.verdict) is Verdict.NOT_MEMBER
+        assert Verdict(older.verdict) is Verdict.OLDER
 
     in_a_cluster(story, lambda: make(slots=SLOTS))
 
@@ -401,7 +401,7 @@ def test_an_owner_that_is_killed_while_it_takes_over_leaves_no_identity_behind(
     Goal: the grains that a newcomer was just being told of are run once, and found again by whoever owns them next.
     Method: pieces of one identity, so that there are many. The newcomer dies when it knows some, and has not heard all.
     """
-    monkeypatch.setattr(telling, "CHUNK_COUNT_MAX", 1)
+    monkeypatch.setattr(sender, "CHUNK_COUNT_MAX", 1)
     names = [f"n{number}" for number in range(60)]
 
     async def story(world: World, members: list[SimulatedMember]) -> None:

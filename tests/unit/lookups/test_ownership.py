@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from dbgrains.lookups.handover_rules import VIEWS_MAX, Ownership, Tenure, install, next_token, told
+from dbgrains.lookups.handover.rules import VIEWS_MAX, Ownership, Tenure, install, next_token, with_report_from
 from dbgrains.model.placement import Rendezvous
 from dbgrains.model.topology import NO_VIEW, Member, Topology, View
 from tests.daily import daily
@@ -127,24 +127,24 @@ def test_a_newcomer_acts_on_nothing_before_everybody_has_told():
     assert owned(t)
     assert settled(t) == set()
 
-    t = told(t, "b")
+    t = with_report_from(t, "b")
     assert settled(t) == set()
 
-    t = told(t, "c")
+    t = with_report_from(t, "c")
     assert settled(t) == owned(t)
 
 
 def test_what_is_kept_through_a_change_is_acted_on_all_the_time():
-    before = told(told(install(tenure("a"), view(1, "abc"), frozenset("bc")), "b"), "c")
+    before = with_report_from(with_report_from(install(tenure("a"), view(1, "abc"), frozenset("bc")), "b"), "c")
     after = install(before, view(2, "ab"), frozenset("b"))
 
     assert settled(after) == settled(before)
     assert owned(after) > settled(after)
-    assert settled(told(after, "b")) == owned(after)
+    assert settled(with_report_from(after, "b")) == owned(after)
 
 
 def test_what_was_somebody_elses_in_between_waits():
-    mine = told(told(install(tenure("a"), view(1, "abc"), frozenset("bc")), "b"), "c")
+    mine = with_report_from(with_report_from(install(tenure("a"), view(1, "abc"), frozenset("bc")), "b"), "c")
     between = install(mine, view(2, "abcd"), frozenset("bcd"))
     after = install(between, view(3, "abc"), frozenset("bc"))
 
@@ -155,12 +155,12 @@ def test_what_was_somebody_elses_in_between_waits():
 def test_telling_twice_or_by_a_stranger_changes_nothing():
     t = install(tenure("a"), view(1, "abc"), frozenset("bc"))
 
-    assert told(told(t, "b"), "b") == told(t, "b")
-    assert told(t, "stranger") == t
+    assert with_report_from(with_report_from(t, "b"), "b") == with_report_from(t, "b")
+    assert with_report_from(t, "stranger") == t
 
 
 def test_a_tenure_does_not_span_more_views_than_it_may():
-    t = told(install(tenure("a"), view(1, "ab"), frozenset("b")), "b")
+    t = with_report_from(install(tenure("a"), view(1, "ab"), frozenset("b")), "b")
     for number in range(2, VIEWS_MAX + 1):
         t = install(t, view(number, "ab"), frozenset("b"))
     assert settled(t) == owned(t)
@@ -168,7 +168,7 @@ def test_a_tenure_does_not_span_more_views_than_it_may():
     t = install(t, view(VIEWS_MAX + 1, "ab"), frozenset("b"))
 
     assert settled(t) == set()
-    assert settled(told(t, "b")) == owned(t)
+    assert settled(with_report_from(t, "b")) == owned(t)
 
 
 @pytest.mark.thorough
@@ -202,7 +202,7 @@ def test_of_two_members_at_most_one_has_the_tenure_of_an_identity(data: st.DataO
         elif at[name] >= 0:
             for other in NAMES:
                 if at[other] == at[name] and data.draw(st.booleans()):
-                    tenures[other] = told(tenures[other], name)
+                    tenures[other] = with_report_from(tenures[other], name)
 
         # Who is not in the newest installed view can act no more: the provider's promise.
         newest = max(at.values())

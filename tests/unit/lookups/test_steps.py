@@ -13,7 +13,7 @@ from dbgrains.activation.deactivate import ActivationStopper
 from dbgrains.errors import RequestError
 from dbgrains.lookups.batching import ACTIVATIONS_PER_STEP
 from dbgrains.lookups.consistent_hash import ConsistentHashIdentityLookup
-from dbgrains.lookups.handover_rules import CHUNK_COUNT_MAX, Ownership
+from dbgrains.lookups.handover.rules import CHUNK_COUNT_MAX, Ownership
 from dbgrains.lookups.partition.lookup import PartitionIdentityLookup
 from dbgrains.model.identity import ClusterIdentity
 from dbgrains.testing.cluster_fixture import MemorySite, cluster_of

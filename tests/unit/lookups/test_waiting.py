@@ -5,14 +5,14 @@ from __future__ import annotations
 import asyncio
 
 from dbgrains.lookups.batching import ACTIVATIONS_PER_STEP
-from dbgrains.lookups.handover import WaitingRequests
+from dbgrains.lookups.handover.exchange import WaitingRequests
 
 MANY = 3 * ACTIVATIONS_PER_STEP
 
 
 async def test_those_who_wait_are_woken_in_order_and_some_at_a_time():
     waiting = WaitingRequests()
-    futures = [waiting.sooner() for _ in range(MANY)]
+    futures = [waiting.add() for _ in range(MANY)]
 
     waiting.wake()
 
@@ -26,9 +26,9 @@ async def test_those_who_wait_are_woken_in_order_and_some_at_a_time():
 async def test_who_comes_while_others_are_being_woken_is_woken_by_the_next_wake():
     """A first view wakes them, they ask again and wait again, and then the handover is complete."""
     waiting = WaitingRequests()
-    first = [waiting.sooner() for _ in range(MANY)]
+    first = [waiting.add() for _ in range(MANY)]
     waiting.wake()
-    second = [waiting.sooner() for _ in range(MANY)]
+    second = [waiting.add() for _ in range(MANY)]
 
     waiting.wake()
 
@@ -38,9 +38,9 @@ async def test_who_comes_while_others_are_being_woken_is_woken_by_the_next_wake(
 
 async def test_who_waits_again_sleeps_until_the_next_wake():
     waiting = WaitingRequests()
-    first = [waiting.sooner() for _ in range(MANY)]
+    first = [waiting.add() for _ in range(MANY)]
     waiting.wake()
-    second = waiting.sooner()
+    second = waiting.add()
 
     await asyncio.wait(first, timeout=1.0)
 

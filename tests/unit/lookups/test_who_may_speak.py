@@ -11,7 +11,7 @@ from dbgrains.actor.future import Future
 from dbgrains.api.cluster import Cluster
 from dbgrains.errors import MessageError
 from dbgrains.lookups.consistent_hash import ConsistentHashIdentityLookup
-from dbgrains.lookups.handover_codec import SERVICE, HeldIdentity, identities_to_wire
+from dbgrains.lookups.handover.codec import SERVICE, HeldIdentity, identities_to_wire
 from dbgrains.lookups.partition.lookup import PartitionIdentityLookup
 from dbgrains.testing.cluster_fixture import MemorySite, cluster_of
 from dbgrains.testing.conformance.lookup_grains import MESSAGES, Where, Witness, grain_kind
@@ -61,8 +61,10 @@ async def test_what_tells_of_a_member_is_taken_from_that_member_only(lookup: typ
         receiver, forger, victim = cluster.members
 
         for message in messages:
-            with pytest.raises(MessageError, match=f"{forger.member_id} speaks in the name of '{victim.member_id}'"):
+            with pytest.raises(
+                MessageError, match=f"{forger.member_id} sent a message on behalf of '{victim.member_id}'"
+            ):
                 await ask(forger, receiver, message(member_id=victim.member_id))
             for name in (victim.member_id, cluster.client.member_id, ""):
-                with pytest.raises(MessageError, match="a client may ask where a grain is, and tell nothing"):
+                with pytest.raises(MessageError, match="a client may only look up the location of a grain"):
                     await ask(cluster.client, receiver, message(member_id=name))

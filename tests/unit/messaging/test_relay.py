@@ -16,7 +16,7 @@ from dbgrains.cluster.lifecycle import ClusterState
 from dbgrains.errors import MessageError, NotHereError, Outcome, RequestError, UnknownMessageTypeError
 from dbgrains.interfaces.plugins import IdentityLookup
 from dbgrains.lookups.consistent_hash import ConsistentHashIdentityLookup
-from dbgrains.lookups.handover_codec import SERVICE
+from dbgrains.lookups.handover.codec import SERVICE
 from dbgrains.lookups.partition.lookup import PartitionIdentityLookup
 from dbgrains.messaging.relay import RELAYED_FOR, relay_name
 from dbgrains.testing.cluster_fixture import ClusterFixture, MemorySite, cluster_of
@@ -184,10 +184,10 @@ async def test_what_is_relayed_is_of_the_member_that_asked_the_relay():
 
         await ask(one, relay, way, Releases(member_id=one.member_id))
 
-        with pytest.raises(MessageError, match=f"{one.member_id} speaks in the name of '{relay.member_id}'"):
+        with pytest.raises(MessageError, match=f"{one.member_id} sent a message on behalf of '{relay.member_id}'"):
             await ask(one, relay, way, Releases(member_id=relay.member_id), **{RELAYED_FOR: relay.member_id})
         for target, receiver in ((way, relay), (SERVICE, other)):
-            with pytest.raises(MessageError, match="a client may ask where a grain is, and tell nothing"):
+            with pytest.raises(MessageError, match="a client may only look up the location of a grain"):
                 forged = {RELAYED_FOR: one.member_id}
                 await ask(cluster.client, receiver, target, Releases(member_id=one.member_id), **forged)
 

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple
 
 from dbgrains.errors import SerializationError
-from dbgrains.lookups.handover_rules import CHUNK_COUNT_MAX, Piece
+from dbgrains.lookups.handover.rules import CHUNK_COUNT_MAX, ChunkHeader
 from dbgrains.model.topology import ViewTag
 from dbgrains.wire.lookup_pb2 import Chunk, Identities
 from dbgrains.wire.lookup_pb2 import ViewTag as WireTag
@@ -14,7 +14,7 @@ from dbgrains.wire.lookup_pb2 import ViewTag as WireTag
 SERVICE: Final = "@lookup"
 """The name under which lookups of different members call each other."""
 
-ANSWER_TIMEOUT_S: Final = 1.0
+RPC_TIMEOUT_S: Final = 1.0
 
 
 class HeldIdentity(NamedTuple):
@@ -73,20 +73,20 @@ def tag_from_wire(wire: WireTag) -> ViewTag:
     return ViewTag(wire.number, wire.hash)
 
 
-def chunk_to_wire(piece: Piece, rows: Iterable[HeldIdentity]) -> Chunk:
+def chunk_to_wire(header: ChunkHeader, rows: Iterable[HeldIdentity]) -> Chunk:
     return Chunk(
-        view=tag_to_wire(piece.view),
-        member_id=piece.source,
-        session=piece.session,
-        number=piece.number,
-        last=piece.last,
-        since=None if piece.since is None else tag_to_wire(piece.since),
+        view=tag_to_wire(header.view),
+        member_id=header.source,
+        session=header.session,
+        number=header.number,
+        last=header.last,
+        since=None if header.since is None else tag_to_wire(header.since),
         held=identities_to_wire(rows),
     )
 
 
-def piece_from_wire(wire: Chunk) -> Piece:
-    return Piece(
+def header_from_wire(wire: Chunk) -> ChunkHeader:
+    return ChunkHeader(
         view=tag_from_wire(wire.view),
         source=wire.member_id,
         session=wire.session,

@@ -124,9 +124,9 @@ class Tenure:
             return False
         if not self.missing:
             return True
-        return bool(self.spanned) and self.kept(kind, identity, self.spanned[:-1])
+        return bool(self.spanned) and self.owned_throughout(kind, identity, self.spanned[:-1])
 
-    def kept(self, kind: str, identity: str, through: tuple[Ownership, ...]) -> bool:
+    def owned_throughout(self, kind: str, identity: str, through: tuple[Ownership, ...]) -> bool:
         for ownership in through:
             owner = ownership.owner_of(kind, identity)
             if owner is None or owner.id != self.me:
@@ -142,7 +142,7 @@ def install(tenure: Tenure, view: View, waits_for: frozenset[str]) -> Tenure:
     return installed if waits_for else _complete(installed)
 
 
-def told(tenure: Tenure, member_id: str) -> Tenure:
+def with_report_from(tenure: Tenure, member_id: str) -> Tenure:
     """The tenure after `member_id` has told everything that it holds of our share, as of the present view."""
     if member_id not in tenure.missing:
         return tenure
@@ -169,27 +169,27 @@ def next_token(last: int, view: View, wall: Callable[[], float]) -> int:
 # --- the receiving side -----------------------------------------------------------------------------------
 
 
-class PieceVerdict(Enum):
+class Verdict(Enum):
     ACCEPTED = 0
-    REPEATED = 1
+    DUPLICATE = 1
     GAP = 2
     OLDER = 3
     NEWER = 4
     DIFFERENT = 5
-    STRANGER = 6
+    NOT_MEMBER = 6
     INCOMPLETE = 7
 
 
-BY_AGE: Final[Mapping[Age, PieceVerdict]] = {
-    Age.SAME: PieceVerdict.ACCEPTED,
-    Age.OLDER: PieceVerdict.OLDER,
-    Age.NEWER: PieceVerdict.NEWER,
-    Age.DIFFERENT: PieceVerdict.DIFFERENT,
+BY_AGE: Final[Mapping[Age, Verdict]] = {
+    Age.SAME: Verdict.ACCEPTED,
+    Age.OLDER: Verdict.OLDER,
+    Age.NEWER: Verdict.NEWER,
+    Age.DIFFERENT: Verdict.DIFFERENT,
 }
 
 
 @dataclass(frozen=True, slots=True)
-class Piece:
+class ChunkHeader:
     view: ViewTag
     source: str
     session: int
@@ -206,45 +206,47 @@ class SourceProgress:
     done: bool = False
 
 
-FRESH: Final = SourceProgress()
+NO_PROGRESS: Final = SourceProgress()
 
 
 @dataclass(frozen=True, slots=True)
-class Taken:
+class Receipt:
     """The answer to a piece, and the progress of its source after it."""
 
-    verdict: PieceVerdict
+    verdict: Verdict
     progress: SourceProgress
 
 
-def judge(tenure: Tenure, view: ViewTag, source: str) -> PieceVerdict:
+def check_view(tenure: Tenure, view: ViewTag, source: str) -> Verdict:
     """Compare the view by which `source` decided something with ours. ACCEPTED: it may be acted upon."""
     verdict = BY_AGE[age(view, tenure.now.view.tag)]
-    if verdict is PieceVerdict.ACCEPTED and source not in tenure.now.view:
-        return PieceVerdict.STRANGER
+    if verdict is Verdict.ACCEPTED and source not in tenure.now.view:
+        return Verdict.NOT_MEMBER
     return verdict
 
 
-def take(tenure: Tenure, progress: SourceProgress, piece: Piece, *, had_all: ViewTag | None) -> Taken:
+def receive_chunk(
+    tenure: Tenure, progress: SourceProgress, header: ChunkHeader, *, reported_in: ViewTag | None
+) -> Receipt:
     """Decide about a piece. `had_all` is the last view as of which this source had told us everything."""
-    verdict = judge(tenure, piece.view, piece.source)
-    if verdict is PieceVerdict.STRANGER and piece.source in tenure.missing:
+    verdict = check_view(tenure, header.view, header.source)
+    if verdict is Verdict.NOT_MEMBER and header.source in tenure.missing:
         # The member left a cluster without numbered views, and tells what it still holds.
-        verdict = PieceVerdict.ACCEPTED
-    if verdict is not PieceVerdict.ACCEPTED:
-        return Taken(verdict, progress)
-    if piece.since is not None and not (piece.since == tenure.previous.tag == had_all):
-        return Taken(PieceVerdict.INCOMPLETE, progress)
-    if piece.session != progress.session:
-        if piece.number != 0:
-            return Taken(PieceVerdict.GAP, SourceProgress(piece.session, 0, progress.done))
-        progress = SourceProgress(piece.session, 0, progress.done)
-    if piece.number < progress.expected:
-        return Taken(PieceVerdict.REPEATED, progress)
-    if piece.number > progress.expected:
-        return Taken(PieceVerdict.GAP, progress)
-    return Taken(
-        PieceVerdict.ACCEPTED, SourceProgress(piece.session, progress.expected + 1, progress.done or piece.last)
+        verdict = Verdict.ACCEPTED
+    if verdict is not Verdict.ACCEPTED:
+        return Receipt(verdict, progress)
+    if header.since is not None and not (header.since == tenure.previous.tag == reported_in):
+        return Receipt(Verdict.INCOMPLETE, progress)
+    if header.session != progress.session:
+        if header.number != 0:
+            return Receipt(Verdict.GAP, SourceProgress(header.session, 0, progress.done))
+        progress = SourceProgress(header.session, 0, progress.done)
+    if header.number < progress.expected:
+        return Receipt(Verdict.DUPLICATE, progress)
+    if header.number > progress.expected:
+        return Receipt(Verdict.GAP, progress)
+    return Receipt(
+        Verdict.ACCEPTED, SourceProgress(header.session, progress.expected + 1, progress.done or header.last)
     )
 
 
@@ -252,7 +254,7 @@ def take(tenure: Tenure, progress: SourceProgress, piece: Piece, *, had_all: Vie
 
 
 @dataclass(frozen=True, slots=True)
-class SendPiece:
+class SendChunk:
     """Send piece `number` next."""
 
     number: int
@@ -264,7 +266,7 @@ class SendAll:
 
 
 @dataclass(frozen=True, slots=True)
-class SendAgain:
+class Resend:
     """Send the piece again after a pause. `refresh`: look for a newer view first."""
 
     refresh: bool
@@ -275,22 +277,22 @@ class Finished:
     """The receiver has everything."""
 
 
-Next: TypeAlias = SendPiece | SendAll | SendAgain | Finished
+NextStep: TypeAlias = SendChunk | SendAll | Resend | Finished
 
 
-def after(verdict: PieceVerdict, number: int, expected: int, *, last: bool) -> Next:
+def next_step(verdict: Verdict, number: int, expected: int, *, last: bool) -> NextStep:
     """The next step of the sender after the answer to piece `number`."""
     match verdict:
-        case PieceVerdict.ACCEPTED | PieceVerdict.REPEATED:
-            return Finished() if last else SendPiece(number + 1)
-        case PieceVerdict.GAP:
-            return SendPiece(expected)
-        case PieceVerdict.INCOMPLETE:
+        case Verdict.ACCEPTED | Verdict.DUPLICATE:
+            return Finished() if last else SendChunk(number + 1)
+        case Verdict.GAP:
+            return SendChunk(expected)
+        case Verdict.INCOMPLETE:
             return SendAll()
-        case PieceVerdict.OLDER | PieceVerdict.STRANGER:
-            return SendAgain(refresh=True)
+        case Verdict.OLDER | Verdict.NOT_MEMBER:
+            return Resend(refresh=True)
         case _:
-            return SendAgain(refresh=False)
+            return Resend(refresh=False)
 
 
 # --- duplicates -------------------------------------------------------------------------------------------

@@ -1,0 +1,162 @@
+"""Best-effort handover for providers that cannot order their membership views.
+
+Members compare views by content, and no registration guarantees that a member outside the view has stopped. That adds
+three rules to `exchange`:
+
+* An owner waits for a member as long as that member responds and runs grains. After `lease.ttl_s` of silence the owner
+  continues without its report, which may activate an identity twice.
+* A leaving member drops out of the views before its grains have stopped, and those grains may call others. Waiting
+  for all of them could deadlock, so owners query the departed member for each identity that a request is waiting for.
+  Members that join later learn about departed members from reports and gossip.
+* A view can change and change back on one member alone. That member has discarded its reports, so holders send theirs
+  again on every pull.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from dataclasses import replace
+
+from dbgrains.errors import NotHereError, RequestError, UnreachableError
+from dbgrains.interfaces.plugins import ClusterServices
+from dbgrains.lookups.handover.codec import (
+    RPC_TIMEOUT_S,
+    SERVICE,
+    HeldIdentity,
+    identities_from_wire,
+    identities_to_wire,
+)
+from dbgrains.lookups.handover.exchange import Handover
+from dbgrains.lookups.handover.rules import Verdict
+from dbgrains.lookups.handover.sender import Holdings, rows_max
+from dbgrains.membership.heartbeat import GossipKeys, MemberHeartbeat, MemberState
+from dbgrains.model.identity import ClusterIdentity
+from dbgrains.model.topology import Member, View
+from dbgrains.wire.lookup_pb2 import Chunk, Pull, PullReply
+
+
+class UnorderedHandover(Handover):
+    is_ordered = False
+
+    def __init__(self, services: ClusterServices, slots: int, holdings: Holdings, *, pull: bool) -> None:
+        super().__init__(services, slots, holdings, pull=pull)
+        self._pulls_accepted = 0
+        self._to_query: dict[HeldIdentity, None] = {}
+        """Identities to include in the next pull from departed members."""
+
+    def start(self) -> None:
+        super().start()
+        self._log.warning(
+            "this provider cannot order its lists of members, so an identity may be active twice while two members "
+            "have different lists; the database lookup does not have this limitation"
+        )
+
+    @property
+    def report_epoch(self) -> int:
+        # An owner that pulls may have discarded its grants, and our new report would not list those still in flight.
+        return self._pulls_accepted
+
+    def settled(self, kind: str, identity: str) -> bool:
+        tenure = self.tenure
+        return tenure.settled(kind, identity) or (
+            tenure.owns(kind, identity)
+            and all(id in self.departed and not self.may_still_run(id, kind, identity) for id in tenure.missing)
+        )
+
+    def may_still_run(self, member_id: str, kind: str, identity: str) -> bool:
+        """True if a departed member may still run this identity. If so, the next pull queries it."""
+        held = HeldIdentity(kind, identity)
+        if member_id not in self.departed or held in self._round.stopped_on.get(member_id, ()):
+            return False
+        self._to_query[held] = None
+        return True
+
+    def _start_round(self, view: View) -> None:
+        self.departed |= {member.id: member for member in self.tenure.now.view.topology.members}
+        if not self.has_opened:  # a new member may never have had the leaving members in its view
+            self.departed |= self._members_in(MemberState.LEAVING)
+        for member in view.topology.members:
+            self.departed.pop(member.id, None)
+        self._to_query = {}
+        super()._start_round(view)
+
+    def _on_pull(self, pull: Pull) -> PullReply:
+        reply = super()._on_pull(pull)
+        reply.idle = next(iter(self.services.activations()), None) is None
+        if Verdict(reply.verdict) is Verdict.ACCEPTED:
+            self._pulls_accepted += 1
+            reply.tells = True  # without this flag, members of 0.2.0 wait only 10 s for our report
+        if not self.tenure.is_member:
+            reply.has_left = True
+            names = [ClusterIdentity(held.kind, held.identity) for held in identities_from_wire(pull.wanted)]
+            reply.ended.extend(row for row, name in enumerate(names) if self.services.find_activation(name) is None)
+        return reply
+
+    def _chunk_accepted(self, chunk: Chunk) -> None:
+        # Also wait for members that left the sender's view before they were ever in ours.
+        if chunk.member_id in self.tenure.missing:
+            for id, address in sorted(chunk.departed.items()):
+                if id not in self.tenure.now.view and id not in self.departed and id not in self._reported_in:
+                    self.departed[id] = Member(id, address)
+                    self._keep_waiting_for(id)
+                    self.tenure = replace(self.tenure, missing=self.tenure.missing | {id})
+        super()._chunk_accepted(chunk)
+
+    async def _pull_missing(self) -> None:
+        self._skip_silent_members()
+        queries, self._to_query = list(self._to_query), {}
+        size = rows_max(self.services)
+        batches = [queries[at : at + size] for at in range(0, len(queries), size)] or [[]]
+        pulls = [(m, batch) for m in self._missing_members() for batch in (batches if m.id in self.departed else [[]])]
+        await asyncio.gather(*(self._pull_from(member, batch) for member, batch in pulls))
+
+    def _skip_silent_members(self) -> None:
+        current, cutoff = self._round, self.services.clock.now() - self.services.config.lease.ttl_s
+        missing = sorted(self.tenure.missing - {self.tenure.me})
+        if silent := [id for id in missing if current.responded_at.get(id, current.started_at) < cutoff]:
+            self._log.warning("handover timed out, identities may be active twice", missing=silent)
+            for id in silent:
+                self._stop_waiting_for(id)
+
+    async def _pull_from(self, member: Member, queries: Sequence[HeldIdentity]) -> None:
+        pull, is_departed = self._new_pull(), member.id in self.departed
+        if queries:
+            pull.wanted.CopyFrom(identities_to_wire(queries))
+        try:
+            reply = await self.services.ask(member, SERVICE, pull, RPC_TIMEOUT_S)
+        except RequestError as error:
+            if is_departed and self._has_exited(member, error):
+                self._stop_waiting_for(member.id)
+            return
+        if not isinstance(reply, PullReply):
+            return
+        if reply.idle:
+            if is_departed:
+                self._stop_waiting_for(member.id)
+        elif is_departed and reply.has_left:
+            self._keep_waiting_for(member.id)
+            stopped = self._round.stopped_on.setdefault(member.id, set())
+            stopped.update(queries[row] for row in reply.ended if row < len(queries))
+            self._waiting.wake()
+        elif not is_departed or self._round_age_s() < self.services.config.shutdown_timeout_s:
+            # A member that is missing from our view but not from its own might never leave, hence the limit.
+            self._keep_waiting_for(member.id)
+
+    def _has_exited(self, member: Member, error: RequestError) -> bool:
+        """True if a failed pull proves that the member runs nothing. A timeout or a broken connection does not."""
+        if isinstance(error, NotHereError) or (isinstance(error, UnreachableError) and error.refused):
+            return True
+        return member.id in self._members_in(MemberState.LEFT)
+
+    def _keep_waiting_for(self, member_id: str) -> None:
+        self._round.responded_at[member_id] = self.services.clock.now()
+
+    def _stop_waiting_for(self, member_id: str) -> None:
+        self.departed.pop(member_id, None)
+        self._report_complete(member_id)
+
+    def _members_in(self, state: MemberState) -> dict[str, Member]:
+        """The members whose latest heartbeat has this state."""
+        beats = [beat for beat in self.services.said(GossipKeys.HEARTBEAT) if isinstance(beat, MemberHeartbeat)]
+        return {beat.member.id: beat.member for beat in beats if beat.state is state}
