@@ -11,7 +11,7 @@ import msgspec
 from benchmarks.loop_probe import LoopLag, LoopProbe
 from dbgrains.actor.props import Props
 from dbgrains.api.cluster import Cluster
-from dbgrains.grains.grain import Grain
+from dbgrains.api.grain import Grain
 from dbgrains.grains.kind import ClusterKind
 
 if TYPE_CHECKING:

@@ -14,8 +14,8 @@ from functools import cache
 from typing import Final
 
 from dbgrains.api.cluster import Cluster
+from dbgrains.api.grain import Grain
 from dbgrains.config import ClusterConfig, LeaseConfig, RemoteConfig
-from dbgrains.grains.grain import Grain
 from dbgrains.run import run
 from dbgrains.testing.member_process import announce, parent_gone
 

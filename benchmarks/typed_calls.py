@@ -18,10 +18,9 @@ from benchmarks.counter import QUICK, WAITING, Increment, done, kinds
 from benchmarks.questions import Effort
 from benchmarks.report import Row, Target
 from benchmarks.runner import Case, Result, Sample, interleave, measured
+from dbgrains.api import generated
 from dbgrains.api.cluster import Cluster
-from dbgrains.grains import generated
-from dbgrains.grains.context import GrainContext
-from dbgrains.grains.grain import Grain
+from dbgrains.api.grain import Grain, GrainContext
 from dbgrains.grains.kind import HasClusterKind
 from dbgrains.lookups.single_node import SingleNodeIdentityLookup
 

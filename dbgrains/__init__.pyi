@@ -1,6 +1,5 @@
 """The names that `dbgrains` exports, and the module of each. `dbgrains/__init__.py` reads them here, too."""
 
-from dbgrains.activation.activation import GrainCell as GrainCell
 from dbgrains.actor.behavior import Behavior as Behavior
 from dbgrains.actor.context import CapturedContext as CapturedContext
 from dbgrains.actor.context import Context as Context
@@ -28,6 +27,9 @@ from dbgrains.actor.supervision import OneForOne as OneForOne
 from dbgrains.actor.system import ActorSystem as ActorSystem
 from dbgrains.api.cluster import Cluster as Cluster
 from dbgrains.api.cluster import Extension as Extension
+from dbgrains.api.grain import Grain as Grain
+from dbgrains.api.grain import GrainCell as GrainCell
+from dbgrains.api.grain import GrainContext as GrainContext
 from dbgrains.backends.discovery.consul import ConsulProvider as ConsulProvider
 from dbgrains.backends.discovery.consul import ConsulTls as ConsulTls
 from dbgrains.backends.discovery.ecs import EcsProvider as EcsProvider
@@ -110,8 +112,6 @@ from dbgrains.errors import TopicOverloadedError as TopicOverloadedError
 from dbgrains.errors import UnknownMessageTypeError as UnknownMessageTypeError
 from dbgrains.errors import UnreachableError as UnreachableError
 from dbgrains.errors import WrongLoopError as WrongLoopError
-from dbgrains.grains.context import GrainContext as GrainContext
-from dbgrains.grains.grain import Grain as Grain
 from dbgrains.grains.grain import cancellable as cancellable
 from dbgrains.grains.grain import idempotent as idempotent
 from dbgrains.grains.grain import internal as internal

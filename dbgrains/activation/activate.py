@@ -26,9 +26,10 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
-from dbgrains.activation.activation import GrainCell
+from dbgrains.activation.activation import GrainCell, TypedCell
 from dbgrains.activation.call_chain import call_name, calls_in
-from dbgrains.activation.hosted_kind import PendingPhase, deliver, refuse
+from dbgrains.activation.delivery import deliver, refuse
+from dbgrains.activation.hosted_kind import PendingPhase
 from dbgrains.actor.process import ReplyTo, is_abandoned
 from dbgrains.errors import (
     ActivationFailedError,
@@ -195,7 +196,7 @@ class ActivationStarter:
         """Create the grain and begin its Started turn. The cell then calls `cell_started` or `cell_failed`."""
         activator, hosted = self._activator, pending.hosted
         activator.count += 1
-        make_cell = hosted.kind.cell or GrainCell
+        make_cell = GrainCell if hosted.kind.contract is None else TypedCell
         cell = pending.cell = make_cell(activator, hosted, pending.identity, granted)
         if pending.is_late:
             activator.late.add(cell)

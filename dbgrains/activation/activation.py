@@ -26,6 +26,7 @@ from dbgrains.activation.call_chain import begin_call, call_name, calls_in, call
 from dbgrains.activation.effects import Operation, has_effects, record_effect
 from dbgrains.activation.job_attempt import OUTBOX_HEADER
 from dbgrains.activation.one_way import SENT_ON_HEADER, OnewayLine, OnewaySender, OwnLine
+from dbgrains.activation.streams import stream_message
 from dbgrains.activation.turn import (
     CURRENT_TURN,
     InterleavedTurn,
@@ -76,7 +77,7 @@ from dbgrains.errors import (
 from dbgrains.grains.idempotency_key import IDEMPOTENCY_HEADER
 from dbgrains.grains.method import CallMessage, GrainMethod, InvalidValue
 from dbgrains.grains.reentrancy import TurnDecision, TurnMode, admit
-from dbgrains.grains.streams import StreamCancel, StreamNext, stream_message
+from dbgrains.grains.streams import StreamCancel, StreamNext
 from dbgrains.logger import get_logger
 from dbgrains.model.identity import ClusterIdentity, key_form
 from dbgrains.remote.failure import plain_error
@@ -89,21 +90,17 @@ if TYPE_CHECKING:
     from dbgrains.activation.catalog import Activator
     from dbgrains.activation.hosted_kind import HostedKind, PendingActivation
     from dbgrains.activation.invoker import WaitingGrainActor
+    from dbgrains.activation.outbound import ActivationClient
     from dbgrains.activation.turn import MessageTurn
     from dbgrains.actor.context import CapturedContext
     from dbgrains.actor.fence import Gate
     from dbgrains.actor.future import Future
     from dbgrains.actor.props import Props, ReceiveMiddleware
-    from dbgrains.grains.grain import Grain
+    from dbgrains.grains.context import TypedGrain
     from dbgrains.grains.kind import ClusterKind, GrainKind
     from dbgrains.interfaces.plugins import Granted
-    from dbgrains.messaging.grain_client import GrainRequests
-    from dbgrains.reminders.grain_outbox import GrainOutbox
 
-G = TypeVar("G", bound="Grain")
-
-OWN_KINDS: Final = "dbgrains."
-"""Begins the names of the kinds that come with the package, such as that of topics."""
+G = TypeVar("G", bound="TypedGrain")
 
 _HOOKS: Final[dict[type, str]] = {Started: "on_started", Stopping: "on_stopping", Stopped: "on_stopped"}
 """Names of the turns that are no calls, for call chains."""
@@ -166,13 +163,12 @@ class GrainCell(ActorCell):
         return float("inf") if self.gate is None else self.gate.valid_until
 
     @property
-    def outbox(self) -> GrainOutbox:
+    def outbox(self) -> Any:
         """The outbox of this grain."""
-        outbox: GrainOutbox = self._system.cluster.reminders.outbox_of(self)
-        return outbox
+        return self._activator.requests_of(self).own_outbox()
 
     @property
-    def cluster(self) -> GrainRequests:
+    def cluster(self) -> ActivationClient:
         """The cluster, for requests in this activation's name: refused once it may not act any more."""
         self.current_turn()  # marks the turn, for tasks that are started with this cluster
         return self._activator.requests_of(self)
@@ -383,9 +379,7 @@ class GrainCell(ActorCell):
     def _answers_later(self, sender: ReplyTo) -> None:
         super()._answers_later(sender)
         # Topics know themselves when they are busy, and `RunningTurns` knows the methods and streams that go on.
-        if self.kind.startswith(OWN_KINDS) or (
-            self.has_methods and isinstance(self._message, CallMessage | StreamNext)
-        ):
+        if self.hosted.kind.drains_itself or (self.has_methods and isinstance(self._message, CallMessage | StreamNext)):
             return
         rare = self._rare_state()
         if rare.owed is None:

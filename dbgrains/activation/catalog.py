@@ -17,18 +17,17 @@ from typing import TYPE_CHECKING, Any, Final
 
 from dbgrains.activation.activate import ActivationStarter
 from dbgrains.activation.deactivate import ActivationStopper, sweep_idle
+from dbgrains.activation.delivery import GONE_ON_HEADER, deliver, refuse
 from dbgrains.activation.hosted_kind import (
     ActivationTasks,
     HostedKind,
     PendingActivation,
     PendingPhase,
     cells_of,
-    deliver,
-    refuse,
 )
 from dbgrains.activation.one_way import SENT_ON_HEADER
 from dbgrains.actor.fence import GatedHeaders
-from dbgrains.actor.process import Headers, Process, Sender
+from dbgrains.actor.process import Headers, Process, ReplyTo, Sender
 from dbgrains.actor.propagation import queued
 from dbgrains.errors import (
     CallCycleError,
@@ -41,19 +40,16 @@ from dbgrains.errors import (
 )
 from dbgrains.grains.context import ForgetGrain
 from dbgrains.grains.idempotency_key import IDEMPOTENCY_HEADER, UNSURE_HEADER
-from dbgrains.messaging.call import GONE_ON_HEADER, ClusterCall
-from dbgrains.messaging.grain_client import GrainRequests
-from dbgrains.messaging.store_and_forward import StoreAndForward
 from dbgrains.model.identity import ClusterIdentity, check_name, from_key_form
 
 if TYPE_CHECKING:
     from dbgrains.activation.activation import GrainCell
+    from dbgrains.activation.outbound import ActivationClient, Outbound
     from dbgrains.actor.process_registry import Finder, ProcessRegistry
     from dbgrains.actor.system import ActorSystem
     from dbgrains.config import ClusterConfig
     from dbgrains.grains.kind import ClusterKind
     from dbgrains.interfaces.plugins import Activation, IdentityLookup
-    from dbgrains.messaging.client import RequestPath
     from dbgrains.model.topology import Member
     from dbgrains.versioning.version_moves import VersionMoves
 
@@ -72,7 +68,7 @@ class Activator:
         config: ClusterConfig,
         kinds: Iterable[ClusterKind],
         lookup: IdentityLookup,
-        requests: RequestPath,
+        outbound: Outbound,
     ) -> None:
         self.system = system
         self.config = config
@@ -87,12 +83,12 @@ class Activator:
         """True while grains that end may still start others on this leaving member."""
         self.may_be_last: Callable[[str], bool] = lambda _: False
         """Tells whether this member leaves, and perhaps no other one stays that could run one-way calls of a kind."""
-        self.one_way_calls = StoreAndForward(system, requests, config.mailbox_count_max)
+        self.one_way_calls = outbound.one_way_calls
         """Calls of the grains here for others that are away or full."""
         self.version_moves: VersionMoves | None = None
         """Moves grains here from members of older versions; set by the node."""
         self._successor: Callable[[str, str], Member | None] | None = None
-        self._requests = requests
+        self._outbound = outbound
         self._tasks = ActivationTasks(system.id)
         self._sweepers = ActivationTasks(system.id)
         self.starting = ActivationStarter(self, lookup, self._tasks)
@@ -188,9 +184,7 @@ class Activator:
         if pending is not None and pending.cell is not None and GONE_ON_HEADER in (headers or ()):
             pending.cell.accept_buffered(None)  # a grain that ends answers no probe, so all its callers go on
         # A grain may call others when it ends. If this is the last member, they are started here.
-        is_late = self.starts_late and (
-            type(headers) is GatedHeaders or (isinstance(sender, ClusterCall) and sender.is_of_last_turn)
-        )
+        is_late = self.starts_late and (type(headers) is GatedHeaders or self._outbound.is_from_draining_turn(sender))
         if type(message) is ForgetGrain:  # deleting a grain does not run the code that failed
             hosted.end_backoff(identity)
         refusal = self._refusal(hosted, identity, starts=pending is None, is_late=is_late)
@@ -216,19 +210,17 @@ class Activator:
         key = headers.get(IDEMPOTENCY_HEADER)
         if key is not None and (answers := self.kinds[kind].idempotency_caches.get(identity)) is not None:
             answers.forget(key)
-        call = self._requests.send_request(identity, kind, message, headers=headers)
-        self.one_way_calls.store((kind, identity), message, call)
+        self._outbound.resend(kind, identity, message, headers)
 
-    def withdraw(self, kind: str, identity: str, call: ClusterCall) -> bool:
-        """Forget a call that waits for its activation. Returns whether it did, so that it certainly runs nowhere."""
+    def withdraw(self, kind: str, identity: str, call: ReplyTo) -> RequestError | None:
+        """Remove a call that waits for its activation. Returns why it had not started, or None if it was not here."""
         hosted = self.kinds.get(kind)
         pending = None if hosted is None else hosted.pending.get(identity)
         if hosted is None or pending is None or not pending.unpark(call):
-            return False
-        call.last_error = call.last_error or RequestError(
+            return None
+        return RequestError(
             f"its grain was {pending.phase.value}, as {hosted.parked.count + 1} requests waited for grains of this kind"
         )
-        return True
 
     def _refusal(
         self, hosted: HostedKind, identity: str, *, starts: bool, is_late: bool = False
@@ -326,7 +318,7 @@ class Activator:
     @property
     def has_calls_left(self) -> bool:
         """True if grains that have ended left one-way calls behind that perhaps only this member can run."""
-        kinds = set(self.one_way_calls.told.values())
+        kinds = self._outbound.buffered_kinds()
         return self.starts_late and any(kind in self.kinds and self.may_be_last(kind) for kind in kinds)
 
     async def give_up(self) -> None:
@@ -344,9 +336,9 @@ class Activator:
         """All activations that hold a grant of the lookup: starting, started and stopping."""
         return cells_of(self.kinds.values())
 
-    def requests_of(self, cell: GrainCell) -> GrainRequests:
+    def requests_of(self, cell: GrainCell) -> ActivationClient:
         """Return the cluster as `cell` may use it."""
-        return GrainRequests(cell, self._requests, self)
+        return self._outbound.client_of(cell, self)
 
     def __repr__(self) -> str:
         return f"Activator({self.system.id}, activations={self.count}, stopping={self.stopping.count})"

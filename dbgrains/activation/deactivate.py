@@ -23,8 +23,9 @@ from contextlib import contextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from dbgrains.activation.activation import OWN_KINDS, GrainCell
-from dbgrains.activation.hosted_kind import PendingActivation, PendingPhase, cells_of, deliver, refuse
+from dbgrains.activation.activation import GrainCell
+from dbgrains.activation.delivery import deliver, refuse
+from dbgrains.activation.hosted_kind import PendingActivation, PendingPhase, cells_of
 from dbgrains.actor.fence import Gate
 from dbgrains.actor.messages import POISON_PILL, PoisonPill, Stopped, Stopping
 from dbgrains.actor.process import ReplyTo
@@ -568,7 +569,7 @@ def _cancel_turns(activator: Activator, reason: str) -> None:
     for cell in activator.cells():
         if cell.is_idle:
             continue
-        if isinstance(cell.message, Stopping | Stopped) and not cell.kind.startswith(OWN_KINDS):
+        if isinstance(cell.message, Stopping | Stopped) and not cell.hosted.kind.drains_itself:
             hook = "on_stopping" if isinstance(cell.message, Stopping) else "on_stopped"
             activator.system.summary.warning(  # no caller gets the error
                 f"{hook} cancelled, because it took too long",

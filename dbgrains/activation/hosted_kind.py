@@ -6,9 +6,6 @@ activations, so an idle grain costs its cell and one entry.
 
 An identity whose activations fail, or end before they have run a request, is not started again and again: `failures`
 has the pause before the next attempt.
-
-`deliver` and `refuse` are the last step of a request that has waited here, or was made in this process: it reaches its
-activation, or it gets an error. Requests of other members find an activation that runs by its name.
 """
 
 from __future__ import annotations
@@ -16,35 +13,31 @@ from __future__ import annotations
 import asyncio
 from collections import OrderedDict
 from enum import Enum
-from functools import partial
 from itertools import islice
-from math import inf
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 
 from dbgrains.activation.call_chain import CALLS_MAX
-from dbgrains.activation.deduplication import DIGEST_HEADER, IdempotencyCache
-from dbgrains.activation.one_way import OnewaySender
+from dbgrains.activation.deduplication import IdempotencyCache
 from dbgrains.activation.request_queue import QueueLimit
-from dbgrains.actor.future import Future
 from dbgrains.actor.mailbox import Overflow, bounded
 from dbgrains.actor.mailbox.batching import MessageBatch
 from dbgrains.actor.process import ABANDONED, CHAIN_HEADER, Headers, ReplyTo, is_abandoned, turn_not_reached
 from dbgrains.errors import DbgrainsError, MovedError, StorageUnavailableError
 from dbgrains.grains.context import ForgetGrain
-from dbgrains.grains.idempotency_key import IDEMPOTENCY_HEADER, unsure_since
-from dbgrains.grains.method import CallMessage
 from dbgrains.logger import get_logger
-from dbgrains.messaging.call import GONE_ON_HEADER, IN_LINE_HEADER, MAX_ACTIVE_HEADER, Activate
 from dbgrains.util.backoff import backoff_s
 from dbgrains.util.tasks import TaskSet
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Iterable, Mapping
 
     from dbgrains.activation.activation import GrainCell
+    from dbgrains.activation.invoker import MethodHandler
+    from dbgrains.activation.producer import GrainProducer
     from dbgrains.actor.mailbox import Queued
     from dbgrains.actor.system import ActorSystem
     from dbgrains.config import ClusterConfig
+    from dbgrains.grains.context import GrainBase
     from dbgrains.grains.kind import ClusterKind
 
 FAILURE_PAUSE_MIN_S: Final = 0.2
@@ -98,6 +91,10 @@ class HostedKind:
         self.failed_count = 0
         self.ended = {"released": 0, "handed over": 0, "member left": 0, "lease lost": 0}
         """Activations that have ended so far, by reason. `released`: idle, too many of its kind, or asked to end."""
+
+    def handlers_for(self, cls: type[GrainBase]) -> tuple[Mapping[type, MethodHandler], bool]:
+        """See `GrainProducer.handlers_for`."""
+        return cast("GrainProducer", self.props.producer).handlers_for(cls)
 
     def touch(self, identity: str) -> None:
         """Move an activation to the end of the order of use. Only for kinds with `max_active`."""
@@ -432,59 +429,6 @@ def cells_of(kinds: Iterable[HostedKind]) -> list[GrainCell]:
         found += hosted.active.values()
         found += (pending.cell for pending in hosted.pending.values() if pending.cell is not None)
     return found
-
-
-def deliver(item: Queued, cell: GrainCell, config: ClusterConfig) -> None:
-    """Give a request to its activation.
-
-    An `Activate` is answered here, and so is a request whose idempotency key has run before.
-    """
-    message, sender, headers, deadline = item
-    if type(message) is Activate:
-        marks = None if headers is None else headers.get(GONE_ON_HEADER)
-        if marks:
-            cell.accept_buffered(frozenset(marks.split()))
-        if isinstance(sender, ReplyTo):
-            news = {} if marks is None else {IN_LINE_HEADER: str(cell.in_line)}
-            if (limit := cell.hosted.kind.max_active) is not None and len(cell.hosted.active) >= limit:
-                news[MAX_ACTIVE_HEADER] = str(limit)
-            sender.reply(cell.self, news or None)
-        return
-    if type(sender) is OnewaySender:  # the last activation may have ended in this step, and not have answered yet
-        sender.leave_line()
-    if headers is not None and isinstance(sender, ReplyTo) and (key := headers.get(IDEMPOTENCY_HEADER)):
-        caches = cell.hosted.idempotency_caches
-        cache = caches.get(cell.identity)
-        if cache is None:
-            cache = caches[cell.identity] = IdempotencyCache(
-                config.idempotency_count_max,
-                config.idempotency_ttl_s,
-                cell.system.clock.now,
-                cell.system.loop.call_later,
-                partial(Future, cell.system),
-                cell.system.copy_for_wire,
-            )
-        as_sent = headers.get(DIGEST_HEADER)
-        digest = message.digest(as_sent) if isinstance(message, CallMessage) else as_sent
-        queued_count = len(cell.box or ()) + cell.in_line
-        since = inf if getattr(cell.actor, "has_log_of_keys", False) else unsure_since(headers, deadline)
-        has_lease = cell.gate is None or cell.gate.origin.is_open
-        sender = cache.enter(key, sender, deadline, digest, queued_count, since, has_lease=has_lease)
-        if sender is None:
-            if getattr(headers, "cell", None) is not cell:  # calls of a grain to itself don't keep it
-                cell.note_use()
-            return
-        deadline = None  # a later request with this key may wait longer
-    cell.post_user(message, sender, headers, deadline)
-
-
-def refuse(item: Queued, error: DbgrainsError, system: ActorSystem) -> None:
-    """Answer a request with an error; a message without a waiting caller becomes a dead letter."""
-    message, sender, headers, _ = item
-    if isinstance(sender, ReplyTo) and not sender.hides_errors:
-        sender.fail(error)
-    else:
-        system.dead_letters.add(system.pid_of("@place"), message, sender, headers, error)
 
 
 class ActivationTasks(TaskSet):

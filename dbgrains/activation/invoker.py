@@ -20,6 +20,8 @@ from typing import TYPE_CHECKING, Any, ClassVar
 
 from dbgrains.activation.cancellation import limited
 from dbgrains.activation.job_attempt import OUTBOX_HEADER, run_attempt
+from dbgrains.activation.resources import Resources
+from dbgrains.activation.streams import check_stream_count, open_stream, stream_message
 from dbgrains.activation.turn import CURRENT_TURN, DeferredReply, InterleavedTurn, Turn, mailbox_turn
 from dbgrains.actor.messages import Restarting, Started, Stopped, Stopping
 from dbgrains.actor.process import Headers, ReplyTo
@@ -27,17 +29,17 @@ from dbgrains.actor.scheduler.workers import WAITS
 from dbgrains.errors import ConfigError, DbgrainsError, Outcome, RequestCancelledError
 from dbgrains.grains.context import ForgetGrain, GrainBase, GrainForgotten
 from dbgrains.grains.hooks import awaitable
+from dbgrains.grains.implementation import later_form
 from dbgrains.grains.method import InvalidValue
 from dbgrains.grains.reentrancy import TurnDecision, TurnMode
-from dbgrains.grains.resources import Resources
-from dbgrains.grains.streams import StreamCancel, StreamNext, check_stream_count, open_stream, stream_message
+from dbgrains.grains.streams import StreamCancel, StreamNext
 from dbgrains.util.awaitables import step_to_end
 from dbgrains.util.can_wait import Handling, cannot_wait, handling_of, may_wait
 
 if TYPE_CHECKING:
     from dbgrains.activation.activation import TypedCell
+    from dbgrains.activation.interceptor import Around
     from dbgrains.grains.factory import MakeLater
-    from dbgrains.grains.interceptor import Around
     from dbgrains.grains.kind import GrainKind
     from dbgrains.grains.method import CallMessage, GrainMethod
 
@@ -447,7 +449,7 @@ class WaitingGrainActor(GrainActor):
         if self._make_later is not None:
             self._resources = Resources(context)  # `_end` closes them, also after a start that failed
             made = await self._make_later(self._resources)
-            self._handlers, _ = self._kind.handlers_for(type(made))
+            self._handlers, _ = context.hosted.handlers_for(type(made))
             made.context = context
             self._grain = made
         grain = self._grain
@@ -495,7 +497,7 @@ class WaitingGrainActor(GrainActor):
         assert self._grain is not None
         try:
             if not message.if_unused:  # an active grain is in use
-                await GrainBase.forget(self._grain)
+                await self._grain.__dbgrains_forget__()
         except BaseException as error:  # noqa: BLE001  the operator gets it
             self._fail_message(context, error)
             return None
@@ -549,17 +551,6 @@ class MethodHandler:
         self.temporary: tuple[Around, ...] = ()
         """The code that `begin_around` has put around it."""
         self.bare_results = method.bare_results
-
-
-def later_form(method: GrainMethod, cls: type[GrainBase]) -> Callable[..., Any] | None:
-    """The `_reenter` form of a method, which answers later: if a generated base offers it and `cls` overrides it."""
-    name = f"{method.attribute}_reenter"
-    for owner in cls.__mro__:
-        form: Callable[..., Any] | None = vars(owner).get(name)
-        if form is not None:
-            offered = any(getattr(vars(base).get(name), "__dbgrains_default__", False) for base in cls.__mro__)
-            return form if offered and not getattr(form, "__dbgrains_default__", False) else None
-    return None
 
 
 def handlers_of(methods: Iterable[GrainMethod], cls: type[GrainBase]) -> Mapping[type, MethodHandler]:

@@ -51,7 +51,7 @@ if TYPE_CHECKING:
     from dbgrains.activation.activation import GrainCell, TypedCell
     from dbgrains.activation.job_attempt import JobAttempt
     from dbgrains.activation.one_way import OnewayLine
-    from dbgrains.grains.streams import StreamSource
+    from dbgrains.activation.streams import StreamSource
 
 
 _EMPTY: Final[Any] = frozenset()

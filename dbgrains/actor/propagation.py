@@ -1,7 +1,7 @@
 """Context propagation: a message brings the context of its sender, and whatever follows from it has that context too.
 
 The context is a set of headers: the trace, and values of the application. Calls carry it to the methods of grains (see
-`grains.interceptor`). This module is for everything else that code leads to: messages that are no calls, those of
+`activation.interceptor`). This module is for everything else that code leads to: messages that are no calls, those of
 topics and timers, callbacks, reminders, and the start of a grain.
 
     carried    asks the propagators for the headers of the running code

@@ -6,10 +6,11 @@ from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Protocol, runtime_checkable
 
 from dbgrains import defaults
+from dbgrains.api.grain import GrainCluster
+from dbgrains.api.topics import TopicRequests
 from dbgrains.cluster.cluster import CoreCluster
 from dbgrains.config import ClusterConfig, check_list, check_part, check_settings
 from dbgrains.management.member.operator import OPERATOR
-from dbgrains.messaging.grain_client import TopicRequests
 from dbgrains.model.identity import check_cluster_name
 from dbgrains.pubsub.slot import PUBSUB, install_pubsub
 from dbgrains.reminders.slot import REMINDERS, install_reminders
@@ -49,6 +50,7 @@ class Cluster(CoreCluster, TopicRequests):
     """
 
     extensions: Sequence[Extension]
+    _grain_client = GrainCluster
 
     def __init__(
         self,
@@ -124,7 +126,7 @@ class Extension(Protocol):
         async def detach(self) -> None
             After the cluster has left or failed to start, when no activation remains.
 
-    An extension that also implements `grains.interceptor.Interceptor` runs code around each call. One that implements
+    An extension that implements `activation.interceptor.Interceptor` runs code around each call. One that implements
     `actor.propagation.Propagator` carries context into everything that a call causes.
 
     `stop`, `drained` and `detach` are cancelled after a quarter of `ClusterConfig.shutdown_timeout_s`.

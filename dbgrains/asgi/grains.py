@@ -9,6 +9,8 @@ from collections.abc import Callable
 from http import HTTPStatus
 from typing import Any, Final, TypeVar
 
+from dbgrains.api.generated import ServiceClient
+from dbgrains.api.grain import Grain
 from dbgrains.asgi.lifespan import cluster_of
 from dbgrains.errors import (
     AccessDeniedError,
@@ -27,8 +29,6 @@ from dbgrains.errors import (
     StorageUnavailableError,
     UnreachableError,
 )
-from dbgrains.grains.generated import ServiceClient
-from dbgrains.grains.grain import Grain
 from dbgrains.grains.reference import contract_of
 from dbgrains.json_api.method import ArgumentsError, to_json
 from dbgrains.json_api.public_text import encodable, is_for_callers, public_text

@@ -36,12 +36,10 @@ from dbgrains.management.member.operator import (
     ListActivations,
     MemberDescription,
 )
+from dbgrains.model.identity import is_system_kind
 from dbgrains.model.topology import Member
 
 SHOWN: int = 100
-
-OWN_KINDS = "dbgrains."
-"""Beginning of the kinds that are parts of dbgrains, such as the queues of reminders."""
 
 
 @looks_at_cluster()
@@ -71,12 +69,12 @@ def _member_table(cluster: str, found: list[dict[str, Any]]) -> FittingTable:
         f"{counted(len(found), 'member')} of {cluster}", "member", "?address", "state", "?>up", ">grains", "kinds"
     )
     for one in found:
-        hosted = {kind: count for kind, count in sorted(one["activations"].items()) if not kind.startswith(OWN_KINDS)}
+        hosted = {kind: count for kind, count in sorted(one["activations"].items()) if not is_system_kind(kind)}
         kinds = ", ".join(f"{kind} {count:,}" if count else kind for kind, count in hosted.items())
         up = "" if one["up_s"] is None else duration(one["up_s"])
         state = one["state"] if one["error"] is None else f"no answer: {one['error']}"
         grains = f"{sum(hosted.values()):,}" if one["error"] is None else ""
-        registered = ", ".join(kind for kind in one["kinds"] if not kind.startswith(OWN_KINDS))
+        registered = ", ".join(kind for kind in one["kinds"] if not is_system_kind(kind))
         shown.add_row(short_id(one["id"]), one["address"], state, up, grains, kinds or registered)
     return shown
 

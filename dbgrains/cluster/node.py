@@ -27,6 +27,7 @@ from typing import TYPE_CHECKING, Any, Final
 from dbgrains.activation.activation import GrainCell
 from dbgrains.activation.catalog import Activator, serve_grain_names, stop_serving_grain_names
 from dbgrains.activation.deactivate import drain, drop, fence
+from dbgrains.activation.delivery import Activate
 from dbgrains.actor.cell import Cell
 from dbgrains.actor.fence import Gate
 from dbgrains.actor.future import Future
@@ -44,8 +45,8 @@ from dbgrains.membership.gossiper import Gossiper
 from dbgrains.membership.heartbeat import GossipKeys, MemberState
 from dbgrains.membership.join_check import JoinCheck
 from dbgrains.membership.member_list import MemberList, TopologyChanged
-from dbgrains.messaging.call import Activate
 from dbgrains.messaging.dispatcher import Dispatcher
+from dbgrains.messaging.grain_client import GrainMessaging
 from dbgrains.messaging.location_cache import PidCache
 from dbgrains.messaging.placement import MemberChooser, kind_labels
 from dbgrains.messaging.relay import MemberRequests, close_relay, open_relay, relay_name
@@ -121,7 +122,8 @@ class Node:
         self.remote = remote
         self.members = MemberList(system.clock.now, self._topology_changed, self._unreachable)
         self.cache = PidCache(config.pid_cache_max, config.pid_cache_ttl_s, system.now)
-        self.activator = Activator(system, config, () if is_client else kinds.values(), lookup, requests)
+        outbound = GrainMessaging(system, config, requests, cluster._grain_client)
+        self.activator = Activator(system, config, () if is_client else kinds.values(), lookup, outbound)
         self._version_moves = self.activator.version_moves = VersionMoves(self)
         self.gossip = gossip
         self.heartbeat = Heartbeat(lambda: self.member, self.activator.kinds.values(), system.coarse)

@@ -59,7 +59,7 @@ def _head(file: File, types: set[MessageType], imports: Imports) -> Iterator[str
     yield f"from typing import {', '.join([*typing, 'Final'])}"
     yield ""
     modules = sorted({type.module for type in types})
-    yield "from dbgrains.grains import generated as _grains"
+    yield "from dbgrains.api import generated as _grains"
     importer = grain_file(file.name).removesuffix(".py").replace("/", ".")
     for module in (module for module in modules if _is_well_known(module)):
         package, name = absolute(module, "")

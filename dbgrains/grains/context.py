@@ -7,8 +7,7 @@ as `Context` is for actors; the object behind it is a `TypedCell` (in `cell`).
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
-from importlib import import_module
-from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple, Protocol, TypeVar, overload
+from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple, Protocol, TypeVar
 
 import msgspec
 
@@ -18,51 +17,17 @@ from dbgrains.config import check_flag
 from dbgrains.errors import GrainError, UnknownMessageTypeError
 from dbgrains.grains.hooks import read_hooks
 from dbgrains.grains.method import CallMessage, InvalidValue
+from dbgrains.renamed import moved_to_top_level
 
 if TYPE_CHECKING:
     from dbgrains.actor.fence import Gate
     from dbgrains.actor.system import ActorSystem
-    from dbgrains.grains.grain import Grain
+    from dbgrains.grains.contract import GrainContract
     from dbgrains.interfaces.state_index import FindGrains, FoundGrains, IndexProgress
-    from dbgrains.messaging.grain_client import GrainRequests
     from dbgrains.model.identity import ClusterIdentity
-    from dbgrains.reminders.grain_outbox import GrainOutbox
-    from dbgrains.reminders.grain_reminders import GrainReminders
 
 
-G = TypeVar("G", bound="Grain")
-
-
-class OwnReminders:
-    """Gives each grain its reminders.
-
-    A grain may have an attribute of its own under the name, as some had before there were reminders.
-    """
-
-    @overload
-    def __get__(self, grain: None, owner: type) -> OwnReminders: ...
-
-    @overload
-    def __get__(self, grain: GrainBase, owner: type) -> GrainReminders: ...
-
-    def __get__(self, grain: GrainBase | None, owner: type) -> OwnReminders | GrainReminders:
-        if grain is None:
-            return self
-        reminders: GrainReminders = grain.context.system.cluster.reminders.of(grain.context)
-        return reminders
-
-
-class OwnOutbox:
-    """Gives each grain its outbox, unless its class has the name for something else."""
-
-    @overload
-    def __get__(self, grain: None, owner: type) -> OwnOutbox: ...
-
-    @overload
-    def __get__(self, grain: GrainBase, owner: type) -> GrainOutbox: ...
-
-    def __get__(self, grain: GrainBase | None, owner: type) -> OwnOutbox | GrainOutbox:
-        return self if grain is None else grain.context.outbox
+G = TypeVar("G", bound="TypedGrain")
 
 
 class StateSeen(NamedTuple):
@@ -138,7 +103,7 @@ class StateLoader(Protocol):
 
 
 class ForgetGrain(msgspec.Struct, frozen=True):
-    """Have a grain forgotten: see `GrainBase.forget`. For operators; the answer is a GrainForgotten."""
+    """Have a grain forgotten: see `Grain.forget`. For operators; the answer is a GrainForgotten."""
 
     kind: str
     identity: str
@@ -163,16 +128,9 @@ class GrainBase:
     __dbgrains_listed__: ClassVar[bool] = False
     """True if `cluster.find(cls)` finds all grains of the class that have saved something."""
 
-    context: GrainContext
+    context: ActivationContext
     """This activation: `cluster_identity`, `cluster`, `grain(...)`, `token`, `timers`, `deactivate()`. There from
     `on_started` on, and in the constructor of a class that takes it as a parameter and passes it on."""
-
-    reminders = OwnReminders()
-    """Calls of this grain that are made later, even if its member has ended by then. They need an extension:
-    `Cluster(extensions=[Reminders()])`."""
-
-    outbox = OwnOutbox()
-    """Calls of this grain to others, and to itself, that are stored, and then made until they have succeeded."""
 
     def __init_subclass__(cls, *, listed: bool | None = None, **options: Any) -> None:
         super().__init_subclass__(**options)
@@ -183,19 +141,12 @@ class GrainBase:
         if cls.__dbgrains_states__ is not None:
             cls.__dbgrains_states__.check_class(cls)
 
-    def __init__(self, context: GrainContext) -> None:
+    def __init__(self, context: ActivationContext) -> None:
         self.context = context
 
-    async def forget(self) -> None:
-        """Remove all that is stored for this grain, and end its activation after the current method.
-
-        Its states, reminders and the calls in its outbox go in one step, and before that the subscriptions that it has
-        made itself. The next call finds a new grain. In a transaction it must be the last change. Calls that the
-        transaction has put into the outbox before are still made, and so are due calls that have not started.
-        `on_stopping` is skipped.
-        """
-        # It stands above this module, which finds it by name.
-        await import_module("dbgrains.state.forgetting").forget(self)
+    async def __dbgrains_forget__(self) -> None:
+        """Delete the grain's stored data and deactivate it. `forget` cannot be used: a class may redefine that name."""
+        raise NotImplementedError
 
     @property
     def cluster_identity(self) -> ClusterIdentity:
@@ -228,51 +179,51 @@ class GrainBase:
         )
 
 
-class GrainContext(Context, Protocol):
-    """The activation as its grain sees it: `self.context`."""
+class TypedGrain(GrainBase):
+    """A grain class that is its own interface, so `cluster.grain` accepts it. Users subclass `Grain`."""
+
+    @classmethod
+    def contract(cls) -> GrainContract:
+        raise NotImplementedError
+
+
+class ActivationContext(Context, Protocol):
+    """The part of `GrainContext` that does not depend on topics or reminders."""
 
     @property
     def kind(self) -> str:
-        """Name of the grain's kind."""
+        """The name of the grain's kind."""
 
     @property
     def identity(self) -> str:
-        """Identity of this grain among those of its kind."""
+        """The grain's ID within its kind."""
 
     @property
     def cluster_identity(self) -> ClusterIdentity:
-        """Kind and identity."""
+        """The grain's kind and ID."""
 
     @property
     def token(self) -> int:
-        """The fencing token of this activation: larger than that of every earlier activation of the identity.
+        """The fencing token of this activation. It is larger than the token of every earlier activation of the grain.
 
-        Write it beside your own data, and refuse writes with a smaller one.
+        Store it with data that you write to other systems, and have them reject writes with a smaller token.
         """
 
     @property
     def gate(self) -> Gate | None:
-        """Tells whether this activation may act; None without a lease."""
+        """The fence that blocks this activation's effects when its lease expires. None if there is no lease."""
 
     @property
     def fence_deadline(self) -> float:
-        """Time until which this activation may act, in `clock.boottime` seconds; infinite without a lease.
+        """When the lease expires, in `clock.boottime` seconds. Infinite if there is no lease.
 
-        It moves forward with each renewal, so read it again before each effect.
+        Each renewal extends the deadline, so read it again before each side effect.
         """
-
-    @property
-    def outbox(self) -> GrainOutbox:
-        """The outbox of this grain: `self.outbox`, unless its class has the name for something else."""
-
-    @property
-    def cluster(self) -> GrainRequests:
-        """The cluster, for requests in this activation's name: refused once it may not act any more."""
 
     def grain(
         self, cls: type[G], identity: str, *, timeout: float | None = None, idempotency_key: str | None = None
     ) -> G:
-        """Another grain, to be called in this activation's name. See `Cluster.grain`."""
+        """Return a reference to another grain, as `Cluster.grain` does. Calls through it are fenced."""
 
     def cluster_request_reenter(
         self,
@@ -282,7 +233,14 @@ class GrainContext(Context, Protocol):
         callback: Callable[[Awaitable[Any]], Any],
         timeout: float | None = None,
     ) -> None:
-        """Ask another grain, and handle its answer in a later turn: `callback` gets the finished request."""
+        """Send a request to another grain, and keep handling messages until it replies.
+
+        `callback` then runs in a turn of its own. Await its argument to get the reply or the error.
+        """
 
     def deactivate(self) -> None:
-        """End this activation after the current turn. What waits goes to the next activation."""
+        """Deactivate the grain after the current turn. Queued calls go to its next activation."""
+
+
+if not TYPE_CHECKING:
+    __getattr__ = moved_to_top_level(__name__, "GrainContext")

@@ -13,21 +13,29 @@ import inspect
 import typing
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
-from typing import Any, Final, TypeAlias
+from typing import Any, Final, Protocol, TypeAlias
 
 from dbgrains.actor.actor_cell import ActorCell
 from dbgrains.actor.context import Context
 from dbgrains.config import described
 from dbgrains.errors import ConfigError
-from dbgrains.grains.context import GrainBase, GrainContext
-from dbgrains.grains.resources import Resources
+from dbgrains.grains.context import ActivationContext, GrainBase
 from dbgrains.introspection import signature, type_hints
 from dbgrains.model.identity import ClusterIdentity
 
-MakeLater: TypeAlias = Callable[[Resources], Awaitable[GrainBase]]
+
+class ResourceStack(Protocol):
+    """Enters context managers, and exits them when the grain is deactivated."""
+
+    def enter_context(self, manager: AbstractContextManager[Any], /) -> Any: ...
+
+    async def enter_in_own_task(self, manager: AbstractAsyncContextManager[Any]) -> Any: ...
+
+
+MakeLater: TypeAlias = Callable[[ResourceStack], Awaitable[GrainBase]]
 """Makes a grain that must be waited for. What is to be closed with the activation is put into the resources."""
 
-Make: TypeAlias = Callable[[GrainContext], GrainBase | MakeLater]
+Make: TypeAlias = Callable[[ActivationContext], GrainBase | MakeLater]
 
 _EMPTY: Final = inspect.Parameter.empty
 
@@ -56,12 +64,12 @@ def maker(kind: str, factory: Callable[..., Any], base: type[GrainBase], provide
 def _maker_by_function(kind: str, factory: Callable[..., Any], base: type[GrainBase]) -> Make:
     count = _argument_count(kind, factory)
 
-    def make(context: GrainContext) -> GrainBase | MakeLater:
+    def make(context: ActivationContext) -> GrainBase | MakeLater:
         grain = factory(*(context, context.cluster_identity)[:count])
         if isinstance(grain, GrainBase):
             return _checked(kind, grain, base)
 
-        async def make_later(resources: Resources) -> GrainBase:
+        async def make_later(resources: ResourceStack) -> GrainBase:
             return _checked(kind, await _resolve(grain, base, resources), base)
 
         return make_later
@@ -81,13 +89,13 @@ def _maker_by_class(kind: str, cls: type[GrainBase], provider: Any) -> Make:
     if len(sources) == len(parameters):  # the activation has all values, as for nearly every class
         return lambda context: cls(**{name: source(context) for name, source in sources.items()})
 
-    def make(context: GrainContext) -> GrainBase | MakeLater:
+    def make(context: ActivationContext) -> GrainBase | MakeLater:
         values = {name: source(context, get) for name, source in parameters.items()}
         ready = {name: value for name, value in values.items() if value is not _DEFAULT}
         if all(parameters[name].is_ready(value) for name, value in ready.items()):
             return cls(**ready)
 
-        async def make_later(resources: Resources) -> GrainBase:
+        async def make_later(resources: ResourceStack) -> GrainBase:
             for name, value in ready.items():
                 if not parameters[name].is_ready(value):
                     ready[name] = await _resolve(value, parameters[name].expected, resources)
@@ -109,18 +117,16 @@ class _ConstructorParameter:
         self.annotation = annotation
         self.has_default = has_default
         self.expected = annotation if isinstance(annotation, type) else object
-        self.source: Callable[[GrainContext], Any] | None = None
+        self.source: Callable[[ActivationContext], Any] | None = None
         """Reads the value from the activation; None when the provider has it."""
         if annotation is ClusterIdentity:
             self.source = lambda context: context.cluster_identity
-        elif name == "context" or annotation in (Context, GrainContext) or (
-            isinstance(annotation, type) and issubclass(annotation, ActorCell)
-        ):  # fmt: skip
+        elif name == "context" or _is_context(annotation):
             self.source = lambda context: context
         elif name == "identity" and annotation is str:
             self.source = lambda context: context.identity
 
-    def __call__(self, context: GrainContext, get: Callable[[Any], Any] | None) -> Any:
+    def __call__(self, context: ActivationContext, get: Callable[[Any], Any] | None) -> Any:
         if self.source is not None:
             return self.source(context)
         assert get is not None
@@ -143,10 +149,16 @@ class _ConstructorParameter:
         return not _must_be_resolved(value)
 
 
+def _is_context(annotation: Any) -> bool:
+    return annotation is Context or (
+        isinstance(annotation, type) and not {ActivationContext, ActorCell}.isdisjoint(annotation.__mro__)
+    )
+
+
 def _parameters(kind: str, cls: type[GrainBase], provider: Any) -> dict[str, _ConstructorParameter]:
     declared = list(signature(cls).parameters.values())
     try:
-        hints = type_hints(cls.__init__, {"GrainContext": GrainContext}, include_extras=False)
+        hints = type_hints(cls.__init__, {"GrainContext": ActivationContext}, include_extras=False)
     except NameError as error:
         hints = {}
         unknown: Exception | None = error
@@ -207,7 +219,7 @@ def _must_be_resolved(value: Any) -> bool:
     return inspect.isawaitable(value) or isinstance(value, AbstractAsyncContextManager | AbstractContextManager)
 
 
-async def _resolve(value: Any, expected: Any, resources: Resources) -> Any:
+async def _resolve(value: Any, expected: Any, resources: ResourceStack) -> Any:
     """`value` itself, or the result of awaiting or entering it."""
     if not isinstance(value, expected) or expected is object:
         if inspect.isawaitable(value):

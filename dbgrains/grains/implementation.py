@@ -13,7 +13,6 @@ from functools import partial
 from types import FunctionType, ModuleType
 from typing import TYPE_CHECKING, Any
 
-from dbgrains.activation.invoker import later_form
 from dbgrains.errors import ConfigError
 from dbgrains.grains.class_errors import place_of
 from dbgrains.introspection import signature
@@ -35,6 +34,17 @@ def check_factory(contract: GrainContract, factory: Any, base: type[GrainBase]) 
             if wrong := _wrong_form(method, function, answers_later=later is not None):
                 where = f"{place_of(function)}: {cls.__qualname__}.{function.__name__}"
                 raise ConfigError(f"kind {contract.kind!r}: {where} {wrong}")
+
+
+def later_form(method: GrainMethod, cls: type[GrainBase]) -> Callable[..., Any] | None:
+    """The `_reenter` form of a method, which answers later: if a generated base offers it and `cls` overrides it."""
+    name = f"{method.attribute}_reenter"
+    for owner in cls.__mro__:
+        form: Callable[..., Any] | None = vars(owner).get(name)
+        if form is not None:
+            offered = any(getattr(vars(base).get(name), "__dbgrains_default__", False) for base in cls.__mro__)
+            return form if offered and not getattr(form, "__dbgrains_default__", False) else None
+    return None
 
 
 def _check_names(contract: GrainContract, cls: type[GrainBase]) -> None:

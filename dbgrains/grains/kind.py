@@ -6,25 +6,17 @@ classes with methods: `Grain.kind` and generated code make it.
 
 from __future__ import annotations
 
-import inspect
 import warnings
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-from copy import copy
+from collections.abc import Awaitable, Callable, Iterable
 from datetime import timedelta
 from types import MethodType
-from typing import TYPE_CHECKING, Any, Literal, Protocol, TypeAlias, runtime_checkable
+from typing import TYPE_CHECKING, Any, ClassVar, Literal, NoReturn, Protocol, TypeAlias, runtime_checkable
 
-from dbgrains.activation.activation import OWN_KINDS, TypedCell
-from dbgrains.activation.cancellation import end_early
-from dbgrains.activation.invoker import GrainActor, InlineGrainActor, MethodHandler, WaitingGrainActor, handlers_of
-from dbgrains.actor.propagation import Propagation, Propagator
 from dbgrains.actor.props import Props
 from dbgrains.config import check_count, check_flag, check_list, check_part, check_positive, described
 from dbgrains.errors import ConfigError
 from dbgrains.grains.context import GrainBase
 from dbgrains.grains.factory import maker
-from dbgrains.grains.hooks import HOOKS
-from dbgrains.grains.interceptor import intercepted
 from dbgrains.introspection import signature
 from dbgrains.model.identity import check_name
 from dbgrains.model.placement import (
@@ -33,12 +25,9 @@ from dbgrains.model.placement import (
     MemberStrategy,
     RendezvousStrategy,
 )
-from dbgrains.util.can_wait import Handling, handling_of
 
 if TYPE_CHECKING:
-    from dbgrains.activation.activation import GrainCell
     from dbgrains.grains.contract import GrainContract
-    from dbgrains.grains.interceptor import Interceptor
 
 Guarantee: TypeAlias = Literal["strict", "available"]
 """Activations of an identity while its owner is unknown. strict: never two, perhaps none. available: the present one
@@ -68,6 +57,15 @@ class ClusterKind:
       declares states or has `on_stopping`, or because the object has no attributes.
     * `mailbox_count_max` bounds the messages that wait for one activation (None: the cluster's setting).
     """
+
+    copies_messages: ClassVar[bool] = True
+    """Whether a local activation gets a copy of a message that may be retried, because it might mutate the message."""
+
+    drains_itself: ClassVar[bool] = False
+    """Whether the actor tracks its own pending replies, and finishes or fails them while it stops."""
+
+    propagates_context: ClassVar[bool] = True
+    """Whether the handlers run in the trace and request context of their messages."""
 
     def __init__(
         self,
@@ -102,8 +100,6 @@ class ClusterKind:
             check_flag(f"kind {name!r}: stays", stays)
         self.stays = stays
         self.props = props
-        self.cell: type[GrainCell] | None = None
-        """The class of its activations; None: GrainCell."""
         self.contract: GrainContract | None = None
         """The methods that can be called; None for kinds made from Props alone."""
         self.can_spawn = can_spawn
@@ -133,21 +129,24 @@ class ClusterKind:
         """The versions of the indexes that its grains keep, see `interfaces/state_index`; empty if there is none."""
         return ""
 
-    def may_move(self, cell: GrainCell) -> bool:
-        """True if an activation may end here and go on elsewhere: see `stays`."""
+    def may_move(self, grain: object) -> bool:
+        """Whether rebalancing may migrate an idle activation, given its grain object if it has one. See `stays`."""
         return self.stays is False
 
-    def with_interceptors(self, interceptors: Sequence[Interceptor]) -> ClusterKind:
-        """A copy for a cluster with interceptors. A kind without methods gets the context of its messages."""
-        propagators = [interceptor for interceptor in interceptors if isinstance(interceptor, Propagator)]
-        if not propagators or self.name.startswith(OWN_KINDS):
-            return self
-        made = copy(self)
-        made.props = self.props.with_receive_middleware(Propagation(propagators).middleware())
-        return made
+    def deduplicates(self, actor: Any) -> bool:
+        """Whether `actor` persists idempotency keys itself, so that a retry is safe after the cache evicted its key."""
+        return False
 
     def __repr__(self) -> str:
         return f"ClusterKind({self.name!r}, {self.props!r})"
+
+
+class SystemKind(ClusterKind):
+    """A kind that an extension of dbgrains registers for its own use, such as topics and reminder queues."""
+
+    copies_messages = False
+    drains_itself = True
+    propagates_context = False
 
 
 class GrainKind(ClusterKind):
@@ -169,13 +168,12 @@ class GrainKind(ClusterKind):
     ) -> None:
         """`base` is the class whose instances `factory` returns; `options` are ClusterKind's."""
         try:
-            super().__init__(contract.kind, Props.from_producer(self._produce), **options)
+            super().__init__(contract.kind, Props.from_producer(_unhosted), **options)
         except TypeError as error:
             raise ConfigError(f"kind {contract.kind!r}: {error}") from None
         check_flag(f"kind {contract.kind!r}: tracebacks", tracebacks)
         check_flag(f"kind {contract.kind!r}: call_chain_reentrancy", call_chain_reentrancy)
         self.contract = contract
-        self.cell = TypedCell
         self.tracebacks = tracebacks
         self.call_chain_reentrancy = call_chain_reentrancy
         self.turn_timeout_s = (
@@ -192,11 +190,9 @@ class GrainKind(ClusterKind):
         self.forget_after = forget_after
         self.jobs_max = None if jobs_max is None else check_count(f"kind {contract.kind!r}: jobs_max", jobs_max)
         self._base: type[GrainBase] = factory if isinstance(factory, type) else base
-        self._make = maker(contract.kind, factory, base, provider)
-        self._interceptors: Sequence[Interceptor] = ()
-        self._handlers: dict[type[GrainBase], tuple[Mapping[type, MethodHandler], bool]] = {}
-        if isinstance(factory, type):
-            self.handlers_for(factory)
+        self.make = maker(contract.kind, factory, base, provider)
+        self.classes: list[type[GrainBase]] = [factory] if isinstance(factory, type) else []
+        """The grain classes seen so far. A factory function reveals its classes only when it returns instances."""
 
     def check_states(self, cluster: Any) -> None:
         """Raise ConfigError when a member of `cluster` has no place to keep the states that the class declares."""
@@ -205,9 +201,8 @@ class GrainKind(ClusterKind):
         if self.forget_after is not None and cluster.reminders.store is None:  # ConfigError without any
             raise ConfigError(f"kind {self.name!r}: forget_after needs reminders")
 
-    def may_move(self, cell: GrainCell) -> bool:
-        grain = getattr(cell.actor, "grain", None)
-        if self.stays is not None or grain is None:
+    def may_move(self, grain: object) -> bool:
+        if self.stays is not None or not isinstance(grain, GrainBase):
             return self.stays is False
         cls = type(grain)
         return (
@@ -224,45 +219,12 @@ class GrainKind(ClusterKind):
     @property
     def class_with_states(self) -> type[GrainBase] | None:
         """The class of the grains, if it declares states. Where a function makes them, it is known from the first."""
-        return next((cls for cls in (self._base, *self._handlers) if cls.__dbgrains_states__ is not None), None)
+        return next((cls for cls in (self._base, *self.classes) if cls.__dbgrains_states__ is not None), None)
 
-    def handlers_for(self, cls: type[GrainBase]) -> tuple[Mapping[type, MethodHandler], bool]:
-        """The handlers of `cls` by call class, and whether any of its turns may wait. Worked out once."""
-        found = self._handlers.get(cls)
-        if found is None:
-            assert self.contract is not None
-            handlers = handlers_of(self.contract.methods.values(), cls)
-            waits = (
-                cls.__dbgrains_states__ is not None  # to load them takes time
-                or any(handler.waits for handler in handlers.values())
-                or any(
-                    handling_of(inspect.unwrap(getattr(cls, hook))) is not Handling.ASYNC_CANNOT_WAIT for hook in HOOKS
-                )
-            )
-            end_early(handlers, self.turn_timeout_s)
-            if self._interceptors:
-                handlers = intercepted(handlers, self._interceptors)
-            found = self._handlers[cls] = handlers, waits
-        return found
 
-    def handlers(self) -> list[MethodHandler]:
-        return [handler for handlers, _ in self._handlers.values() for handler in handlers.values()]
-
-    def with_interceptors(self, interceptors: Sequence[Interceptor]) -> GrainKind:
-        """A copy whose methods run inside the interceptors' code. Other clusters may have this object as well."""
-        made = copy(self)
-        made._interceptors = interceptors
-        made._handlers = {}
-        made.props = self.props.with_producer(made._produce)
-        return made
-
-    def _produce(self, context: TypedCell) -> GrainActor:
-        made = self._make(context)
-        if callable(made):
-            return WaitingGrainActor(self, made)
-        handlers, waits = self._handlers.get(type(made)) or self.handlers_for(type(made))
-        made.context = context
-        return WaitingGrainActor(self, made, handlers) if waits else InlineGrainActor(self, made, handlers)
+def _unhosted() -> NoReturn:
+    """Placeholder: a cluster replaces it with a `GrainProducer` when it registers the kind."""
+    raise ConfigError("a grain class cannot be spawned as an actor; pass it to Cluster(kinds=[...])")
 
 
 @runtime_checkable

@@ -19,19 +19,19 @@ from dbgrains.errors import ConfigError
 from dbgrains.grains.codec import TypedArguments, sharing_test
 from dbgrains.grains.idempotency_key import check_key, key_of_caller, with_key
 from dbgrains.grains.search import Search
-from dbgrains.grains.streams import RequestSender, StreamReader
+from dbgrains.grains.streams import RequestSender, StreamChannel, StreamReader
 from dbgrains.model.identity import ClusterIdentity, check_name
 from dbgrains.serialization.references import in_name_of
 
 if TYPE_CHECKING:
     from dbgrains.actor.process import Headers
     from dbgrains.actor.system import ActorSystem
+    from dbgrains.grains.context import TypedGrain
     from dbgrains.grains.contract import GrainContract
-    from dbgrains.grains.grain import Grain
     from dbgrains.grains.method import CallMessage, GrainMethod
     from dbgrains.interfaces.state_index import FindGrains, FoundGrains
 
-G = TypeVar("G", bound="Grain")
+G = TypeVar("G", bound="TypedGrain")
 
 GENERATED_FILE: Final = "<calls of "
 """Begins the name of the file in which tracebacks find a method of a reference. There is no such file."""
@@ -156,10 +156,9 @@ class CallsOfAnotherClass:
         system: ActorSystem = self._requests.system
         return system
 
-    @property
-    def context(self) -> Any:
-        """The activation in whose name the calls are made; None outside of grains."""
-        return getattr(self._requests, "context", None)
+    def stream_channel(self) -> StreamChannel:
+        channel: StreamChannel = self._requests.stream_channel()
+        return channel
 
     def grain(self, cls: type[G], identity: str) -> G:
         grain: G = self._requests.grain(cls, identity)

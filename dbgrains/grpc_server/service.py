@@ -10,10 +10,10 @@ from google.protobuf.descriptor_pool import DescriptorPool
 from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
 
+from dbgrains.api.generated import ServiceActor, ServiceBase
 from dbgrains.config import check_list, described
 from dbgrains.errors import ConfigError
 from dbgrains.grains.contract import GrainContract
-from dbgrains.grains.generated import ServiceActor, ServiceBase
 from dbgrains.grains.method import GrainMethod
 
 

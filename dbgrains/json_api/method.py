@@ -19,8 +19,8 @@ from google.protobuf.message import Message
 
 from dbgrains.errors import Outcome, SerializationError
 from dbgrains.grains.codec import Parameter, TypedArguments, TypedValue
-from dbgrains.grains.generated import request_class
 from dbgrains.grains.method import CallMessage, GrainMethod
+from dbgrains.grains.protobuf import request_class
 from dbgrains.serialization.nodes import MismatchError, Node
 from dbgrains.serialization.references import in_name_of
 from dbgrains.serialization.tree import node_of

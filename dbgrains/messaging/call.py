@@ -7,10 +7,9 @@ Every attempt uses the same `ClusterCall` as its reply target. The error of a fa
 from __future__ import annotations
 
 import asyncio
-from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any
 
-from dbgrains.activation.activation import OWN_KINDS
+from dbgrains.activation.delivery import Activate
 from dbgrains.activation.turn import CURRENT_TURN
 from dbgrains.actor.fence import with_header
 from dbgrains.actor.future import Future
@@ -32,21 +31,6 @@ from dbgrains.grains.method import CallMessage
 if TYPE_CHECKING:
     from dbgrains.messaging.dispatcher import Dispatcher, Target
     from dbgrains.messaging.location_cache import CachedLocation
-
-
-GONE_ON_HEADER: Final = "dbgrains-gone-on"
-"""Makes an `Activate` a probe (see `store_and_forward`). It has the marks of callers that have gone on."""
-
-IN_LINE_HEADER: Final = "dbgrains-in-line"
-"""Stands in the answer to a probe: the number of messages that wait for room in the grain's mailbox."""
-
-MAX_ACTIVE_HEADER: Final = "dbgrains-max-active"
-"""Stands in the answer to an `Activate` if the kind has reached its `max_active` on the member: that limit."""
-
-
-@dataclass(frozen=True, slots=True)
-class Activate:
-    """Request that only activates a grain. The answer is the PID of the activation; the grain never sees it."""
 
 
 def _is_in_turn(dispatcher: Dispatcher) -> bool:
@@ -130,7 +114,10 @@ class ClusterCall(Future):
 
         It is a copy if the call has a key: the grain may change its message, and such a call may be sent again.
         """
-        if not self.has_key or isinstance(self.message, CallMessage) or self.kind.startswith(OWN_KINDS):
+        if not self.has_key or isinstance(self.message, CallMessage):
+            return self.message
+        hosted = self._dispatcher.activator.kinds.get(self.kind)
+        if hosted is not None and not hosted.kind.copies_messages:
             return self.message
         return self._dispatcher.system.copy_for_wire(self.message)
 

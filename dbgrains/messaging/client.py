@@ -12,6 +12,7 @@ from collections.abc import Callable, Coroutine, Mapping
 from typing import TYPE_CHECKING, Any
 
 from dbgrains.activation.deduplication import DIGEST_HEADER, digest_of
+from dbgrains.activation.delivery import Activate
 from dbgrains.actor.fence import with_header
 from dbgrains.actor.future import Future
 from dbgrains.actor.pid import PID
@@ -29,7 +30,8 @@ from dbgrains.errors import (
 )
 from dbgrains.grains.idempotency_key import IDEMPOTENCY_HEADER, with_key
 from dbgrains.grains.method import CallMessage
-from dbgrains.messaging.call import Activate, ClusterCall
+from dbgrains.grains.streams import StreamChannel
+from dbgrains.messaging.call import ClusterCall
 from dbgrains.model.identity import check_name
 from dbgrains.util.clock import SWEEP_S
 
@@ -93,6 +95,10 @@ class Requests:
         in `headers`.
         """
         raise NotImplementedError
+
+    def stream_channel(self) -> StreamChannel:
+        """Return the channel through which a `StreamReader` fetches items."""
+        return StreamChannel(self.system)
 
 
 class RequestPath(Requests):

@@ -16,6 +16,7 @@ import itertools
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Final, NamedTuple, cast
 
+from dbgrains.activation.delivery import Activate
 from dbgrains.activation.request_queue import QueueLimit
 from dbgrains.actor.fence import refusal
 from dbgrains.actor.process import CHAIN_HEADER
@@ -35,7 +36,7 @@ from dbgrains.errors import (
     UnreachableError,
 )
 from dbgrains.logger import get_logger
-from dbgrains.messaging.call import Activate, ClusterCall
+from dbgrains.messaging.call import ClusterCall
 from dbgrains.messaging.held_calls import HeldCalls
 from dbgrains.messaging.location_cache import CachedLocation, place_name
 from dbgrains.messaging.retry import (
@@ -335,7 +336,9 @@ class Dispatcher:
         if route is not None and route.drop(call):
             return True
         # In a mailbox of this process it stays where it is, and will not begin.
-        return self.activator.withdraw(call.kind, call.identity, call) or call.has_begun is False
+        reason = self.activator.withdraw(call.kind, call.identity, call)
+        call.last_error = call.last_error or reason
+        return reason is not None or call.has_begun is False
 
     def withdraw(self, call: ClusterCall) -> None:
         """Forget a call whose caller was cancelled. If another member has it, tell that one not to start it."""

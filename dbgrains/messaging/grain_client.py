@@ -9,150 +9,46 @@ package only knows the protocol `interfaces.PubSub`.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Coroutine, Mapping
-from typing import TYPE_CHECKING, Any, overload
+from collections.abc import Coroutine, Mapping
+from typing import TYPE_CHECKING, Any, Final
 
-from dbgrains.activation.call_chain import begin_call
+from dbgrains.activation.call_chain import begin_call, end_reading, grace_deadline
 from dbgrains.activation.effects import Operation
 from dbgrains.activation.one_way import TOLD_BY_HEADER
 from dbgrains.activation.turn import responsible_turns
 from dbgrains.actor.fence import GatedHeaders
 from dbgrains.actor.pid import PID
-from dbgrains.actor.process import Headers
+from dbgrains.actor.process import Headers, Sender
 from dbgrains.grains.idempotency_key import IDEMPOTENCY_HEADER
 from dbgrains.grains.method import CallMessage
 from dbgrains.grains.reference import GrainCalls
-from dbgrains.grains.streams import StreamOpened
-from dbgrains.interfaces.plugins import PubSub
+from dbgrains.grains.streams import StreamChannel, StreamNext, StreamOpened
+from dbgrains.messaging.call import ClusterCall
 from dbgrains.messaging.client import Requests
-from dbgrains.messaging.store_and_forward import OnewayCall, mark_of
-from dbgrains.model.identity import ClusterIdentity
+from dbgrains.messaging.store_and_forward import OnewayCall, StoreAndForward, mark_of
 
 if TYPE_CHECKING:
-    from datetime import datetime
-
     from dbgrains.activation.activation import GrainCell
     from dbgrains.activation.catalog import Activator
     from dbgrains.actor.system import ActorSystem
-    from dbgrains.config import BatchingProducerConfig
+    from dbgrains.config import ClusterConfig
     from dbgrains.grains.contract import GrainContract
     from dbgrains.grains.method import GrainMethod
-    from dbgrains.interfaces.state_index import FindGrains, FoundGrains
     from dbgrains.messaging.client import RequestPath
-    from dbgrains.pubsub.producer import BatchingProducer
-    from dbgrains.pubsub.publisher import Publisher
-    from dbgrains.pubsub.replay import KeptMessage
-    from dbgrains.pubsub.rules import TopicGap
-    from dbgrains.pubsub.subscription import Guarantee, HasClusterIdentity, TopicHandler
+
+_POLL_MIN_S: Final = 0.02
+"""Shortest wait for stream items, so that a reader does not busy-poll just before the deadline of its turn."""
 
 
-class TopicRequests:
-    """Methods for topics. They need an extension: `Cluster(extensions=[Topics(...)])`; ConfigError without one."""
-
-    __slots__ = ()
-
-    @property
-    def pubsub(self) -> PubSub:
-        """Extension that knows topics. ConfigError when there is none."""
-        raise NotImplementedError
-
-    def publisher(self) -> Publisher:
-        """Return a publisher for topics. Keep it: its messages to one topic arrive in order."""
-        publisher: Publisher = self.pubsub.publisher(self)
-        return publisher
-
-    @overload
-    async def subscribe(
-        self,
-        topic: str,
-        subscriber: PID | TopicHandler,
-        *,
-        guarantee: Guarantee = ...,
-        on_gap: Callable[[TopicGap], object] | None = ...,
-        timeout: float | None = ...,
-        start: str | datetime | None = ...,
-    ) -> PID: ...
-
-    @overload
-    async def subscribe(
-        self,
-        topic: str,
-        subscriber: ClusterIdentity | HasClusterIdentity,
-        *,
-        guarantee: Guarantee = ...,
-        timeout: float | None = ...,
-        start: str | datetime | None = ...,
-    ) -> ClusterIdentity: ...
-
-    async def subscribe(
-        self,
-        topic: str,
-        subscriber: Any,
-        *,
-        guarantee: Guarantee = "at_most_once",
-        on_gap: Callable[[TopicGap], object] | None = None,
-        timeout: float | None = None,
-        start: str | datetime | None = None,
-    ) -> Any:
-        """Subscribe to a topic from now on. Returns the value that `unsubscribe` takes.
-
-        A topic that keeps its messages can begin with old ones: at `start="first"`, after a position, or at a moment.
-        One who is subscribed already goes on where it is.
-
-        A coroutine function becomes an actor, whose PID is returned; it gets a context for each message. An actor gets
-        the messages like any others, a grain in its `on_receive`. A second subscription of the same subscriber or
-        handler replaces the first: the later `guarantee` counts. `on_gap`, for actors of this process, is called when
-        messages are missing; an `async def` runs beside the messages that follow, one gap after the other.
-
-        NoMemberForKindError when no member hosts the grain's kind, and none comes within the time, as for a call.
-        """
-        found = await self.pubsub.subscribe(
-            self, topic, subscriber, guarantee=guarantee, on_gap=on_gap, timeout=timeout, start=start
-        )
-        await self._changed(topic, found, is_subscribed=True)
-        return found
-
-    def messages(
-        self, topic: str, *, after: str | None = None, start: str | datetime | None = None
-    ) -> AsyncIterator[KeptMessage]:
-        """Read a topic that keeps its messages: those after a position, or from `start` on, and then the new ones.
-
-        `start` is "first" or a moment. Without either of them only those come that are published after the first
-        `anext`.
-        """
-        messages: AsyncIterator[KeptMessage] = self.pubsub.messages(self, topic, after=after, start=start)
-        return messages
-
-    async def unsubscribe(
-        self,
-        topic: str,
-        subscriber: PID | TopicHandler | ClusterIdentity | HasClusterIdentity,
-        *,
-        timeout: float | None = None,
-    ) -> bool:
-        """End a subscription. Returns whether there was one. The actor that was made for a handler stops.
-
-        A handler is known only in the process that subscribed it; other processes need its PID.
-        """
-        is_found = await self.pubsub.unsubscribe(self, topic, subscriber, timeout=timeout)
-        await self._changed(topic, subscriber, is_subscribed=False)
-        return is_found
-
-    async def _changed(self, topic: str, subscriber: object, *, is_subscribed: bool) -> None:
-        """Called when a subscription has changed."""
-
-    def batching_producer(self, topic: str, config: BatchingProducerConfig | None = None) -> BatchingProducer:
-        """Return a producer that publishes a stream of messages in batches. Use it with `async with`."""
-        producer: BatchingProducer = self.pubsub.batching_producer(self, topic, config)
-        return producer
-
-
-class GrainRequests(Requests, TopicRequests, GrainCalls):
+class GrainRequests(Requests, GrainCalls):
     """`context.cluster` inside a grain. Raises FencedError while the activation may not act."""
 
-    __slots__ = ("_activator", "_cell", "_cluster")
+    __slots__ = ("_activator", "_cell", "_cluster", "_one_way_calls")
 
-    def __init__(self, cell: GrainCell, cluster: RequestPath, activator: Activator) -> None:
+    def __init__(
+        self, cell: GrainCell, cluster: RequestPath, activator: Activator, one_way_calls: StoreAndForward
+    ) -> None:
+        self._one_way_calls = one_way_calls
         self._cell = cell
         self._cluster = cluster
         self._activator = activator
@@ -165,27 +61,15 @@ class GrainRequests(Requests, TopicRequests, GrainCalls):
     def system(self) -> ActorSystem:  # type: ignore[override]  # pyright: ignore[reportIncompatibleVariableOverride]
         return self._cell.system
 
-    @property
-    def pubsub(self) -> PubSub:
-        pubsub: PubSub = self._cell.system.cluster.pubsub
-        return pubsub
-
     def use_contract(self, contract: GrainContract) -> Mapping[GrainMethod, GrainMethod]:
         known: Mapping[GrainMethod, GrainMethod] = self._cell.system.cluster.use_contract(contract)
         return known
 
-    async def find_entries(self, search: FindGrains) -> FoundGrains:
-        self._cell.check_gate()
-        found: FoundGrains = await self._cell.system.cluster.find_entries(search)
-        return found
+    def stream_channel(self) -> StreamChannel:
+        return _TurnStreamChannel(self._cell)
 
-    async def _changed(self, topic: str, subscriber: object, *, is_subscribed: bool) -> None:
-        """Let a grain note its own subscriptions beside its states, so that they end when it is forgotten."""
-        identity = self._cell.cluster_identity
-        grain = getattr(self._cell.actor, "grain", None)
-        loader = getattr(grain, "__dbgrains_states__", None)
-        if loader is not None and identity in (subscriber, getattr(subscriber, "cluster_identity", None)):
-            await loader.note_topic(grain, topic, is_subscribed=is_subscribed)
+    def own_outbox(self) -> object:
+        raise NotImplementedError
 
     async def send_request(
         self,
@@ -241,7 +125,7 @@ class GrainRequests(Requests, TopicRequests, GrainCalls):
             timeout_s = self._activator.config.request_timeout_s if timeout is None else timeout
             told = OnewayCall(self._cell, (kind, identity), message, self.system.loop.time(), timeout_s)
             call = self._cluster.send_request(identity, kind, message, timeout, own)
-            return await self._activator.one_way_calls.send(told, call)
+            return await self._one_way_calls.send(told, call)
 
     def request_apart(
         self, identity: str, kind: str, message: object, timeout: float | None = None, headers: Headers | None = None
@@ -268,8 +152,58 @@ class GrainRequests(Requests, TopicRequests, GrainCalls):
                 raise await call.refusal(f"{kind}/{identity}")
             return await self._cluster.get(identity, kind, call.timeout, headers=call.headers)
 
-    def __repr__(self) -> str:
-        return f"GrainRequests({self._cell.describe()})"
+
+class GrainMessaging:
+    """Sends the calls of one incarnation's grains. Implements `activation.outbound.Outbound`."""
+
+    def __init__(
+        self,
+        system: ActorSystem,
+        config: ClusterConfig,
+        requests: RequestPath,
+        client: type[GrainRequests] = GrainRequests,
+    ) -> None:
+        self._requests = requests
+        self._client = client
+        self.one_way_calls = StoreAndForward(system, requests, config.mailbox_count_max)
+
+    def client_of(self, cell: GrainCell, activator: Activator) -> GrainRequests:
+        return self._client(cell, self._requests, activator, self.one_way_calls)
+
+    def resend(self, kind: str, identity: str, message: object, headers: Headers) -> None:
+        call = self._requests.send_request(identity, kind, message, headers=headers)
+        self.one_way_calls.store((kind, identity), message, call)
+
+    def buffered_kinds(self) -> set[str]:
+        return set(self.one_way_calls.told.values())
+
+    def is_from_draining_turn(self, sender: Sender) -> bool:
+        return isinstance(sender, ClusterCall) and sender.is_of_last_turn
+
+
+class _TurnStreamChannel(StreamChannel):
+    """Fetches items on behalf of a grain's turn, so that the grain stops reading when its own caller times out."""
+
+    __slots__ = ("_cell", "_opened_in")
+
+    def __init__(self, cell: GrainCell) -> None:
+        super().__init__(cell.system)
+        self._cell = cell
+        self._opened_in = cell.current_turn()
+
+    def fetch(self, source: PID, stream: int, timeout_s: float) -> Coroutine[Any, Any, Any]:
+        cell, wait_s = self._cell, timeout_s
+        turn = cell.current_turn()
+        if turn is not None and (until := turn.waits_until) is not None:
+            now = self._system.now()
+            wait_s = min(timeout_s, max((until if until > now else grace_deadline(turn)) - now, _POLL_MIN_S))
+        if source == cell.self:
+            source = cell.self  # the identical PID marks a request to itself, which does not reset the idle timeout
+        return cell.request_async(source, StreamNext(stream, int(wait_s * 500)), timeout_s)
+
+    def closed(self, opened: StreamOpened) -> None:
+        if self._opened_in is not None:
+            end_reading(self._opened_in, opened)
 
 
 def _accepts_at_once(receiver: GrainCell, message: object, headers: Headers) -> bool:

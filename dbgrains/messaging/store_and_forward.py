@@ -34,12 +34,12 @@ from math import inf
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 from zlib import crc32
 
+from dbgrains.activation.delivery import GONE_ON_HEADER, IN_LINE_HEADER, Activate
 from dbgrains.activation.one_way import SENT_ON_HEADER, TOLD_BY_HEADER
 from dbgrains.actor.mailbox.backpressure import held_bytes
 from dbgrains.errors import DbgrainsError, RequestCancelledError, RequestError
 from dbgrains.grains.method import CallMessage, SharedCall
 from dbgrains.logger import get_logger
-from dbgrains.messaging.call import GONE_ON_HEADER, IN_LINE_HEADER, Activate
 from dbgrains.messaging.location_cache import place_name
 from dbgrains.util.failure_text import summary_of
 from dbgrains.util.tasks import TaskSet

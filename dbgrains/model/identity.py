@@ -142,3 +142,8 @@ def check_topic(topic: object) -> str:
         if brace in name:
             raise InvalidTopicError(f"topic: got {name!r:.80}; {brace!r} at character {name.index(brace)}")
     return name
+
+
+def is_system_kind(name: str) -> bool:
+    """Whether dbgrains itself registers the kind. For lists of other members' kinds, which carry only names."""
+    return name.startswith("dbgrains.")

@@ -13,13 +13,13 @@ from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, TypeAlias, TypeGuard
 
-from dbgrains.activation.activation import OWN_KINDS, GrainCell
+from dbgrains.activation.activation import GrainCell
 from dbgrains.actor.callback import Callback
 from dbgrains.actor.cell import Cell
 from dbgrains.actor.pid import PID
 from dbgrains.actor.props import Props
 from dbgrains.errors import ConfigError, NoMemberForKindError
-from dbgrains.model.identity import ClusterIdentity, check_name
+from dbgrains.model.identity import ClusterIdentity, check_name, is_system_kind
 from dbgrains.pubsub.subscription import TopicSubscription
 from dbgrains.util.can_wait import Handling, function_behind, handling_of
 
@@ -275,7 +275,7 @@ async def wait_for_host(subscriber: PID | ClusterIdentity, cluster: CoreCluster,
     loop, members = asyncio.get_running_loop(), cluster.member_list
     until = loop.time() + timeout_s
     while not members.select(subscriber.kind) and any(
-        not kind.startswith(OWN_KINDS) for member in members.members for kind in member.kinds
+        not is_system_kind(kind) for member in members.members for kind in member.kinds
     ):
         changed = members.on_next_change()
         if cluster.provider is not None:

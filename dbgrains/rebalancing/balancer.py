@@ -233,7 +233,11 @@ class Balancer:
             and cell.may_act
             and (
                 cell.identity in kind.always
-                or (not cell.has_dependents and kind.may_move(cell) and not self._is_subscribed(cell.id))
+                or (
+                    not cell.has_dependents
+                    and kind.may_move(getattr(cell.actor, "grain", None))
+                    and not self._is_subscribed(cell.id)
+                )
             )
         )
 

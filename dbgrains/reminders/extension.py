@@ -33,7 +33,7 @@ from dbgrains.errors import (
     StorageUnavailableError,
     UnknownMessageTypeError,
 )
-from dbgrains.grains.kind import ClusterKind
+from dbgrains.grains.kind import ClusterKind, SystemKind
 from dbgrains.logger import get_logger
 from dbgrains.membership.features import Feature, require
 from dbgrains.model.identity import ClusterIdentity, from_key_form, key_form, shard_of, ulid
@@ -78,7 +78,7 @@ from dbgrains.util.tasks import TaskSet, new_task
 
 if TYPE_CHECKING:
     from dbgrains.cluster.cluster import CoreCluster
-    from dbgrains.grains.context import GrainContext
+    from dbgrains.grains.context import ActivationContext
     from dbgrains.reminders.rules import StoredCall
     from dbgrains.reminders.store import PassesTime, ReminderStore, StoredReminder
 
@@ -167,7 +167,7 @@ class Reminders:
             raise ConfigError(f"cluster {self.cluster.name!r}: a client keeps no reminders; ask a grain")
         return self._store
 
-    def of(self, context: GrainContext) -> GrainReminders:
+    def of(self, context: ActivationContext) -> GrainReminders:
         """The reminders of the grain with this context."""
         return GrainReminders(context, self.store, self.was_set)
 
@@ -178,7 +178,7 @@ class Reminders:
         """The outbox for code outside grains."""
         return Outbox(self)
 
-    def outbox_of(self, context: GrainContext) -> GrainOutbox:
+    def outbox_of(self, context: ActivationContext) -> GrainOutbox:
         """The outbox of the grain with this context."""
         return GrainOutbox(self, context)
 
@@ -324,7 +324,7 @@ class Reminders:
         if self._store is None:
             self._store = _store_for(cluster)
         self._requests = asyncio.Semaphore(getattr(self._store, "requests_max", REQUESTS_MAX))
-        return [ClusterKind(QUEUE_KIND, Props.from_producer(lambda: QueueActor(self)))]
+        return [SystemKind(QUEUE_KIND, Props.from_producer(lambda: QueueActor(self)))]
 
     async def open(self) -> None:
         """Open the store. The cluster calls this each time before it joins."""

@@ -33,7 +33,7 @@ from dbgrains.reminders.rules import Plan, StoredCall
 from dbgrains.reminders.times import checked_delay
 
 if TYPE_CHECKING:
-    from dbgrains.grains.context import GrainContext
+    from dbgrains.grains.context import ActivationContext
     from dbgrains.reminders.extension import Reminders
 
 P = ParamSpec("P")
@@ -50,7 +50,7 @@ class GrainOutbox(Outbox):
 
     __slots__ = ("_context",)
 
-    def __init__(self, reminders: Reminders, context: GrainContext) -> None:
+    def __init__(self, reminders: Reminders, context: ActivationContext) -> None:
         super().__init__(reminders)
         self._context: Any = context
 

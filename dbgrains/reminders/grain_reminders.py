@@ -38,7 +38,7 @@ from dbgrains.reminders.store import ReminderStore, StoredReminder
 from dbgrains.reminders.times import checked_delay, checked_moment, checked_period
 
 if TYPE_CHECKING:
-    from dbgrains.grains.context import GrainContext
+    from dbgrains.grains.context import ActivationContext
 
 NAME_BYTES_MAX: Final = 255
 
@@ -69,7 +69,7 @@ class GrainReminders:
 
     __slots__ = ("_context", "_on_set", "_store")
 
-    def __init__(self, context: GrainContext, store: ReminderStore, on_set: Callable[[str], None]) -> None:
+    def __init__(self, context: ActivationContext, store: ReminderStore, on_set: Callable[[str], None]) -> None:
         """`on_set` is called with the grain of each reminder that was set."""
         self._context: Any = context
         self._store = store

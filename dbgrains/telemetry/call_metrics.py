@@ -22,9 +22,9 @@ from dbgrains.management.member.call_meter import Measured
 
 if TYPE_CHECKING:
     from dbgrains.activation.activation import TypedCell
+    from dbgrains.activation.interceptor import Around, Request
     from dbgrains.actor.process import Headers
     from dbgrains.api.cluster import Cluster
-    from dbgrains.grains.interceptor import Around, Request
     from dbgrains.grains.method import GrainMethod
 
 Outcome: TypeAlias = Literal["ok", "error", "cancelled"]

@@ -27,9 +27,9 @@ from dbgrains.errors import ConfigError
 
 if TYPE_CHECKING:
     from dbgrains.activation.activation import TypedCell
+    from dbgrains.activation.interceptor import Around, Request
     from dbgrains.actor.process import Headers
     from dbgrains.api.cluster import Cluster
-    from dbgrains.grains.interceptor import Around, Request
     from dbgrains.grains.method import GrainMethod
 
 VALUES_BYTES_MAX: Final = 8_192

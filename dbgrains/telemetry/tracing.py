@@ -48,9 +48,9 @@ if TYPE_CHECKING:
     from opentelemetry.trace import Span, TracerProvider
 
     from dbgrains.activation.activation import TypedCell
+    from dbgrains.activation.interceptor import Around, Request
     from dbgrains.actor.process import Headers
     from dbgrains.api.cluster import Cluster
-    from dbgrains.grains.interceptor import Around, Request
     from dbgrains.grains.method import GrainMethod
 
 IDENTITY: Final = "dbgrains.identity"
@@ -73,7 +73,7 @@ class Tracing:
     """Calls name their trace if it is recorded: see `actor.propagation.UNTRACED`."""
 
     needs_headers = True
-    """True: methods that are called without headers need nothing. See `grains.interceptor.Interceptor`."""
+    """True: methods that are called without headers need nothing. See `activation.interceptor.Interceptor`."""
 
     def __init__(self, tracer_provider: TracerProvider | None = None, *, identities: bool = True) -> None:
         """None: the provider that the process has configured.

@@ -17,8 +17,8 @@ from google.protobuf.timestamp_pb2 import Timestamp
 from google.protobuf.wrappers_pb2 import Int32Value, StringValue
 
 from dbgrains import Cluster, ConfigError, GrainError, Outcome, RequestTimeoutError, SerializationError
+from dbgrains.api import generated
 from dbgrains.codegen.command import Job, write
-from dbgrains.grains import generated
 from dbgrains.model.contract import differences
 from dbgrains.testing.cluster_fixture import cluster_of
 from tests.integration.typed_grains import WORLDS, caller_in

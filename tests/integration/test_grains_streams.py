@@ -12,6 +12,7 @@ import pytest
 from structlog.testing import capture_logs
 
 from dbgrains import Cluster, ClusterConfig, Grain, GrainError, SerializationError, StreamLostError
+from dbgrains.activation import streams as stream_sources
 from dbgrains.actor.process import ReplyTo
 from dbgrains.grains import streams as grain_streams
 from dbgrains.testing.cluster_fixture import cluster_of
@@ -54,11 +55,11 @@ async def test_a_slow_reader_holds_the_grain_up(caller: Cluster):
     async with aclosing(feed.numbers(100_000)) as numbers:  # type: ignore[type-var]
         assert await anext(numbers) == 0
         given, same = 0, 0
-        while same < 20 and given <= 3 * grain_streams.ITEMS_MAX:
+        while same < 20 and given <= 3 * stream_sources.ITEMS_MAX:
             before, given = given, await feed.so_far()
             same = same + 1 if given == before else 0
 
-    assert 0 < given <= 3 * grain_streams.ITEMS_MAX
+    assert 0 < given <= 3 * stream_sources.ITEMS_MAX
 
 
 async def test_a_reader_that_ends_early_closes_the_generator(caller: Cluster, watcher: Watcher):
@@ -85,13 +86,13 @@ async def test_a_stream_may_be_silent_for_longer_than_a_request_may_take(
     caller: Cluster, monkeypatch: pytest.MonkeyPatch
 ):
     asked_s: list[float] = []
-    serve = grain_streams.StreamSource.next
+    serve = stream_sources.StreamSource.next
 
-    def answer_soon(source: grain_streams.StreamSource, reader: ReplyTo, wait_s: float) -> None:
+    def answer_soon(source: stream_sources.StreamSource, reader: ReplyTo, wait_s: float) -> None:
         asked_s.append(wait_s)
         serve(source, reader, 0.01)
 
-    monkeypatch.setattr(grain_streams.StreamSource, "next", answer_soon)
+    monkeypatch.setattr(stream_sources.StreamSource, "next", answer_soon)
     feed = caller.grain(Feed, "f", timeout=20.0)
     following = asyncio.ensure_future(anext(feed.pushed()))
     await until(lambda: len(asked_s) > 3)
@@ -161,6 +162,7 @@ async def test_two_tasks_may_read_one_stream_and_each_item_goes_to_one_of_them(c
 
 async def test_a_reader_may_work_on_an_item_for_as_long_as_it_needs(monkeypatch: pytest.MonkeyPatch, watcher: Watcher):
     monkeypatch.setattr(grain_streams, "READER_TIMEOUT_S", 0.1)
+    monkeypatch.setattr(stream_sources, "READER_TIMEOUT_S", 0.1)
     async with caller_in("alone", kinds(watcher)) as caller:
         numbers = caller.grain(Feed, "f").numbers(100)
         read = [await anext(numbers)]
@@ -172,6 +174,7 @@ async def test_a_reader_may_work_on_an_item_for_as_long_as_it_needs(monkeypatch:
 
 async def test_a_reader_may_pause_after_a_read_that_had_a_timeout(monkeypatch: pytest.MonkeyPatch, watcher: Watcher):
     monkeypatch.setattr(grain_streams, "READER_TIMEOUT_S", 0.1)
+    monkeypatch.setattr(stream_sources, "READER_TIMEOUT_S", 0.1)
     async with caller_in("alone", kinds(watcher)) as caller:
         feed = caller.grain(Feed, "f")
         numbers = feed.pushed()
@@ -275,6 +278,7 @@ async def test_a_reader_that_says_nothing_for_long_is_taken_for_gone(
     caller: Cluster, watcher: Watcher, monkeypatch: pytest.MonkeyPatch
 ):
     monkeypatch.setattr(grain_streams, "READER_TIMEOUT_S", 0.5)
+    monkeypatch.setattr(stream_sources, "READER_TIMEOUT_S", 0.5)
     monkeypatch.setattr(grain_streams, "PAUSE_MAX_S", 0.0)
     numbers = caller.grain(Feed, "f").numbers(100_000)
     assert await anext(numbers) == 0
@@ -291,6 +295,7 @@ async def test_a_reader_that_gave_up_its_first_wait_is_not_taken_for_gone(
     signs = []
     show_presence = grain_streams._show_presence
     monkeypatch.setattr(grain_streams, "READER_TIMEOUT_S", 0.5)
+    monkeypatch.setattr(stream_sources, "READER_TIMEOUT_S", 0.5)
     monkeypatch.setattr(grain_streams, "_show_presence", lambda reader: signs.append(show_presence(reader)))
     numbers = caller.grain(Feed, "f").numbers(1000)
     with pytest.raises(TimeoutError):

@@ -97,7 +97,9 @@ async def test_a_stuck_grain_is_found_and_explained_with_the_grain_that_it_waits
 async def test_calls_are_measured_from_the_first_question_on_and_no_longer_when_nobody_asks(fixture: ClusterFixture):
     client, member = fixture.client, fixture.members[0]
     order = client.grain(Order, "1")
-    handlers = [handler for kind in member.kinds.values() if kind.contract for handler in kind.handlers()]  # type: ignore[attr-defined]
+    handlers = [
+        handler for kind in member.kinds.values() if kind.contract for handler in kind.props.producer.handlers()
+    ]  # type: ignore[attr-defined]
     survey = Survey(Inspector(client, timeout_s=10.0))
     assert (await survey.look()).measured_s == 0
 

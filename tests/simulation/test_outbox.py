@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
+from dbgrains.api.grain import Grain
 from dbgrains.config import ClusterConfig
 from dbgrains.errors import DbgrainsError
-from dbgrains.grains.grain import Grain
 from dbgrains.reminders.extension import Reminders
 from dbgrains.state.atomic import atomic
 from dbgrains.state.value import State

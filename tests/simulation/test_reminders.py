@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from dbgrains.grains.grain import Grain
+from dbgrains.api.grain import Grain
 from dbgrains.lookups.db.lookup import DbIdentityLookup
 from dbgrains.model.identity import ClusterIdentity, shard_of
 from dbgrains.model.topology import Member

@@ -15,20 +15,21 @@ from functools import partial
 from heapq import nlargest
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from dbgrains.activation.interceptor import begin_around, end_around
 from dbgrains.activation.job_attempt import JobSuspended
+from dbgrains.activation.producer import GrainProducer
 from dbgrains.errors import GrainError
-from dbgrains.grains.interceptor import begin_around, end_around
-from dbgrains.grains.kind import ClusterKind, GrainKind
+from dbgrains.grains.kind import ClusterKind
 from dbgrains.management.member.messages import METHODS_MAX, ROWS_MAX, GrainRow, MethodRow
 
 if TYPE_CHECKING:
     from types import TracebackType
 
     from dbgrains.activation.activation import TypedCell
+    from dbgrains.activation.interceptor import Around
     from dbgrains.activation.invoker import MethodHandler
     from dbgrains.actor.process import Headers
     from dbgrains.actor.system import ActorSystem
-    from dbgrains.grains.interceptor import Around
 
 SECOND_S: Final = 1.0
 
@@ -84,7 +85,7 @@ class CallMeter:
 
     def __init__(self, system: ActorSystem, kinds: Iterable[ClusterKind]) -> None:
         self._system = system
-        self._kinds = [kind for kind in kinds if isinstance(kind, GrainKind)]
+        self._producers = [producer for kind in kinds if isinstance(producer := kind.props.producer, GrainProducer)]
         self._around: dict[MethodHandler, Around] = {}
         """The measurement around each method; empty while there is none."""
         self._seconds: deque[SecondOfCalls] = deque(maxlen=SECONDS_KEPT)
@@ -116,10 +117,10 @@ class CallMeter:
     def _begin_second(self) -> None:
         self._second = SecondOfCalls(self._system.stopwatch())
         self._timer = asyncio.get_running_loop().call_later(SECOND_S, self._end_second)
-        for kind in self._kinds:
-            for handler in kind.handlers():
+        for producer in self._producers:
+            for handler in producer.handlers():
                 if handler not in self._around:  # a class may be needed later than the others
-                    around = self._around[handler] = self._measure(kind.name, handler.method.name)
+                    around = self._around[handler] = self._measure(producer.kind.name, handler.method.name)
                     begin_around(handler, around)
 
     def _end_second(self) -> None:

@@ -9,7 +9,7 @@ from abc import abstractmethod
 from collections.abc import Callable
 from typing import Final
 
-from dbgrains.grains import generated as _grains
+from dbgrains.api import generated as _grains
 
 from . import counter_grain_messages_pb2 as counter__grain__messages__pb2
 

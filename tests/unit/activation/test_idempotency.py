@@ -33,8 +33,8 @@ from dbgrains.errors import (
     Outcome,
     OverloadedError,
 )
-from dbgrains.grains.generated import _Request
 from dbgrains.grains.idempotency_key import KEY_CHARACTERS_MAX, check_key
+from dbgrains.grains.protobuf import _Request
 from dbgrains.remote.serializer import Serializers
 
 

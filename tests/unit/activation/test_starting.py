@@ -12,6 +12,7 @@ from dbgrains.activation.catalog import Activator
 from dbgrains.actor.future import Future
 from dbgrains.errors import MovedError, StorageUnavailableError
 from dbgrains.interfaces.plugins import Asker, Elsewhere, Granted, Later
+from dbgrains.messaging.grain_client import GrainMessaging
 from dbgrains.model.identity import ClusterIdentity
 
 
@@ -52,7 +53,9 @@ class Scene:
         self.log: list[object] = []
         kind = ClusterKind("user", Props.from_function(self._receive))
         requests: Any = SimpleNamespace(is_away=lambda kind, identity: False)
-        self.activator = Activator(self.system, ClusterConfig(), [kind], self.lookup, requests)
+        self.activator = Activator(
+            self.system, ClusterConfig(), [kind], self.lookup, GrainMessaging(self.system, ClusterConfig(), requests)
+        )
 
     def _receive(self, context: Any) -> object:
         if isinstance(context.message, int):

@@ -37,8 +37,8 @@ from dbgrains import (
     SingleNodeIdentityLookup,
     StorageUnavailableError,
 )
+from dbgrains.api import generated
 from dbgrains.asgi import cluster_lifespan, grain, health_app, http_headers, http_status, shutdown
-from dbgrains.grains import generated
 from tests.waiting import until
 
 

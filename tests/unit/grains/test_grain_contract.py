@@ -12,7 +12,7 @@ from google.protobuf.wrappers_pb2 import Int64Value, StringValue
 
 from dbgrains import Grain, oneway
 from dbgrains.grains.codec import shape_of
-from dbgrains.grains.generated import message_shape
+from dbgrains.grains.protobuf import message_shape
 from dbgrains.model.contract import ContractShape, differences, mismatch
 
 

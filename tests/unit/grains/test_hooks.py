@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from dbgrains import Cluster, ConfigError, Grain, SingleNodeIdentityLookup
-from dbgrains.grains.generated import ServiceBase
+from dbgrains.api.generated import ServiceBase
 
 
 @pytest.mark.parametrize(

@@ -12,7 +12,7 @@ import pytest
 from google.protobuf.wrappers_pb2 import StringValue
 
 from dbgrains import Cluster, ConfigError, SingleNodeIdentityLookup
-from dbgrains.grains import generated
+from dbgrains.api import generated
 
 
 class ClockBase(generated.ServiceBase):

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from dbgrains import Cluster, ClusterKind, ConfigError, Context, Grain, Props, SingleNodeIdentityLookup
-from dbgrains.grains.generated import ServiceActor
+from dbgrains.api.generated import ServiceActor
 
 
 class Cart:

@@ -14,7 +14,7 @@ import pytest
 from google.protobuf import any_pb2
 
 from dbgrains import Grain, Outcome, SerializationError
-from dbgrains.grains.generated import rpc
+from dbgrains.grains.protobuf import rpc
 from dbgrains.json_api.method import ArgumentsError, ProtoJson, TypedJson
 from dbgrains.serialization.references import NO_CALLER
 

@@ -7,7 +7,7 @@ import itertools
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
-from types import SimpleNamespace
+from types import MappingProxyType, SimpleNamespace
 
 from dbgrains import (
     ActorSystem,
@@ -96,6 +96,7 @@ class SlowLookup(FakeLookup):
 class NobodyHere:
     """Activator without activations."""
 
+    kinds = MappingProxyType({})
     one_way_calls = SimpleNamespace(has_no_caller=lambda name, headers: False)
 
     starts_late = False
@@ -103,8 +104,8 @@ class NobodyHere:
     def has(self, kind, identity) -> bool:
         return False
 
-    def withdraw(self, kind, identity, call) -> bool:
-        return False
+    def withdraw(self, kind, identity, call) -> None:
+        return None
 
 
 class Till(Grain, kind="user"):

@@ -15,9 +15,9 @@ from dbgrains.actor.messages import Started
 from dbgrains.actor.props import Props
 from dbgrains.actor.scheduler.budget import BEGUN_MAX, Slices
 from dbgrains.api.cluster import Cluster
+from dbgrains.api.grain import Grain
 from dbgrains.config import ClusterConfig, WaitingLineConfig
 from dbgrains.errors import Outcome, OverloadedError, RequestTimeoutError, SerializationError
-from dbgrains.grains.grain import Grain
 from dbgrains.grains.kind import ClusterKind
 from dbgrains.lookups.single_node import SingleNodeIdentityLookup
 from tests.integration.grains import Say

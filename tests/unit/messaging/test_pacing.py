@@ -13,6 +13,7 @@ from dbgrains import ActivationBudgetConfig, ActorSystem, ClusterConfig, Cluster
 from dbgrains.activation.catalog import Activator
 from dbgrains.actor.future import Future
 from dbgrains.interfaces.plugins import Granted
+from dbgrains.messaging.grain_client import GrainMessaging
 from dbgrains.model.identity import ClusterIdentity
 from dbgrains.testing import virtual_clock
 from dbgrains.testing.virtual_clock import VirtualClock
@@ -48,7 +49,7 @@ class Scene:
         kinds = [ClusterKind(name, Props.from_function(self._receive)) for name in ("user", "order")]
         requests: Any = SimpleNamespace(is_away=lambda kind, identity: False)
         config = ClusterConfig(activation_budget=budget)
-        self.activator = Activator(self.system, config, kinds, Lookup(), requests)
+        self.activator = Activator(self.system, config, kinds, Lookup(), GrainMessaging(self.system, config, requests))
 
     def _receive(self, context: Any) -> object:
         if isinstance(context.message, str):

@@ -10,8 +10,9 @@ from typing import Any, ClassVar
 import pytest
 
 from dbgrains.api.cluster import Cluster
+from dbgrains.api.grain import Grain
 from dbgrains.errors import ConfigError, GrainError
-from dbgrains.grains.grain import Grain, oneway, reentrant
+from dbgrains.grains.grain import oneway, reentrant
 from dbgrains.lookups.single_node import SingleNodeIdentityLookup
 from dbgrains.reminders.extension import Reminders, ReminderService
 from dbgrains.reminders.memory import MemoryReminderStore

@@ -14,6 +14,7 @@ import pytest
 from pydantic import SecretStr
 
 from dbgrains.api.cluster import Cluster
+from dbgrains.api.grain import Grain
 from dbgrains.errors import (
     ClusterNotRunningError,
     ConfigError,
@@ -24,7 +25,7 @@ from dbgrains.errors import (
     SerializationError,
     StorageUnavailableError,
 )
-from dbgrains.grains.grain import Grain, oneway, reentrant
+from dbgrains.grains.grain import oneway, reentrant
 from dbgrains.reminders import extension
 from dbgrains.reminders.calls import headers_for
 from dbgrains.reminders.extension import ReminderService

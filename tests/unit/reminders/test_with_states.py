@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 
 from dbgrains.api.cluster import Cluster
+from dbgrains.api.grain import Grain
 from dbgrains.backends.redis.reminders import RedisReminderStore
 from dbgrains.errors import GrainError, ReminderOutdatedError
-from dbgrains.grains.grain import Grain
 from dbgrains.lookups.single_node import SingleNodeIdentityLookup
 from dbgrains.reminders.calls import headers_for
 from dbgrains.reminders.extension import Reminders

@@ -1,0 +1,92 @@
+"""The last step of a request in the catalog: it is delivered to its activation, or rejected.
+
+Plain requests from other members skip this module when their grain is active: they find the activation by its name.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from functools import partial
+from math import inf
+from typing import TYPE_CHECKING, Final
+
+from dbgrains.activation.deduplication import DIGEST_HEADER, IdempotencyCache
+from dbgrains.activation.one_way import OnewaySender
+from dbgrains.actor.future import Future
+from dbgrains.actor.process import ReplyTo
+from dbgrains.errors import DbgrainsError
+from dbgrains.grains.idempotency_key import IDEMPOTENCY_HEADER, unsure_since
+from dbgrains.grains.method import CallMessage
+
+if TYPE_CHECKING:
+    from dbgrains.activation.activation import GrainCell
+    from dbgrains.actor.mailbox import Queued
+    from dbgrains.actor.system import ActorSystem
+    from dbgrains.config import ClusterConfig
+
+GONE_ON_HEADER: Final = "dbgrains-gone-on"
+"""Makes an `Activate` a probe (see `store_and_forward`). It has the marks of callers that have gone on."""
+
+IN_LINE_HEADER: Final = "dbgrains-in-line"
+"""Stands in the answer to a probe: the number of messages that wait for room in the grain's mailbox."""
+
+MAX_ACTIVE_HEADER: Final = "dbgrains-max-active"
+"""Stands in the answer to an `Activate` if the kind has reached its `max_active` on the member: that limit."""
+
+
+@dataclass(frozen=True, slots=True)
+class Activate:
+    """Request that only activates a grain. The answer is the PID of the activation; the grain never sees it."""
+
+
+def deliver(item: Queued, cell: GrainCell, config: ClusterConfig) -> None:
+    """Give a request to its activation.
+
+    An `Activate` is answered here, and so is a request whose idempotency key has run before.
+    """
+    message, sender, headers, deadline = item
+    if type(message) is Activate:
+        marks = None if headers is None else headers.get(GONE_ON_HEADER)
+        if marks:
+            cell.accept_buffered(frozenset(marks.split()))
+        if isinstance(sender, ReplyTo):
+            news = {} if marks is None else {IN_LINE_HEADER: str(cell.in_line)}
+            if (limit := cell.hosted.kind.max_active) is not None and len(cell.hosted.active) >= limit:
+                news[MAX_ACTIVE_HEADER] = str(limit)
+            sender.reply(cell.self, news or None)
+        return
+    if type(sender) is OnewaySender:  # the last activation may have ended in this step, and not have answered yet
+        sender.leave_line()
+    if headers is not None and isinstance(sender, ReplyTo) and (key := headers.get(IDEMPOTENCY_HEADER)):
+        caches = cell.hosted.idempotency_caches
+        cache = caches.get(cell.identity)
+        if cache is None:
+            cache = caches[cell.identity] = IdempotencyCache(
+                config.idempotency_count_max,
+                config.idempotency_ttl_s,
+                cell.system.clock.now,
+                cell.system.loop.call_later,
+                partial(Future, cell.system),
+                cell.system.copy_for_wire,
+            )
+        as_sent = headers.get(DIGEST_HEADER)
+        digest = message.digest(as_sent) if isinstance(message, CallMessage) else as_sent
+        queued_count = len(cell.box or ()) + cell.in_line
+        since = inf if cell.hosted.kind.deduplicates(cell.actor) else unsure_since(headers, deadline)
+        has_lease = cell.gate is None or cell.gate.origin.is_open
+        sender = cache.enter(key, sender, deadline, digest, queued_count, since, has_lease=has_lease)
+        if sender is None:
+            if getattr(headers, "cell", None) is not cell:  # calls of a grain to itself don't keep it
+                cell.note_use()
+            return
+        deadline = None  # a later request with this key may wait longer
+    cell.post_user(message, sender, headers, deadline)
+
+
+def refuse(item: Queued, error: DbgrainsError, system: ActorSystem) -> None:
+    """Answer a request with an error; a message without a waiting caller becomes a dead letter."""
+    message, sender, headers, _ = item
+    if isinstance(sender, ReplyTo) and not sender.hides_errors:
+        sender.fail(error)
+    else:
+        system.dead_letters.add(system.pid_of("@place"), message, sender, headers, error)

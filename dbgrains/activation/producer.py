@@ -1,0 +1,80 @@
+"""Prepare the kinds of a cluster for hosting.
+
+A `GrainKind` only declares a grain class and its options, and several clusters may share it. `prepare_kind` returns a
+copy for one cluster, whose props create the actor around each grain and apply that cluster's interceptors.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Mapping, Sequence
+from copy import copy
+from typing import TYPE_CHECKING
+
+from dbgrains.activation.cancellation import end_early
+from dbgrains.activation.interceptor import Interceptor, intercepted
+from dbgrains.activation.invoker import GrainActor, InlineGrainActor, MethodHandler, WaitingGrainActor, handlers_of
+from dbgrains.actor.propagation import Propagation, Propagator
+from dbgrains.grains.context import GrainBase
+from dbgrains.grains.hooks import HOOKS
+from dbgrains.grains.kind import ClusterKind, GrainKind
+from dbgrains.util.can_wait import Handling, handling_of
+
+if TYPE_CHECKING:
+    from dbgrains.activation.activation import TypedCell
+
+
+def prepare_kind(kind: ClusterKind, interceptors: Sequence[Interceptor]) -> ClusterKind:
+    """Return `kind` as a cluster with these interceptors hosts it. `kind` itself is not changed."""
+    propagators = [interceptor for interceptor in interceptors if isinstance(interceptor, Propagator)]
+    if isinstance(kind, GrainKind):
+        props = kind.props.with_producer(GrainProducer(kind, interceptors))
+    elif propagators and kind.propagates_context:
+        props = kind.props.with_receive_middleware(Propagation(propagators).middleware())
+    else:
+        return kind
+    prepared = copy(kind)
+    prepared.props = props
+    return prepared
+
+
+class GrainProducer:
+    """Creates the grain of an activation and the actor around it. Caches the method handlers of each grain class."""
+
+    def __init__(self, kind: GrainKind, interceptors: Sequence[Interceptor]) -> None:
+        self.kind = kind
+        self._interceptors = interceptors
+        self._handlers: dict[type[GrainBase], tuple[Mapping[type, MethodHandler], bool]] = {}
+        for cls in kind.classes:
+            self.handlers_for(cls)
+
+    def __call__(self, context: TypedCell) -> GrainActor:
+        made = self.kind.make(context)
+        if callable(made):
+            return WaitingGrainActor(self.kind, made)
+        handlers, waits = self._handlers.get(type(made)) or self.handlers_for(type(made))
+        made.context = context
+        return (WaitingGrainActor if waits else InlineGrainActor)(self.kind, made, handlers)
+
+    def handlers_for(self, cls: type[GrainBase]) -> tuple[Mapping[type, MethodHandler], bool]:
+        """Return the handlers of `cls` by call message class, and whether any of its turns can suspend."""
+        found = self._handlers.get(cls)
+        if found is None:
+            assert self.kind.contract is not None
+            handlers = handlers_of(self.kind.contract.methods.values(), cls)
+            waits = (
+                cls.__dbgrains_states__ is not None  # loading state suspends
+                or any(handler.waits for handler in handlers.values())
+                or any(
+                    handling_of(inspect.unwrap(getattr(cls, hook))) is not Handling.ASYNC_CANNOT_WAIT for hook in HOOKS
+                )
+            )
+            end_early(handlers, self.kind.turn_timeout_s)
+            found = self._handlers[cls] = intercepted(handlers, self._interceptors), waits
+            if cls not in self.kind.classes:
+                self.kind.classes.append(cls)
+        return found
+
+    def handlers(self) -> list[MethodHandler]:
+        """The handlers of all grain classes seen so far."""
+        return [handler for handlers, _ in self._handlers.values() for handler in handlers.values()]

@@ -1,0 +1,216 @@
+"""The grain's side of a stream: runs the async generator and buffers its items until the reader fetches them.
+
+`dbgrains.grains.streams` describes the protocol. The generator runs interleaved with the turns of its grain, like a
+`@reentrant` method, so the grain's attributes can change at each of its awaits and yields.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import AsyncGenerator
+from contextlib import aclosing
+from typing import TYPE_CHECKING, Any, Final
+
+from dbgrains.activation.atomic_step import step_of
+from dbgrains.activation.turn import CURRENT_TURN, Turn
+from dbgrains.actor.process import ReplyTo, Sender
+from dbgrains.actor.reply import GatedReply
+from dbgrains.errors import DbgrainsError, Outcome, OverloadedError, SerializationError, StateError, StreamLostError
+from dbgrains.grains.streams import READER_TIMEOUT_S, StreamCancel, StreamItems, StreamNext, StreamOpened
+from dbgrains.util.tasks import new_task
+
+if TYPE_CHECKING:
+    from dbgrains.activation.activation import TypedCell
+    from dbgrains.grains.method import GrainMethod
+
+ITEMS_MAX: Final = 64
+"""Items that are ready before the generator has to wait; also the most in one answer."""
+
+BYTES_MAX: Final = 256 * 1024
+"""Bytes of ready items before the generator has to wait; also the limit of one answer, unless a single item is larger.
+"""
+
+STREAMS_MAX: Final = 1_000
+
+
+class StreamSource:
+    def __init__(self, context: TypedCell, method: GrainMethod, generator: AsyncGenerator[Any, None], turn: Turn):
+        # Random, because the next activation has the same PID: a reader must not get the items of another stream.
+        self.id = context.system.random.getrandbits(62)
+        self.is_over = False
+        """True if the generator has ended: no more items will come."""
+        self._is_closed = False
+        self._context = context
+        self._method = method
+        self.turn = turn
+        self._items: deque[bytes] = deque()
+        self._bytes = 0
+        self._error: DbgrainsError | None = None
+        self._reader: ReplyTo | None = None
+        self._poll: asyncio.TimerHandle | None = None
+        loop = context.system.loop
+        self._room: asyncio.Future[None] = loop.create_future()
+        """Done when the generator may begin, or go on."""
+        self._idle: asyncio.TimerHandle | None = loop.call_later(READER_TIMEOUT_S, self.close)
+        self._task = new_task(self._run(generator), name=f"dbgrains stream {turn.method}", loop=loop)
+        self._task.add_done_callback(self._ended)
+        context.running_turns.add_stream(self)
+
+    @property
+    def is_running(self) -> bool:
+        return not self._task.done()
+
+    def next(self, reader: ReplyTo, wait_s: float) -> None:
+        """Answer a reader that asks for items, at the latest after `wait_s`."""
+        self._answer([])  # who asked before has given up
+        if self._idle is not None:
+            self._idle.cancel()
+            self._idle = None
+        self._reader = reader
+        if not self._items:
+            self._make_room()
+        self._serve()
+        if self._reader is not None:
+            self._poll = self._context.system.loop.call_later(wait_s, self._answer, [])
+
+    def reader_is_there(self) -> None:
+        """Note that the reader works on the items that it has got."""
+        if self._idle is not None:
+            self._idle.cancel()
+            self._idle = self._context.system.loop.call_later(READER_TIMEOUT_S, self.close)
+
+    def close(self) -> None:
+        """End the generator, because its reader has gone or its grain ends."""
+        self._is_closed = True
+        self._task.cancel()
+        reader = self._take_reader()
+        if reader is not None:
+            reader.fail(_lost(self._context))
+        self._forget()
+
+    async def _run(self, generator: AsyncGenerator[Any, None]) -> None:
+        CURRENT_TURN.set(self.turn)
+        result = self._method.result
+        assert result is not None
+        try:
+            async with aclosing(generator):
+                await self._room
+                async for item in generator:
+                    # Not `cancelling()`: before Python 3.13 a TaskGroup with a failed task leaves that set.
+                    if self._is_closed:  # the generator has swallowed the cancellation
+                        break
+                    if (block := step_of(self._context)) is not None and block.is_isolated:
+                        raise StateError(
+                            f"{self._method.full_name} yields inside a transaction, so a slow reader would block all "
+                            "writes of the grain. The transaction was rolled back. Yield after the block"
+                        )
+                    try:
+                        payload = result.pack(item)
+                    except SerializationError as error:
+                        error.outcome = Outcome.RAN
+                        self._error = error
+                        break
+                    self._items.append(payload)
+                    self._bytes += len(payload)
+                    self._serve()
+                    while len(self._items) >= ITEMS_MAX or self._bytes >= BYTES_MAX:
+                        self._room = self._context.system.loop.create_future()
+                        await self._room
+        except BaseException as error:
+            if isinstance(error, asyncio.CancelledError) and self._task.cancelling():
+                raise
+            self._error = self._context.method_error(self._method, error, is_answered=self._is_closed)
+
+    def _ended(self, task: asyncio.Task[None]) -> None:
+        if task.cancelled():
+            self._error = _lost(self._context)
+        elif (error := task.exception()) is not None:
+            self._error = _lost(self._context)
+            self._context.stop_after(error)
+        self.is_over = True
+        self._context.running_turns.end_interleaved(self.turn)
+        self._serve()
+
+    def _serve(self) -> None:
+        """Answer the reader, if it asks and there is something to answer."""
+        if self._reader is None or not (self._items or self.is_over):
+            return
+        taken: list[bytes] = []
+        size_bytes = 0
+        while self._items and len(taken) < ITEMS_MAX and (not taken or size_bytes + len(self._items[0]) <= BYTES_MAX):
+            taken.append(self._items.popleft())
+            size_bytes += len(taken[-1])
+        self._bytes -= size_bytes
+        self._make_room()
+        if not taken and self._error is not None:
+            reader = self._take_reader()
+            if reader is not None:
+                reader.fail(self._error)
+            self._forget()
+        else:
+            self._answer(taken)
+
+    def _make_room(self) -> None:
+        if not self._room.done():
+            self._room.set_result(None)
+
+    def _answer(self, payloads: list[bytes]) -> None:
+        reader = self._take_reader()
+        if reader is None:
+            return
+        is_last = self.is_over and not self._items and self._error is None
+        reader.reply(StreamItems(payloads, is_last))
+        if is_last:
+            self._forget()
+        else:
+            self._idle = self._context.system.loop.call_later(READER_TIMEOUT_S, self.close)
+
+    def _take_reader(self) -> ReplyTo | None:
+        reader, self._reader = self._reader, None
+        if self._poll is not None:
+            self._poll.cancel()
+            self._poll = None
+        return reader
+
+    def _forget(self) -> None:
+        if self._idle is not None:
+            self._idle.cancel()
+            self._idle = None
+        self._context.running_turns.end_stream(self)
+
+
+def open_stream(context: TypedCell, method: GrainMethod, generator: AsyncGenerator[Any, None], turn: Turn) -> Any:
+    source = StreamSource(context, method, generator, turn)
+    pid = context.self
+    return StreamOpened(source.id, pid.address, pid.id, pid.member_id)
+
+
+def check_stream_count(context: TypedCell) -> None:
+    if len(context.running_turns.streams) >= STREAMS_MAX:
+        raise OverloadedError(f"{context.describe()} has {STREAMS_MAX} open streams")
+
+
+def stream_message(context: TypedCell, message: StreamNext | StreamCancel, sender: Sender) -> None:
+    """Handle a request for items, or the end of a reader."""
+    source = context.running_turns.streams.get(message.stream)
+    if isinstance(message, StreamCancel):
+        if source is not None:
+            source.close()
+    elif isinstance(sender, ReplyTo):
+        sender.begins()
+        if context.gate is not None and not isinstance(sender, GatedReply):
+            sender = GatedReply(context, sender)
+        if source is None:
+            sender.fail(_lost(context))
+        else:
+            source.next(sender, max(0, message.wait_ms) / 1000)
+    elif source is not None:
+        source.reader_is_there()
+
+
+def _lost(context: TypedCell) -> StreamLostError:
+    return StreamLostError(
+        f"{context.describe()} has closed the stream: the activation ended, the stream's task was cancelled, or no "
+        "reader asked for items for too long"
+    )

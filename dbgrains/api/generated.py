@@ -1,0 +1,182 @@
+"""The runtime of the code that `dbgrains.codegen` generates. Generated modules import it; applications do not.
+
+Each service in a .proto file becomes three classes: a base class for the implementation, an actor class that turns an
+implementation into a kind, and a client. The generator writes out their methods, so that readers and type checkers see
+them. `ServiceBase`, `ServiceActor` and `ServiceClient` hold what they have in common.
+
+Code from earlier releases imports this module too, so its names must not change.
+"""
+
+from __future__ import annotations
+
+from abc import ABC
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+from typing import Any, ClassVar, Protocol, TypeAlias, TypeVar, cast
+
+from google.protobuf.message import Message
+
+from dbgrains.api.grain import StandardGrain
+from dbgrains.config import REQUEST_TIMEOUT_S_MAX, check_positive, described
+from dbgrains.errors import ConfigError
+from dbgrains.grains.class_errors import refuse
+from dbgrains.grains.contract import GrainContract
+from dbgrains.grains.implementation import check_factory
+from dbgrains.grains.kind import ClusterKind, GrainKind
+from dbgrains.grains.method import CallMessage, GrainMethod
+from dbgrains.grains.protobuf import rpc as rpc
+from dbgrains.grains.reference import GrainCalls, GrainReference, refused
+from dbgrains.grains.streams import RequestSender, StreamReader
+from dbgrains.model.identity import ClusterIdentity, check_name
+
+F = TypeVar("F", bound=Callable[..., Any])
+
+OnError: TypeAlias = Callable[[BaseException | str], None]
+"""A function that answers with an error: an exception, or its text."""
+
+
+class HasCluster(Protocol):
+    """The context of an actor or of a grain."""
+
+    @property
+    def cluster(self) -> Any: ...
+
+
+Caller: TypeAlias = GrainCalls | HasCluster
+"""A caller: a cluster, or a context."""
+
+T = TypeVar("T")
+Call: TypeAlias = Coroutine[Any, Any, T]
+"""A call that begins when it is awaited."""
+
+
+class ServiceBase(StandardGrain, ABC):
+    """Base of the classes that users implement."""
+
+    _actor: ClassVar[type[ServiceActor]]
+    """The class that was generated with this one."""
+
+    def __init_subclass__(cls, **options: Any) -> None:
+        """Let a class override `NAME_reenter` in place of the abstract method `NAME`."""
+        super().__init_subclass__(**options)
+        for name, method in vars(cls).items():
+            if "internal" in getattr(method, "__dbgrains__", ()):
+                refuse(cls, name, method, "say it in the .proto: option (dbgrains.method) = {internal: true}")
+        for name in {name for base in cls.__bases__ for name in getattr(base, "__abstractmethods__", ())}:
+            later = getattr(cls, f"{name}_reenter", None)
+            is_abstract = getattr(getattr(cls, name), "__isabstractmethod__", False)
+            if is_abstract and later is not None and not hasattr(later, "__dbgrains_default__"):
+                setattr(cls, name, later)
+
+    @classmethod
+    def cluster_kind(cls) -> ClusterKind:
+        """The kind for `kinds=`, as the generated actor makes it: `CartActor.kind(Cart)`."""
+        return cls._actor.kind(cls)
+
+
+def not_overridden(method: F) -> F:
+    """Mark a `_reenter` method that the generator has written, so that an overridden one can be told from it."""
+    method.__dbgrains_default__ = True  # type: ignore[attr-defined]
+    return method
+
+
+class ServiceActor:
+    """Base of the classes that host implementations. Only the class is used; no instance is made."""
+
+    KIND: ClassVar[str]
+    BASE: ClassVar[type[ServiceBase]]
+    CONTRACT: ClassVar[GrainContract]
+    OPTIONS: ClassVar[dict[str, Any]] = {}
+    """Options of the kind in the .proto."""
+
+    def __init_subclass__(cls, **options: Any) -> None:
+        super().__init_subclass__(**options)
+        if "BASE" in vars(cls):
+            cls.BASE._actor = cls
+
+    @classmethod
+    def kind(
+        cls,
+        factory: Callable[..., Any],
+        *,
+        provider: Any = None,
+        tracebacks: bool = False,
+        **options: Any,
+    ) -> ClusterKind:
+        """The kind for `kinds=`.
+
+        `factory` is the class, whose constructor's parameters `provider` fills by their annotations, or a function of
+        (context, identity). Everything is as in `Grain.kind`; options that the .proto sets may be overridden.
+        """
+        check_factory(cls.CONTRACT, factory, cls.BASE)
+        return GrainKind(
+            cls.CONTRACT,
+            factory,
+            base=cls.BASE,
+            provider=provider,
+            tracebacks=tracebacks,
+            **{**cls.OPTIONS, **options},
+        )
+
+
+class ServiceClient(GrainReference):
+    """Base of the classes that callers use."""
+
+    __slots__ = ("_identity", "_request", "_requests", "_timeout_s")
+    CONTRACT: ClassVar[GrainContract]
+
+    def __init__(self, caller: Caller, identity: str, *, timeout: float | None = None) -> None:
+        """`timeout`, in seconds, is for calls that set none; None: the timeout of the method, or the configured one."""
+        calls = caller if isinstance(caller, GrainCalls) else getattr(caller, "cluster", None)
+        if not isinstance(calls, GrainCalls):
+            raise ConfigError(f"{type(self).__name__}: got {described(caller)}; expected a cluster, or a context")
+        if calls.use_contract(self.CONTRACT):
+            raise ConfigError(
+                f"kind {self.CONTRACT.kind!r} means two things in one process: {self.CONTRACT.owner} is one of two "
+                "services with this kind; use one of them for both, or give one another kind"
+            )
+        self._requests = cast(RequestSender, calls)
+        self._request: Callable[..., Awaitable[Any]] = self._requests.send_request
+        self._identity = check_name("identity", identity)
+        self._timeout_s = None if timeout is None else _checked(timeout)
+
+    @property
+    def cluster_identity(self) -> ClusterIdentity:
+        """Kind and identity, for example to subscribe the grain to a topic."""
+        return ClusterIdentity(self.CONTRACT.kind, self._identity)
+
+    def _call(self, method: GrainMethod, args: tuple[Message, ...], timeout: float | None) -> Call[Any]:
+        """Call a method with the request as it is now: the call may begin later, in a task."""
+        try:
+            call: Any = self._value(method, method.call(args), self._time_for(method, timeout))
+        except Exception as error:  # noqa: BLE001  whoever awaits the call gets it
+            return refused(error)
+        call.__qualname__ = method.full_name  # for warnings about a forgotten `await`
+        return cast(Call[Any], call)
+
+    async def _value(self, method: GrainMethod, message: CallMessage, timeout_s: float | None) -> Any:
+        return method.value(await self._request(self._identity, method.kind, message, timeout_s))
+
+    def _send(self, method: GrainMethod, args: tuple[Message, ...], timeout: float | None) -> Awaitable[Any]:
+        """Call a method from code that an earlier version has generated. The answer is for `method.value`."""
+        return self._request(self._identity, method.kind, method.call(args), self._time_for(method, timeout))
+
+    def _time_for(self, method: GrainMethod, timeout: float | None) -> float | None:
+        timeout_s = self._timeout_s if timeout is None else _checked(timeout)
+        return method.timeout_s if timeout_s is None else timeout_s
+
+    def _stream(self, method: GrainMethod, args: tuple[Message, ...], timeout: float | None) -> AsyncIterator[Any]:
+        timeout_s = self._time_for(method, timeout) or self._requests.system.cluster.config.request_timeout_s
+        return StreamReader(self._requests, method, self._identity, method.call(args), timeout_s)
+
+    def __repr__(self) -> str:
+        return f"<grain {self.CONTRACT.kind}/{self._identity!r:.80}>"
+
+
+def contract(kind: str, service: str, *methods: GrainMethod) -> GrainContract:
+    return GrainContract(kind, methods, owner=service)
+
+
+def _checked(timeout: float) -> float:
+    if type(timeout) is float and 0.0 < timeout <= REQUEST_TIMEOUT_S_MAX:
+        return timeout
+    return check_positive("timeout", timeout, maximum=REQUEST_TIMEOUT_S_MAX)
