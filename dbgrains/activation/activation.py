@@ -17,28 +17,23 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Collection
 from contextlib import AbstractContextManager, suppress
-from contextvars import ContextVar
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 from weakref import WeakSet
 
-from dbgrains.activation.call_chain import begin_call, call_name, calls_in, calls_made_by, waits_for_any
+from dbgrains.activation.call_chain import begin_call, call_name, calls_in
 from dbgrains.activation.effects import Operation, has_effects, record_effect
 from dbgrains.activation.job_attempt import OUTBOX_HEADER
 from dbgrains.activation.one_way import SENT_ON_HEADER, OnewayLine, OnewaySender, OwnLine
 from dbgrains.activation.streams import stream_message
 from dbgrains.activation.turn import (
     CURRENT_TURN,
-    InterleavedTurn,
     RunningTurns,
     Turn,
-    TurnHeaders,
-    is_marked,
     mailbox_turn,
     method_turn,
     responsible_turns,
     running_turn,
-    waits_for,
 )
 from dbgrains.actor.actor_cell import ActorCell
 from dbgrains.actor.fence import with_header
@@ -59,7 +54,6 @@ from dbgrains.actor.process import (
     turn_not_reached,
 )
 from dbgrains.actor.propagation import queued
-from dbgrains.actor.reply import GatedReply
 from dbgrains.actor.scheduler.workers import Waiting
 from dbgrains.actor.status import APPLIED, APPLIED_IN_METHOD, BLOCKED, ENDED, MAY_WAIT, RUNNING, STOPPED, SYSTEM_TURN
 from dbgrains.errors import (
@@ -91,7 +85,6 @@ if TYPE_CHECKING:
     from dbgrains.activation.hosted_kind import HostedKind, PendingActivation
     from dbgrains.activation.invoker import WaitingGrainActor
     from dbgrains.activation.outbound import ActivationClient
-    from dbgrains.activation.turn import MessageTurn
     from dbgrains.actor.context import CapturedContext
     from dbgrains.actor.fence import Gate
     from dbgrains.actor.future import Future
@@ -105,8 +98,6 @@ G = TypeVar("G", bound="TypedGrain")
 _HOOKS: Final[dict[type, str]] = {Started: "on_started", Stopping: "on_stopping", Stopped: "on_stopped"}
 """Names of the turns that are no calls, for call chains."""
 
-_MIDDLEWARE_MARK: Final[ContextVar[object]] = ContextVar("dbgrains_middleware", default=None)
-"""Tells the tasks of a turn from those of earlier ones while middleware runs: `CURRENT_TURN` is set only within it."""
 
 log = get_logger(__name__)
 
@@ -115,6 +106,8 @@ class GrainCell(ActorCell):
     """An activation. Its grain knows it as `context`."""
 
     __slots__ = ("_activator", "_running_turns", "created_at", "hosted", "identity", "token")
+
+    _message_turn: Turn | None  # pyright: ignore[reportIncompatibleVariableOverride]
 
     def __init__(self, activator: Activator, hosted: HostedKind, identity: str, granted: Granted) -> None:
         # Set first: the watchdog reads `describe()` from another thread, at any moment.
@@ -196,19 +189,26 @@ class GrainCell(ActorCell):
         return self._activator.stopping.only_waiting()
 
     def reenter_after(self, awaitable: Awaitable[Any], callback: Callable[[asyncio.Future[Any]], Any]) -> None:
+        record_effect(responsible_turns(self))  # the effects of `awaitable` cannot be tracked
+        self._schedule_callback(awaitable, callback)
+
+    def _schedule_callback(self, awaitable: Awaitable[Any], callback: Callable[[asyncio.Future[Any]], Any]) -> None:
         turn = CURRENT_TURN.get()
         if self._system.propagation is not None:
-            method = turn.method if isinstance(turn, Turn) else self.name_of(self._message)
+            method = turn.method if turn is not None and turn.is_method else self.name_of(self._message)
             callback = self._system.propagation.resumed(self, method, callback)
-        callback = partial(self._run_callback, turn, callback)
-        record_effect(responsible_turns(self))  # what `awaitable` does is not seen
-        CURRENT_TURN.set(None)  # the turn doesn't wait for `awaitable`: a task made for it is not part of the turn
+
+        def run(done: asyncio.Future[Any]) -> Any:
+            self._record_message_turn().effects += 1  # a retry would repeat the turn that scheduled the callback
+            return self._run_callback(turn, callback, done)
+
+        CURRENT_TURN.set(None)  # the turn does not await `awaitable`, so a task created for it is not part of the turn
         try:
-            super().reenter_after(awaitable, callback)
+            super().reenter_after(awaitable, run)
         finally:
             CURRENT_TURN.set(turn)
 
-    def _run_callback(self, turn: object, callback: Callable[[Any], Any], done: object) -> Any:
+    def _run_callback(self, turn: Turn | None, callback: Callable[[Any], Any], done: object) -> Any:
         return callback(done)
 
     async def _request(self, target: PID, message: object, timeout: float | None, headers: Headers | None) -> Any:
@@ -275,8 +275,16 @@ class GrainCell(ActorCell):
 
     # --- calls that would wait for themselves ---------------------------------------------------------------
 
-    def current_turn(self) -> Turn | MessageTurn | None:
-        """The turn of this activation that the running code belongs to; None outside of turns that may wait."""
+    @property
+    def running_turns(self) -> RunningTurns:
+        """The turns that have begun and not ended; made when first asked for."""
+        turns = self._running_turns
+        if turns is None:
+            turns = self._running_turns = RunningTurns(self)
+        return turns
+
+    def current_turn(self) -> Turn | None:
+        """The turn of this activation that the running code belongs to. None outside turns that can wait."""
         turn = CURRENT_TURN.get()
         if turn is not None and turn.cell is self and not turn.is_over:
             return turn
@@ -284,10 +292,23 @@ class GrainCell(ActorCell):
             return None
         task = self._system.workers.task_of(self)
         if task is not None and task is not asyncio.current_task():
-            return None  # an older turn's task, while this one waits
-        self._headers = headers = TurnHeaders.of(self, self._headers)
-        CURRENT_TURN.set(headers.turn)
-        return headers.turn
+            return None  # a background task, while the current turn waits
+        turn = self._record_message_turn()
+        CURRENT_TURN.set(turn)
+        return turn
+
+    def _record_message_turn(self) -> Turn:
+        """Return the record of the current message's turn. It is created on first use, as most turns never need it."""
+        turn = self._message_turn
+        if turn is None:
+            turns = self._running_turns or self.running_turns
+            turn = self._message_turn = Turn(turns, self, self.name_of(self._message), None, self._headers)
+        return turn
+
+    def apply(self, captured: CapturedContext) -> None:
+        super().apply(captured)
+        if (turn := self._message_turn) is not None:
+            turn.method, turn.headers = self.name_of(self._message), self._headers
 
     def name_of(self, message: object) -> str:
         return type(message).__name__
@@ -307,12 +328,20 @@ class GrainCell(ActorCell):
         return step.parked[0][2] if step is not None and step.parked else None
 
     def waits_for(self, headers: Headers) -> bool:
-        """True if a turn of this activation waits for the call that has `headers`."""
-        return waits_for(self, self._headers, headers)
+        """True if any turn of this activation awaits the call with these headers."""
+        turns = self._running_turns
+        if turns is None:
+            return False
+        running = (self._message_turn, turns.mailbox_turn, *turns.interleaved)
+        return any(turn is not None and turn.waits_for(headers) for turn in running)
 
     def mailbox_waits_for(self, headers: Headers, message: object = None) -> bool:
-        """True if the turn that keeps `message` in the mailbox waits for it. Its `headers` have the call chain."""
-        return waits_for(self, self._headers, headers)
+        """True if the turn that holds the mailbox awaits `message`, so that queueing it would deadlock."""
+        if self._message_turn is not None and self._message_turn.waits_for(headers):
+            return True
+        turn = None if self._running_turns is None else self._running_turns.mailbox_turn
+        # A method call may be able to interleave with the waiting method. `_interleave` decides that.
+        return turn is not None and not isinstance(message, CallMessage) and turn.waits_for(headers)
 
     def _queue(self, item: Queued) -> None:
         if self.hosted.pending and self._follows_leftovers(item[2]):
@@ -446,11 +475,16 @@ class GrainCell(ActorCell):
         self._activator.starting.cell_started(self)
 
     def _failed(self, error: BaseException) -> RequestError:
-        turn = self._headers.turn if type(self._headers) is TurnHeaders else None
+        turn = self._message_turn
         failed = super()._failed(error)
         if isinstance(failed, ActorFailedError) and has_effects(turn):
             failed.forbid_retry()
         return failed
+
+    def stop_after(self, error: BaseException) -> None:
+        """Stop the activation, as after any turn that ended with an error that is not for its caller."""
+        self._pass_on(error)
+        self.stop_cell()
 
     def on_failure(self, reason: BaseException, message: object) -> None:
         if message is STARTED:
@@ -512,34 +546,25 @@ class TypedCell(GrainCell):
 
     @property
     def _is_background_task(self) -> bool:
-        """True if a turn of the mailbox waits, and the running code is no part of any turn.
+        """True if the running code belongs to no turn, while another caller's turn holds the mailbox and waits.
 
-        A task that an earlier turn has left behind is such code. The current message is not meant for it.
+        A task that an earlier turn has started is such code. It must not see or reply to the current message.
         """
         task = self._system.workers.task_of(self)
         if task is None or asyncio.current_task(task.get_loop()) is task or asyncio._get_running_loop() is None:
             return False
         turn, turns = CURRENT_TURN.get(), self._running_turns
-        if turn is not None and turn.cell is self and not turn.is_over:
+        if turns is None or (turn is not None and turn.cell is self and not turn.is_over):
             return False
-        if is_marked(self, self._headers):
-            return True
-        if turns is None:
-            return False
-        is_of_other_turn = turns.middleware_mark is not None and turns.middleware_mark is not _MIDDLEWARE_MARK.get()
-        return is_of_other_turn or bool(turns.mailbox_turn or turns.waiting_count)
+        return bool(self._message_turn or turns.mailbox_turn or turns.waiting_count)
 
     def _receive_middleware(self) -> tuple[ReceiveMiddleware, ...]:
         middleware = super()._receive_middleware()
-        return (self._make_mark, *middleware, self._keep_mark) if middleware else ()
+        return (self._join_turn, *middleware, self._join_turn) if middleware else ()
 
-    def _make_mark(self, context: Any, following: Callable[[Any], Any]) -> Any:
-        self.running_turns.middleware_mark = object()
-        return self._keep_mark(context, following)
-
-    def _keep_mark(self, context: Any, following: Callable[[Any], Any]) -> Any:
-        """Make the running task a part of the turn. Middleware may call `next` in a task that is older."""
-        _MIDDLEWARE_MARK.set(self.running_turns.middleware_mark)
+    def _join_turn(self, context: Any, following: Callable[[Any], Any]) -> Any:
+        """Make the running task part of the current turn. Middleware may call `next` from an older task."""
+        CURRENT_TURN.set(mailbox_turn(self))
         return following(context)
 
     @property
@@ -590,36 +615,33 @@ class TypedCell(GrainCell):
                 f"{turn.method} of {self.describe()} can't apply a context, because it runs beside other calls. Reply "
                 "to the sender of the captured context"
             )
-        is_in_turn = self.current_turn() is not None
         if isinstance(self._message, CallMessage):
             if self._message.method.oneway:
                 self.respond(self._message.method.accepted)
             elif self._sender is not None and self._status & (RUNNING | APPLIED) == RUNNING:
                 self._status |= APPLIED_IN_METHOD
         super().apply(captured)
-        if is_in_turn:
-            CURRENT_TURN.set(mailbox_turn(self))  # marks the turn again: its headers have changed
 
-    def reenter_after(self, awaitable: Awaitable[Any], callback: Callable[[Any], Any]) -> None:
-        # A method answers by what it returns, or by `respond`: its callbacks have no sender to answer.
+    def _schedule_callback(self, awaitable: Awaitable[Any], callback: Callable[[Any], Any]) -> None:
         if not isinstance(self._message, CallMessage) and method_turn(self) is None and not self._is_background_task:
-            super().reenter_after(awaitable, callback)
+            super()._schedule_callback(awaitable, callback)
             return
+        # A method replies with its return value or with `respond`, so its callbacks get no sender.
         sender, headers = self._sender, self._headers
         self._sender, self._headers = None, self.headers or None
         try:
-            super().reenter_after(awaitable, callback)
+            super()._schedule_callback(awaitable, callback)
         finally:
             self._sender, self._headers = sender, headers
 
-    async def _run_callback(self, turn: object, callback: Callable[[Any], Any], done: object) -> Any:
+    async def _run_callback(self, turn: Turn | None, callback: Callable[[Any], Any], done: object) -> Any:
         """Run a callback that `turn` gave to `reenter_after`. If it raises, it fails its call and not its grain."""
         CURRENT_TURN.set(mailbox_turn(self))
         try:
             result = callback(done)
             return await result if is_awaitable(result) else result
         except BaseException as error:  # noqa: BLE001 - whatever a callback raises is for its caller
-            later = turn.later if isinstance(turn, Turn) and turn.cell is self else None
+            later = turn.later if turn is not None and turn.cell is self else None
             if later is not None and later in self.running_turns.deferred:
                 self.check_failed(error)
                 later.on_error(error)
@@ -746,29 +768,26 @@ class TypedCell(GrainCell):
 
     def _begin_beside(self, message: CallMessage, sender: Sender, headers: Headers | None) -> None:
         turns, method = self.running_turns, message.method
-        run = InterleavedTurn(self, turns.begin_interleaved(method, headers, method.mode, sender), sender)
-        turns.add_method(run)
+        turn = turns.begin_interleaved(method, headers, method.mode, sender)
+        turns.add_method(turn)
         turns.has_unstarted_method |= bool(self._status & RUNNING)
-        self.system.loop.call_soon(self._start_interleaved, run, message)
+        self.system.loop.call_soon(self._start_interleaved, turn, message)
 
-    def _start_interleaved(self, run: InterleavedTurn, message: CallMessage) -> None:
-        """Run the first step of a call that was let in, in a step of the event loop of its own."""
-        sender = run.sender
+    def _start_interleaved(self, turn: Turn, message: CallMessage) -> None:
+        """Start a call that has bypassed the mailbox, unless it has become pointless since it was admitted."""
+        sender = turn.caller
         if isinstance(sender, ReplyTo):
             sender.begins()
-        if run.is_over or self._status & STOPPED:
-            run.answer(self.refusal())
+        if self._status & STOPPED or self._system.workers.is_closed:
+            turn.resume(self.refusal(), None)
         elif isinstance(sender, ReplyTo) and sender.abandoned and not sender.is_answered:
-            run.answer(turn_not_reached(type(message).__name__, self.describe()))
+            turn.resume(turn_not_reached(type(message).__name__, self.describe()), None)
         elif self._is_shut():
-            run.answer(self.not_started_fenced())
+            turn.resume(self.not_started_fenced(), None)
         else:
-            if self.gate is not None and isinstance(sender, ReplyTo):
-                run.sender = GatedReply(self, sender)
+            turn.caller = self._behind_gate(sender)
             actor: WaitingGrainActor = self.actor
-            actor.run_interleaved(self, run, message)
-            return
-        run.end()
+            actor.run_interleaved(self, turn, message)
 
     def admission(self, method: GrainMethod, headers: Headers | None, *, others_wait: bool) -> TurnDecision:
         """Decide whether a call may run now: see `admit`."""
@@ -791,33 +810,12 @@ class TypedCell(GrainCell):
         )
         return self.cycle_error(method.name, headers, advice)
 
-    def waits_for(self, headers: Headers) -> bool:
-        turns = self._running_turns
-        return super().waits_for(headers) or (turns is not None and bool(turns.for_admission(headers)[1]))
-
-    def mailbox_waits_for(self, headers: Headers, message: object = None) -> bool:
-        if super().mailbox_waits_for(headers):
-            return True
-        turns = self._running_turns
-        turn = None if turns is None else turns.mailbox_turn
-        if turn is None or isinstance(message, CallMessage):  # `_interleave` decides about calls beside methods
-            return False
-        return waits_for_any(turn, calls_made_by(turn.owner.chain_id, headers))
-
     def name_of(self, message: object) -> str:
         if isinstance(message, CallMessage):
             return message.method.name
         return _HOOKS.get(type(message)) or super().name_of(message)
 
     # --- turns --------------------------------------------------------------------------------------------
-
-    @property
-    def running_turns(self) -> RunningTurns:
-        """The turns that have begun and not ended; made when first asked for."""
-        turns = self._running_turns
-        if turns is None:
-            turns = self._running_turns = RunningTurns(self)
-        return turns
 
     @property
     def has_applied(self) -> bool:
@@ -958,11 +956,6 @@ class TypedCell(GrainCell):
         if own.retryable and not is_repeatable and has_effects(CURRENT_TURN.get() or running_turn(self)):
             own.forbid_retry()
         return own
-
-    def stop_after(self, error: BaseException) -> None:
-        """Stop the activation, as after any turn that ended with an error that is not for its caller."""
-        self._pass_on(error)
-        self.stop_cell()
 
     # --- stopping -----------------------------------------------------------------------------------------
 

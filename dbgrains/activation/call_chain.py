@@ -14,7 +14,7 @@ from dbgrains.actor.process import CHAIN_HEADER, Headers
 from dbgrains.errors import Outcome, RequestTimeoutError
 
 if TYPE_CHECKING:
-    from dbgrains.activation.turn import MessageTurn, Turn
+    from dbgrains.activation.turn import Turn
 
 CALLS_MAX: Final = 32
 """Calls that a chain carries: a line each, begun by `chain_entries`."""
@@ -36,7 +36,7 @@ class AwaitedCall(msgspec.Struct, eq=False):
     `is_late`, the turn's grace period has expired too: raise `refusal` instead of making the call.
     """
 
-    turn: Turn | MessageTurn
+    turn: Turn
     number: int
     headers: GatedHeaders
     timeout: float | None
@@ -86,7 +86,7 @@ class AwaitedCall(msgspec.Struct, eq=False):
 
 
 def begin_call(
-    turn: Turn | MessageTurn,
+    turn: Turn,
     timeout: float | None,
     headers: Headers | None,
     receiver: object,
@@ -121,7 +121,7 @@ def begin_call(
     )
 
 
-def grace_deadline(turn: Turn | MessageTurn) -> float:
+def grace_deadline(turn: Turn) -> float:
     """The deadline for the calls of a turn whose caller has given up: `request_timeout_s` after the first of them.
 
     Without a grace period, a `finally` block could not release what the turn has acquired from another grain. Without
@@ -133,14 +133,14 @@ def grace_deadline(turn: Turn | MessageTurn) -> float:
     return turn.grace_until
 
 
-def end_reading(turn: Turn | MessageTurn, stream: object) -> None:
+def end_reading(turn: Turn, stream: object) -> None:
     """Note that `turn` does not wait for the items of a stream any more."""
     calls: dict[int, Any] = turn.calls or {}
     for number in [number for number, receiver in calls.items() if type(receiver) is tuple and receiver[-1] is stream]:
         del calls[number]
 
 
-def with_chain(headers: Headers | None, turn: Turn | MessageTurn, number: int) -> GatedHeaders:
+def with_chain(headers: Headers | None, turn: Turn, number: int) -> GatedHeaders:
     """`headers` for call `number` of `turn`, with the call chain: all calls that wait for its end, itself included."""
     chain = turn.entry(number)
     caused_by = turn.cause
@@ -152,7 +152,7 @@ def with_chain(headers: Headers | None, turn: Turn | MessageTurn, number: int) -
     return made
 
 
-def waits_for_any(turn: Turn | MessageTurn, calls: Collection[int]) -> bool:
+def waits_for_any(turn: Turn, calls: Collection[int]) -> bool:
     return turn.calls is not None and not turn.calls.keys().isdisjoint(calls)
 
 

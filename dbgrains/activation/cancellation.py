@@ -53,7 +53,7 @@ def _ending_early(handler: MethodHandler, turn_timeout_s: float | None) -> Calla
 
     async def run(grain: Any, call: Any) -> Any:
         turn = CURRENT_TURN.get()
-        assert isinstance(turn, Turn)
+        assert turn is not None
         limit = asyncio.timeout(turn_timeout_s)
         watch = _CallerWatch(turn, limit)
         try:
@@ -93,7 +93,7 @@ class _CallerWatch:
         now = self._loop.time()
         if self._limit.expired():  # by `turn_timeout_s`, and the method takes time to end
             return
-        if self._turn.has_lost_caller and not self._turn.open_steps:
+        if self._turn.has_lost_caller and not self._turn.cancel_shields:
             self.has_gone = True
             self._limit.reschedule(now)
         else:

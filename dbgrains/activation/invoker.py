@@ -22,7 +22,7 @@ from dbgrains.activation.cancellation import limited
 from dbgrains.activation.job_attempt import OUTBOX_HEADER, run_attempt
 from dbgrains.activation.resources import Resources
 from dbgrains.activation.streams import check_stream_count, open_stream, stream_message
-from dbgrains.activation.turn import CURRENT_TURN, DeferredReply, InterleavedTurn, Turn, mailbox_turn
+from dbgrains.activation.turn import CURRENT_TURN, DeferredReply, Turn, mailbox_turn
 from dbgrains.actor.messages import Restarting, Started, Stopped, Stopping
 from dbgrains.actor.process import Headers, ReplyTo
 from dbgrains.actor.scheduler.workers import WAITS
@@ -33,7 +33,7 @@ from dbgrains.grains.implementation import later_form
 from dbgrains.grains.method import InvalidValue
 from dbgrains.grains.reentrancy import TurnDecision, TurnMode
 from dbgrains.grains.streams import StreamCancel, StreamNext
-from dbgrains.util.awaitables import step_to_end
+from dbgrains.util.awaitables import is_awaitable, step_to_end
 from dbgrains.util.can_wait import Handling, cannot_wait, handling_of, may_wait
 
 if TYPE_CHECKING:
@@ -206,7 +206,7 @@ class WaitingGrainActor(GrainActor):
             return (
                 self._run(context, handler, message) if handler.waits else self._run_at_once(context, handler, message)
             )
-        return self._run_if_admitted(context, handler, message)
+        return self._admit(context, handler, message)
 
     @property
     def has_no_end(self) -> bool:
@@ -214,16 +214,30 @@ class WaitingGrainActor(GrainActor):
 
     # --- methods ------------------------------------------------------------------------------------------
 
-    async def _run(self, context: TypedCell, handler: MethodHandler, message: CallMessage) -> Any:
-        """Run a method in a turn of the mailbox: no other message is taken from there meanwhile."""
+    async def _run(
+        self, context: TypedCell, handler: MethodHandler, message: CallMessage, interleaved: Turn | None = None
+    ) -> Any:
+        """Run a method that can wait, and return its reply.
+
+        The method holds the mailbox unless it runs as the turn `interleaved`. In that case an error is returned like a
+        reply, because the cell's current sender may belong to another call.
+        """
         method = handler.method
         turns = context._running_turns or context.running_turns
-        turn = turns.mailbox_turn = Turn(turns, context, method.name, method.mode, context._headers)
-        # Each turn sets this when it begins, so nothing has to be reset when it ends.
+        turn = interleaved
+        if turn is None:
+            turn = turns.mailbox_turn = Turn(turns, context, method.name, method.mode, context._headers)
         CURRENT_TURN.set(turn)
         try:
             if turns.pending_commit is not None:
                 await turns.pending_commit(turn.headers)
+            if handler.answers_later:
+                caller = turn.caller if interleaved else None if method.oneway else context.kept_sender
+                later = turn.later = DeferredReply(context, method, caller, turn.headers)
+                started = handler.invoke(self._grain, message)(respond=later.respond, on_error=later.on_error)
+                if inspect.isawaitable(started):
+                    await started
+                return None
             if turn.headers is None or OUTBOX_HEADER not in turn.headers:
                 value = await handler.invoke(self._grain, message)
             else:
@@ -231,16 +245,23 @@ class WaitingGrainActor(GrainActor):
             if value.__class__ in handler.bare_results and (value.__class__ is not int or value.bit_length() < 64):
                 return value
             return _accepted(context, method) if method.oneway else method.reply(value)
-        except BaseException as error:  # noqa: BLE001 - whatever a method raises is for its caller
-            return self._fail_call(context, method, error)
+        except BaseException as error:  # noqa: BLE001 - the caller gets whatever the method raises
+            if turn.later is None:
+                return context.method_error(method, error) if interleaved else self._fail_call(context, method, error)
+            context.check_failed(error)
+            turn.later.on_error(error)
+            return None
         finally:
-            turn.is_over = True
-            turns.mailbox_turn = None
-            if turns.changed is not None:
-                turns.notify()
+            if interleaved is None:
+                turn.is_over = True
+                turns.mailbox_turn = None
+                if context._message_turn is not None:  # middleware continues after the method
+                    CURRENT_TURN.set(context._message_turn)
+                if turns.changed is not None:
+                    turns.notify()
 
-    def _run_if_admitted(self, context: TypedCell, handler: MethodHandler, message: CallMessage) -> Any:
-        """Run a method that is not simple, or while other turns run: when `interleaving` allows it."""
+    def _admit(self, context: TypedCell, handler: MethodHandler, message: CallMessage) -> Any:
+        """Apply the reentrancy rules to the call at the head of the mailbox."""
         method = handler.method
         if method.oneway:
             context.respond(method.accepted)
@@ -249,18 +270,22 @@ class WaitingGrainActor(GrainActor):
                 context.fail_call(context.method_cycle_error(method, context.headers))
                 return None
             case TurnDecision.WAIT:
-                return self._run_after_others(context, handler, message)
-        if method.is_stream:
+                return self._admit_later(context, handler, message)
+        return self._dispatch(context, handler, message, holds_mailbox=method.mode is TurnMode.EXCLUSIVE)
+
+    def _dispatch(
+        self, context: TypedCell, handler: MethodHandler, message: CallMessage, *, holds_mailbox: bool
+    ) -> Any:
+        """Start an admitted call. Returns its reply, or an awaitable of it."""
+        if handler.method.is_stream:
             return self._open_stream(context, handler, message, context.headers, answer=context.fail_call)
-        if handler.answers_later:
-            return self._run_deferred(context, handler, message)
         if not (handler.waits or context.running_turns.pending_commit):
             return self._run_at_once(context, handler, message)
-        if method.mode is TurnMode.EXCLUSIVE:
+        if holds_mailbox or handler.answers_later or context.system.workers.is_closed:
             return self._run(context, handler, message)
-        return self._run_beside_mailbox(context, handler, message)
+        return self._run_releasing_mailbox(context, handler, message)
 
-    async def _run_after_others(self, context: TypedCell, handler: MethodHandler, message: CallMessage) -> Any:
+    async def _admit_later(self, context: TypedCell, handler: MethodHandler, message: CallMessage) -> Any:
         """Hold the mailbox until the turns that keep this call out have ended, then run the method.
 
         If the gate is shut, it also waits until that opens. A refused call would be sent again, and would then run
@@ -292,110 +317,47 @@ class WaitingGrainActor(GrainActor):
             context.refuse_call()
         elif not method.oneway and context.is_abandoned():  # the caller of a one-way method has its answer already
             return None
-        elif method.is_stream:
-            return self._open_stream(context, handler, message, context.headers, answer=context.fail_call)
-        elif handler.answers_later:
-            await self._run_deferred(context, handler, message)
-        elif handler.waits or turns.pending_commit:
-            return await self._run(context, handler, message)
         else:
-            return await self._run_at_once(context, handler, message)
+            result = self._dispatch(context, handler, message, holds_mailbox=True)
+            return await result if is_awaitable(result) else result
         return None
 
-    def _run_beside_mailbox(self, context: TypedCell, handler: MethodHandler, message: CallMessage) -> Any:
-        """Run a method that may interleave: the turn of the mailbox ends at the first await that waits."""
-        turns, workers, method = context.running_turns, context.system.workers, handler.method
-        if workers.is_closed:
-            return self._run(context, handler, message)
-        caller = None if method.oneway else context._sender
-        run = InterleavedTurn(context, turns.begin_interleaved(method, context.headers, method.mode, caller), None)
-        body = self._run_body(context, handler, message, run)
+    def _run_releasing_mailbox(self, context: TypedCell, handler: MethodHandler, message: CallMessage) -> Any:
+        """Run a method that may interleave. It holds the mailbox only until it first has to wait."""
+        turns, method = context.running_turns, handler.method
+        turn = turns.begin_interleaved(method, context.headers, method.mode, None if method.oneway else context._sender)
         try:
-            result = workers.begin(run, lambda _: body, None)
+            result = context.system.workers.begin(turn, partial(self._run, context, handler, message), turn)
         except BaseException:
-            turns.end_interleaved(run.turn)
+            turns.end_interleaved(turn)
             raise
         if result is WAITS:
             if not method.oneway:
-                run.sender = run.turn.caller = context.kept_sender
-            turns.add_method(run)
+                turn.caller = context.kept_sender
+            turns.add_method(turn)
             return None
-        turns.end_interleaved(run.turn)
+        turns.end_interleaved(turn)
         if isinstance(result, DbgrainsError):
             context.fail_call(result)
             return None
         return result
 
-    def run_interleaved(self, context: TypedCell, run: InterleavedTurn, message: CallMessage) -> None:
-        """Run a call that was admitted when it arrived, without passing through the mailbox.
-
-        The answer goes to `run`, because the cell may be in a turn of another message.
-        """
+    def run_interleaved(self, context: TypedCell, turn: Turn, message: CallMessage) -> None:
+        """Run a call that was admitted on arrival and has bypassed the mailbox."""
         handler = self._handlers[message.__class__]
-        system = context.system
-        if system.workers.is_closed:
-            run.answer(context.refusal())
-            run.end()
-            return
         if handler.method.is_stream:
-            opened = self._open_stream(context, handler, message, run.turn.headers, answer=run.answer)
+            opened = self._open_stream(context, handler, message, turn.headers, answer=turn.respond)
             if opened is not None:
-                run.answer(opened)
-            run.end()
+                turn.respond(opened)
+            turn.owner.end_interleaved(turn)
             return
-        body = self._run_body(context, handler, message, run)
         try:
-            result = system.workers.begin(run, lambda _: body, None)
-        except BaseException as error:  # noqa: BLE001 - as in any turn: the caller gets it, and the cell decides
-            run.resume(None, error)
+            result = context.system.workers.begin(turn, partial(self._run, context, handler, message), turn)
+        except BaseException as error:  # noqa: BLE001 - the caller gets an error, and the activation stops
+            turn.resume(None, error)
         else:
             if result is not WAITS:
-                run.resume(result, None)
-
-    async def _run_body(
-        self, context: TypedCell, handler: MethodHandler, message: CallMessage, run: InterleavedTurn
-    ) -> Any:
-        """Call the method. Returns the answer, or the error that the caller gets."""
-        method = handler.method
-        CURRENT_TURN.set(run.turn)
-        try:
-            if (pending_commit := run.turn.owner.pending_commit) is not None:
-                await pending_commit(run.turn.headers)
-            if handler.answers_later:
-                later = run.turn.later = DeferredReply(context, method, run.sender, run.turn.headers)
-                run.is_over = True
-                try:
-                    await self._call_deferred(handler, message, later)
-                except BaseException as error:  # noqa: BLE001 - whatever a method raises is for its caller
-                    context.check_failed(error)
-                    later.on_error(error)
-                return None
-            if run.turn.headers is not None and OUTBOX_HEADER in run.turn.headers:
-                return method.reply(await run_attempt(self._grain, run.turn, handler.invoke(self._grain, message)))
-            return method.reply(await handler.invoke(self._grain, message))
-        except BaseException as error:  # noqa: BLE001 - whatever a method raises is for its caller
-            return context.method_error(method, error)
-
-    async def _run_deferred(self, context: TypedCell, handler: MethodHandler, message: CallMessage) -> None:
-        """Run a method that answers by `respond` or `on_error`, in a turn of the mailbox."""
-        method, turns = handler.method, context.running_turns
-        later = DeferredReply(context, method, None if method.oneway else context.kept_sender, context._headers)
-        turn = turns.mailbox_turn = Turn(turns, context, method.name, method.mode, context.headers, later=later)
-        CURRENT_TURN.set(turn)
-        try:
-            await self._call_deferred(handler, message, later)
-        except BaseException as error:  # noqa: BLE001 - whatever a method raises is for its caller
-            context.check_failed(error)
-            later.on_error(error)
-        finally:
-            turn.is_over = True
-            turns.mailbox_turn = None
-            turns.notify()
-
-    async def _call_deferred(self, handler: MethodHandler, message: CallMessage, later: DeferredReply) -> None:
-        result = handler.invoke(self._grain, message)(respond=later.respond, on_error=later.on_error)
-        if inspect.isawaitable(result):
-            await result
+                turn.resume(result, None)
 
     def _open_stream(
         self,
@@ -566,7 +528,7 @@ def handlers_of(methods: Iterable[GrainMethod], cls: type[GrainBase]) -> Mapping
             handling = handling_of(function)
             waits = handling is not Handling.ASYNC_CANNOT_WAIT
             function = awaitable(function) if handling is Handling.PLAIN else function
-        # A `_reenter` form needs `respond` and `on_error` as well: see `_call_deferred`.
+        # A `_reenter` form needs `respond` and `on_error` as well: see `_run`.
         called = function if later is None else partial(partial, later)
         is_cancellable = "cancellable" in getattr(function, "__dbgrains__", ())
         for call_class, invoke in method.invokers(called):

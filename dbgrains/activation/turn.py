@@ -26,7 +26,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Collection, Iterator
 from contextvars import ContextVar
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Any, Final, TypeGuard
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
@@ -34,7 +34,6 @@ from dbgrains.activation.call_chain import calls_made_by, chain_entries, short_n
 from dbgrains.activation.effects import SharedEffects
 from dbgrains.actor.fence import GatedHeaders
 from dbgrains.actor.process import CHAIN_HEADER, Headers, ReplyTo, Sender
-from dbgrains.actor.scheduler.workers import Waiting
 from dbgrains.actor.status import RUNNING
 from dbgrains.errors import (
     ActorFailedError,
@@ -75,7 +74,6 @@ class RunningTurns:
         "interleaved_methods",
         "is_finishing",
         "mailbox_turn",
-        "middleware_mark",
         "one_way_line",
         "pending_commit",
         "shared_effects",
@@ -83,18 +81,16 @@ class RunningTurns:
         "waiting_count",
     )
 
-    def __init__(self, context: TypedCell) -> None:
+    def __init__(self, context: GrainCell) -> None:
         self.context = context
         self._number = 0
         self._chain_id = ""
         self._entries = ("", "")
         self.mailbox_turn: Turn | None = None
         """The method that runs in a turn of the mailbox, if it may wait."""
-        self.middleware_mark: object = None
-        """Stands for the last turn of the mailbox that has begun with middleware."""
         self.interleaved: set[Turn] = _EMPTY
         """The turns beside the mailbox: of methods and of streams."""
-        self.interleaved_methods: set[InterleavedTurn] = _EMPTY
+        self.interleaved_methods: set[Turn] = _EMPTY
         self.shared_effects: SharedEffects | None = None
         """Made when a task of no turn first does something beside an interleaved turn."""
         self.waiting_count = 0
@@ -140,7 +136,7 @@ class RunningTurns:
     @property
     def callers(self) -> Iterator[Sender]:
         """The callers of the methods that run beside the mailbox, or answer after their turns."""
-        yield from (method.sender for method in self.interleaved_methods)
+        yield from (turn.caller for turn in self.interleaved_methods)
         yield from (later.sender for later in self.deferred)
 
     def next_number(self) -> int:
@@ -161,8 +157,15 @@ class RunningTurns:
         self.interleaved.add(turn)
         return turn
 
+    def add_method(self, turn: Turn) -> None:
+        """Register an interleaved turn as a method that a worker runs, so that deactivation can cancel it."""
+        self.interleaved_methods = self.interleaved_methods or set()
+        self.interleaved_methods.add(turn)
+
     def end_interleaved(self, turn: Turn) -> None:
         turn.is_over = True
+        if self.interleaved_methods:
+            self.interleaved_methods.discard(turn)
         if self.interleaved:
             self.interleaved.discard(turn)
         self.notify(is_use=self._has_other_caller(turn))
@@ -170,15 +173,6 @@ class RunningTurns:
     def _has_other_caller(self, turn: Turn | DeferredReply) -> bool:
         """False if the grain has called itself."""
         return type(turn.headers) is not GatedHeaders or turn.headers.cell is not self.context
-
-    def add_method(self, method: InterleavedTurn) -> None:
-        self.interleaved_methods = self.interleaved_methods or set()
-        self.interleaved_methods.add(method)
-
-    def end_method(self, method: InterleavedTurn) -> None:
-        if self.interleaved_methods:
-            self.interleaved_methods.discard(method)
-        self.end_interleaved(method.turn)
 
     def add_stream(self, stream: StreamSource) -> None:
         self.streams = self.streams or {}
@@ -230,15 +224,16 @@ class RunningTurns:
 
     def cancel_methods(self, error: RequestError) -> bool:
         """Cancel the interleaved methods; their callers get `error`. False when there are none."""
-        for method in list(self.interleaved_methods):
-            method.cancel(error)
+        for turn in list(self.interleaved_methods):
+            turn.cancel(error)
         return bool(self.interleaved_methods)
 
     def abandon(self, error: Callable[[], RequestError]) -> None:
         """Give up everything at once: each caller that still waits gets an error of its own."""
-        for method in list(self.interleaved_methods):
-            method.cancel(error())
-            method.answer(error())
+        for turn in list(self.interleaved_methods):
+            turn.cancel(error())
+            turn.respond(error())
+            turn.caller = None
         self.interleaved_methods = _EMPTY
         for deferred in list(self.deferred):
             deferred.fail(error())
@@ -249,41 +244,48 @@ class RunningTurns:
 
 
 class Turn(msgspec.Struct, eq=False):
-    """A turn of a method or stream, from its beginning to its end. A Struct, because so many are made."""
+    """The record of one turn. It is a Struct because every call that can wait creates one."""
 
     owner: RunningTurns
-    cell: TypedCell
+    cell: GrainCell
     method: str
-    mode: TurnMode
+    """The name of the method or hook, or the type of the message."""
+    mode: TurnMode | None
+    """How the method may interleave. None for a message turn."""
     headers: Headers | None
     caller: Sender = None
-    """Waits for the end of an interleaved turn. The cell itself knows the caller of a turn of the mailbox."""
+    """The caller of an interleaved turn. For a turn that holds the mailbox, the cell has the sender."""
     calls: dict[int, object] | None = None
-    """The calls that the turn has made and that have not ended: their receivers, by number."""
+    """The receivers of the turn's outgoing calls that are in flight, by call number."""
     is_over: bool = False
     began_at: float = 0.0
-    """Time at which an interleaved turn began, on the coarse clock. For a turn of the mailbox the cell's `last_used`
-    says it."""
+    """When an interleaved turn started, on the coarse clock. For other turns, see the cell's `last_used`."""
     effects: int = 0
-    """See the module `effects`, also for `failed_in`."""
+    """The number of side effects so far. `effects.py` explains this field and the next two."""
     failed_in: object = None
     shared_before: int | None = None
-    """The count of `SharedEffects` when an interleaved turn began."""
-    open_steps: int = 0
-    """Number of atomic steps that the turn is in."""
-    used_values: dict[Any, tuple[object, int, int]] | None = None
-    """For each state value that the turn has used: the object, and the value's counts of rollbacks and saves then."""
-    is_acknowledged: bool = False
-    """True once an atomic step has stored that the call of a reminder or an outbox is done."""
+    cancel_shields: int = 0
+    """While this is above zero, `@cancellable` does not cancel the method. An open transaction raises it."""
+    cancel_error: RequestError | None = None
+    """The error for the caller if the system has cancelled this interleaved turn."""
     later: DeferredReply | None = None
-    """The answer of a method with a `_reenter` form."""
+    """The pending reply of a method in `_reenter` form."""
     grace_until: float | None = None
-    """See `grace_deadline`."""
+    """See `call_chain.grace_deadline`."""
     job: JobAttempt | None = None
-    """Set if an outbox has called the method."""
+    """Set if the call is a job."""
+    extensions: dict[object, Any] | None = None
+    """Per-turn data of capabilities such as state and reminders, under keys of their own."""
+
+    @property
+    def is_method(self) -> bool:
+        return self.mode is not None
 
     @property
     def cause(self) -> str | None:
+        """The call chain that waits for this turn. Activation and deactivation inherit those of the queued calls."""
+        if self.mode is None and (transition := self.cell.transition) is not None:
+            return transition.call_chains
         return None if self.headers is None else self.headers.get(CHAIN_HEADER)
 
     @property
@@ -293,90 +295,70 @@ class Turn(msgspec.Struct, eq=False):
 
     @property
     def waits_until(self) -> float | None:
-        """Time at which the turn's caller gives up: see `ReplyTo.waits_until`. A job's queue never does."""
+        """The deadline of the turn's last caller, as in `ReplyTo.waits_until`. A job has none."""
+        if self.mode is None and (transition := self.cell.transition) is not None:
+            return transition.waits_until
         return deadline_of(self._sender) if self.job is None else None
 
     @property
     def has_lost_caller(self) -> bool:
-        """True if the turn's caller gave up before it had an answer."""
+        """True if the caller was cancelled, timed out or disconnected before it had a response."""
         until = self.waits_until
         if until is None:
             return False
         now = self.cell._system.now()
-        if until <= now:  # callers look at their deadlines once in `SWEEP_S`, and are to hear of those
+        if until <= now:  # let the caller's own timeout fire first; the timer wheel can be two ticks late
             return until + 2 * SWEEP_S <= now
         return getattr(self._sender, "abandoned", False)
 
     @property
     def _sender(self) -> Sender:
-        return self.cell._sender if self is self.owner.mailbox_turn else self.caller
+        return self.cell._sender if self is self.owner.mailbox_turn or self.mode is None else self.caller
 
     def next_number(self) -> int:
-        """Number a call that the turn makes."""
+        """Allocate the number of an outgoing call."""
         if self.job is not None:
             self.job.check_not_suspended()
         return self.owner.next_number()
 
     def entry(self, number: int) -> str:
-        """Write one of the turn's calls for a call chain."""
+        """The call chain entry of outgoing call `number`."""
         return f"{self.owner.entries_of(self.method)}{number}"
 
+    def waits_for(self, headers: Headers | None) -> bool:
+        """True if the call with these headers was caused by a call that this turn still awaits."""
+        return bool(self.calls) and waits_for_any(self, calls_made_by(self.owner.chain_id, headers))
 
-class InterleavedTurn:
-    """A method that runs beside the mailbox, and its caller.
+    # --- an interleaved method is a `Runnable` of its own, so the cell can continue while a worker awaits it ---
 
-    A worker waits for the method as for any other turn (this class has what workers want of a `Runnable`), but the cell
-    goes on meanwhile.
-    """
-
-    __slots__ = ("_context", "_error", "is_over", "sender", "turn")
-
-    def __init__(self, context: TypedCell, turn: Turn, sender: Sender) -> None:
-        self._context = context
-        self._error: RequestError | None = None
-        self.turn = turn
-        self.sender = sender
-        """Gets the answer; None for one-way calls."""
-        self.is_over = False
-
-    def drain(self) -> Waiting | None:
-        """Tell the worker that no further turn follows this one."""
-        return None
+    def drain(self) -> None:
+        """Do nothing: an interleaved turn has no mailbox."""
 
     def resume(self, result: Any, error: BaseException | None) -> None:
-        """End the turn; called by the worker.
-
-        `result` is the answer, or the error that the method raised. `error` ended the method from outside.
-        """
+        """Finish the turn. `result` is the reply or the method's own error; `error` is an outside interruption."""
         if error is None:
-            self.answer(result)
+            self.respond(result)
         elif isinstance(error, asyncio.CancelledError):
-            cancelled = f"{self.turn.method} of {self._context.describe()} was cancelled while it ran"
-            self.answer(self._error or RequestCancelledError(cancelled, outcome=Outcome.MAY_HAVE_RUN))
+            cancelled = f"{self.method} of {self.cell.describe()} was cancelled while it ran"
+            self.respond(self.cancel_error or RequestCancelledError(cancelled, outcome=Outcome.MAY_HAVE_RUN))
         else:
-            interrupted = f"{self.turn.method} of {self._context.describe()} was interrupted by {type(error).__name__}"
-            self.answer(RequestCancelledError(interrupted, outcome=Outcome.MAY_HAVE_RUN))
-            self._context.stop_after(error)
-        self.end()
+            interrupted = f"{self.method} of {self.cell.describe()} was interrupted by {type(error).__name__}"
+            self.respond(RequestCancelledError(interrupted, outcome=Outcome.MAY_HAVE_RUN))
+            self.cell.stop_after(error)
+        self.owner.end_interleaved(self)
 
-    def end(self) -> None:
-        self._context.running_turns.end_method(self)
-
-    def answer(self, result: Any) -> None:
-        """Answer the caller. Only the first answer counts."""
-        if self.is_over:
-            return
-        self.is_over = True
-        if isinstance(self.sender, ReplyTo):
+    def respond(self, result: Any) -> None:
+        """Send a reply or an error to the caller, unless a `DeferredReply` has taken over."""
+        if self.later is None and isinstance(self.caller, ReplyTo):
             if isinstance(result, DbgrainsError):
-                self.sender.fail(result)
+                self.caller.fail(result)
             else:
-                self.sender.reply(result)
+                self.caller.reply(result)
 
     def cancel(self, error: RequestError) -> None:
-        """Cancel the method where it waits; the caller gets `error`."""
-        self._error = error
-        self._context.system.workers.cancel_turn(self)
+        """Cancel the method at its current await. The caller gets `error`."""
+        self.cancel_error = error
+        self.cell.system.workers.cancel_turn(self)
 
 
 class DeferredReply:
@@ -434,94 +416,7 @@ class DeferredReply:
             self._sender.fail(error)
 
 
-# --- message turns ----------------------------------------------------------------------------------------------
-
-
-class MessageTurn:
-    """A turn about a message that is no call of a method, made when it is first needed.
-
-    Most turns of plain actors need none, so their cells keep no record of turns. The headers of the current message
-    mark the turn instead: the cell puts `TurnHeaders` in their place, and drops them when the turn ends.
-    """
-
-    __slots__ = ("_entries", "_made", "calls", "cell", "chain_id", "effects", "failed_in", "grace_until", "headers")
-    job: JobAttempt | None = None
-
-    def __init__(self, cell: GrainCell, headers: Headers) -> None:
-        self.cell = cell
-        self.headers = headers
-        self.chain_id = self._entries = ""  # until the first call
-        self.calls: dict[int, object] | None = None
-        self._made = 0
-        self.effects = 0
-        self.failed_in: object = None
-        self.grace_until: float | None = None
-
-    @property
-    def is_over(self) -> bool:
-        """True if the cell handles another message by now, or none."""
-        return self.cell._headers is not self.headers
-
-    @property
-    def shares_effects(self) -> bool:
-        """False: tasks of no turn count for a turn of the mailbox directly."""
-        return False
-
-    @property
-    def cause(self) -> str | None:
-        """The call chains that the message came with. For the start or the end of a grain: those that wait for it."""
-        step = self.cell.transition
-        return self.headers.get(CHAIN_HEADER) if step is None else step.call_chains
-
-    @property
-    def waits_until(self) -> float | None:
-        """Time at which the last caller gives up: see `ReplyTo.waits_until`."""
-        step = self.cell.transition
-        return deadline_of(self.cell._sender) if step is None else step.waits_until
-
-    def next_number(self) -> int:
-        if not self._made:
-            cell = self.cell
-            self.chain_id = f"{cell.system.random.getrandbits(64):x}"
-            self._entries = chain_entries(
-                short_name(cell.kind, cell.identity), cell.name_of(cell.message), self.chain_id
-            )
-        self._made += 1
-        return self._made
-
-    def entry(self, number: int) -> str:
-        return f"{self._entries}{number}"
-
-
-class TurnHeaders(dict[str, str]):
-    """The headers of a message, with its turn."""
-
-    __slots__ = ("original", "turn")
-    turn: MessageTurn
-    original: Headers | None
-
-    @classmethod
-    def of(cls, cell: GrainCell, headers: Headers | None) -> TurnHeaders:
-        """`headers` of the current turn of `cell`, with the turn: made once per turn."""
-        if isinstance(headers, TurnHeaders) and headers.turn.cell is cell:
-            return headers
-        made = cls(headers or {})
-        made.turn = MessageTurn(cell, made)
-        made.original = original_of(headers)
-        return made
-
-
-def original_of(headers: Headers | None) -> Headers | None:
-    """The object that came with a message, before any turn had marked it."""
-    return headers.original if type(headers) is TurnHeaders else headers
-
-
-def is_marked(cell: GrainCell, headers: Headers | None) -> TypeGuard[TurnHeaders]:
-    """True if `headers` name a turn of `cell`. An actor may pass headers on: then they name a turn of that actor."""
-    return type(headers) is TurnHeaders and headers.turn.cell is cell
-
-
-CURRENT_TURN: ContextVar[Turn | MessageTurn | None] = ContextVar("dbgrains_turn", default=None)
+CURRENT_TURN: ContextVar[Turn | None] = ContextVar("dbgrains_turn", default=None)
 
 
 def deadline_of(sender: Sender) -> float | None:
@@ -529,13 +424,13 @@ def deadline_of(sender: Sender) -> float | None:
     return sender.waits_until if isinstance(sender, ReplyTo) else None
 
 
-def running_turn(context: Any) -> Turn | MessageTurn | None:
+def running_turn(context: Any) -> Turn | None:
     """The turn that is responsible for the effects of the running code. In a task of no turn it is the mailbox's."""
     turn = CURRENT_TURN.get()
     return turn if turn is not None and not turn.is_over else mailbox_turn(context) or turn
 
 
-def responsible_turns(context: Any) -> Collection[Turn | MessageTurn | SharedEffects]:
+def responsible_turns(context: Any) -> Collection[Turn | SharedEffects]:
     """The turns for which the effects of the running code count.
 
     A task that belongs to no turn, such as a worker of the grain, may work for any of them. Its effects count for the
@@ -552,24 +447,15 @@ def responsible_turns(context: Any) -> Collection[Turn | MessageTurn | SharedEff
 
 
 def method_turn(context: Any) -> Turn | None:
-    """The turn of the running code, if it is that of a method of this activation and has not ended."""
+    """The turn of the running code, if that is an unfinished method of this activation."""
     turn = CURRENT_TURN.get()
-    return turn if type(turn) is Turn and turn.cell is context and not turn.is_over else None
+    return turn if turn is not None and turn.mode is not None and turn.cell is context and not turn.is_over else None
 
 
-def mailbox_turn(context: Any) -> Turn | MessageTurn | None:
-    """The turn that holds the mailbox of an activation. None between turns, and for other contexts."""
+def mailbox_turn(context: Any) -> Turn | None:
+    """The turn that holds the activation's mailbox. None between turns, and if `context` is not an activation."""
     if not hasattr(context, "_running_turns") or not context._status & RUNNING:
         return None
-    turns: RunningTurns | None = context._running_turns
-    if turns is not None and turns.mailbox_turn is not None:
-        return turns.mailbox_turn
-    context._headers = headers = TurnHeaders.of(context, context._headers)
-    return headers.turn
-
-
-def waits_for(cell: GrainCell, headers: Any, call_headers: Headers) -> bool:
-    """True if the turn of `cell` that has `headers` waits for the call that has `call_headers`."""
-    if not is_marked(cell, headers):
-        return False
-    return waits_for_any(headers.turn, calls_made_by(headers.turn.chain_id, call_headers))
+    turns: RunningTurns = context._running_turns or context.running_turns
+    turn: Turn = turns.mailbox_turn or context._record_message_turn()
+    return turn

@@ -58,6 +58,9 @@ FORGET: Final = "dbgrains.forget"
 """Name and method of the reminder by which an unused grain is forgotten. No method has this name, so members of older
 releases leave the call to others."""
 
+_ACKNOWLEDGED: Final = object()
+"""Key in `Turn.extensions`."""
+
 REMINDER_HEADER: Final = "dbgrains-reminder"
 """Header of a call with the name of the reminder that makes it, percent-encoded, and the version that was read."""
 
@@ -256,9 +259,9 @@ def job_of(headers: Mapping[str, str] | None) -> CallId | None:
 def was_called_later(grain: Any, function: Callable[..., Any]) -> bool:
     """True if a reminder or an outbox has called `function`, by any name that it has in its class."""
     turn = grain.context.current_turn()
-    if not isinstance(turn, Turn) or not is_of_later_call(turn):
+    if turn is None or not turn.is_method or not is_of_later_call(turn):
         return False
-    if turn.is_acknowledged:  # an override or a decorator calls it once more: that is not a duplicate
+    if is_acknowledged(turn):  # an override or a decorator calls it once more: that is not a duplicate
         return False
     cls, methods = type(grain), grain.context.hosted.kind.contract.methods
     called = (attribute for attribute, method in methods.items() if method.name == turn.method)
@@ -271,6 +274,15 @@ def is_method(cls: type, attribute: str, function: Callable[..., Any]) -> bool:
         return True
     forms = inspect.unwrap(function), inspect.unwrap(getattr(cls, function.__name__, function))
     return any(inspect.unwrap(vars(base)[attribute]) in forms for base in cls.__mro__ if attribute in vars(base))
+
+
+def mark_acknowledged(turn: Turn) -> None:
+    """Record that a transaction has stored the completion of the reminder or job that this turn runs."""
+    turn.extensions = {**(turn.extensions or {}), _ACKNOWLEDGED: True}
+
+
+def is_acknowledged(turn: Turn | None) -> bool:
+    return turn is not None and _ACKNOWLEDGED in (turn.extensions or ())
 
 
 def is_of_later_call(turn: Turn) -> bool:

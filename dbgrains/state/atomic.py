@@ -10,7 +10,7 @@ import inspect
 from collections.abc import Callable
 from typing import Any, TypeVar, overload
 
-from dbgrains.activation.turn import Turn, mailbox_turn
+from dbgrains.activation.turn import mailbox_turn
 from dbgrains.errors import ReminderOutdatedError
 from dbgrains.grains.context import GrainBase
 from dbgrains.grains.reentrancy import TurnMode
@@ -94,7 +94,7 @@ class AtomicBlock(Block):
             outermost._failed_saves += saves
             return
         if not isinstance(error, ReminderOutdatedError):
-            is_retried = is_message or (isinstance(self._turn, Turn) and is_of_later_call(self._turn))
+            is_retried = is_message or (self._turn is not None and is_of_later_call(self._turn))
             self._warn_of_mutations([*saves, *self._failed_saves], is_retried=is_retried)
         if is_message:  # now, or the next call in this turn would save these changes
             self._session.restore_values()
@@ -107,7 +107,7 @@ class AtomicBlock(Block):
         """
         context = self._session.context
         # The rollback of a failed save runs in a mailbox turn. A retry of a `@reentrant` method does not wait for it.
-        is_reentrant = isinstance(self._turn, Turn) and self._turn.mode is TurnMode.FREE
+        is_reentrant = self._turn is not None and self._turn.mode is TurnMode.FREE
         is_late = is_retried and is_reentrant and mailbox_turn(context) not in (None, self._turn)
         mutated: list[ValueInMemory[Any]] = [
             value
@@ -124,7 +124,7 @@ class AtomicBlock(Block):
 
     def _warn_once(self, event: str, value: ValueInMemory[Any]) -> None:
         context = self._session.context
-        method = self._turn.method if isinstance(self._turn, Turn) else context.name_of(context.message)
+        method = self._turn.method if self._turn is not None else context.name_of(context.message)
         context.system.summary.warning_once(
             event,
             {"identity": context.identity},

@@ -18,14 +18,14 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, Self, TypeVar
 
 from dbgrains.activation.atomic_step import ATOMIC_STEP, AtomicStep
 from dbgrains.activation.effects import Operation
-from dbgrains.activation.turn import CURRENT_TURN, MessageTurn, Turn, responsible_turns
+from dbgrains.activation.turn import CURRENT_TURN, Turn, responsible_turns
 from dbgrains.config import described
 from dbgrains.errors import ReminderOutdatedError, StateError, StateFencedError
 from dbgrains.grains.codec import PASSES_ARGUMENTS_ON
 from dbgrains.grains.context import GrainBase
 from dbgrains.interfaces.state_store import ReminderWrite, StateTransaction
 from dbgrains.pubsub.messages import TopicMessage
-from dbgrains.reminders.calls import is_method, was_called_later
+from dbgrains.reminders.calls import is_acknowledged, is_method, mark_acknowledged, was_called_later
 from dbgrains.state.changes import Changes
 from dbgrains.state.message_notes import MessageCall
 from dbgrains.state.session import session_of
@@ -74,7 +74,7 @@ class Block:
         self._corrections: int | None = None
         """`StateSession.corrections` when the block saved its first value."""
         self._reset_token: Token[AtomicStep | None] | None = None
-        self._turn: Turn | MessageTurn | None = None
+        self._turn: Turn | None = None
         self._outer: Self | None = None
         self._transaction: StateTransaction | None = None
         """The database transaction, once `connection()` has started it."""
@@ -250,8 +250,8 @@ class Block:
         self._state = BlockState.OPEN
         self._reset_token = ATOMIC_STEP.set(self)
         self._turn = CURRENT_TURN.get()
-        if isinstance(self._turn, Turn):
-            self._turn.open_steps += 1
+        if self._turn is not None:
+            self._turn.cancel_shields += 1
         return self
 
     async def __aexit__(
@@ -277,14 +277,14 @@ class Block:
             if self._has_message_lock:
                 self._has_message_lock = False
                 session.messages.one_at_a_time.release()
-            if isinstance(self._turn, Turn):
-                self._turn.open_steps -= 1
+            if self._turn is not None:
+                self._turn.cancel_shields -= 1
             if error is not None:
                 self._failed(error, saves)
             elif self.acknowledges and self._outer is not None:
                 self._outer.acknowledges = True
-            elif self.acknowledges and isinstance(self._turn, Turn):
-                self._turn.is_acknowledged = True
+            elif self.acknowledges and self._turn is not None and self._turn.is_method:
+                mark_acknowledged(self._turn)
 
     async def _begin(self) -> None:
         """Prepare the block, before it is open. `_outer` is set."""
@@ -324,8 +324,7 @@ class Block:
     def _failed(self, error: BaseException, saves: list[ValueSave[Any]]) -> None:
         """Handle a failure of the block's body or of its commit."""
         self._session.messages.note_failed(self._message_calls)
-        is_acknowledged = isinstance(self._turn, Turn) and self._turn.is_acknowledged
-        if self._outer is None and is_acknowledged and isinstance(error, ReminderOutdatedError):  # so no duplicate
+        if self._outer is None and is_acknowledged(self._turn) and isinstance(error, ReminderOutdatedError):
             self._warn(
                 f"{self.noun} not saved, because another one has acknowledged its call",
                 advice=f"mark the called method @{self.keyword}",

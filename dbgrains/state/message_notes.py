@@ -22,7 +22,6 @@ from dataclasses import dataclass
 from itertools import pairwise
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from dbgrains.activation.turn import original_of
 from dbgrains.actor.reply import PassedOnReply
 from dbgrains.errors import Outcome, StateError
 from dbgrains.logger import get_logger
@@ -166,11 +165,11 @@ class MessageNotes:
         headers = self._session.context.headers
         if headers is not self._headers:
             if self._headers is not None:
-                self._earlier[self._headers.get(TOPIC_HEADER)] = original_of(self._headers), self._call, self._failed
+                self._earlier[self._headers.get(TOPIC_HEADER)] = self._headers, self._call, self._failed
             earlier, count, failed = self._earlier.pop(headers.get(TOPIC_HEADER), (None, 0, {}))
             if len(self._earlier) > TOPICS_MAX:
                 del self._earlier[next(iter(self._earlier))]
-            self._call, self._failed = (count, failed) if earlier is original_of(headers) else (0, {})
+            self._call, self._failed = (count, failed) if earlier is headers else (0, {})
             self._headers = headers
         for call in self._failed.values():
             if _are_equal(call.arguments, arguments):

@@ -99,19 +99,19 @@ class SavedValue(ValueInMemory[T]):
 
     def note_use(self, value: object) -> None:
         turn = CURRENT_TURN.get()
-        if type(turn) is not Turn or turn.is_over or turn.cell is not self._session.context:
+        if turn is None or turn.mode is None or turn.is_over or turn.cell is not self._session.context:
             self._used_outside_methods = value
-        elif turn.used_values is None:
-            turn.used_values = {self: (value, self._rollbacks, self._begun)}
+        elif turn.extensions is None:
+            turn.extensions = {self: (value, self._rollbacks, self._begun)}
         else:
-            turn.used_values[self] = value, self._rollbacks, self._begun
+            turn.extensions[self] = value, self._rollbacks, self._begun
 
     def _check_not_gone_back(self) -> None:
         """Reject a method's `save()` if the object that it has mutated is not the value any more."""
         turn = method_turn(self._session.context)
-        if turn is None or turn.used_values is None or self not in turn.used_values:
+        if turn is None or turn.extensions is None or self not in turn.extensions:
             return
-        _, rollbacks, saves = turn.used_values.pop(self)  # only the first save is refused: a loop may save again
+        _, rollbacks, saves = turn.extensions.pop(self)  # only the first save is refused: a loop may save again
         if rollbacks != self._rollbacks and saves >= self._gone_back_to:  # a later save would have kept the change
             raise StateError(
                 f"Cannot save {self.name} of {self._session.what}: it was rolled back or replaced by a transaction "
@@ -256,12 +256,20 @@ class SavedValue(ValueInMemory[T]):
         return f"SavedValue({self._value!r:.80})"
 
 
+def used_in(turn: Turn) -> dict[SavedValue[Any], object]:
+    """The values that a method has read or assigned, each with the object that it got last.
+
+    `note_use` stores that object in the turn, with the value's counts of rollbacks and saves at that time.
+    """
+    return {key: use[0] for key, use in (turn.extensions or {}).items() if isinstance(key, SavedValue)}
+
+
 def values_used(session: StateSession) -> dict[SavedValue[Any], object]:
     """The values that the running code may have read or assigned, each with the object that it got last."""
     turn = CURRENT_TURN.get()
     used: dict[SavedValue[Any], object] = {}
-    if type(turn) is Turn and turn.cell is session.context:
-        used = {value: use[0] for value, use in (turn.used_values or {}).items() if value._session is session}
+    if turn is not None and turn.is_method and turn.cell is session.context:
+        used = {value: use for value, use in used_in(turn).items() if value._session is session}
         if not turn.is_over:
             return used
     return used | {

@@ -34,7 +34,7 @@ from urllib.parse import unquote
 
 from dbgrains.activation.atomic_step import step_of
 from dbgrains.activation.effects import Operation, record_effect
-from dbgrains.activation.turn import MessageTurn, Turn, mailbox_turn, method_turn, responsible_turns, running_turn
+from dbgrains.activation.turn import Turn, mailbox_turn, method_turn, responsible_turns, running_turn
 from dbgrains.actor.messages import Stopping
 from dbgrains.actor.propagation import around_step
 from dbgrains.config.durability import is_replicated
@@ -100,7 +100,7 @@ log = get_logger(__name__)
 class UnansweredWrite:
     write: Write
     changes: Changes
-    turn: Turn | MessageTurn | None
+    turn: Turn | None
     """None if the grain keeps the changes, to save them again in any later turn."""
     replacements: list[int]
     """Number of times that each saved value had been replaced when the write failed."""
@@ -148,7 +148,7 @@ class StateSession:
         """Number of times that the values were corrected, because a write that turns had missed was found."""
         self._corrected: Write | None = None
         """The last of these writes."""
-        self._outdated_turns: tuple[Turn | MessageTurn, ...] = ()
+        self._outdated_turns: tuple[Turn, ...] = ()
         """Turns that began before such a correction."""
         self._ended: StateError | None = None
         """The reason why nothing can be saved any more."""
@@ -270,7 +270,8 @@ class StateSession:
                 with self._keeping_doubt():
                     await self._settle()
                 # The turn whose commit failed knows that the outcome is open. A later turn trusts what it has read.
-                if corrections != self.corrections and turn is not None and turn is not lost.turn and turn.used_values:
+                has_read = turn is not None and any(value in (turn.extensions or ()) for value in self.values)
+                if corrections != self.corrections and has_read and turn is not lost.turn:
                     raise self._refuse_outdated()
             self.restore_values()
         except BaseException:
@@ -508,7 +509,7 @@ class StateSession:
             if not error.was_sent:
                 return
         record_effect(responsible_turns(self.context))  # it may have been written
-        if isinstance(turn, Turn):
+        if turn is not None and turn.is_method:
             self._end_doubt()
             self._doubts += (turn,)
 
@@ -631,7 +632,7 @@ class StateSession:
                 self.corrections += 1
                 self._corrected = lost.write
             lost.changes.saved()
-            if not is_repeat and isinstance(lost.turn, Turn) and not lost.turn.is_over:
+            if not is_repeat and lost.turn is not None and lost.turn.is_method and not lost.turn.is_over:
                 self._added += tuple((lost.turn, part) for part in lost.changes.additions())
         await self._note_first_save()
         return has_arrived

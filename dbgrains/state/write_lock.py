@@ -10,8 +10,8 @@ import asyncio
 from typing import Any, Final, Literal
 
 from dbgrains.activation.atomic_step import step_of
-from dbgrains.activation.call_chain import calls_in, calls_made_by, waits_for_any
-from dbgrains.activation.turn import MessageTurn, Turn
+from dbgrains.activation.call_chain import calls_in
+from dbgrains.activation.turn import Turn
 from dbgrains.errors import StateError
 
 WAIT_S: Final = 30.0
@@ -24,7 +24,7 @@ class WriteLock(asyncio.Lock):
     transactions = 0
     """Number of transactions that hold the lock or wait for it."""
     is_in_transaction = False
-    _holder: Turn | MessageTurn | None = None
+    _holder: Turn | None = None
 
     def __init__(self, context: Any) -> None:
         super().__init__()
@@ -63,14 +63,13 @@ class WriteLock(asyncio.Lock):
                 "another transaction of this grain. Nothing was written. Move slow work out of the transaction"
             ) from None
 
-    def _check_no_deadlock(self, turn: Turn | MessageTurn | None) -> None:
+    def _check_no_deadlock(self, turn: Turn | None) -> None:
         holder, grain = self._holder, self._context.cluster_identity
         if self.is_in_transaction and (block := step_of(self._context)) is not None and block.is_isolated:
             raise StateError(f"Cannot reload the state of {grain} inside a transaction. Call `load()` before it")
         if holder is None or turn is None:
             return
-        chain_id = holder.owner.chain_id if isinstance(holder, Turn) else holder.chain_id
-        if chain_id and waits_for_any(holder, calls_made_by(chain_id, turn.headers)):
+        if holder.waits_for(turn.headers):
             raise StateError(
                 f"Cannot write the state of {grain}: its open transaction waits for this call "
                 f"({' -> '.join(calls_in(turn.headers))}), so both would deadlock. Nothing was written. Make the call "

@@ -31,7 +31,7 @@ from opentelemetry.trace import (
 )
 
 from dbgrains.activation.job_attempt import JobSuspended
-from dbgrains.activation.turn import CURRENT_TURN, Turn
+from dbgrains.activation.turn import CURRENT_TURN
 from dbgrains.actor.fence import with_headers
 from dbgrains.actor.propagation import CAUSE_HEADER, QUEUED_HEADER, UNTRACED_HEADER
 from dbgrains.config import check_flag
@@ -131,7 +131,8 @@ class Tracing:
             identity: str, kind: str, message: object, timeout: float | None = None, headers: Headers | None = None
         ) -> Any:
             follow = request_in_span
-            if not self._is_recorded(get_current_span(), begins=type(CURRENT_TURN.get()) is not Turn):
+            turn = CURRENT_TURN.get()
+            if not self._is_recorded(get_current_span(), begins=turn is None or not turn.is_method):
                 follow = request
                 if get_current():  # the id of a trace, or baggage
                     headers = with_headers(headers, _written())

@@ -119,8 +119,8 @@ def run_inline(cell: TurnCell, message: object, sender: Sender, headers: Headers
             cell._settle(result)
         cell._end_turn()
         return later
-    if cell._status == running and cell.box is None and cell._rare is None:  # `_end_turn`, without a call
-        cell._message = cell._sender = cell._headers = None
+    if cell._status == running and cell.box is None and cell._rare is None and cell._message_turn is None:
+        cell._message = cell._sender = cell._headers = None  # inlined `_end_turn`
         cell._status = status
     else:
         cell._end_turn()

@@ -17,7 +17,6 @@ from typing import TYPE_CHECKING, Any, Final
 
 from dbgrains.activation.call_chain import calls_in
 from dbgrains.activation.hosted_kind import PendingPhase
-from dbgrains.activation.turn import InterleavedTurn, TurnHeaders
 from dbgrains.actor.pid import PID
 from dbgrains.actor.process import ABANDONED, ReplyTo
 from dbgrains.actor.status import ENDED, PARKED, RUNNING, SCHEDULED, SUSPENDED, UNSTARTED
@@ -115,9 +114,7 @@ def last_awaited(calls: dict[int, object] | None) -> AwaitedRow | None:
 
 def _mailbox_calls(cell: GrainCell) -> dict[int, object] | None:
     turns: RunningTurns | None = getattr(cell, "_running_turns", None)
-    turn: Any = None if turns is None else turns.mailbox_turn
-    if turn is None and isinstance(cell._headers, TurnHeaders):
-        turn = cell._headers.turn
+    turn = None if turns is None else turns.mailbox_turn or cell._message_turn
     return None if turn is None else turn.calls
 
 
@@ -156,16 +153,14 @@ def _turns_of(cell: GrainCell, now: float) -> list[TurnReport]:
             )
         )
     if turns is not None:
-        methods = {method.turn: method for method in turns.interleaved_methods}
         for turn in nsmallest(TURNS_MAX, turns.interleaved, key=lambda one: (one.mode is TurnMode.FREE, one.began_at)):
-            method: InterleavedTurn | None = methods.get(turn)
             found.append(
                 TurnReport(
                     method=turn.method,
                     runs_for_s=max(0.0, now - turn.began_at),
                     callers=list(calls_in(turn.headers)),
                     awaits=_awaited(turn.calls),
-                    stack=[] if method is None else _stack_of(workers.awaited_by(method)),
+                    stack=_stack_of(workers.awaited_by(turn)),
                     is_reentrant=turn.mode is TurnMode.FREE,
                 )
             )

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from dbgrains.activation.activation import GrainCell
-from dbgrains.activation.turn import InterleavedTurn
+from dbgrains.activation.turn import Turn
 from dbgrains.grains.reentrancy import TurnMode
 from dbgrains.management.member.activation import awaited_by, last_awaited, turn_name, waiting_count
 from dbgrains.management.member.messages import KINDS_MAX, ROWS_MAX, ActivityReport, KindRow, TopicRow, TurnRow
@@ -105,8 +105,8 @@ def _turn_row(running: object, now: float) -> TurnRow | None:
     is_reentrant = False
     if isinstance(running, GrainCell):
         cell, method, began_at, awaits = running, turn_name(running), running.last_used, awaited_by(running)
-    elif isinstance(running, InterleavedTurn):
-        turn = running.turn
+    elif isinstance(running, Turn):
+        turn = running
         cell, method, began_at, awaits = turn.cell, turn.method, turn.began_at, last_awaited(turn.calls)
         is_reentrant = turn.mode is TurnMode.FREE
     else:

@@ -20,6 +20,7 @@ from msgspec.structs import replace
 from dbgrains.activation.job_attempt import IN_STEP, JobAttempt, JobSuspended
 from dbgrains.errors import ConfigError, DbgrainsError, GrainError, NonRetryableError
 from dbgrains.model.identity import encoded
+from dbgrains.reminders.calls import is_acknowledged
 from dbgrains.reminders.jobs import find_job, park_job, remove_job
 from dbgrains.reminders.rules import Waiting
 from dbgrains.state.changes import Changes
@@ -96,7 +97,7 @@ class Replay:
                 with _in_step():
                     return await self._run(key, function, codec)
             # The records of a deleted job are pruned, so a late duplicate of that job would commit a second time.
-            if not self._turn.is_acknowledged:
+            if not is_acknowledged(self._turn):
                 await self._stored_job()
             with _in_step():
                 async with transaction:
