@@ -202,7 +202,7 @@ class RunningTurns:
         turns = list(self.interleaved) if self.mailbox_turn is None else [*self.interleaved, self.mailbox_turn]
         calls = calls_made_by(self.chain_id, headers)
         waiting = [number for number, turn in enumerate(turns) if waits_for_any(turn, calls)] if calls else []
-        return {number: turn.mode for number, turn in enumerate(turns)}, waiting
+        return {number: turn.mode for number, turn in enumerate(turns) if turn.mode is not None}, waiting
 
     def notify(self, *, is_use: bool = False) -> None:
         """Note that a turn has ended, so that calls that wait look again.

@@ -92,6 +92,3 @@ class Callback(Generic[E]):
 
     def _failed(self, error: BaseException) -> None:
         _log.warning("event handler failed", handler=repr_of(self._function), **failure_fields(error))
-
-    def __repr__(self) -> str:
-        return f"Callback({self._function!r}, {len(self._queue)} events wait)"

@@ -34,6 +34,7 @@ from inspect import (
 )
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from dbgrains.util.awaitables import step_to_end
 from dbgrains.util.can_wait import Handling, handling_of
 
 if TYPE_CHECKING:
@@ -152,18 +153,8 @@ def _awaitable(receive: Receive) -> Callable[[Context], Coroutine[Any, Any, obje
 
 
 def _finished(receive: Receive) -> Receive:
-    """Return a function that returns the response of an `async def` without await, instead of its coroutine."""
-
-    def finished(context: Context) -> object:
-        coroutine: Any = receive(context)
-        try:
-            coroutine.send(None)
-        except StopIteration as stop:
-            return stop.value
-        coroutine.close()
-        raise RuntimeError(f"{coroutine.__qualname__} waited, although it has no await")
-
-    return finished
+    """Turn an `async def` that cannot wait into a plain function."""
+    return lambda context: step_to_end(receive(context))
 
 
 def compose(middleware: Sequence[Callable[..., T]], innermost: Callable[..., T]) -> Callable[..., T]:

@@ -107,9 +107,6 @@ class ProcessRegistry:
     def __len__(self) -> int:
         return len(self._processes)
 
-    def __repr__(self) -> str:
-        return f"Registry({len(self)} processes, {len(self._namespaces)} namespaces)"
-
 
 def check_actor_name(name: object) -> str:
     """Return `name` if a user may give it to an actor: the rules of identities, and no $ or @ at the beginning."""

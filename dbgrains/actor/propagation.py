@@ -155,9 +155,6 @@ class Propagation:
 
         return receive
 
-    def __repr__(self) -> str:
-        return f"Propagation({', '.join(map(repr, self._propagators))})"
-
 
 def around_step(context: Any, step: str) -> AbstractContextManager[object]:
     """Return what to enter while dbgrains itself works for an actor."""

@@ -26,13 +26,8 @@ def step_to_end(coroutine: Any) -> Any:
         coroutine.send(None)
     except StopIteration as stop:
         return stop.value
-    raise has_waited(coroutine)
-
-
-def has_waited(coroutine: Any) -> RuntimeError:
-    """Close a coroutine that has waited although it cannot, and return the error for that."""
     coroutine.close()
-    return RuntimeError(f"{coroutine.__qualname__} waited, although it contains no await")
+    raise RuntimeError(f"{coroutine.__qualname__} waited, although it contains no await")
 
 
 def returned_awaitable(actor: object, result: Any) -> TypeError:

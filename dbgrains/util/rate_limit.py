@@ -41,9 +41,6 @@ class LogThrottle:
         """Number of events that were suppressed since the last one that passed."""
         return self._suppressed
 
-    def __repr__(self) -> str:
-        return f"LogThrottle({self.count_max} per {self.interval_s:g} s, suppressed={self._suppressed})"
-
 
 class TokenBucket:
     """Bucket of at most `burst` tokens that gains `rate_per_s` tokens a second; it starts full.
@@ -83,9 +80,6 @@ class TokenBucket:
             # The first call sets the clock: an infinite past would give infinite tokens, but the bucket is full then.
             self._tokens = min(float(self.burst), self._tokens + (now - self._at) * self.rate_per_s)
             self._at = now
-
-    def __repr__(self) -> str:
-        return f"TokenBucket({self.rate_per_s:g} per s, burst={self.burst}, tokens={self._tokens:.3g})"
 
 
 def budget_of(config: ActivationBudgetConfig) -> TokenBucket:

@@ -143,9 +143,6 @@ class TaskSet:
     def __len__(self) -> int:
         return len(self._tasks)
 
-    def __repr__(self) -> str:
-        return f"TaskSet({sorted(task.get_name() for task in self._tasks)})"
-
     def _ended(self, task: asyncio.Task[Any]) -> None:
         del self._tasks[task]
         if not task.cancelled() and (error := task.exception()) is not None:

@@ -57,6 +57,3 @@ class MailboxPurger:
             if cell.box:
                 self.watch(cell)
             yield
-
-    def __repr__(self) -> str:
-        return f"MailboxPurger({len(self._cells)} crowded mailboxes)"

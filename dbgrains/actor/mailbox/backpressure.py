@@ -169,9 +169,6 @@ class WaitingLine(Generic[Item]):
     def __len__(self) -> int:
         return self._count
 
-    def __repr__(self) -> str:
-        return f"WaitingLine({self._count})"
-
 
 class WaitingLines:
     """The common bound of the waiting lines of one process."""
@@ -215,9 +212,6 @@ class WaitingLines:
         self.count -= 1
         self.bytes -= place.size
         place.end_deadline()
-
-    def __repr__(self) -> str:
-        return f"WaitingLines({self.count} calls, {self.bytes} bytes)"
 
 
 class Place(Generic[Item]):

@@ -96,9 +96,6 @@ class TimeBudget:
             if waiting:
                 self._system.loop.call_soon(self._run)
 
-    def __repr__(self) -> str:
-        return f"TimeBudget({len(self._waiting)} lines, {sum(len(slices.line) for slices in self._waiting)} pieces)"
-
 
 class Slices:
     """A line, and the callers that take turns to begin."""
@@ -213,9 +210,6 @@ class Slices:
         for _ in range(min(len(self._callers), max(BEGUN_MAX - self._system.workers.ready_count, BEGUN_MIN))):
             self._count()
             self._callers.popleft()()
-
-    def __repr__(self) -> str:
-        return f"Slices({len(self.line)} pieces, {len(self._callers)} callers)"
 
 
 def _end_wait(turn: asyncio.Future[None]) -> None:
