@@ -24,10 +24,9 @@ import asyncio
 import inspect
 from collections.abc import Callable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, Protocol
 
 from dbgrains.activation.activation import GrainCell, TypedCell
-from dbgrains.activation.call_chain import call_name, calls_in
 from dbgrains.activation.delivery import deliver, refuse
 from dbgrains.activation.hosted_kind import PendingPhase
 from dbgrains.actor.process import ReplyTo, is_abandoned
@@ -47,7 +46,6 @@ from dbgrains.util.awaitables import step_to_end
 from dbgrains.util.can_wait import Handling, handling_of
 from dbgrains.util.failure_text import failure_fields, summary_of
 from dbgrains.util.rate_limit import budget_of, by_demand
-from dbgrains.versioning.rerouting import refused_by
 
 if TYPE_CHECKING:
     from dbgrains.activation.catalog import Activator
@@ -61,6 +59,24 @@ INTERVAL_S: Final = 0.02
 """Time between two checks for waiting activations whose turn has come."""
 
 log = get_logger(__name__)
+
+
+class MigrationHooks(Protocol):
+    """Lets a capability move grains to this member, or send their callers elsewhere. Set as `Activator.migration`."""
+
+    def wants(self, pending: PendingActivation, owner: Elsewhere) -> bool:
+        """True to call `on_owned_elsewhere` instead of redirecting the callers to `owner`."""
+        ...
+
+    async def on_owned_elsewhere(
+        self, pending: PendingActivation, owner: Elsewhere, lookup: IdentityLookup
+    ) -> Admission:
+        """Try to take the grain from `owner`. The result replaces the lookup's."""
+        ...
+
+    def on_activation_failed(self, pending: PendingActivation, error: ActivationFailedError) -> None:
+        """May answer some of the parked requests. The remaining ones get `error`."""
+        ...
 
 
 class ActivationStarter:
@@ -119,8 +135,8 @@ class ActivationStarter:
             self.fail(pending, moved(pending, admission))
 
     def _moves_here(self, pending: PendingActivation, owner: Elsewhere) -> bool:
-        moves = self._activator.version_moves
-        return moves is not None and moves.is_wanted(pending, owner)
+        migration = self._activator.migration
+        return migration is not None and migration.wants(pending, owner)
 
     def end_question(self, question: _Question) -> None:
         self._questions.discard(question)
@@ -177,18 +193,16 @@ class ActivationStarter:
 
     def fail(self, pending: PendingActivation, error: DbgrainsError) -> None:
         """Give `error` to all waiting requests: nothing was started."""
-        hosted, moves = pending.hosted, self._activator.version_moves
+        hosted, migration = pending.hosted, self._activator.migration
         del hosted.pending[pending.identity]
-        way_back = None
-        if isinstance(error, ActivationFailedError) and moves is not None:
-            way_back = moves.way_back(hosted, pending.identity, error)
         if isinstance(error, ActivationFailedError) or (
             isinstance(error, StorageUnavailableError) and pending.cell is not None  # the grain itself has raised it
         ):
-            hosted.failed(pending.identity, way_back or error, self._system.clock.now())
+            hosted.failed(pending.identity, error, self._system.clock.now())
+        if isinstance(error, ActivationFailedError) and migration is not None:
+            migration.on_activation_failed(pending, error)
         for item in pending.take_parked():
-            leads_back = way_back is not None and way_back.member_id not in refused_by(item[2])
-            refuse(item, (way_back if way_back is not None and leads_back else error).again(), self._system)
+            refuse(item, error.again(), self._system)
 
     # --- the start ----------------------------------------------------------------------------------------
 
@@ -353,11 +367,9 @@ class AdmissionRequests:
         while True:
             if admission is None:
                 admission = await self._lookup.admit(name)
-            moves = self._activator.version_moves
-            if isinstance(admission, Elsewhere) and moves is not None and moves.is_wanted(pending, admission):
-                owner, admission = admission, await moves.take_over(name, admission, self._lookup)
-                if isinstance(admission, Later):
-                    self._send_back(pending, owner)
+            migration = self._activator.migration
+            if isinstance(admission, Elsewhere) and migration is not None and migration.wants(pending, admission):
+                admission = await migration.on_owned_elsewhere(pending, admission, self._lookup)
             if isinstance(admission, Granted):
                 return admission
             if isinstance(admission, Elsewhere):
@@ -371,17 +383,6 @@ class AdmissionRequests:
             if self._closing.is_set():
                 return None
             admission = None
-
-    def _send_back(self, pending: PendingActivation, owner: Elsewhere) -> None:
-        """Send calls back to the older member if a turn of the grain there waits for them, and that member can read
-        them. Otherwise the turn could not end, and the grain could not move."""
-        own = call_name(pending.hosted.name, pending.identity, "")
-        for item in pending.take_parked():
-            headers = item[2]
-            if any(call.startswith(own) for call in calls_in(headers)) and owner.member_id not in refused_by(headers):
-                refuse(item, moved(pending, owner), self._activator.system)
-            else:
-                pending.park(item)
 
     def close(self) -> None:
         self._closing.set()

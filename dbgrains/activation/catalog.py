@@ -15,7 +15,7 @@ from collections.abc import Callable, Coroutine, Iterable
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
-from dbgrains.activation.activate import ActivationStarter
+from dbgrains.activation.activate import ActivationStarter, MigrationHooks
 from dbgrains.activation.deactivate import ActivationStopper, sweep_idle
 from dbgrains.activation.delivery import GONE_ON_HEADER, deliver, refuse
 from dbgrains.activation.hosted_kind import (
@@ -51,7 +51,6 @@ if TYPE_CHECKING:
     from dbgrains.grains.kind import ClusterKind
     from dbgrains.interfaces.plugins import Activation, IdentityLookup
     from dbgrains.model.topology import Member
-    from dbgrains.versioning.version_moves import VersionMoves
 
 HANDED_OVER_S: Final = 2.0
 """Time for which a grain that was handed over is not started again here. The first call on the new member is enough."""
@@ -85,8 +84,7 @@ class Activator:
         """Tells whether this member leaves, and perhaps no other one stays that could run one-way calls of a kind."""
         self.one_way_calls = outbound.one_way_calls
         """Calls of the grains here for others that are away or full."""
-        self.version_moves: VersionMoves | None = None
-        """Moves grains here from members of older versions; set by the node."""
+        self.migration: MigrationHooks | None = None
         self._successor: Callable[[str, str], Member | None] | None = None
         self._outbound = outbound
         self._tasks = ActivationTasks(system.id)

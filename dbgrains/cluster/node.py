@@ -124,7 +124,7 @@ class Node:
         self.cache = PidCache(config.pid_cache_max, config.pid_cache_ttl_s, system.now)
         outbound = GrainMessaging(system, config, requests, cluster._grain_client)
         self.activator = Activator(system, config, () if is_client else kinds.values(), lookup, outbound)
-        self._version_moves = self.activator.version_moves = VersionMoves(self)
+        self._version_moves = VersionMoves(self)
         self.gossip = gossip
         self.heartbeat = Heartbeat(lambda: self.member, self.activator.kinds.values(), system.coarse)
         self.gossiper = Gossiper(
@@ -138,6 +138,7 @@ class Node:
         self.contract_check = ContractCheck(self, contracts)
         self.balancer = Balancer(self, lookup, requests, lambda id: any(pins(id) for pins in self._hooks.pinned))
         self.always_running = AlwaysRunning(self, requests)
+        self._hosting_hints = requests.hosting_hints
         self._lookup = lookup
         self._provider = provider
         self._ordered = provider if isinstance(provider, OrderedProvider) else None
@@ -201,7 +202,7 @@ class Node:
                 cache=self.cache,
                 activator=self.activator,
                 remote=self.remote,
-                contracts=self.contract_check,
+                hosting_hints=self._hosting_hints,
             )
             self._undo.append(("requests", self._stop_dispatcher))
             self._undo.append(("grain names", self._stop_serving_grain_names))
@@ -211,8 +212,7 @@ class Node:
             self._undo.append(("last messages", self._on_drained))
             self._undo.append(("activations", self._drain))
             self.activator.start()
-            if not self.is_client:
-                self._version_moves.start()
+            self._version_moves.start(dispatcher, self.contract_check)
             if self._provider is not None:
                 if not self.is_client:  # new members and this one must find each other until its grains have ended
                     self._undo.insert(-1, ("provider", self._stop_provider))

@@ -29,8 +29,8 @@ from dbgrains.grains.idempotency_key import IDEMPOTENCY_HEADER, UNSURE_HEADER
 from dbgrains.grains.method import CallMessage
 
 if TYPE_CHECKING:
-    from dbgrains.messaging.dispatcher import Dispatcher, Target
-    from dbgrains.messaging.location_cache import CachedLocation
+    from dbgrains.messaging.dispatcher import Dispatcher
+    from dbgrains.messaging.location_cache import CachedLocation, Target
 
 
 def _is_in_turn(dispatcher: Dispatcher) -> bool:
@@ -39,7 +39,7 @@ def _is_in_turn(dispatcher: Dispatcher) -> bool:
 
 
 class ClusterCall(Future):
-    """One object per call, whatever the number of attempts. `number` gives the order in which calls were made."""
+    """One call, across all its attempts. `number` is the order in which calls were made."""
 
     __slots__ = (
         "_dispatcher",
@@ -50,13 +50,13 @@ class ClusterCall(Future):
         "is_of_last_turn",
         "kind",
         "last_error",
+        "location",
         "message",
         "number",
-        "place",
         "refused_by",
         "request_id",
         "timeout_s",
-        "unsure",
+        "unknown_outcome",
     )
 
     def __init__(
@@ -75,44 +75,43 @@ class ClusterCall(Future):
         self.call_headers = headers
         self.has_key = headers is not None and IDEMPOTENCY_HEADER in headers
         self.is_of_last_turn = dispatcher.activator.starts_late and _is_in_turn(dispatcher)
-        """True if a turn has made the call while this member ends its grains."""
+        """True if a turn made the call while this member was deactivating its grains to leave."""
         self.timeout_s = timeout_s
         self.number = dispatcher.next_number()
         """Smaller than the number of any later call."""
-        self.place: Target | CachedLocation | None = None
-        """Member that has the call, or had it last; None for this member, found without a search."""
+        self.location: Target | CachedLocation | None = None
+        """Where the last attempt was sent. None if it went straight to this member's activator."""
         self.request_id = 0
-        """Id of the request on its link; 0 while no link has it."""
+        """The request's ID in its send queue; 0 if it is in none."""
         self.refused_by: tuple[str, ...] = ()
-        """Members that couldn't read the call, each as often as it was sent there."""
+        """The members whose rejections `Dispatcher.on_refused` has handled, once per rejection."""
         self.last_error: DbgrainsError | None = None
-        """Reason why the last attempt did not count."""
-        self.unsure: DbgrainsError | None = None
-        """Error of the first attempt that may have run. The caller must learn of it, whatever later attempts say."""
+        """Why the last attempt failed."""
+        self.unknown_outcome: DbgrainsError | None = None
+        """The error of the first attempt that may have run. A later attempt's error must not hide it."""
         self._dispatcher = dispatcher
         self.expire_after(timeout_s)
         self.due: float = self.deadline  # type: ignore[assignment]
-        """Time at which the caller stops waiting."""
+        """The caller's deadline."""
 
     @property
-    def grain(self) -> tuple[str, str]:
-        return self.kind, self.identity
+    def host_id(self) -> str:
+        """The member that the last attempt was meant for, which is not its relay. Empty if `location` is None."""
+        return "" if self.location is None else self.location.host_id or self.location.member_id
 
     @property
     def repeatable(self) -> bool:
-        """True if the call may run twice, because of its key or its method. It is then sent again even if it may have
-        run."""
+        """True if the call's idempotency key or method allows a retry even if it may have run."""
         return self.has_key or (isinstance(self.message, CallMessage) and self.message.method.repeatable)
 
     @property
     def via_activator(self) -> bool:
-        """True if the activator must handle the request first, also when the grain is active."""
+        """True if the request must pass through the activator even if the grain is active."""
         return self.has_key or type(self.message) is Activate
 
     def local_message(self) -> object:
-        """The message to give to a grain of this process.
-
-        It is a copy if the call has a key: the grain may change its message, and such a call may be sent again.
+        """The message for a grain in this process. A call with a key gets a copy, because a retry must not see the
+        grain's mutations.
         """
         if not self.has_key or isinstance(self.message, CallMessage):
             return self.message
@@ -122,9 +121,9 @@ class ClusterCall(Future):
         return self._dispatcher.system.copy_for_wire(self.message)
 
     def resend_through(self, dispatcher: Dispatcher) -> None:
-        """Send the call again through `dispatcher`, that of the next incarnation of this process."""
+        """Retry the call through the dispatcher of this process's next incarnation."""
         self._dispatcher = dispatcher
-        self.place = None
+        self.location = None
         self.request_id = 0
         dispatcher.dispatch(self)
 
@@ -136,33 +135,33 @@ class ClusterCall(Future):
     def fail(self, error: DbgrainsError) -> None:
         if self.abandoned:
             return
-        if self.unsure is None and error.outcome is Outcome.MAY_HAVE_RUN:
-            self.unsure = error
+        if self.unknown_outcome is None and error.outcome is Outcome.MAY_HAVE_RUN:
+            self.unknown_outcome = error
             if self.has_key:
                 self.call_headers = with_header(self.call_headers, UNSURE_HEADER, str(self.timeout_s))
         self.has_begun = None  # the next attempt may go to another member
         if not self._dispatcher.failed(self, error):
             if type(error) is RequestTimeoutError and error.outcome is not Outcome.RAN:
-                error = self._no_answer(error)
+                error = self._timeout_error(error)
             self.settle(error)
 
     def settle(self, error: DbgrainsError) -> None:
-        """End with `error`, without asking the dispatcher.
+        """Fail the call without a retry.
 
-        When an earlier attempt may have run and the last one has not, the caller gets the earlier error instead.
+        If an earlier attempt may have run and the last one did not, the caller gets the earlier error.
         """
-        if self.unsure is not None and error.outcome in (Outcome.NOT_STARTED, Outcome.REJECTED):
-            last, error = error, self.unsure.again()
-            error.add_note(f"It was sent again, and that did not start: {last}")
+        if self.unknown_outcome is not None and error.outcome in (Outcome.NOT_STARTED, Outcome.REJECTED):
+            last, error = error, self.unknown_outcome.again()
+            error.add_note(f"It was retried, and the retry did not start: {last}")
         super().fail(error)
 
     def withdraw(self) -> None:
-        """Withdraw the call after its caller was cancelled. Another member may begin it before it learns of that."""
+        """Cancel the call. A remote member may start it before the cancellation arrives."""
         super().cancel()
-        self._dispatcher.withdraw(self)
+        self._dispatcher.cancel(self)
 
     async def answer(self) -> Any:
-        """Wait for the answer, and withdraw the call if the caller is cancelled. A plain `await` doesn't do that."""
+        """Await the response. Unlike a plain `await`, this cancels the call if the caller is cancelled."""
         try:
             return await self
         except asyncio.CancelledError:
@@ -170,34 +169,34 @@ class ClusterCall(Future):
             raise
 
     def reason_after(self, error: DbgrainsError) -> DbgrainsError:
-        """The reason why the call has not run. That stays the same if `error` leads back to a refusing member."""
-        leads_back = isinstance(error, MovedError) and error.member_id in self.refused_by
-        return self.last_error if leads_back and self.last_error is not None else error
+        """Why the call has not run. A redirect to a member that already rejected it does not replace the rejection."""
+        is_redirected_back = isinstance(error, MovedError) and error.member_id in self.refused_by
+        return self.last_error if is_redirected_back and self.last_error is not None else error
 
     def out_of_time(self, error: DbgrainsError) -> DbgrainsError:
-        """Error for a caller whose time ends while the call waits for its next attempt after `error`."""
+        """The error for a call that times out while it waits to be retried after `error`."""
         error = self.reason_after(error)
         if isinstance(error, NoMemberForKindError | StorageUnavailableError | MessageError):
-            return error.again()  # this error says more than a timeout
+            return error.again()  # more informative than a timeout
         if isinstance(error, OverloadedError):
             return QueueTimeoutError(
-                f"{self._name()} did not start within {self.timeout_s:g} s, although it was sent again: {error}",
+                f"{self._name()} did not start within {self.timeout_s:g} s, despite retries: {error}",
                 waited_s=self.timeout_s,
             )
-        what, outcome = f"found no place within {self.timeout_s:g} s, so it did not start", Outcome.NOT_STARTED
+        what, outcome = f"was not delivered within {self.timeout_s:g} s, so it did not start", Outcome.NOT_STARTED
         if error.outcome is not Outcome.NOT_STARTED:
-            what, outcome = f"got no answer within {self.timeout_s:g} s; it may have run", Outcome.MAY_HAVE_RUN
+            what, outcome = f"got no response within {self.timeout_s:g} s; it may have run", Outcome.MAY_HAVE_RUN
         timeout = RequestTimeoutError(f"{self._name()} {what}; last: {error}", outcome=outcome)
         timeout.__cause__ = error
         return timeout
 
     def expire(self) -> None:
-        """End the call at its deadline. The receiver or the outbox may see the deadline first, and call `fail`."""
+        """Time out the call. The receiver may notice the deadline first, and call `fail` instead."""
         self._dispatcher.expire_sent(self)
         if self.abandoned:
             super().expire()
-        elif not self._dispatcher.gone(self) and not self._is_with_an_older_member:
-            self.settle(self._no_answer())
+        elif not self._dispatcher.discard(self) and not self._will_be_refused:
+            self.settle(self._timeout_error())
         elif self.has_begun is False:
             self.settle(turn_not_reached(f"{self._name()}, which had {self.timeout_s:g} s,", "its grain"))
         elif self.last_error is not None:
@@ -205,24 +204,23 @@ class ClusterCall(Future):
         else:
             self.settle(
                 RequestTimeoutError(
-                    f"{self._name()} found no place within {self.timeout_s:g} s, so it did not start",
+                    f"{self._name()} was not delivered within {self.timeout_s:g} s, so it did not start",
                     outcome=Outcome.NOT_STARTED,
                 )
             )
 
     @property
-    def _is_with_an_older_member(self) -> bool:
-        """True if the last attempt went to a member that can't read the call, as it has said before."""
-        is_unread = isinstance(self.last_error, MessageError)
-        return is_unread and self.place is not None and self.place.member_id in self.refused_by
+    def _will_be_refused(self) -> bool:
+        """True if the last attempt went to a member that could not decode the call before, so it cannot have run."""
+        return isinstance(self.last_error, MessageError) and self.host_id in self.refused_by
 
-    def _no_answer(self, cause: RequestTimeoutError | None = None) -> RequestTimeoutError:
-        """Error for a deadline that passed after the call was sent. `cause` may know whether it ran."""
+    def _timeout_error(self, cause: RequestTimeoutError | None = None) -> RequestTimeoutError:
+        """The error for a call that was sent and then timed out. `cause` may report whether it ran."""
         outcome = Outcome.MAY_HAVE_RUN if cause is None else cause.outcome
-        where = f" from {self.place.member_id}" if self.place is not None else ""
+        where = f" from {self.location.member_id}" if self.location is not None else ""
         known = "it did not start" if outcome is Outcome.NOT_STARTED else "it may have run"
         error = RequestTimeoutError(
-            f"{self._name()} got no answer{where} within {self.timeout_s:g} s; {known}", outcome=outcome
+            f"{self._name()} got no response{where} within {self.timeout_s:g} s; {known}", outcome=outcome
         )
         error.__cause__ = cause
         return error
@@ -231,6 +229,3 @@ class ClusterCall(Future):
         if isinstance(self.message, CallMessage):
             return self.message.method.of(self.identity)
         return f"request {type(self.message).__name__} to {self.kind}/{self.identity:.80}"
-
-    def __repr__(self) -> str:
-        return f"ClusterCall({self.kind}/{self.identity}, #{self.number}, {'done' if self.abandoned else 'pending'})"

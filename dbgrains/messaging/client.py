@@ -105,7 +105,7 @@ class RequestPath(Requests):
     """The caller's side of a cluster. `Cluster` extends it, and connects it to each new incarnation."""
 
     # Every call reads these, and slots keep that fast on a wide class: see `ActorSystem.__slots__`.
-    __slots__ = ("_dispatcher", "_hosted", "_inline_left", "_request_timeout_s", "_routes")
+    __slots__ = ("_dispatcher", "_hosted", "_inline_left", "_request_timeout_s", "_routes", "hosting_hints")
 
     def __init__(self, request_timeout_s: float) -> None:
         self._request_timeout_s = request_timeout_s
@@ -115,6 +115,8 @@ class RequestPath(Requests):
         self._routes: Mapping[tuple[str, str], object] = {}
         """The dispatcher's routes: grains with calls that a new call must not overtake."""
         self._inline_left = INLINE_BUDGET
+        self.hosting_hints: dict[str, str] = {}
+        """By kind: how to fix a NoMemberForKindError. For kinds that an extension provides."""
 
     async def send_request(
         self, identity: str, kind: str, message: object, timeout: float | None = None, headers: Headers | None = None
@@ -169,13 +171,13 @@ class RequestPath(Requests):
         if identity in hosted.active:
             return hosted.active[identity]
         dispatcher = self._dispatcher
-        if dispatcher is None or identity in dispatcher.cache.places.get(kind, ()):
+        if dispatcher is None or identity in dispatcher.cache.locations.get(kind, ()):
             return None
         return dispatcher.start_here(hosted, identity)
 
     def is_away(self, kind: str, identity: str) -> bool:
         """True if calls to the grain are backing off, for example because its member has crashed."""
-        return self._dispatcher is not None and self._dispatcher.is_away(kind, identity)
+        return self._dispatcher is not None and self._dispatcher.is_backing_off(kind, identity)
 
     async def get(
         self, identity: str, kind: str, timeout: float | None = None, *, headers: Headers | None = None
@@ -199,7 +201,9 @@ class RequestPath(Requests):
             raise self._not_running(f"request to {kind}/{identity:.80}")
         call = ClusterCall(dispatcher, kind, identity, Activate(), timeout, None)
         error = UnknownMessageTypeError(f"a message for {kind}/{identity:.80} is of an unknown type")
-        dispatcher.unread.send_on(call, refused_by, error)
+        error.by_receiver = True
+        if not (refused_by and dispatcher.reroute(call, error, refused_by)):
+            call.settle(error)
         await call.answer()
 
     def begin_request(
@@ -223,7 +227,7 @@ class RequestPath(Requests):
         dispatcher = self._dispatcher or self._dispatcher_while_joining()
         if dispatcher is None:
             raise self._not_running(f"request to {kind}/{identity:.80}")
-        dispatcher.check_loop()
+        self.system.check_loop()
         timeout_s = self._request_timeout_s if timeout is None else timeout
         call = ClusterCall(dispatcher, kind, identity, message, timeout_s, headers)
         if failed is None:

@@ -1,39 +1,36 @@
-"""Retry rules of a request: whether, when and where it is sent again after a failed attempt.
+"""The retry rules: whether, when and where a failed call is sent again.
 
-A request that certainly did not start is sent again. A request that may have run is sent again only if the caller
-allowed it (an idempotent or readonly method, or a key). A request that ran, or was refused on purpose, is never sent
-again.
+A call that certainly did not start is retried. A call that may have run is retried only if the caller has opted in,
+with an idempotent or read-only method or an idempotency key. A call that ran, or was rejected on purpose, is not.
 
-    answer                                         next step
-    ---------------------------------------------  ---------------------------------------------------
-    ran, refused, malformed, failed to activate    Raise
-    may have run                                   Raise; when `repeatable`: Wait, then send it again
-    moved to another member                        Follow; after HOPS_MAX hops in a row: Wait
-    moved to a member that was just unreachable    Relay: through a member that may reach it; without one: Wait
-    not here (stale place, other incarnation)      ForgetPlace and send at once; after another hop: Wait
-    unreachable                                    ForgetPlace, avoiding that member; after two hops: Wait
-    no member hosts the kind                       Wait (a change of the topology ends the pause)
-    withdrawn by a member that stopped             Wait (the same)
-    overloaded, for good                           Raise: the request has waited in line, or must not wait
-    overloaded                                     Wait: members of 0.1.0 have no waiting lines, and not all limits are
-                                                   queues
-    storage away                                   ForgetPlace, avoiding that member: perhaps only that member cannot
-                                                   reach it; after two hops: Raise
-    failed to activate or storage away, and        Wait instead of Raise, since the error would be lost. Calls with
-    a call has no caller                           a caller get it
-    any wait that would end after the deadline     Wait for half of the time that is left; Raise when that is
-                                                   shorter than the shortest wait
+    error                                      next step
+    -----------------------------------------  -----------------------------------------------------------------
+    ran, rejected, invalid, activation failed  Raise
+    may have run                               Raise; Wait if `repeatable`
+    moved to another member                    Follow; Wait after HOPS_MAX hops in a row
+    moved to an unreachable member             Relay through another member; Wait if there is none
+    not here (stale location)                  Relocate; Wait after one hop
+    unreachable                                Relocate, avoiding that member; Wait after two hops
+    storage unavailable                        Relocate, avoiding that member, which may be the only one cut off
+                                               from the database; Raise after two hops
+    no member hosts the kind                   Wait (a membership change ends any Wait)
+    cancelled by a member that stopped         Wait
+    overloaded, final                          Raise: the call has already been in a wait queue, or must not wait
+    overloaded                                 Wait: not every limit has a wait queue
 
-Every wait is at least `retry_min_s / 2`, so the deadline bounds the number of attempts. No wait goes far
-past the end of the lease of the last known owner: if the owner is dead, another member can have the identity from then
-on.
+A buffered one-way call has no caller to raise an error to. After a failed activation or a storage outage it gets Wait
+instead of Raise, while the calls that have a caller fail.
 
-Start reading with `next_step`. Nothing here sends or waits; `router` does that.
+A Wait that would pass the deadline is cut to half of the remaining time, and becomes Raise if that is too short. Every
+Wait lasts at least `retry_min_s / 2`, so the deadline limits the number of attempts. No Wait lasts much longer than the
+last known owner's lease: if that owner has crashed, another member can activate the grain from then on.
+
+This module only decides. `Dispatcher.failed` applies `may_retry`, and `route` carries out `next_step`.
 """
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final, TypeAlias
 
 from dbgrains.errors import (
@@ -49,46 +46,52 @@ from dbgrains.errors import (
 from dbgrains.util.backoff import backoff_s
 
 HOPS_MAX: Final = 4
-"""Steps in a row without a pause. Two are usual (a stale place, then a redirect)."""
+"""Consecutive retries without a backoff. Two are normal: a stale location, then a redirect."""
 
-NEXT_START_MAX_S: Final = 0.25
-"""Longest pause after a failed start for calls without a caller. With longer ones more of them run out of time."""
+REACTIVATION_BACKOFF_MAX_S: Final = 0.25
+"""Longest backoff after a failed activation, for buffered one-way calls. A longer one makes more of them time out."""
+
+WRONG_LOCATION: Final = (MovedError, NotHereError, UnreachableError)
 
 
 @dataclass(frozen=True, slots=True)
 class Attempt:
-    """State of a request after its latest failure."""
+    """The state of a route's calls after their latest failure."""
 
     now: float
     deadline: float
     waits: int
-    """Number of pauses so far."""
+    """Backoffs so far."""
 
     hops: int
-    """Steps without a pause since the last pause."""
+    """Retries since the last backoff."""
 
     repeatable: bool
-    """True if the request may be sent again although it may have run."""
+    """True if the call may be retried even if it may have run."""
 
     jitter: float
     """Random number from [0, 1)."""
 
     unreachable: frozenset[str] = frozenset()
-    """Members that could not be reached since the last pause."""
+    """Members that were unreachable since the last backoff."""
 
     lease_ends: float = 0.0
-    """Time at which the lease of the last known owner ends, if it is not renewed; 0 when unknown."""
+    """When the last known owner's lease expires unless it is renewed. 0 if unknown."""
 
     relays: bool = False
-    """True if there is a member that may reach the unreachable ones."""
+    """True if a member is available to relay the call."""
 
     has_no_caller: bool = False
-    """True if one of the calls that wait together is a one-way call whose caller has gone on."""
+    """True if one of the calls is a buffered one-way call."""
+
+
+FIRST_ATTEMPT: Final = Attempt(now=0.0, deadline=0.0, waits=0, hops=0, repeatable=True, jitter=0.0)
+"""The initial state of a route. It is `repeatable` because a route only queues calls that have passed `may_retry`."""
 
 
 @dataclass(frozen=True, slots=True)
 class Follow:
-    """Send at once to the member that was named."""
+    """Retry immediately at the member that the redirect names."""
 
     member_id: str
     address: str
@@ -96,56 +99,56 @@ class Follow:
 
 @dataclass(frozen=True, slots=True)
 class Relay:
-    """Send at once to the member that was named, through another member."""
+    """Retry immediately at the member that the redirect names, through another member."""
 
 
 @dataclass(frozen=True, slots=True)
-class ForgetPlace:
-    """Forget the remembered place, ask the lookup again, and send at once."""
+class Relocate:
+    """Query the lookup again, and retry immediately."""
 
-    avoid_place: bool
-    """True to choose another member if there is one: the last one could not be reached."""
+    avoid_member: bool
+    """True to prefer a different member."""
 
 
 @dataclass(frozen=True, slots=True)
 class Wait:
-    """Forget the remembered place, pause, then ask the lookup again and send."""
+    """Back off, query the lookup again, and retry."""
 
     until: float
     fails_callers: bool = False
-    """True if only calls without a caller wait. The others get the error now."""
+    """True if only buffered one-way calls are retried. The other calls fail now."""
 
 
 @dataclass(frozen=True, slots=True)
 class Raise:
-    """Give the error to the caller."""
+    """Raise the error to the caller."""
 
     out_of_time: bool
-    """True if there would have been another attempt with more time."""
+    """True if the call would have been retried with more time."""
 
 
-Step: TypeAlias = Follow | Relay | ForgetPlace | Wait | Raise
+Step: TypeAlias = Follow | Relay | Relocate | Wait | Raise
 
 
 def next_step(error: DbgrainsError, attempt: Attempt, *, retry_min_s: float, retry_max_s: float) -> Step:
-    """Return the next step after `error`. This ends: no step goes past the deadline, and pauses grow."""
-    if not may_send_again(error, repeatable=attempt.repeatable, has_no_caller=attempt.has_no_caller):
+    """The next step after `error`. Retries always end, because backoffs grow and no step passes the deadline."""
+    if not may_retry(error, repeatable=attempt.repeatable, has_no_caller=attempt.has_no_caller):
         return Raise(out_of_time=False)
     if attempt.now >= attempt.deadline:
         return Raise(out_of_time=True)
     wait_s = backoff_s(attempt.waits, first_s=retry_min_s, max_s=retry_max_s, jitter=0.5, random=attempt.jitter)
-    fails_callers = attempt.has_no_caller and _is_failed_start(error)
+    fails_callers = attempt.has_no_caller and _is_failed_activation(error)
     if fails_callers:
-        wait_s = min(wait_s, NEXT_START_MAX_S)
+        wait_s = min(wait_s, REACTIVATION_BACKOFF_MAX_S)
     match error:
         case MovedError() if attempt.hops < HOPS_MAX and error.member_id not in attempt.unreachable:
             return Follow(error.member_id, error.address)
         case MovedError() if attempt.hops < HOPS_MAX and attempt.relays:
             return Relay()
         case NotHereError() if attempt.hops < 1:
-            return ForgetPlace(avoid_place=False)
+            return Relocate(avoid_member=False)
         case UnreachableError() | StorageUnavailableError() if attempt.hops < 2:
-            return ForgetPlace(avoid_place=True)
+            return Relocate(avoid_member=True)
         case StorageUnavailableError() if not fails_callers:
             return Raise(out_of_time=False)
     if attempt.lease_ends > attempt.now:
@@ -158,22 +161,30 @@ def next_step(error: DbgrainsError, attempt: Attempt, *, retry_min_s: float, ret
     return Wait(attempt.now + wait_s, fails_callers)
 
 
-def may_send_again(error: DbgrainsError, *, repeatable: bool, has_no_caller: bool = False) -> bool:
-    """True if the request may be sent again, and that has a chance to help."""
-    if has_no_caller and _is_failed_start(error):
+def after_step(attempt: Attempt, step: Step, member_id: str) -> Attempt:
+    """The counters after `step` is taken. `member_id` is the member that rejected the attempt, if any."""
+    if isinstance(step, Wait):
+        return replace(attempt, waits=attempt.waits + 1, hops=0, unreachable=frozenset())
+    if isinstance(step, Relocate) and step.avoid_member and member_id:
+        attempt = replace(attempt, unreachable=attempt.unreachable | {member_id})
+    return attempt if isinstance(step, Raise) else replace(attempt, hops=attempt.hops + 1)
+
+
+def may_retry(error: DbgrainsError, *, repeatable: bool, has_no_caller: bool = False) -> bool:
+    """True if a retry is safe and may succeed."""
+    if has_no_caller and _is_failed_activation(error):
         return True
     if not error.retryable or (isinstance(error, OverloadedError) and not is_temporary_overload(error)):
         return False
     return error.outcome is Outcome.NOT_STARTED or (repeatable and error.outcome is Outcome.MAY_HAVE_RUN)
 
 
-def _is_failed_start(error: DbgrainsError) -> bool:
+def _is_failed_activation(error: DbgrainsError) -> bool:
     return isinstance(error, ActivationFailedError | StorageUnavailableError) and error.outcome is Outcome.NOT_STARTED
 
 
 def is_temporary_overload(error: DbgrainsError | None) -> bool:
-    """True for an overload that other callers cause, and that the request can wait out.
-
-    A publisher decides itself about a full topic, which is an error of a subclass.
+    """True for an overload that a retry can outlast. Subclasses, such as the error of a full topic, are left to the
+    caller.
     """
     return type(error) is OverloadedError and not error.is_final

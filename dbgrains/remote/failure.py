@@ -21,6 +21,9 @@ TEXT_CHARACTERS_MAX: Final = 4096
 DETAILS_BYTES_MAX: Final = 64 * 1024
 """The largest details of a GrainError that travel."""
 
+_NEWER_STATE_TEXT: Final = "this member knows versions up to"
+"""0.2.0 sends no `storage_cause`, so its error is recognized by this text."""
+
 _CODE_OF: Final[dict[type[DbgrainsError], Failure.Code]] = {
     errors.RequestError: Failure.REQUEST,
     errors.RequestTimeoutError: Failure.TIMEOUT,
@@ -95,6 +98,8 @@ def encode_failure(request_id: int, error: DbgrainsError) -> Failure:
         failure.retry_after_ms = _ms(error.retry_after_s)
         if isinstance(error, errors.OverloadedError):
             failure.is_final = error.is_final
+        else:
+            failure.storage_cause = Failure.NEWER_STATE if error.is_newer_state else Failure.OUTAGE
         if isinstance(error, errors.QueueTimeoutError):
             failure.waited_ms = max(1, _ms(error.waited_s))
     elif isinstance(error, errors.ClusterStateError) and error.retryable:
@@ -136,6 +141,9 @@ def decode_failure(failure: Failure) -> DbgrainsError:
         error = cls(failure.text, retry_after_s=failure.retry_after_ms / 1000, is_final=failure.is_final)
     elif cls is errors.StorageUnavailableError:
         error = errors.StorageUnavailableError(failure.text, retry_after_s=failure.retry_after_ms / 1000)
+        error.is_newer_state = failure.storage_cause == Failure.NEWER_STATE or (
+            failure.storage_cause == Failure.UNSPECIFIED and _NEWER_STATE_TEXT in failure.text
+        )
     else:
         error = cls(failure.text)
     if isinstance(error, errors.ActorFailedError):

@@ -187,7 +187,7 @@ class ContractCheck:
             and self._fingerprints_of(member_id).get(method.kind) == mine.fingerprint
         )
 
-    def without(self, method: GrainMethod) -> frozenset[str]:
+    def members_without(self, method: GrainMethod) -> frozenset[str]:
         """Members that host the kind of `method` and are known to lack it."""
         kind, mine = method.kind, self._contract(method.kind)
         if mine is None:

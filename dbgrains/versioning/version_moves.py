@@ -1,102 +1,118 @@
-"""VersionMoves: move a grain here from a member that is too old for its callers.
+"""Migrates a grain to this member from a member that is too old for its callers.
 
-A call that an older member couldn't read arrives here with the name of that member (see `unread_calls`). If the grain
-is still active there, this member asks it to end the activation after its turn, and then starts the next one. A grain
-only moves forwards, to a member that was started later: so callers of two versions can't pull it back and forth, and a
-roll-back is a deployment like any other.
+A call that an older member could not decode arrives here with that member's ID (`rerouting`). If the grain is still
+active there, this member asks the owner to deactivate it after the current turn, and then activates it here. The old
+owner redirects later callers to this member.
 
-The older member sends later callers here. Members of e41f445 and 0.1.0 can't: they only know the `PoisonPill`, and
-start the grain again for the next call. So this member asks for the grant many times in a row, to get it in between.
+A grain only migrates to a member that started later. So callers of two versions cannot pull it back and forth, and a
+rollback works like any other deployment.
 """
 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
+from dbgrains.activation.activate import moved
+from dbgrains.activation.call_chain import call_name, calls_in
+from dbgrains.activation.delivery import refuse
 from dbgrains.activation.hosted_kind import RecentFailure
-from dbgrains.actor.messages import POISON_PILL
-from dbgrains.actor.pid import PID
-from dbgrains.errors import ActivationFailedError, MessageError, MovedError, NotHereError, RequestError
+from dbgrains.errors import ActivationFailedError, MessageError, MovedError, RequestError
 from dbgrains.interfaces.plugins import Admission, Elsewhere, Later
 from dbgrains.logger import get_logger
-from dbgrains.model.identity import ClusterIdentity, key_form
+from dbgrains.model.identity import ClusterIdentity
 from dbgrains.model.topology import is_older
-from dbgrains.versioning.rerouting import refused_by
+from dbgrains.versioning.rerouting import Rerouting, refused_by
 
 if TYPE_CHECKING:
-    from dbgrains.activation.hosted_kind import HostedKind, PendingActivation
+    from dbgrains.activation.hosted_kind import PendingActivation
+    from dbgrains.actor.process import Headers
     from dbgrains.cluster.node import Node
     from dbgrains.interfaces.plugins import IdentityLookup
+    from dbgrains.messaging.dispatcher import Dispatcher
+    from dbgrains.versioning.contract_check import ContractCheck
 
 SERVICE: Final = "$moves"
-"""Name of the service that ends a grain here: asked with its kind and identity by the member that takes it over."""
+"""The service that hands over a grain. The request is `[kind, identity]`, from the member that takes the grain."""
 
 TIMEOUT_S: Final = 2.0
-PAUSES_S: Final = (0.0,) * 10 + (0.002, 0.005, 0.01, 0.02)
-"""Pauses between the attempts to get the grant, after each time that the older member was told to end the grain."""
 
-PAUSE_S: Final = 0.05
-"""Pause before it is told again: it may be in a long turn."""
+RELEASE_S: Final = 0.005
+"""How long an idle grain gets to release its grant before this member claims it."""
+
+RETRY_S: Final = 0.05
+"""Delay before the owner is asked again. The grain may be in a long turn."""
 
 FAILING_S: Final = 10.0
-"""Time for which no grain is taken from an older member after one of its kind couldn't start here."""
+"""After a grain fails to activate here, no grain of its kind is taken from an older member for this long."""
 
 log = get_logger(__name__)
 
 
 class VersionMoves:
-    """Moves grains to this incarnation of the member, and away from it."""
+    """Migrates grains to and from one incarnation. Implements `activate.MigrationHooks`."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
         self._failing: dict[str, RecentFailure] = {}
-        """Kinds of which no grain has started here, although they run on older members."""
+        """Kinds that run on older members, but have never been activated successfully here."""
 
-    def start(self) -> None:
-        """Let newer members take over grains from here."""
-        self._node.serve(SERVICE, self._give_up)
+    def start(self, dispatcher: Dispatcher, contracts: ContractCheck) -> None:
+        """Install the hooks, and let newer members take over grains from this member."""
+        dispatcher.on_refused = Rerouting(dispatcher, contracts).on_refused
+        if not self._node.is_client:
+            self._node.activator.migration = self
+            self._node.serve(SERVICE, self._hand_over)
 
-    def is_wanted(self, pending: PendingActivation, owner: Elsewhere) -> bool:
-        """True if a grain that callers want here is to move here from its present owner."""
+    def wants(self, pending: PendingActivation, owner: Elsewhere) -> bool:
         return is_older(owner.member_id, self._node.member.id) and any(
             owner.member_id in refused_by(headers) for _, _, headers, _ in pending.parked
         )
 
-    async def take_over(self, name: ClusterIdentity, owner: Elsewhere, lookup: IdentityLookup) -> Admission:
-        """End the activation on its owner, and ask for the grant. Later: the owner hasn't ended it yet.
-
-        Raises ActivationFailedError while grains of the kind don't start here: so they stay where they work.
-        """
-        failing = self._failing.get(name.kind)
-        if failing is not None and self._node.clock.now() < failing.until:
+    async def on_owned_elsewhere(
+        self, pending: PendingActivation, owner: Elsewhere, lookup: IdentityLookup
+    ) -> Admission:
+        """Raises ActivationFailedError while grains of this kind fail here, so that they stay where they work."""
+        node, grain = self._node, ClusterIdentity(pending.hosted.name, pending.identity)
+        failing = self._failing.get(grain.kind)
+        if failing is not None and node.clock.now() < failing.until:
             raise failing.error.again()
-        await self._end_at(owner, name)
-        for pause_s in PAUSES_S:
-            admission = await lookup.admit(name)
-            if admission != owner:
-                log.info(
-                    "grain moved to a newer version", member=self._node.member.id, peer=owner.member_id, kind=name.kind,
-                    identity=name.identity,
-                )  # fmt: skip
-                return admission
-            await asyncio.sleep(pause_s)
-        return Later(PAUSE_S, f"it is still active on {owner.member_id}, whose version is too old for this call")
+        if (member := node.topology.get(owner.member_id)) is not None:  # a leaving member releases its grants anyway
+            try:
+                await node.ask(member, SERVICE, [grain.kind, grain.identity], TIMEOUT_S)
+            except RequestError as error:
+                log.info("grain handover request failed", member=node.member.id, peer=member.id, error=str(error))
+        await asyncio.sleep(RELEASE_S)
+        admission = await lookup.admit(grain)
+        if not isinstance(admission, Elsewhere) or admission.member_id != owner.member_id:
+            log.info(
+                "grain moved to a newer version", member=node.member.id, peer=owner.member_id, kind=grain.kind,
+                identity=grain.identity,
+            )  # fmt: skip
+            return admission
+        # The grain's current turn may be waiting for a call that is parked here, and the grain cannot move before that
+        # turn ends. Break the deadlock by sending such calls back.
+        own = call_name(grain.kind, grain.identity, "")
+        self._redirect(
+            pending, moved(pending, owner), lambda headers: any(c.startswith(own) for c in calls_in(headers))
+        )
+        return Later(RETRY_S, f"it is still active on {owner.member_id}, whose version is too old for this call")
 
-    def way_back(self, hosted: HostedKind, identity: str, error: ActivationFailedError) -> MovedError | None:
-        """The way to an older member on which grains of the kind run, if none has ever started here.
+    def on_activation_failed(self, pending: PendingActivation, error: ActivationFailedError) -> None:
+        """Redirect callers to an older member if the kind runs there and has never been activated here.
 
-        Then this version is at fault, and not the grain.
+        In that case this version of the application is at fault, and not the grain.
         """
-        node, kind = self._node, hosted.name
+        node, hosted, kind = self._node, pending.hosted, pending.hosted.name
         if hosted.started_count:
-            return None
+            return
         loads = node.gossiper.machine.loads(kind)
         hosts = node.topology.hosting(kind)
-        works = {host.id for host in hosts if loads.get(host.id) and is_older(host.id, node.member.id)}
-        member = node.choose_member(kind, identity, frozenset(host.id for host in hosts if host.id not in works))
-        if member is None or member.id not in works:
-            return None
+        others = frozenset(host.id for host in hosts if not (loads.get(host.id) and is_older(host.id, node.member.id)))
+        member = node.choose_member(kind, pending.identity, others)
+        if member is None or member.id in others:
+            return
         if kind not in self._failing:
             log.warning(
                 "grains do not start in this version, older members run them", member=node.member.id, kind=kind,
@@ -104,31 +120,27 @@ class VersionMoves:
             )  # fmt: skip
             node.notify("grains do not start", f"{kind}: {error}. Older members run them")
         self._failing[kind] = RecentFailure(error, 1, node.clock.now() + FAILING_S)
-        return MovedError(f"{error}; ask {member.id}", member_id=member.id, address=member.address)
+        redirect = MovedError(f"{error}; ask {member.id}", member_id=member.id, address=member.address)
+        hosted.failures[pending.identity].error = redirect  # for calls that arrive during the backoff
+        self._redirect(pending, redirect, lambda _: True)
 
-    async def _end_at(self, owner: Elsewhere, name: ClusterIdentity) -> None:
-        node = self._node
-        member = node.topology.get(owner.member_id)
-        if member is None or node.remote is None:
-            return  # it leaves, and releases its grants by itself
-        try:
-            await node.ask(member, SERVICE, [name.kind, name.identity], TIMEOUT_S)
-        except NotHereError:  # a released version, without this service
-            node.remote.post(
-                PID(member.address, f"@grain/{key_form(name.kind, name.identity)}", member.id), POISON_PILL
-            )
-        except RequestError as error:
-            log.info("grain not asked to move", member=node.member.id, peer=member.id, error=str(error))
+    def _redirect(self, pending: PendingActivation, to: MovedError, selects: Callable[[Headers | None], bool]) -> None:
+        """Redirect the selected parked calls, except those that the destination has already rejected."""
+        for request in pending.take_parked():
+            _, _, headers, _ = request
+            if selects(headers) and to.member_id not in refused_by(headers):
+                refuse(request, to.again(), self._node.system)
+            else:
+                pending.park(request)
 
-    def _give_up(self, asked: object, asker_id: str | None) -> None:
-        """End an activation here, and send its callers to the member that asks."""
+    def _hand_over(self, request: object, asker_id: str | None) -> None:
         node = self._node
         asker = None if asker_id is None else node.topology.get(asker_id)
-        match asked:
+        match request:
             case [str(kind), str(identity)] if asker is not None and is_older(node.member.id, asker.id):
                 hosted = node.activator.kinds.get(kind)
                 cell = None if hosted is None or hosted.is_activating(identity) else hosted.cell(identity)
                 if cell is not None:
-                    node.activator.hand_over(cell, asker)  # asked again while its turn goes on, so it lasts until then
+                    node.activator.hand_over(cell, asker)  # each repeated request extends the redirect
             case _:
-                raise MessageError(f"member {node.member.id} gives grains only to members that were started later")
+                raise MessageError(f"member {node.member.id} hands over grains only to members that started later")

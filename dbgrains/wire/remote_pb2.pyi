@@ -174,7 +174,7 @@ class Goodbye(_message.Message):
     def __init__(self, reason: _Optional[str] = ...) -> None: ...
 
 class Failure(_message.Message):
-    __slots__ = ("request_id", "code", "outcome", "text", "type_name", "original_text", "member_id", "address", "retry_after_ms", "grain_code", "grain_details", "traceback", "chain", "is_final", "waited_ms")
+    __slots__ = ("request_id", "code", "outcome", "text", "type_name", "original_text", "member_id", "address", "retry_after_ms", "grain_code", "grain_details", "traceback", "chain", "is_final", "waited_ms", "storage_cause")
     class Code(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         REQUEST: _ClassVar[Failure.Code]
@@ -255,6 +255,14 @@ class Failure(_message.Message):
     MAY_HAVE_RUN: Failure.Outcome
     RAN: Failure.Outcome
     REJECTED: Failure.Outcome
+    class StorageCause(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+        __slots__ = ()
+        UNSPECIFIED: _ClassVar[Failure.StorageCause]
+        OUTAGE: _ClassVar[Failure.StorageCause]
+        NEWER_STATE: _ClassVar[Failure.StorageCause]
+    UNSPECIFIED: Failure.StorageCause
+    OUTAGE: Failure.StorageCause
+    NEWER_STATE: Failure.StorageCause
     REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
     CODE_FIELD_NUMBER: _ClassVar[int]
     OUTCOME_FIELD_NUMBER: _ClassVar[int]
@@ -270,6 +278,7 @@ class Failure(_message.Message):
     CHAIN_FIELD_NUMBER: _ClassVar[int]
     IS_FINAL_FIELD_NUMBER: _ClassVar[int]
     WAITED_MS_FIELD_NUMBER: _ClassVar[int]
+    STORAGE_CAUSE_FIELD_NUMBER: _ClassVar[int]
     request_id: int
     code: Failure.Code
     outcome: Failure.Outcome
@@ -285,7 +294,8 @@ class Failure(_message.Message):
     chain: _containers.RepeatedScalarFieldContainer[str]
     is_final: bool
     waited_ms: int
-    def __init__(self, request_id: _Optional[int] = ..., code: _Optional[_Union[Failure.Code, str]] = ..., outcome: _Optional[_Union[Failure.Outcome, str]] = ..., text: _Optional[str] = ..., type_name: _Optional[str] = ..., original_text: _Optional[str] = ..., member_id: _Optional[str] = ..., address: _Optional[str] = ..., retry_after_ms: _Optional[int] = ..., grain_code: _Optional[str] = ..., grain_details: _Optional[bytes] = ..., traceback: _Optional[str] = ..., chain: _Optional[_Iterable[str]] = ..., is_final: bool = ..., waited_ms: _Optional[int] = ...) -> None: ...
+    storage_cause: Failure.StorageCause
+    def __init__(self, request_id: _Optional[int] = ..., code: _Optional[_Union[Failure.Code, str]] = ..., outcome: _Optional[_Union[Failure.Outcome, str]] = ..., text: _Optional[str] = ..., type_name: _Optional[str] = ..., original_text: _Optional[str] = ..., member_id: _Optional[str] = ..., address: _Optional[str] = ..., retry_after_ms: _Optional[int] = ..., grain_code: _Optional[str] = ..., grain_details: _Optional[bytes] = ..., traceback: _Optional[str] = ..., chain: _Optional[_Iterable[str]] = ..., is_final: bool = ..., waited_ms: _Optional[int] = ..., storage_cause: _Optional[_Union[Failure.StorageCause, str]] = ...) -> None: ...
 
 class HealthQuery(_message.Message):
     __slots__ = ("service",)

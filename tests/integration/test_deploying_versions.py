@@ -34,7 +34,6 @@ from dbgrains.reminders.memory import MemoryReminderStore
 from dbgrains.reminders.messages import QUEUE_KIND
 from dbgrains.testing.cluster_fixture import ClusterFixture, cluster_of
 from dbgrains.testing.simulation.simulation import Simulation, Stage
-from dbgrains.versioning import version_moves
 from tests.waiting import until
 
 
@@ -77,18 +76,8 @@ async def test_grains_that_are_active_on_an_older_member_move_to_a_newer_one_and
         assert len(list(newer.activations())) == 40
 
 
-def forget_moves(member: Cluster) -> None:
-    """Let a member behave as one of a released version: it takes no grain from older ones, and hands none over."""
-    node = member._running_node("test")
-    node.activator.version_moves = None
-    node.system.registry.remove(version_moves.SERVICE)
-
-
-@pytest.mark.parametrize("released", [False, True], ids=["this version", "a released version"])
-async def test_a_grain_moves_while_it_is_called_all_the_time_and_no_call_fails(released: bool):
+async def test_a_grain_moves_while_it_is_called_all_the_time_and_no_call_fails():
     async with cluster_of(1, kinds=[Old], client=True) as cluster:
-        if released:
-            forget_moves(cluster.members[0])
         answers: list[str] = []
         over = asyncio.Event()
 
@@ -110,12 +99,8 @@ async def test_a_grain_moves_while_it_is_called_all_the_time_and_no_call_fails(r
         assert answers.index("new") <= count + 10
 
 
-@pytest.mark.parametrize("released", [False, True], ids=["this version", "a released version"])
-async def test_an_argument_that_older_members_do_not_know_moves_the_grain(released: bool):
+async def test_an_argument_that_older_members_do_not_know_moves_the_grain():
     async with cluster_of(3, kinds=[Old], client=True) as cluster:
-        if released:
-            for member in cluster.members:
-                forget_moves(member)
         assert await carts(cluster, New, "add", "tea") == {"old"}
         await cluster.add_member([New])
 
@@ -158,7 +143,7 @@ async def test_a_call_waits_for_a_member_that_knows_its_method_and_holds_up_no_o
     async with cluster_of(1, kinds=[Old], client=True) as cluster:
         cart = cluster.client.grain(New, "ada", timeout=20)
         clear = asyncio.create_task(cart.clear())
-        await until(lambda: "UnreadCalls(1)" in repr(cluster.client._dispatcher.unread))
+        await until(lambda: len(cluster.client._dispatcher.rerouting) == 1)
         assert await cart.add("tea") == "old"
         assert not clear.done()
 

@@ -136,7 +136,7 @@ async def test_errors_about_a_call_name_its_method(caller: Cluster):
 
     errors = [await late, *others]
     assert {type(error) for error in errors} == {RequestTimeoutError, QueueTimeoutError}
-    assert str(errors[0]).startswith("shelf/a.wait got no answer")
+    assert str(errors[0]).startswith("shelf/a.wait got no response")
     assert ["shelf/a.look" in str(error) for error in others] == [True] * 3
     assert not [error for error in errors if "Call" in str(error)]
 

@@ -37,7 +37,7 @@ from dbgrains.lookups.db.lease import (
     renewed,
 )
 from dbgrains.lookups.db.storage import LeaseTerms, SaveCode, SaveReply
-from dbgrains.messaging import dispatcher as router
+from dbgrains.messaging import dispatcher, route
 from dbgrains.model import token_floor
 from dbgrains.remote import send_queue as outbox
 from dbgrains.state.memory import StateRecord
@@ -65,7 +65,7 @@ def no_effect_gate(patch: pytest.MonkeyPatch) -> None:
 
 def no_second_look(patch: pytest.MonkeyPatch) -> None:
     """What was sent while its sender might act leaves, however long it has waited."""
-    for module in (router, outbox):
+    for module in (dispatcher, route, outbox):
         patch.setattr(module, "refusal", lambda headers: None)
 
 

@@ -213,10 +213,13 @@ class VersionedCodec:
     def check_known(self, version: int) -> None:
         known = self._history.version
         if version > known:
-            raise StorageUnavailableError(
+            # Callers of 0.2.0 recognize this error by the words "this member knows versions up to".
+            error = StorageUnavailableError(
                 f"{self._what}: version {version} of its type is stored, and this member knows versions up to {known}. "
                 "It was left as it is: members that run the newer program can read it"
             )
+            error.is_newer_state = True
+            raise error
 
     def _upgraded(self, step: Upgrade, value: Any) -> Any:
         """The value in the form of the next version. `step` gets the same as for a value that was stored so."""

@@ -164,7 +164,7 @@ async def test_redirects_in_a_circle_end_with_the_deadline(scene):
     scene.remote.post_request = redirect
     call = scene.call(0, timeout_s=0.5)
 
-    with pytest.raises(RequestTimeoutError, match="found no place within") as info:
+    with pytest.raises(RequestTimeoutError, match="was not delivered within") as info:
         await call
     assert info.value.outcome is Outcome.NOT_STARTED
     assert isinstance(info.value.__cause__, MovedError)
@@ -278,7 +278,7 @@ async def test_a_call_whose_answer_is_late_ends_with_its_deadline(scene):
     call = scene.call(0, timeout_s=0.5)
     await scene.sent(1)
 
-    with pytest.raises(RequestTimeoutError, match=r"got no answer from a.0 within 0.5 s; it may have run") as info:
+    with pytest.raises(RequestTimeoutError, match=r"got no response from a.0 within 0.5 s; it may have run") as info:
         await call
     assert info.value.outcome is Outcome.MAY_HAVE_RUN
 
@@ -295,7 +295,7 @@ async def test_so_many_calls_may_wait_and_no_more():
             await call
     await scene.dispatcher.close(ClusterNotRunningError("the end"))
     for call in calls[:3]:
-        with pytest.raises(Exception, match=r"stopped before it was found|the end"):
+        with pytest.raises(Exception, match=r"stopped before the grain was located|the end"):
             await call
     with pytest.raises(ClusterNotRunningError):
         await scene.call(9)

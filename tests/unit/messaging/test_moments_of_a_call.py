@@ -98,7 +98,7 @@ class Scene:
 
 async def lookup(scene: Scene) -> None:
     dispatcher = scene.caller.cluster._dispatcher
-    locate, dispatcher.locates_at_once = dispatcher.lookup.locate, False
+    locate, dispatcher.locates_inline = dispatcher.lookup.locate, False
 
     async def slowly(*arguments: Any) -> Any:
         await asyncio.sleep(HELD_S)

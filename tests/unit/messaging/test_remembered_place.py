@@ -105,7 +105,7 @@ async def test_a_deadline_that_passes_there_names_the_kind_the_identity_and_the_
 
     caller.sent.take()[0].call.fail(RequestTimeoutError("swept"))
 
-    with pytest.raises(RequestTimeoutError, match=r"user/1 got no answer from b\.0 within 5 s"):
+    with pytest.raises(RequestTimeoutError, match=r"user/1 got no response from b\.0 within 5 s"):
         await asked
 
 

@@ -14,7 +14,7 @@ from dbgrains.backends.memory.membership import InMemoryAgent, InMemoryProvider
 from dbgrains.config import ClusterConfig
 from dbgrains.grains.kind import ClusterKind
 from dbgrains.lookups.single_node import SingleNodeIdentityLookup
-from dbgrains.messaging.dispatcher import SENT_AGAIN_MAX
+from dbgrains.messaging.route import RETRY_BATCH_MAX
 from dbgrains.testing.cluster_fixture import cluster_of
 from tests.integration.grains import Say
 from tests.waiting import until
@@ -92,13 +92,13 @@ async def test_however_many_calls_wait_for_room_all_run_in_order_when_there_is_s
     kind = ClusterKind("kind", Props.from_function(receive))
     async with Cluster(name="test", lookup=SingleNodeIdentityLookup(), kinds=[kind], config=config) as cluster:
         await cluster.request("a", "kind", "work")
-        calls = [asyncio.create_task(cluster.request("b", "kind", number)) for number in range(SENT_AGAIN_MAX + 10)]
+        calls = [asyncio.create_task(cluster.request("b", "kind", number)) for number in range(RETRY_BATCH_MAX + 10)]
         await until(lambda: cluster.is_away("kind", "b"))
 
         await cluster.request("a", "kind", "leave")
         await asyncio.gather(*calls)
 
-    assert log == list(range(SENT_AGAIN_MAX + 10))
+    assert log == list(range(RETRY_BATCH_MAX + 10))
 
 
 async def _hosted_by(member: Cluster, caller: Cluster) -> str:

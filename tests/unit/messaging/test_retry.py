@@ -26,7 +26,7 @@ from dbgrains.errors import (
     TopicOverloadedError,
     UnreachableError,
 )
-from dbgrains.messaging.retry import HOPS_MAX, Attempt, Follow, ForgetPlace, Raise, Relay, Wait, next_step
+from dbgrains.messaging.retry import HOPS_MAX, Attempt, Follow, Raise, Relay, Relocate, Wait, next_step
 
 MOVED = MovedError("moved", member_id="b", address="b:1")
 NOT_HERE = NotHereError("not here")
@@ -76,10 +76,10 @@ def step(error, attempt):
         (MOVED, at(waits=3, unreachable=("b",), lease_ends=3.0), Wait(0.16)),
         (MOVED, at(waits=9, unreachable=("b",), lease_ends=0.5), Wait(0.52)),
         (NOT_HERE, at(waits=9, hops=1, lease_ends=0.5), Wait(0.52)),
-        (NOT_HERE, at(), ForgetPlace(avoid_place=False)),
+        (NOT_HERE, at(), Relocate(avoid_member=False)),
         (NOT_HERE, at(hops=1), Wait(0.02)),
-        (UNREACHABLE, at(), ForgetPlace(avoid_place=True)),
-        (UNREACHABLE, at(hops=1), ForgetPlace(avoid_place=True)),
+        (UNREACHABLE, at(), Relocate(avoid_member=True)),
+        (UNREACHABLE, at(hops=1), Relocate(avoid_member=True)),
         (UNREACHABLE, at(hops=2, waits=1), Wait(0.04)),
         (NoMemberForKindError("nobody"), at(waits=2), Wait(0.08)),
         (RequestCancelledError("stopped"), at(), Wait(0.02)),
@@ -87,12 +87,12 @@ def step(error, attempt):
         (OverloadedError("full", is_final=True), at(), Raise(out_of_time=False)),
         (QueueTimeoutError("full"), at(), Raise(out_of_time=False)),
         (TopicOverloadedError("full"), at(), Raise(out_of_time=False)),
-        (StorageUnavailableError("away"), at(), ForgetPlace(avoid_place=True)),
+        (StorageUnavailableError("away"), at(), Relocate(avoid_member=True)),
         (StorageUnavailableError("away"), at(hops=2), Raise(out_of_time=False)),
         (ActivationFailedError("failed"), at(), Raise(out_of_time=False)),
         (ActivationFailedError("failed"), at(waits=1, has_no_caller=True), Wait(0.04, fails_callers=True)),
         (ActivationFailedError("failed"), at(waits=9, has_no_caller=True), Wait(0.25, fails_callers=True)),
-        (StorageUnavailableError("away"), at(has_no_caller=True), ForgetPlace(avoid_place=True)),
+        (StorageUnavailableError("away"), at(has_no_caller=True), Relocate(avoid_member=True)),
         (StorageUnavailableError("away"), at(hops=2, has_no_caller=True), Wait(0.02, fails_callers=True)),
         (IdentityRefusedError("no"), at(has_no_caller=True), Raise(out_of_time=False)),
         (NOT_HERE, at(hops=1, has_no_caller=True), Wait(0.02)),
@@ -135,7 +135,7 @@ def test_it_ends_before_the_deadline_in_a_bounded_number_of_steps(error, repeata
             case Wait(until):
                 assert now < until < deadline
                 now, hops, waits = until, 0, waits + 1
-            case Follow() | ForgetPlace():
+            case Follow() | Relocate():
                 hops += 1
                 assert hops <= HOPS_MAX
     else:
