@@ -1,6 +1,6 @@
 """RedisServer: a real Redis server for tests, demos and benchmarks, which leaves nothing behind.
 
-    with EmbeddedRedis() as server:
+    with EmbeddedRedis(skip_quarantine=True) as server:
         storage = RedisIdentityStorage(server.url)
 
 `EmbeddedRedis` is the Valkey that the `embedded` extra brings. To test differences between servers there are
