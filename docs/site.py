@@ -40,5 +40,6 @@ def reference() -> str:
     """A page with everything that `dbgrains` exports."""
     stub = (ROOT / "dbgrains" / "__init__.pyi").read_text(encoding="utf-8")
     names = re.findall(r" as (\w+)$", stub, re.MULTILINE)
-    parts = [f"::: dbgrains.{name}\n" for name in sorted(names, key=str.lower) if name != "__version__"]
+    options = {"Cluster": "    options: {inherited_members: true}\n"}  # most of its members are those of the core
+    parts = [f"::: dbgrains.{n}\n{options.get(n, '')}" for n in sorted(names, key=str.lower) if n != "__version__"]
     return "# Reference\n\nAll names that `dbgrains` exports.\n\n" + "\n".join(parts)

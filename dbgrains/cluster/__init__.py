@@ -1,1 +1,10 @@
-"""A member's life cycle: `cluster` is the object that users create, and `node` is one incarnation of it."""
+"""The life cycle of a member, from the construction of a cluster object to its shutdown.
+
+    cluster, lifecycle      the base of the public `Cluster`, and its states: start, rejoin, shutdown
+    extensions              the extension points for capabilities and for users' extensions
+    node                    one incarnation, with its `join` and `leave` procedures and its `topology` listener
+    health                  heartbeats, the event loop watchdog and the hard fence
+    access                  enforcement of the `AccessPolicy`
+
+Start with `Node.start`. The capabilities are wired in by `dbgrains.defaults`, and this package imports none of them.
+"""

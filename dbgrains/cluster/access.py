@@ -1,10 +1,10 @@
-"""Access: whether a caller may do something, asked by all code that serves callers.
+"""Enforcement of a cluster's `AccessPolicy`.
 
-Servers for callers outside the cluster ask `Cluster.access.check(names, action, what)`. The links ask through
-`Access.refusal` and `Access.guard`: once when a process connects, and then once for each name that a client sends
-messages to. Services that answer some messages to all clients say so in `Process.right_for`.
+Servers for external callers call `Cluster.access.check(names, action, what)`. Links call `Access.refusal` once when a
+peer connects, and use the `Access.guard` once for each name that a client sends messages to. Services declare the
+permission that each message needs in `Process.right_for`.
 
-The rules themselves are in `config/access`. A refusal tells the caller what it lacks, and the log names the caller.
+The rules are in `config/access`. A denial tells the caller which permission it lacks, and the log names the caller.
 """
 
 from __future__ import annotations
@@ -30,49 +30,49 @@ if TYPE_CHECKING:
     from dbgrains.remote.serializer import Decode, WireType
 
 GRAINS: Final = frozenset(("@grain", "@place", "@enter"))
-"""Namespaces of grains, see `activator.serve_grain_names`."""
+"""The process namespaces that address grains; see `serve_grain_names`."""
 
-ENDS_ITS_RECEIVER: Final = ("dbgrains.Stop", "dbgrains.PoisonPill")
-"""Types of messages that end the actor or grain that gets them."""
+STOP_MESSAGES: Final = ("dbgrains.Stop", "dbgrains.PoisonPill")
+"""Message types that stop the receiving actor or grain."""
 
-FORGETS_ITS_RECEIVER: Final = "dbgrains.operator.ForgetGrain"
-"""Type of the message that removes what is stored for the grain that gets it."""
+FORGET_MESSAGE: Final = "dbgrains.operator.ForgetGrain"
+"""The message type that deletes the receiving grain's stored data."""
 
 log = get_logger(__name__)
 
 
 class Access:
-    """Answers for one cluster whether callers may do something. Without a policy they may do everything."""
+    """Checks the permissions of callers for one cluster. Without a policy, everything is allowed."""
 
     def __init__(self, policy: AccessPolicy | None, cluster: str) -> None:
         self.policy = policy
         self._refusals = Refusals(log.bind(cluster=cluster))
 
     def check(self, who: Names, action: Action, what: str = "") -> None:
-        """Raise AccessDeniedError if a caller with these names may not do it.
+        """Raise AccessDeniedError if a caller with these names lacks the permission.
 
-        `who` is one name or several: those in its certificate, or what your own authentication calls it. `what` is the
-        kind for `Action.CALL`, and otherwise a word for the log, such as "drain".
+        `who` is one name or several: the names in the caller's certificate, or its name in your own authentication.
+        `what` is the kind for `Action.CALL`, and otherwise a word for the log, such as "drain".
         """
         if self.policy is not None and (reason := self._refusal(self.policy, who, action, what)) is not None:
             raise AccessDeniedError(reason)
 
     def allows(self, who: Names, action: Action, what: str = "") -> bool:
-        """True if `check` would not raise. Nothing is logged: for pages that show only what their reader may do."""
+        """True if `check` would not raise. Logs nothing, so a page can use it to hide what its user may not do."""
         return self.policy is None or not self.policy.enforced or self.policy.allows(who, action, what)
 
     def refusal(self, names: Sequence[str], peer: Hello) -> str | None:
-        """The reason why a process with these names may not connect as a member, or as a client; None if it may."""
+        """The reason why a peer with these names may not connect as a member or client. None if it may."""
         policy = self.policy
         if policy is None or (peer.is_client and policy.knows(names)):
             return None
         if not peer.is_client:
             return self._refusal(policy, names, Action.JOIN, peer.member_id)
-        reason = f"{name_of(names)} may do nothing in this cluster: no setting of its AccessPolicy has one of its names"
+        reason = f"{name_of(names)} has no permissions in this cluster: its AccessPolicy lists none of its names"
         return self._refused(policy, names, reason)
 
     def guard(self, names: Sequence[str], peer: Hello, inbound: Inbound) -> ClientGuard | None:
-        """The limits for a stream of this peer; None for a member, which may do everything."""
+        """The filter for the messages of this peer's stream. None for a member, which may do everything."""
         if self.policy is None or not peer.is_client or self.policy.allows(names, Action.JOIN):
             return None
         return ClientGuard(self, names, inbound)
@@ -88,12 +88,9 @@ class Access:
         self._refusals.add("access would be denied", name_of(who), reason)
         return None
 
-    def __repr__(self) -> str:
-        return f"Access({self.policy})"
-
 
 class ClientGuard:
-    """Lets a client reach what its names allow. Belongs to one stream."""
+    """Restricts one stream of a client to the receivers and message types that its names allow."""
 
     def __init__(self, access: Access, names: Sequence[str], inbound: Inbound) -> None:
         self._access = access
@@ -101,30 +98,30 @@ class ClientGuard:
         self._inbound = inbound
 
     def target(self, name: str) -> Target:
-        """The receiver for a name: the usual one for a grain that this client may call, otherwise one that refuses."""
+        """Resolve a receiver. Grains are checked once, here; all other receivers are checked for each message."""
         kind = kind_in(name)
         found = self._inbound.target(name)
         if kind is None:
             return name, partial(self._guarded, found[1])
         if (error := self._error(Right(Action.CALL, kind))) is None:
             return found
-        refusing = _Refusing(error)
+        refusing = _Denied(error)
         return name, lambda: refusing
 
     def decoder(self, wire: WireType) -> Decode:
-        """The decoder for a type of messages. A client that may call only some kinds must not end their grains."""
+        """The decoder for a message type. A client that may call only some kinds must not stop their grains."""
         access, names, name = self._access, self._names, split_wire_type(wire)[1]
-        if name in ENDS_ITS_RECEIVER:
+        if name in STOP_MESSAGES:
             may_send = access.allows(names, Action.OPERATE) or access.allows(names, Action.CALL, EVERY_KIND)
         else:
-            may_send = name != FORGETS_ITS_RECEIVER or access.allows(names, Action.OPERATE)
+            may_send = name != FORGET_MESSAGE or access.allows(names, Action.OPERATE)
         if not may_send:
-            return self._refuse_to_end
+            return self._deny_message
         return self._inbound.serializers.decoder(wire)
 
-    def _refuse_to_end(self, _: bytes) -> object:
+    def _deny_message(self, _: bytes) -> object:
         raise AccessDeniedError(
-            f"{name_of(self._names)} may not end actors or grains, nor forget them: AccessPolicy.operators may"
+            f"{name_of(self._names)} may not stop actors or grains, or delete their data; AccessPolicy.operators may"
         )
 
     def _guarded(self, find: Finder) -> Process | None:
@@ -140,7 +137,7 @@ class ClientGuard:
 
 
 class _Guarded(Process):
-    """Receiver that decides about each message of a client: a service, or an actor that is no grain."""
+    """Wraps a service or a plain actor, and checks each message that a client sends to it."""
 
     __slots__ = ("_error_of", "_process")
 
@@ -158,13 +155,13 @@ class _Guarded(Process):
             sender.fail(error)
 
     def post_system(self, message: object) -> None:
-        # Watching changes nothing, and the end of a client's actor concerns only those that watch it.
+        # Watching has no side effects, and Terminated from a client's actor only affects its watchers.
         if isinstance(message, Watch | Unwatch | Terminated) or self._error_of(Right(Action.OPERATE, "stop")) is None:
             self._process.post_system(message)
 
 
-class _Refusing(Process):
-    """Receiver that refuses everything a client sends to a grain."""
+class _Denied(Process):
+    """Replaces a grain that the client may not call, and fails every request."""
 
     __slots__ = ("_error",)
 
@@ -182,7 +179,7 @@ class _Refusing(Process):
 
 
 def kind_in(target: str) -> str | None:
-    """The kind of the grain that a name stands for, also behind a relay; None if it is no grain's name."""
+    """The kind of the grain that a process name addresses, directly or through a relay. None for other names."""
     namespace, _, rest = target.partition("/")
     if namespace == RELAY:
         namespace, _, rest = rest.partition("/")[2].partition("/")

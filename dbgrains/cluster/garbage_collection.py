@@ -1,8 +1,8 @@
-"""Garbage collection in a process with a cluster: full collections come seldom.
+"""Make full garbage collections rare while a cluster runs in this process.
 
-A full collection goes through all activations while the event loop stands still, and finds next to nothing: an
-activation that has ended is freed without it. By default there is one whenever the number of objects has grown by a
-quarter, even if these are only calls under way: with 100,000 activations half of the time went into it.
+A full collection traverses all activations while the event loop is blocked, and finds almost nothing, because
+deactivated grains are freed by reference counting. By default Python runs one whenever the number of objects has grown
+by a quarter, even if the growth is only in-flight calls. With 100,000 activations that took half of the CPU time.
 """
 
 from __future__ import annotations
@@ -13,15 +13,16 @@ from typing import Final
 from weakref import WeakSet
 
 THRESHOLD: Final = (50_000, 2, 20)
-"""Thousands of calls at once are no reason for a collection: most of their objects are gone a moment later. Full
-collections come after two million new objects that live on, which is some 250,000 calls or activations."""
+"""High enough that thousands of concurrent calls, whose objects are short-lived, trigger no collection. A full
+collection follows two million surviving objects, which is about 250,000 calls or activations.
+"""
 
 _DEFAULTS: Final = frozenset({(700, 10, 10), (2_000, 10, 10), (2_000, 10, 0)})
-"""Thresholds of CPython 3.11 to 3.14. An application that has set others keeps them."""
+"""The default thresholds of CPython 3.11 to 3.14. Other values were set by the application and are not changed."""
 
 
 class CollectionThreshold:
-    """The thresholds of this process while at least one of its clusters runs."""
+    """Raises the process's GC thresholds while at least one cluster runs."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -29,7 +30,7 @@ class CollectionThreshold:
         self._before: tuple[int, int, int] | None = None
 
     def raise_for(self, cluster: object) -> None:
-        """Collect seldom from now on, unless the application has decided on its own thresholds."""
+        """Raise the thresholds, unless the application has set its own."""
         with self._lock:
             self._clusters.add(cluster)
             found = gc.get_threshold()
@@ -38,7 +39,7 @@ class CollectionThreshold:
                 gc.set_threshold(*THRESHOLD)
 
     def restore_after(self, cluster: object) -> None:
-        """Put the thresholds back after the last cluster, unless the application has set others meanwhile."""
+        """Restore the thresholds after the last cluster, unless the application has changed them since."""
         with self._lock:
             self._clusters.discard(cluster)
             if self._clusters or self._before is None:
@@ -49,4 +50,4 @@ class CollectionThreshold:
 
 
 threshold: Final = CollectionThreshold()
-"""One for the process, as the thresholds are."""
+"""A singleton, because the thresholds are global to the process."""

@@ -1,11 +1,9 @@
-"""Health of this member: its heartbeat, a watchdog for the event loop, and the hard fence.
+"""Three ways to deal with a blocked event loop on this member.
 
-All three are about an event loop that does not run in time:
-
-    Heartbeat    figures that the member gossips. They are made on the event loop, never in a thread, so that a member
-                 with a blocked loop falls silent and is blocked.
-    Watchdog     names the turn that blocks the loop, in the log and as an event. It never acts.
-    HardFence    lets the kernel end the process when the loop is too late to suspend grains whose lease has ended.
+Heartbeat    the load figures that the member gossips. They are produced on the event loop, never in a thread, so a
+             member with a blocked loop stops sending them and is declared dead.
+Watchdog     reports the turn that blocks the loop, in the log and as an event. It never intervenes.
+HardFence    has the kernel kill the process if the loop cannot suspend grains before their lease expires.
 """
 
 from __future__ import annotations
@@ -35,14 +33,14 @@ if TYPE_CHECKING:
     from dbgrains.util.clock import CoarseClock
 
 LAG_INTERVAL_S: Final = 0.1
-"""Time between two measurements of the lateness of the event loop."""
+"""The interval between measurements of event loop lag."""
 
 MARK_INTERVAL_S: Final = 0.1
 
 FRAMES_MAX: Final = 25
 
 LEAD_S: Final = 0.5
-"""Time by which the kernel acts before the lease ends in the database."""
+"""The time between the kernel's kill and the expiry of the lease in the database."""
 
 _NOW_S: Final = 0.001
 
@@ -50,18 +48,20 @@ log = get_logger(__name__)
 
 
 class Heartbeat:
+    """Builds this member's heartbeats, and measures event loop lag for them."""
+
     def __init__(self, me: Callable[[], Member], kinds: Iterable[HostedKind], coarse: CoarseClock) -> None:
-        """`coarse` is refreshed with each measurement, so that it tells since when a turn has been running."""
+        """Each lag measurement also refreshes `coarse`, the clock that timestamps the start of turns."""
         self.state = MemberState.JOINING
         self.stalled = ""
-        """Length and place of the last block of the loop; part of the next heartbeat only."""
+        """The duration and location of the last stall. Sent in the next heartbeat only."""
         self.busy = 0.0
         self.relief = 0.0
         self._me = me
         self._kinds = kinds
         self._coarse = coarse
         self._lag_s = 0.0
-        self._told_lag_s = 0.0
+        self._reported_lag_s = 0.0
         self._due = 0.0
         self._timer: asyncio.TimerHandle | None = None
 
@@ -77,9 +77,9 @@ class Heartbeat:
             self._timer = None
 
     def __call__(self) -> MemberHeartbeat:
-        """Return a heartbeat with the present figures. Troubles since the last one are told once."""
+        """Build the next heartbeat. The lag and any stall since the previous one are reported only once."""
         lag_s, self._lag_s = self._lag_s, 0.0
-        self._told_lag_s = lag_s
+        self._reported_lag_s = lag_s
         stalled, self.stalled = self.stalled, ""
         state = MemberState.STALLED if stalled and self.state is MemberState.ACTIVE else self.state
         counts = {hosted.name: len(hosted.active) for hosted in self._kinds}
@@ -96,8 +96,8 @@ class Heartbeat:
 
     @property
     def loop_lag_s(self) -> float:
-        """Largest delay of the event loop since the heartbeat before the last one."""
-        return max(self._lag_s, self._told_lag_s)
+        """The maximum event loop lag in the current and the previous heartbeat interval."""
+        return max(self._lag_s, self._reported_lag_s)
 
     def _measure(self, loop: asyncio.AbstractEventLoop) -> None:
         now = loop.time()
@@ -119,37 +119,38 @@ class MemberNotice:
 
 @dataclass(frozen=True, slots=True)
 class LoopStalled:
-    """Event on the event stream of the system: the event loop was blocked, and runs again."""
+    """Published on the event stream when the event loop resumes after it was blocked."""
 
     for_s: float
-    """Time since the last mark of the loop, which may be a tenth of a second before the turn began."""
+    """The time since the watchdog last saw the loop run, which is up to 0.1 s before the blocking turn started."""
 
     kind: str
-    """Kind of the grain whose turn blocked the loop; empty if no grain was found on the stack."""
+    """The kind of the grain whose turn blocked the loop. Empty if no grain was found on the stack."""
 
     identity: str
     stack: str
-    """Stack of the thread of the loop when the block was noticed, innermost frame last. Empty if the loop ran again at
-    that moment."""
+    """The stack of the loop's thread when the stall was detected, innermost frame last. Empty if the loop resumed
+    before the stack was read.
+    """
 
 
 class Watchdog:
-    """Names the turn that blocks the event loop.
+    """Finds the turn that blocks the event loop.
 
-    A blocked loop cannot renew leases, answer or log, and afterwards the cause is hard to find. So a thread watches
-    from outside. The loop sets a mark ten times a second. When the mark is too old, the thread reads the stack of the
-    loop's thread and looks for the grain whose turn is on it. It logs at once, while the loop is still blocked. The
-    event follows when the loop runs again, with the whole time.
+    A blocked loop cannot renew leases, respond or log, and the cause is hard to find afterwards, so a thread watches
+    it. The loop writes a timestamp ten times a second. When the timestamp is too old, the thread reads the stack of the
+    loop's thread, finds the grain on it, and logs it while the loop is still blocked. `LoopStalled` follows when the
+    loop resumes, with the full duration.
     """
 
     def __init__(self, stalled_after_s: float, report: Callable[[LoopStalled], None], **names: str) -> None:
-        """`report` is called on the loop. `names` are fields of the log line."""
+        """`report` is called on the event loop. `names` become fields of the log event."""
         self._stalled_after_s = stalled_after_s
         self._report = report
         self._names = names
         self._marked_at = 0.0
         self._found: tuple[float, str, str, str] | None = None
-        """The old mark, and the kind, identity and stack that were found."""
+        """The timestamp before the last detected stall, and the kind, identity and stack found for it."""
         self._timer: asyncio.TimerHandle | None = None
         self._ended = threading.Event()
         self._loop_thread = 0
@@ -161,7 +162,7 @@ class Watchdog:
         threading.Thread(target=self._watch, name="dbgrains watchdog", daemon=True).start()
 
     def stop(self) -> None:
-        """Stop watching. The thread ends by itself."""
+        """Stop watching, without waiting for the thread to exit."""
         self._ended.set()
         if self._timer is not None:
             self._timer.cancel()
@@ -169,11 +170,11 @@ class Watchdog:
 
     def _mark(self, loop: asyncio.AbstractEventLoop) -> None:
         now = time.monotonic()
-        stood_s = now - self._marked_at
-        if stood_s > self._stalled_after_s:
+        blocked_s = now - self._marked_at
+        if blocked_s > self._stalled_after_s:
             found = self._found
             named = found[1:] if found is not None and found[0] == self._marked_at else ("", "", "")
-            self._report(LoopStalled(stood_s, *named))
+            self._report(LoopStalled(blocked_s, *named))
         self._marked_at = now
         self._timer = loop.call_later(MARK_INTERVAL_S, self._mark, loop)
 
@@ -185,19 +186,19 @@ class Watchdog:
             if wait_s <= 0:
                 wait_s = limit_s
                 if self._found is None or self._found[0] != marked_at:
-                    self._look(marked_at)
+                    self._capture_stack(marked_at)
 
-    def _look(self, marked_at: float) -> None:
+    def _capture_stack(self, marked_at: float) -> None:
         """Find and log the turn that blocks the loop.
 
-        This is a function of its own, so that the watchdog keeps no frame of that turn.
+        This is a separate function so that the watchdog thread does not keep that turn's frames alive.
         """
         frame = sys._current_frames().get(self._loop_thread)
         if frame is None:
             return
         kind, identity = _turn_of(frame)
         stack = "".join(traceback.format_stack(frame)[-FRAMES_MAX:])
-        if marked_at == self._marked_at:  # the loop has not moved meanwhile
+        if marked_at == self._marked_at:  # the loop did not resume while the stack was read
             self._found = (marked_at, kind, identity, stack)
             for_s = round(time.monotonic() - marked_at, 2)
             log.error("event loop stalled", **self._names, for_s=for_s, kind=kind, identity=identity, stack=stack)
@@ -213,31 +214,32 @@ def _turn_of(frame: FrameType | None) -> tuple[str, str]:
 
 
 class HardFence:
-    """Kernel timer that ends this process if its event loop does not suspend grains in time.
+    """A kernel timer that kills this process if its event loop does not suspend grains in time.
 
-    A gate is a comparison in our own code. Code that never returns to the event loop makes no comparison. So a timer of
-    the kernel (ITIMER_REAL, whose SIGALRM keeps its default action) runs against each lease. Each renewal sets it to a
-    little before the end of the lease. The event loop removes it when the gates of that lease have closed. If the loop
-    is too late, the kernel ends the process. It does so also after a pause of the process, before its next instruction.
+    A gate is only a comparison in Python code, and code that never returns to the event loop never makes it. Such code
+    could still write after another member has taken over its grain. So each lease renewal sets a kernel timer
+    (ITIMER_REAL, with the default action for SIGALRM) to shortly before the lease expires in the database. The event
+    loop clears the timer once the gates of that lease have closed. If the loop is too late, the kernel kills the
+    process. A process that was paused is killed before its next instruction.
 
-    One timer serves all leases of a member. The owner of the leases drives it: the database lookup for its shards, the
-    node for its registration if the lookup decides by views.
+    One timer serves all leases of a member. The owner of the leases drives it: the database lookup for its shards, or
+    the node for its registration if the lookup is based on views.
     """
 
     _in_use: ClassVar[HardFence | None] = None
-    """The fence that uses the timer: a process has only one."""
+    """The fence that owns the timer. A process has only one ITIMER_REAL."""
 
     def __init__(self, boottime: Callable[[], float], config: LeaseConfig, log: Logger) -> None:
         self._boottime = boottime
         self._log = log
         self._is_announced = False
-        # Tight margins are for tests; even then the gates must get their chance first.
+        # The gates must close before the kill even with the tight margins of tests.
         self._after_gates_s = config.margin_s - min(LEAD_S, config.margin_s * 0.4)
         self._gates_shut_at: dict[int, float] = {}
         self._timer: asyncio.TimerHandle | None = None
 
     def begin(self) -> None:
-        """Take the timer until `ended`. ConfigError when other code of this process uses it or its signal."""
+        """Take the timer until `ended`. Raises ConfigError if other code in this process uses it or its signal."""
         if not hasattr(signal, "setitimer"):
             raise ConfigError('hard_fence: got "kill"; this platform has no ITIMER_REAL, expected "off"')
         if HardFence._in_use is not None:
@@ -252,15 +254,15 @@ class HardFence:
         HardFence._in_use = self
 
     def renewed(self, lease: int, valid_until: float) -> None:
-        """Note a renewal: the lease with this number lets grains act until `valid_until` (boottime)."""
+        """Record that lease number `lease` is valid until `valid_until`, in boottime."""
         if not self._is_announced:
             self._is_announced = True
-            self._log.info("hard fence: the kernel ends this process if it does not stop in time by itself")
+            self._log.info("hard fence: the kernel kills this process if it cannot suspend its grains in time")
         self._gates_shut_at[lease] = valid_until
         self._arm()
 
     def ended(self) -> None:
-        """Release the timer. Harmless if `begin` was never called."""
+        """Release the timer. Does nothing if this fence does not own it."""
         if HardFence._in_use is self:
             HardFence._in_use = None
             self._gates_shut_at.clear()
@@ -278,7 +280,7 @@ class HardFence:
         self._timer = asyncio.get_running_loop().call_later(max(SHORTEST_TIMER_S, left_s), self._gates_have_shut)
 
     def _gates_have_shut(self) -> None:
-        """Remove the leases that have ended: the loop runs, so their gates are closed and need no kernel."""
+        """Drop the expired leases. The loop is running, so their gates are closed and the kill is not needed."""
         self._timer = None
         now = self._boottime()
         for lease in [lease for lease, at in self._gates_shut_at.items() if at <= now]:

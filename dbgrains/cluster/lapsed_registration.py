@@ -1,8 +1,8 @@
-"""LapsedRegistration: refuse calls while this member cannot renew its registration.
+"""Reject calls while this member cannot renew its registration.
 
-With the partition and consistent-hash lookups a member may run grains while its registration with the provider is
-valid. When the registration has expired and the database of the provider does not answer, the outage may last for any
-time. So calls don't wait, but are refused as not started. The database lookup does the same for its leases.
+With the partition and consistent-hash lookups, a member may run grains only while its registration with the provider is
+valid. If the registration has expired and the provider's database is unreachable, the outage may last indefinitely, so
+calls fail as not started instead of waiting. The database lookup does the same for its leases.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 
 class LapsedRegistration:
-    """Checks the registration of one incarnation when it should have been renewed."""
+    """Checks one incarnation's registration whenever its renewal is overdue."""
 
     def __init__(self, services: ClusterServices, provider: ClusterProvider, registration: Gate) -> None:
         self._services = services
@@ -40,7 +40,7 @@ class LapsedRegistration:
         left_s = registration.valid_until + LAPSED_WAIT_S - registration.boottime()
         if left_s <= 0 and isinstance(self._provider, StoredProvider) and self._provider.trouble:
             self._services.refuse_requests(registration, self._refusal)
-        # A process that was paused finds its registration expired, and renews it in a moment.
+        # Expiry alone rejects nothing: a process that was paused is about to renew its registration.
         self._timer = self._check_in(max(left_s, SHORTEST_TIMER_S) if left_s > 0 else LAPSED_WAIT_S / 4)
 
     def _refusal(self) -> StorageUnavailableError:

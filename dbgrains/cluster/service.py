@@ -1,8 +1,8 @@
-"""Service: answers requests of other processes with a plain function of a plug-in.
+"""Service: serves requests from other processes with a plain function, for `ClusterServices.serve`.
 
-The function runs in the step in which the request arrives, and must not wait. There is no mailbox, turn or lifecycle.
-An exception goes back to the caller. The function also gets the id of the calling member, which comes from the
-handshake of the link, or from the member that relayed the request.
+The function runs inline when the request arrives and must not block; there is no mailbox, turn or life cycle. An
+exception is returned to the caller. The function also receives the ID of the calling member, taken from the link's
+handshake or from the member that relayed the request.
 """
 
 from __future__ import annotations
@@ -19,8 +19,6 @@ log = get_logger(__name__)
 
 
 class Service(Process):
-    """Registered name that is answered by a function."""
-
     __slots__ = ("_answer", "_name")
 
     def __init__(self, name: str, answer: Answer) -> None:
@@ -35,12 +33,12 @@ class Service(Process):
         deadline: float | None = None,
     ) -> None:
         if not isinstance(sender, LinkReply) or sender.link is None:
-            return  # only requests of other members and clients are answered: their handshake says who they are
+            return  # only remote requests are served, because the handshake identifies their sender
         try:
             reply = self._answer(message, asker_of(sender.link.peer, headers))
         except DbgrainsError as error:
             sender.fail(error)
-        except Exception as error:  # noqa: BLE001  the caller must get an answer to any failure
+        except Exception as error:  # noqa: BLE001  the caller must get a response for any failure
             log.error("service failed", service=self._name, **failure_fields(error))
             sender.fail(
                 ActorFailedError(
@@ -53,10 +51,7 @@ class Service(Process):
             sender.reply(reply)
 
     def right_for(self, message: object) -> None:
-        """Every client may ask: the function knows whether a member does, and what to tell others."""
+        """No permission is needed: the function sees whether the caller is a member, and decides itself."""
 
     def post_system(self, message: object) -> None:
         """Ignore the message: a service cannot be stopped or watched."""
-
-    def __repr__(self) -> str:
-        return f"Service({self._name})"

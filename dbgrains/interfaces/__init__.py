@@ -1,1 +1,5 @@
-"""The protocols that plug-ins implement: providers, lookups, extensions and state stores."""
+"""The protocols that plug-ins implement.
+
+`plugins` has cluster providers and identity lookups, and the services that the cluster offers them. `state_store` and
+`state_index` have the stores for grain state. The `Extension` protocol is in `dbgrains.api.cluster`.
+"""

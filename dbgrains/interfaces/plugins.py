@@ -1,16 +1,13 @@
-"""Interfaces of plug-ins: what a provider, lookup or extension implements, and what it may use of the cluster.
+"""The protocols of providers and lookups, and the services that the cluster offers them.
 
-A `ClusterProvider` reports the members. An `IdentityLookup` knows where an identity may be active. Both get one
-`ClusterServices` and nothing else: they never see the Cluster class. An `Extension` runs beside the grains, such as
-`pubsub.Topics`, and gets the whole cluster.
+A `ClusterProvider` reports the members. An `IdentityLookup` decides where an identity may be active. Both receive a
+`ClusterServices` object and never see the `Cluster` class. An extension, such as `Topics`, receives the whole cluster.
 """
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
-from importlib import import_module
 from typing import TYPE_CHECKING, Any, Protocol, TypeAlias, TypeVar, runtime_checkable
 
 import msgspec
@@ -18,6 +15,7 @@ import msgspec
 from dbgrains.actor.fence import Gate
 from dbgrains.model.identity import ClusterIdentity
 from dbgrains.model.topology import Member, Topology, View
+from dbgrains.renamed import moved_to_top_level
 
 if TYPE_CHECKING:
     import asyncio
@@ -30,8 +28,9 @@ if TYPE_CHECKING:
 ClusterT_contra = TypeVar("ClusterT_contra", contravariant=True)
 
 Answer: TypeAlias = Callable[[Any, str | None], object]
-"""Answers a message. The second argument is the id of the member that sent it, from its handshake; None for a client.
-For a relayed message it is the id of the original sender."""
+"""A handler for `ClusterServices.serve`. Its second argument is the ID of the sending member, taken from its handshake,
+or None for a client. For a relayed request it is the ID of the original sender.
+"""
 
 
 class Activation(Protocol):
@@ -42,18 +41,18 @@ class Activation(Protocol):
 
     @property
     def token(self) -> int:
-        """Fencing token of its grant; 0 where the lookup gives none."""
+        """The fencing token of its grant. 0 if the lookup issues none."""
 
     @property
     def gate(self) -> Gate | None:
-        """Permission to act. Identifies the lease (and shard) that the activation depends on."""
+        """The gate that must be open for the activation to act. It identifies the lease, and the shard, behind it."""
 
     def change_gate(self, gate: Gate) -> None:
-        """Put the activation under another gate; wakes it if that gate is open and messages wait."""
+        """Move the activation to another gate, and resume it if that gate is open and messages are queued."""
 
 
 class ClusterServices(Protocol):
-    """Part of the cluster that a provider or lookup may read and change."""
+    """The view of the cluster that a provider or lookup receives. Valid for one incarnation."""
 
     @property
     def cluster_name(self) -> str: ...
@@ -73,125 +72,128 @@ class ClusterServices(Protocol):
 
     @property
     def random(self) -> random.Random:
-        """Seeded generator of the actor system: the only source of randomness."""
+        """The actor system's seeded generator. Use no other randomness, so that simulations are repeatable."""
 
     @property
     def topology(self) -> Topology:
-        """Members as known now."""
+        """The current members, as this process sees them."""
 
     def members_seen(self, members: Sequence[Member], view: int = 0) -> None:
-        """Report the present list of live members, this process included when it is registered. Called by providers.
+        """Report the current list of live members, including this process once it is registered. For providers.
 
-        An `OrderedProvider` adds the number of the list, which makes it a `View`, or 0 while it cannot guarantee the
-        order.
+        An `OrderedProvider` also passes the list's sequence number, which makes it a `View`, or 0 while it cannot
+        guarantee the order.
         """
 
     def registered_until(self, boottime: float) -> None:
-        """Promise that no view leaves this member out before `boottime`, in seconds of `clock.boottime`.
+        """Guarantee that no view omits this member before `boottime`, in seconds of `clock.boottime`.
 
-        Called by providers with leases.
+        For providers with leases.
         """
 
     def choose_member(self, kind: str, identity: str, avoid: frozenset[str] = frozenset()) -> Member | None:
-        """Choose the member for a new activation by the strategy of the kind; None while no member hosts the kind.
+        """Choose the member for a new activation with the kind's placement strategy. None if no member hosts the kind.
 
-        `avoid` holds ids that refused or failed during this request; they are chosen only if no other member is left.
+        `avoid` has the IDs of members that rejected or failed this request. They are chosen only if no other is left.
         """
 
     @property
     def view(self) -> View:
-        """Newest view. It has no place in a sequence if the provider is not an `OrderedProvider`."""
+        """The latest view. Its number is meaningful only with an `OrderedProvider`."""
 
     @property
     def orders_views(self) -> bool:
-        """True if all members see the same sequence of views. Always true without a provider: there is one member."""
+        """True if all members see the same sequence of views. Always true without a provider."""
 
     @property
     def uses_views(self) -> bool:
-        """True if the lookup decides by views. An incarnation that was left out of a view must then not come back."""
+        """True if the lookup assigns ownership by views. An incarnation that a view omits must then never return."""
 
     @property
     def registration(self) -> Gate | None:
-        """Gate that is open while the lease of the provider on this member runs; None without such a lease."""
+        """A gate that is open while this member's lease with the provider is valid. None if there is no such lease."""
 
     def on_view(self, installed: Callable[[View], None]) -> None:
-        """Call `installed` with each new view, before requests are placed by it, until this incarnation ends.
+        """Call `installed` with each new view of this incarnation, before any request is routed by that view.
 
-        A lookup that decides by views must call this when it starts. It switches two rules on: a member that leaves
-        first tells the others that it hosts nothing more, and one that was left out of a view never comes back.
+        A lookup that assigns ownership by views must call this in its `start`. That enables two rules: a leaving member
+        first announces that it hosts nothing, and an incarnation that a view omits never returns.
         """
 
     def on_block(self, blocked: Callable[[str], None]) -> None:
-        """Call `blocked` with the id of each other incarnation that the members block, until this one ends."""
+        """Call `blocked` with the ID of each other incarnation that the members evict, until this incarnation stops."""
 
     @property
     def blocked(self) -> frozenset[str]:
-        """Ids of the incarnations that the members have blocked."""
+        """The IDs of the incarnations that the members have evicted."""
 
     async def is_reached_by(self, members: Sequence[Member]) -> bool:
-        """True if `members` can connect to this process, so that it may join. Each of them is asked to try.
+        """Ask `members` to connect to this process, and return True if enough of them can for it to join.
 
-        One that can is enough, and members that don't answer are passed over: they may just be starting as well.
-        Processes that still join count only if no other member answers. A process whose incarnation was lost needs more
-        than half of them all, itself included, if the lookup decides by views.
+        One member is enough. Members that do not respond are ignored, because they may be starting too, and members
+        that are still joining are considered only if no other responds. If the lookup assigns ownership by views, a
+        process that rejoins after an eviction needs a majority, itself included.
 
-        Raises UnreachableError if all that answer can't connect to it for some seconds, and HandshakeError if most of
-        them refuse it because of its settings.
+        Raises UnreachableError if all responding members fail to connect for several seconds, and HandshakeError if
+        most of them reject this process's settings.
         """
 
     def expect_members(self, within_s: float) -> None:
-        """Report that members which were there before may still find this one, within that time. Called by providers.
+        """Report that existing members may still discover this one within `within_s`. For providers.
 
-        It stops at the end of that time if those with other settings are more than the other members of its list.
+        After that time this member stops if it has met more members with other settings than it has peers in its list.
         """
 
     def refresh_view(self) -> None:
-        """Let the provider look for a newer view, if it can. Called when a peer knows one."""
+        """Ask the provider to fetch a newer view, if it can. Call it when a peer has a newer one."""
 
     def serve(self, name: str, answer: Answer) -> None:
-        """Answer questions that other processes `ask` under `name`. `answer` must not wait; its exceptions go to the
-        caller."""
+        """Serve the requests that other processes send to `name` with `ask`. `answer` must not block; its exceptions
+        are returned to the caller.
+        """
 
     async def ask(self, member: Member, name: str, message: object, timeout_s: float) -> Any:
-        """Return the answer of the service `name` of `member`, through another member if needed. Raises RequestErrors.
+        """Send a request to the service `name` of `member`, through a relay if needed. Raises a RequestError on
+        failure.
 
-        `message` is anything that can travel: text, numbers, lists and dicts of them, or a registered type. It may
-        arrive twice. A member without an id stands for whichever process is at its address; HandshakeError tells why
-        that process and this one don't fit together.
+        `message` must be serializable: strings, numbers, lists and dicts of them, or a registered type. It may be
+        delivered twice. A `member` without an ID addresses whichever process listens at its address; if that process is
+        incompatible with this one, HandshakeError gives the reason.
         """
 
     def say(self, key: str, value: object) -> None:
-        """Gossip `value` under a key reserved for this package. All members receive it after some rounds."""
+        """Gossip `value` under a key that is reserved for dbgrains. All members receive it within a few rounds."""
 
     def said(self, key: str) -> Sequence[object]:
-        """Latest values of all members under `key`, this one included, and for a while those of members that left."""
+        """The latest value that each member gossiped under `key`, including this one and members that left recently."""
 
     def activations(self) -> Iterable[Activation]:
-        """Live activations of this member; a snapshot, safe to iterate across awaits."""
+        """A snapshot of this member's live activations, safe to iterate across awaits."""
 
     def find_activation(self, identity: ClusterIdentity) -> Activation | None:
         """Return the live activation of `identity` on this member."""
 
     def is_activating(self, identity: ClusterIdentity) -> bool:
-        """True if an activation of `identity` is being started here now."""
+        """True if `identity` is being activated on this member."""
 
     def passivate(self, activation: Activation) -> None:
-        """End an activation after its turn. Waiting and new requests ask for admission again."""
+        """Deactivate an activation after its current turn. Queued and new requests go through `admit` again."""
 
     def drop(self, activation: Activation, reason: str) -> None:
-        """Stop an activation at once, because another member may have it now. Its record is not released; callers get
-        an error."""
+        """Stop an activation immediately, because another member may own it now. Its grant is not released, and its
+        callers get an error.
+        """
 
     def refuse_requests(self, gate: Gate, refusal: Callable[[], DbgrainsError]) -> None:
-        """Answer requests for activations under `gate` with this error, waiting ones included, until the gate opens."""
+        """Fail queued and new requests for the activations behind `gate` with this error, until the gate opens."""
 
     def notify(self, what: str, text: str) -> None:
-        """Tell operators of an event in the life of this member, such as "lease lapsed", and a sentence about it."""
+        """Add an event to this member's log for operators: a constant name such as "lease lapsed", and a sentence."""
 
     def lost(self, reason: str) -> None:
-        """Report that this incarnation is over for the cluster: its lease or its row is gone for good.
+        """Report that this incarnation is permanently out of the cluster, because its lease or registration is gone.
 
-        All activations are dropped, and the process joins again as a new incarnation, or stops, as configured.
+        All activations are dropped. The process then rejoins as a new incarnation or stops, as configured.
         """
 
 
@@ -199,11 +201,12 @@ class Granted(msgspec.Struct, frozen=True):
     """The identity may be activated here."""
 
     token: int
-    """Fencing token, larger than that of any activation of the identity before."""
+    """A fencing token that is larger than that of every earlier activation of the identity."""
 
     gate: Gate | None
-    """Gate under which the activation acts: it shuts before another member may get the identity. None if no other
-    process ever can."""
+    """The gate that must be open for the activation to act. It closes before another member can be granted the
+    identity. None if no other process ever can.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -213,20 +216,20 @@ class Elsewhere:
     member_id: str
     address: str
     lease_left_s: float = field(default=0.0, compare=False)
-    """Time for which no other member can get the identity; 0 when the lookup cannot say."""
+    """The time for which no other member can be granted the identity. 0 if unknown."""
 
 
 @dataclass(frozen=True, slots=True)
 class Later:
-    """Refusal for now: no member may get the identity yet; ask again after `retry_after_s`."""
+    """No member can be granted the identity yet. Retry after `retry_after_s`."""
 
     retry_after_s: float
     reason: str
     sooner: asyncio.Future[None] | None = field(default=None, compare=False)
-    """Ask again as soon as this is done."""
+    """Retry as soon as this future is done, without waiting for `retry_after_s`."""
 
     at_most_s: float = field(default=0.0, compare=False)
-    """Longest time until a member can get the identity; 0 when the lookup cannot say."""
+    """The maximum time until a member can be granted the identity. 0 if unknown."""
 
 
 Admission: TypeAlias = Granted | Elsewhere | Later
@@ -234,22 +237,22 @@ Admission: TypeAlias = Granted | Elsewhere | Later
 
 @dataclass(frozen=True, slots=True)
 class Placement:
-    """Record of an active identity. For display only: it may change at any moment."""
+    """The ownership record of an active identity. For display only, because it can change at any time."""
 
     member_id: str
     address: str
     token: int
     live: bool
-    """True if the lease of the owner is running."""
+    """True if the owner's lease is valid."""
     lease_age_s: float | None = field(default=None, compare=False)
-    """Time since the owner renewed its lease; None when the lookup knows no leases, or none for this owner."""
+    """The time since the owner renewed its lease. None if the lookup has no lease for this owner."""
 
 
 class IdentityLookup(Protocol):
     """Finds activations, and decides which member may start one. One instance serves one cluster.
 
-    It has two sides. `locate` runs on the side of the caller and names the member to ask. `admit` runs on that member
-    when it has no activation, and grants the identity or names the real owner.
+    It has two sides. `locate` runs on the caller and returns the member to send the call to. `admit` runs on that
+    member if the grain is not active there, and grants the identity or returns its actual owner.
     """
 
     @property
@@ -257,136 +260,136 @@ class IdentityLookup(Protocol):
         """Settings that must be equal on all members. The handshake compares them, so keep them short and readable."""
 
     async def start(self, services: ClusterServices) -> None:
-        """Get ready to admit (member) or to locate (client). Raises an error if that is impossible."""
+        """Prepare to admit (on a member) or to locate (on a client). Raise an error if that is impossible."""
 
     async def locate(self, identity: ClusterIdentity, avoid: frozenset[str]) -> Member | None:
-        """Return the member to ask for an identity whose place is unknown; None when no member hosts the kind."""
+        """Return the member to call for an identity whose location is unknown. None if no member hosts the kind."""
 
     async def admit(self, identity: ClusterIdentity) -> Admission:
-        """Decide whether this member may start an activation of `identity` now. Called once at a time per identity.
+        """Decide whether this member may activate `identity` now. Never called concurrently for one identity.
 
-        Grant it only when no other member runs it, and none that has an older list of members will start it. A member
-        that has just become the right place must first learn that from the former one. docs/identity-lookups.md shows
-        a short lookup that does so.
+        Grant it only if no other member runs it, and no member with an older membership list will activate it. A member
+        that has just become the owner must first confirm that with the previous owner; docs/identity-lookups.md has a
+        short example.
 
-        Raises StorageUnavailableError when the storage cannot be asked.
+        Raises StorageUnavailableError if the storage is unreachable.
         """
 
     async def release(self, identity: ClusterIdentity, token: int) -> None:
-        """Take back the grant with this `token`: its activation has stopped, or never started. Never raises when the
-        storage is away."""
+        """Release the grant with this `token`, whose activation has stopped or never started. Must not raise if the
+        storage is unreachable.
+        """
 
     async def find(self, identity: ClusterIdentity) -> Placement | None:
-        """Return the record of `identity`; activates nothing."""
+        """Return the ownership record of `identity`, without activating it."""
 
     async def stop(self) -> None:
-        """Release all that is still held. All activations have stopped before."""
+        """Release all remaining grants. Called after all activations have stopped."""
 
 
 class Asker(Protocol):
-    """Receiver for one answer of a `BulkLookup`."""
+    """Receives the result of one `BulkLookup.ask`."""
 
     def admitted(self, admission: Admission) -> bool:
-        """Take the answer. Returns False when it is not needed any more, so that a grant must be released. Does not
-        raise."""
+        """Receive the result. Returns False if it is no longer needed: release a grant then. Never raises."""
 
     def refused(self, error: DbgrainsError) -> None:
-        """Take the error that was raised instead of an answer. Does not raise."""
+        """Receive an error instead of a result. Never raises."""
 
     @property
     def is_waiting(self) -> bool:
-        """True if the answer is still needed. Otherwise a question that was not sent yet may be refused."""
+        """True if the result is still needed. Otherwise the lookup may fail the request if it has not sent it yet."""
 
 
 @runtime_checkable
 class BulkLookup(IdentityLookup, Protocol):
-    """A lookup that answers many requests at once, without a task or future for each."""
+    """A lookup that admits many identities concurrently without a task or future for each."""
 
     def ask(self, identity: ClusterIdentity, asker: Asker) -> None:
-        """Do as `admit`, but give the answer to `asker`, later or before this returns. Does not raise."""
+        """Like `admit`, but pass the result to `asker`, possibly before this method returns. Never raises."""
 
 
 @runtime_checkable
 class BulkRelease(IdentityLookup, Protocol):
-    """A lookup that takes many grants back at once, without a task or future for each."""
+    """A lookup that releases many grants concurrently without a task or future for each."""
 
     def give_back(self, identity: ClusterIdentity, token: int, released: Callable[[], None]) -> None:
-        """Do as `release`, and call `released` when it has ended, later or before this returns. Does not raise."""
+        """Like `release`, but call `released` when done, possibly before this method returns. Never raises."""
 
 
 @runtime_checkable
 class StoredLookup(IdentityLookup, Protocol):
-    """A lookup that grants activations only while a database answers: its own, or that of the provider.
+    """A lookup that can grant activations only while a database is reachable: its own, or the provider's.
 
-    Health checks read its state.
+    Health checks read these properties.
     """
 
     @property
     def trouble(self) -> str:
-        """Reason why new activations have to wait now; empty when they do not."""
+        """The reason why grains cannot be activated now. Empty if they can."""
 
     @property
     def has_opened(self) -> bool:
-        """True if new activations could start at any time so far."""
+        """True if grains could be activated at any time since the start."""
 
 
 @runtime_checkable
 class StrictLookup(IdentityLookup, Protocol):
-    """A lookup that always suspends grains while it is uncertain whether they may act."""
+    """A lookup that always suspends grains while their ownership is uncertain."""
 
     strict_only: bool
-    """True: kinds with guarantee="available" are refused when the cluster object is made."""
+    """If true, the `Cluster` constructor rejects kinds with guarantee="available"."""
 
 
 class ClusterProvider(Protocol):
-    """Finds the other members. One instance serves one cluster.
+    """Discovers the other members. One instance serves one cluster.
 
-    It reports by `services.members_seen` (the whole list, each time it may have changed) and, when the registration of
-    this member is gone for good, by `services.lost`. A new member replaces an older one at its address. Registrations
-    last as long as `services.config.lease` says. An entry that cannot be read is passed over, and a registry that
-    cannot be asked is asked again: neither may end the renewals.
+    It calls `services.members_seen` with the whole list whenever the list may have changed, and `services.lost` when
+    this member's registration is permanently gone. A new member replaces an older one with the same address.
+    Registrations last as long as `services.config.lease` specifies. Skip unreadable entries and retry an unreachable
+    registry: neither may stop the renewals.
     """
 
     async def start(self, services: ClusterServices) -> None:
-        """Register `services.member` (unless a client) and begin to report. Returns after the first report."""
+        """Register `services.member`, unless it is a client, and start reporting. Return after the first report."""
 
     async def stop(self, *, graceful: bool) -> None:
-        """Stop reporting. When graceful, also remove the registration, so that other members see it at once.
+        """Stop reporting. If `graceful`, also remove the registration, so that other members notice immediately.
 
-        Called after the activations of a member have ended.
+        On a member this is called after its activations have stopped.
         """
 
 
 @runtime_checkable
 class OrderedProvider(ClusterProvider, Protocol):
-    """A provider whose lists are a sequence of views, the same one for every member.
+    """A provider whose member lists form one sequence of views, the same for every member.
 
-    Each list it reports has a number. A larger number is a later list, and one number always stands for the same list,
-    whichever member reports it. A change of what a member hosts is a new list. A member is left out of a list only when
-    it has left, or when the time that it was given by `services.registered_until` is over.
+    Each list has a number. A larger number is a later list, and a number identifies the same list on every member. A
+    change in the kinds that a member hosts makes a new list. A list omits a member only if it has left, or if the time
+    passed to `services.registered_until` has expired.
 
-    A member that the majority of the list has blocked (`services.blocked`) gets no more time. So its share goes
-    to other members although it still reaches the provider. A process whose incarnation was lost joins the list again
-    when `services.is_reached_by` its members.
+    A member that a majority of the list has evicted (`services.blocked`) cannot renew its registration, so its
+    identities move to other members even if it still reaches the provider. An evicted process registers again once
+    `services.is_reached_by` the listed members.
 
-    A list's number is the time at which it was made, in milliseconds since 1970, or one more than the last where that
-    is larger. Fencing tokens are counted on from it, and must not reach those of the next list.
+    A list's number is its creation time in milliseconds since 1970, or the previous number plus one if that is larger.
+    Fencing tokens count up from it, and must stay below the tokens of the next list.
     """
 
     async def withdraw(self) -> None:
-        """Tell the other members that `services.member` hosts nothing any more, and stay registered."""
+        """Announce that `services.member` no longer hosts any kind, but stay registered."""
 
     def refresh(self) -> None:
-        """Look for a newer list now, without waiting."""
+        """Start fetching a newer list, without waiting for it."""
 
 
 @runtime_checkable
 class StoredProvider(ClusterProvider, Protocol):
-    """A provider that reads its list from a database again and again. Health checks read its state."""
+    """A provider that polls its member list from a database. Health checks read `trouble`."""
 
     @property
     def trouble(self) -> str:
-        """Reason why the database did not answer the last time; empty when it did."""
+        """The reason why the last database request failed. Empty if it succeeded."""
 
 
 class ExtensionOf(Protocol[ClusterT_contra]):
@@ -398,13 +401,14 @@ class ExtensionOf(Protocol[ClusterT_contra]):
 
 
 class PubSub(Protocol):
-    """Implementation of `cluster.publisher()`, `subscribe`, `unsubscribe` and `batching_producer`.
+    """The implementation behind `cluster.publisher()`, `subscribe`, `unsubscribe` and `batching_producer`.
 
-    `requests` is the caller: the cluster itself, or an activation, whose requests are refused when it may not act.
+    `requests` sends the calls: it is the cluster itself, or a grain's `context.cluster`, whose requests fail while the
+    grain has no valid lease.
     """
 
     async def open(self) -> None:
-        """Called each time before the cluster joins."""
+        """Called before each join."""
 
     def publisher(self, requests: Any) -> Any: ...
 
@@ -430,9 +434,5 @@ class PubSub(Protocol):
         """True if an actor of this process is subscribed to a topic."""
 
 
-def __getattr__(name: str) -> Any:
-    """Keep `Extension`, and the `ClusterPart` of 0.1.0, importable from the module where releases defined them."""
-    if name not in ("Extension", "ClusterPart"):
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    warnings.warn(f"{__name__}.{name} is dbgrains.Extension now", DeprecationWarning, stacklevel=2)
-    return import_module("dbgrains").Extension
+if not TYPE_CHECKING:
+    __getattr__ = moved_to_top_level(__name__, "Extension", ClusterPart="Extension")

@@ -1,14 +1,14 @@
-"""Indexes: how a StateStore finds grains by what their states have, without reading each of them.
+"""Secondary indexes, with which a StateStore finds grains by their state without reading every record.
 
-Each kind of grains has indexes of its own, one for each state that is declared with `index=True`, and `LISTED` for all
-its grains. A grain has at most one value in an index. `Write.index` changes it in the step that saves the states.
+Each kind has one index for each state field that is declared with `index=True`, and the index `LISTED` of all its
+grains. A grain has at most one value in an index. `Write.index` changes it atomically with the state.
 
-An entry of an index is `<kind>/<name>/<value> 0 <identity>`, and all entries of a store are in the order of their
-bytes. So a search is one range of entries. `dbgrains/state/search/index` makes the values, whose bytes have the order
-of what was saved. A 0 in them is followed by 255, so that no value looks like the end of a shorter one.
+An index entry is `<kind>/<name>/<value> 0x00 <identity>`, and a store sorts all entries bytewise, so a search is one
+range scan. `dbgrains/state/search/index` encodes values so that their bytes sort like the values. It escapes 0x00 as
+0x00 0xFF, so that no value looks like the end of a shorter one.
 
-A record says which indexes its last writer has kept: a program that doesn't know an index may write, too. An index is
-complete once all records of the kind have been looked at, and until such a program comes.
+An application version that lacks an index may write too, so each record lists the indexes that its last writer
+maintained. An index is complete once all records of the kind have been backfilled, and until such a version starts.
 """
 
 from __future__ import annotations
@@ -25,40 +25,40 @@ if TYPE_CHECKING:
     from dbgrains.interfaces.state_store import FencedContext, KeyRange
 
 LISTED: Final = "*"
-"""Name of the index that has all grains of a kind, with an empty value. No state can have that name."""
+"""The name of the index of all grains of a kind, whose values are empty. No state field can have this name."""
 
 VERSION_MARK: Final = "~"
-"""Begins each version of an index behind the id of a write."""
+"""Precedes each index version that is appended to a write ID."""
 
 INDEX_LABEL: Final = "index:"
-"""Begins the label of a member that has the versions of the indexes of a kind."""
+"""The prefix of the member label that lists the index versions of a kind."""
 
 BASE_MARK: Final = "~+"
-"""In that label, precedes the base versions of indexes with upgrade functions. A base version ignores those."""
+"""Precedes, in the `INDEX_LABEL`, the base version of an index with upgrade functions, which ignores them."""
 
 END_OF_VALUE: Final = b"\x00"
 
 
 class Index(NamedTuple):
     kind: str
-    """Name of the kind, percent-encoded."""
+    """The name of the kind, percent-encoded."""
     name: str
     version: str
-    """A few characters that change with the type, the default and the upgrade functions of the state."""
+    """A short hash of the state field's type, default and upgrade functions."""
 
     @property
     def beginning(self) -> bytes:
-        """The first bytes of each of its entries."""
+        """The common prefix of all entries."""
         return f"{self.kind}/{self.name}/".encode()
 
     @property
     def end(self) -> bytes:
-        """The smallest bytes behind all its entries."""
+        """The exclusive upper bound of all entries."""
         return f"{self.kind}/{self.name}0".encode()  # 0 follows / in ASCII
 
 
 class FindGrains(msgspec.Struct, frozen=True):
-    """A search for grains of a kind, which members can ask each other: the first entries in a range of an index."""
+    """A request for the first entries in a range of an index. Members send it to each other."""
 
     kind: str
     name: str
@@ -71,7 +71,7 @@ class FindGrains(msgspec.Struct, frozen=True):
     """Count the entries instead of reading them. This field and `descending` need `Feature.FIND_PAGES`."""
 
     def after(self, entry: bytes) -> FindGrains:
-        """The rest of this search after an entry. The range never grows, whatever the entry is."""
+        """The remainder of this search after `entry`. The range never grows, even for an entry outside it."""
         if self.descending:
             return msgspec.structs.replace(self, until=min(self.until, entry))
         return msgspec.structs.replace(self, first=max(self.first, entry + b"\x00"))
@@ -89,27 +89,27 @@ class FoundGrains(msgspec.Struct, frozen=True):
 
 
 class IndexProgress(msgspec.Struct):
-    """Progress of a member that adds the grains of a kind to their indexes."""
+    """The progress of a member that backfills the indexes of a kind."""
 
     looked_at: int = 0
     added: int = 0
     is_running: bool = True
     problem: str = ""
-    """The reason why it has ended early."""
+    """The reason why the backfill stopped early."""
 
 
 @dataclass(frozen=True, slots=True)
 class IndexWrite:
-    """The part of a write that is for the indexes of the kind."""
+    """The index changes of one write."""
 
     versions: str = ""
-    """The versions of all indexes that the writer keeps, each behind a `VERSION_MARK`."""
+    """The versions of all indexes that the writer maintains, each preceded by `VERSION_MARK`."""
     values: Mapping[str, bytes | None] = field(default_factory=dict)
-    """New values by the names of their indexes. None removes the entry."""
+    """New values by index name. None removes the entry."""
 
 
 def entry_of(grain: str, name: str, value: bytes) -> bytes:
-    """The entry of a grain, which is given as `key_form` names it, in one index of its kind."""
+    """The entry of a grain in one index of its kind. `grain` is in the format of `key_form`."""
     kind, _, identity = grain.partition("/")
     return b"%b/%b/%b%b%b" % (kind.encode(), name.encode(), value, END_OF_VALUE, identity.encode())
 
@@ -120,13 +120,13 @@ def identity_in(entry: bytes) -> str:
 
 
 def split_write_id(stored: str) -> tuple[str, str]:
-    """The id of the last write of a record, and the versions of the indexes that it has kept."""
+    """Split a record's stored write ID into the ID and the versions of the indexes that the write maintained."""
     id, mark, versions = stored.partition(VERSION_MARK)
     return id, mark + versions
 
 
 def joined(versions: Iterable[str]) -> str:
-    """Versions of indexes as `IndexWrite` has them."""
+    """Format index versions for `IndexWrite.versions`."""
     return "".join(f"{VERSION_MARK}{version}" for version in sorted(versions))
 
 
@@ -135,33 +135,35 @@ def versions_in(versions: str) -> frozenset[str]:
 
 
 def lacks(kept: str, versions: str) -> bool:
-    """True if the writer that has `kept` these indexes didn't know one of `versions`."""
+    """True if one of `versions` is missing from `kept`, the indexes that a writer maintained."""
     return not versions_in(versions) <= versions_in(kept)
 
 
 @runtime_checkable
 class IndexedStore(Protocol):
-    """A StateStore that knows `Write.index`, and finds records by it."""
+    """A StateStore that applies `Write.index` and can search its indexes."""
 
     async def find(self, index: Index, entries: KeyRange, count: int) -> Sequence[bytes] | None:
-        """The first `count` entries in a range, `SCAN_MAX` at most. None while the index is not complete."""
+        """The first `count` entries in a range, `SCAN_MAX` at most. None while the index is incomplete."""
 
     async def keep_indexes(self, activation: FencedContext, versions: str) -> None:
-        """Called before an activation writes: the indexes of its kind that are not among `versions`, which its program
-        keeps, are not complete any more."""
+        """Mark the kind's indexes that are not in `versions` as incomplete. Called before an activation writes, with
+        the versions that its application maintains.
+        """
 
     def not_indexed(self, kind: str, versions: str) -> AsyncIterator[tuple[int, Sequence[str]]]:
-        """Look at all records of a kind, part by part. Each part is the number of records that were looked at, and the
-        identities of those that were last written without one of these indexes."""
+        """Scan all records of a kind in batches. For each batch, yield the number of records scanned and the identities
+        of the records that were last written without one of these indexes.
+        """
 
     async def add_to_indexes(self, record: FencedContext, version: int, index: IndexWrite) -> bool:
-        """Change the entries of a record, active or not. False, and no change, if it has another version."""
+        """Update the index entries of a record, active or not. False, with no change, if its version differs."""
 
     async def complete(self, kind: str, versions: Mapping[str, str], members: Collection[str]) -> str:
-        """Note that these indexes, given by name, are complete. `members` are all that may write now, by their ids.
+        """Mark these indexes (name to version) as complete. `members` has the IDs of all members known to be writers.
 
-        Returns the id of another member that may still write, and then nothing is noted; '' if there is none. Without
-        `versions` it only asks for that.
+        If another member may still write, mark nothing and return its ID; otherwise return ''. With empty `versions`,
+        only that check is made.
         """
 
 

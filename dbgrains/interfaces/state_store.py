@@ -1,15 +1,13 @@
-"""StateStore: the place where the states of grains are kept. A small interface, for databases of your own too.
+"""StateStore: the protocol of the databases that store grain state. Implement it for a custom database.
 
-A store keeps one record for each identity. The record has a version, named values and named maps, all of them bytes.
-`write` changes any of them in one step. It names the version that it replaces and is made by an activation, whose token
-the store compares. A store only compares and writes. What a refusal means is decided by the session of the activation
-(`dbgrains/state/session`), in the same way for every store.
+A store has one record for each identity. A record has a version, named values and named maps, all as bytes. `write`
+changes any of them atomically. It is a compare-and-set on the version, and it is fenced by the activation's token. A
+store only compares and writes; `dbgrains/state/session` handles a rejected write, in the same way for every store.
+`dbgrains/interfaces/state_index` adds secondary indexes.
 
-`dbgrains/interfaces/state_index` adds to this how grains are found by what they have saved.
-
-`dbgrains/state/memory` has the store for one process, `dbgrains/state/store_selection` the one for identity
-storages, and `dbgrains/backends/postgres/state` the one for PostgreSQL. Check another one with the suite
-`dbgrains.testing.conformance.state_store`, and give it to a cluster as an extension whose `attach` sets
+The implementations are `dbgrains/state/memory` for one process, `dbgrains/state/store_selection` for identity storages,
+and `dbgrains/backends/postgres/state` for PostgreSQL. Test a custom store with the suite
+`dbgrains.testing.conformance.state_store`, and pass it to a cluster as an extension whose `attach` sets
 `cluster.states`.
 """
 
@@ -37,32 +35,32 @@ SCAN_MAX: Final = 1000
 
 
 PAGE_BYTES: Final = 1_000_000
-"""A `scan` or `read` ends early with the value by which it has so many bytes: large values take their time."""
+"""A `scan` or `read` stops after the value that brings its result to this size, to bound its duration."""
 
 
 class SaveCode(Enum):
-    """Answer to a fenced write."""
+    """The outcome of a fenced write."""
 
     OK = "OK"
     FENCED = "FENCED"
     CONFLICT = "CONFLICT"
     OUTDATED = "OUTDATED"
-    """A reminder of the write has another version than its writer has read. Nothing was written."""
+    """A reminder in the write has changed since the writer read it. Nothing was written."""
 
 
 @dataclass(frozen=True, slots=True)
 class SaveReply:
-    """The result of a fenced write, and what stands in its way."""
+    """The result of a fenced write, with the cause of a rejection."""
 
     code: SaveCode
     version: int = 0
     """OK: the version written. CONFLICT: the version found."""
     owner: str = ""
-    """FENCED: the present owner of the record, or '' if there is none."""
+    """FENCED: the current owner of the record, or '' if there is none."""
 
 
 class FencedContext(Protocol):
-    """The part of a grain's context that its state needs."""
+    """The part of a grain's context that a store needs."""
 
     @property
     def cluster_identity(self) -> ClusterIdentity: ...
@@ -79,13 +77,13 @@ class FencedContext(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class StoredValues:
-    """The named values of a record. Its maps are read by entry."""
+    """The named values of a record. Map entries are read separately."""
 
     version: int
     values: Mapping[str, bytes]
     write_id: str = field(default="", repr=False)
     index_versions: str = ""
-    """The indexes that the last writer has kept: see `IndexWrite`."""
+    """The indexes that the last writer maintained; see `IndexWrite`."""
     maps: Sequence[str] = field(default=(), compare=False)
     """Names of the record's maps, for detecting renames. A store may omit them, or include maps that are empty now."""
 
@@ -101,52 +99,55 @@ class MapWrite:
 
     @property
     def drops_max(self) -> int:
-        """Number of old entries that are dropped at most: more than come, so that they become fewer."""
+        """The maximum number of old entries to drop. It exceeds the number added, so that a backlog shrinks."""
         return SCAN_MAX + sum(value is not None for value in self.entries.values())
 
 
 @dataclass(frozen=True, slots=True)
 class ReminderWrite:
-    """New state of a reminder of the same grain. `dbgrains/reminders/store` explains the parts of a reminder."""
+    """The new state of one of the grain's reminders. `dbgrains/reminders/store` explains the fields."""
 
     due_us: int = 0
     at_us: int | None = None
-    """Moment to look at it next. None removes the reminder."""
+    """The time at which its queue processes it next. None removes the reminder."""
     plan: str = ""
     progress: str = "{}"
     before: int | None = None
-    """Version that it must have, or nothing at all is written."""
+    """The expected version of the reminder. If it differs, the whole write is rejected."""
     asked: object = field(default=None, compare=False)
-    """The request of the program, if it was for a time from now on, or for a call, which gets a number. It is the same
-    when it comes again."""
+    """The application's request, if it had a relative due time or was an outbox call, which gets a new number. A retry
+    has an equal request even though the other fields differ.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class Write:
-    """Changes of one record, which take effect together or not at all."""
+    """Changes to one record, applied atomically."""
 
     values: Mapping[str, bytes | None] = field(default_factory=dict)
     """New values by name. None removes the value."""
     maps: Mapping[str, MapWrite] = field(default_factory=dict)
     reminders: Mapping[str, ReminderWrite] = field(default_factory=dict)
-    """Changes of the grain's reminders by name: only for stores that `KeepsReminders` describes."""
+    """Changes to the grain's reminders, by name. Only for stores that implement `KeepsReminders`."""
     forgets: bool = False
-    """True to remove all that is stored for the grain, its reminders included, before those of this write. Calls of the
-    outbox that are due stay. `values` are not written, and `maps` only name some that are removed. The activation can't
-    write any more after it, and neither can older ones. Only for stores that `ForgetsGrains` describes. The answer has
-    0 as the version."""
+    """True to delete all of the grain's stored data, including its reminders, before the reminders of this write are
+    applied. Outbox calls that are due are not deleted. `values` are ignored, and `maps` only names maps to delete.
+    Afterwards neither this activation nor an older one can write, and the reply has version 0. Only for stores that
+    implement `ForgetsGrains`.
+    """
     index: IndexWrite | None = None
-    """Changes of the indexes of the kind: only for stores that `IndexedStore` describes. None if its class has none."""
+    """Changes to the kind's indexes, or None if it has none. Only for stores that implement `IndexedStore`."""
     id: str = field(default_factory=lambda: uuid.uuid4().hex, compare=False)
-    """Tells a repeated write from another one."""
+    """Identifies the write, so that a store can recognize a retry."""
     done_calls: Sequence[tuple[str, str]] = ()
-    """Stored calls that go with a write that forgets, each by its grain and number. Only in a transaction of a
-    `TransactionalStore` that keeps reminders."""
+    """Outbox calls to delete together with a `forgets` write, as (grain, number). Only in a transaction of a
+    `TransactionalStore` that also stores reminders.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class KeyRange:
-    """Entries of a map from key `first` to before key `until`, in the order of the bytes of their keys."""
+    """The map keys from `first` (inclusive) to `until` (exclusive), in bytewise order."""
 
     first: bytes = b""
     until: bytes | None = None
@@ -154,30 +155,30 @@ class KeyRange:
 
 
 class StateStore(Protocol):
-    """Keeps a record for each identity. Raises StorageErrors; after one it is unknown whether a write took effect."""
+    """Stores one record for each identity. After a StorageError, the outcome of a write is unknown."""
 
     async def open(self, activation: FencedContext) -> StoredValues:
-        """Read the values of a record. No older activation of the identity can write from then on."""
+        """Read the values of a record, and fence out all older activations of the identity."""
 
     async def write(self, activation: FencedContext, version: int, write: Write) -> SaveReply:
-        """Change the record from `version` to the next one, unless it has another one, or `activation` is too old.
+        """Advance the record from `version` to the next one, unless its version differs or `activation` is fenced out.
 
-        A write that comes again, with the same id and version, is one write. An empty one only raises the version:
-        other writes over `version`, which may still be on their way, can't take effect any more.
+        A retry with the same ID and version is applied once. An empty write only increments the version, which prevents
+        in-flight writes against `version` from being applied.
         """
 
     async def read(self, activation: FencedContext, name: str, keys: Sequence[bytes]) -> Sequence[bytes | None]:
-        """Read entries of the map `name`, `SCAN_MAX` at most. None where there is none.
+        """Read at most `SCAN_MAX` entries of the map `name`. A missing entry is None.
 
-        The values of the first keys, if all of them have more than `PAGE_BYTES`.
+        If the values exceed `PAGE_BYTES`, only those of the first keys are returned.
         """
 
     async def scan(
         self, activation: FencedContext, name: str, key_range: KeyRange, count: int, *, backwards: bool = False
     ) -> Sequence[tuple[bytes, bytes]]:
-        """Read the first `count` entries of `key_range` in the order of their keys, or the last ones, backwards.
+        """Read the first `count` entries of `key_range` in key order, or with `backwards` the last ones in reverse.
 
-        Fewer if they have more than `PAGE_BYTES`: see `is_last_page`.
+        Returns fewer if they exceed `PAGE_BYTES`; see `is_last_page`.
         """
 
     async def count(self, activation: FencedContext, name: str, key_range: KeyRange) -> int:
@@ -185,58 +186,58 @@ class StateStore(Protocol):
 
 
 def is_last_page(page: Sequence[tuple[bytes, bytes]], count: int) -> bool:
-    """True if no entries follow those that a `scan` for `count` entries has returned."""
+    """True if `page`, the result of a `scan` for `count` entries, reaches the end of its range."""
     return len(page) < min(count, SCAN_MAX) and sum(len(value) for _, value in page) < PAGE_BYTES
 
 
 @runtime_checkable
 class ReadableStore(Protocol):
-    """A StateStore whose records can be read by others than their activations."""
+    """A StateStore whose records can be read without activating their grains."""
 
     async def look(self, identity: FencedContext) -> StoredValues:
-        """Read the values of a record as `open` does, and change nothing. The token of `identity` means nothing."""
+        """Read the values of a record like `open`, but without fencing. The token of `identity` is ignored."""
 
 
 @runtime_checkable
 class KeepsReminders(Protocol):
-    """A StateStore whose `write` can change reminders in the same step."""
+    """A StateStore whose `write` can change reminders atomically with the state."""
 
     def keeps(self, reminders: Any) -> bool:
-        """True if the reminders in this ReminderStore are kept where the states are."""
+        """True if this ReminderStore uses the same database as the state."""
 
 
 @runtime_checkable
 class ForgetsGrains(Protocol):
-    """A StateStore whose `write` knows `Write.forgets`."""
+    """A StateStore whose `write` supports `Write.forgets`."""
 
     forgets_grains: bool
 
 
 class StateTransaction(Protocol):
-    """A transaction of a database, in which the state of one grain is written with an application's own data."""
+    """A database transaction that writes one grain's state together with the application's own data."""
 
     connection: Any
     """The database driver's connection."""
 
     async def check(self, version: int) -> SaveReply:
-        """Keep other writers out until the transaction ends. The answer is that to a write over `version`."""
+        """Lock out other writers until the transaction ends. Returns what a write against `version` would return."""
 
     async def write(self, version: int, write: Write) -> SaveReply:
-        """Change the record as `StateStore.write` does. It takes effect with the transaction."""
+        """Change the record like `StateStore.write`. The change is applied when the transaction commits."""
 
     async def begin_part(self) -> Any:
-        """Begin a part that can be undone by itself (a savepoint). Parts may contain others, and never overlap."""
+        """Create a savepoint. Savepoints may nest, but never overlap."""
 
     async def end_part(self, part: Any, *, commits: bool) -> None:
-        """Keep what was done since `begin_part`, or undo it."""
+        """Release the savepoint, or roll back to it."""
 
     async def end(self, *, commits: bool) -> None:
-        """Commit what was done, or undo it."""
+        """Commit the transaction, or roll it back."""
 
 
 @runtime_checkable
 class TransactionalStore(Protocol):
-    """A StateStore with transactions that an application may share."""
+    """A StateStore whose transactions the application can take part in."""
 
     async def begin(self, activation: FencedContext) -> StateTransaction:
         """Begin a transaction on the record of `activation`."""

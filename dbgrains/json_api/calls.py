@@ -1,7 +1,7 @@
-"""JsonCalls: calls of grains for processes that don't have their classes, such as `dbgrains call`.
+"""JSON calls from processes that do not have the grain classes, such as `dbgrains call`.
 
-A member that hosts the kind knows the types. It reads the arguments, calls the grain wherever that is active, and
-writes the result; `json_api/method` has the form of both, and `host_service` takes the questions.
+A member that hosts the kind has the types. It receives the request through the `host_service`, decodes the arguments,
+calls the grain wherever it is active, and encodes the result. `json_api/method` defines the JSON formats.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ ITEMS_MAX: Final = 1_000
 
 
 class CallWithJson(msgspec.Struct, frozen=True):
-    """Call a method of a grain. The arguments are a JSON object with their names."""
+    """A request to call a grain method. `arguments` is a JSON object keyed by parameter name."""
 
     kind: str
     identity: str
@@ -36,11 +36,11 @@ class CallWithJson(msgspec.Struct, frozen=True):
 
 
 class JsonAnswer(msgspec.Struct, frozen=True):
-    """The result as JSON. Of a stream it is a list of the items."""
+    """The result as JSON. For a stream it is a list of the items."""
 
     result: bytes
     is_cut: bool = False
-    """True if the stream had more items than one answer takes."""
+    """True if the stream was truncated at `ITEMS_MAX` items."""
 
 
 def install_json_calls(cluster: CoreCluster, service: HostService) -> None:
@@ -51,22 +51,22 @@ def install_json_calls(cluster: CoreCluster, service: HostService) -> None:
 
 
 class JsonCalls:
-    """Calls the grains of the kinds that this member hosts."""
+    """Serves `CallWithJson` for the kinds that this member hosts."""
 
     def __init__(self, cluster: CoreCluster) -> None:
         self._cluster = cluster
         self._methods: dict[tuple[str, str], JsonMethod] = {}
 
-    async def call(self, asked: CallWithJson) -> JsonAnswer:
-        from dbgrains.json_api.large_values import read_call, write_answer  # imported now, because few programs need it
+    async def call(self, request: CallWithJson) -> JsonAnswer:
+        from dbgrains.json_api.large_values import read_call, write_answer  # lazily: few applications need it
 
-        cluster, method = self._cluster, self._method(asked.kind, asked.method)
-        message = await read_call(method, asked.arguments, cluster)
+        cluster, method = self._cluster, self._method(request.kind, request.method)
+        message = await read_call(method, request.arguments, cluster)
         if not method.method.is_stream:
-            reply = await cluster.request(asked.identity, asked.kind, message, asked.timeout_s)
+            reply = await cluster.request(request.identity, request.kind, message, request.timeout_s)
             return JsonAnswer(await write_answer(method, as_shown(in_name_of, cluster, method.method.value, reply)))
         items: list[bytes] = []
-        stream = StreamReader(cluster, method.method, asked.identity, message, asked.timeout_s).for_web()
+        stream = StreamReader(cluster, method.method, request.identity, message, request.timeout_s).for_web()
         async with aclosing(stream):
             async for item in stream:
                 if len(items) == ITEMS_MAX:
@@ -82,7 +82,7 @@ class JsonCalls:
         if hosted is None:
             raise NotHereError(f"member {self._cluster.member_id} does not host kind {kind!r:.80}")
         if hosted.contract is None:
-            raise ClusterStateError(f"kind {kind!r} has no typed methods: its actor takes messages of its own")
+            raise ClusterStateError(f"kind {kind!r} has no typed methods: it is an actor that receives plain messages")
         method = hosted.contract.methods.get(name)
         if method is None:
             names = ", ".join(sorted(hosted.contract.methods)) or "none"
@@ -93,9 +93,9 @@ class JsonCalls:
         return found
 
 
-async def call_with_json(cluster: CoreCluster, asked: CallWithJson) -> JsonAnswer:
-    """Let a member that hosts the kind call the grain. `cluster` needs none of its classes."""
-    return await ask_host(cluster, asked, JsonAnswer, asked.timeout_s)
+async def call_with_json(cluster: CoreCluster, request: CallWithJson) -> JsonAnswer:
+    """Have a member that hosts the kind call the grain. This process does not need the grain's class."""
+    return await ask_host(cluster, request, JsonAnswer, request.timeout_s)
 
 
 def _listed(items: list[bytes]) -> bytes:

@@ -1,8 +1,7 @@
-"""HostService: does what needs the class of a kind, for processes that don't host it.
+"""HostService: serves requests that need a kind's class, for processes that do not host the kind.
 
-    $call    takes a question that names a kind, such as `CallWithJson` or `FindGrains`
-
-`ask_host` asks. What is done for each question is in `json_calls` and `find`.
+Capabilities register a handler for each request type, such as `CallWithJson` or `FindGrains`. Every request has a
+`kind` field, by which `ask_host` chooses the member.
 """
 
 from __future__ import annotations
@@ -32,10 +31,10 @@ if TYPE_CHECKING:
 HOST_SERVICE: Final = "$call"
 
 WORK_MAX: Final = 100
-"""Questions that one member answers for others at a time."""
+"""The maximum number of requests that one member serves concurrently."""
 
 HOSTS_ASKED_MAX: Final = 3
-"""Members that are asked, one after the other: some may be about to leave, or run a release without this service."""
+"""The number of members to try in turn, because some may be leaving."""
 
 T = TypeVar("T")
 
@@ -43,7 +42,7 @@ log = get_logger(__name__)
 
 
 class HostService(Process):
-    """Answers the questions of other processes about the kinds that this member hosts."""
+    """Dispatches the requests of other processes to their handlers, each in a task."""
 
     def __init__(self, cluster: CoreCluster) -> None:
         self.handlers: dict[type, tuple[Action, Callable[[Any], Awaitable[object]]]] = {}
@@ -59,7 +58,7 @@ class HostService(Process):
         if type(message) not in self.handlers:
             sender.fail(MessageError(f"{HOST_SERVICE} takes no {type(message).__name__}"))
         elif len(self._work) >= WORK_MAX:
-            sender.fail(OverloadedError(f"{WORK_MAX} calls of other processes are running; nothing was started"))
+            sender.fail(OverloadedError(f"{WORK_MAX} requests of other processes are in progress; nothing was started"))
         else:
             self._work.spawn(self._answer(message, sender), "dbgrains work for another process")
 
@@ -70,31 +69,31 @@ class HostService(Process):
     def post_system(self, message: object) -> None:
         """Ignore the message: this service cannot be stopped or watched."""
 
-    async def _answer(self, asked: object, sender: ReplyTo) -> None:
+    async def _answer(self, request: object, sender: ReplyTo) -> None:
         try:
-            sender.reply(await self.handlers[type(asked)][1](asked))
+            sender.reply(await self.handlers[type(request)][1](request))
         except DbgrainsError as error:
             sender.fail(error)
 
 
 async def ask_host(
     cluster: CoreCluster,
-    asked: Any,
+    request: Any,
     reply: type[T],
     timeout_s: float,
     *,
     oldest: bool = False,
     feature: Feature | None = None,
 ) -> T:
-    """The answer of a member that hosts the kind: of any one, or always of the `oldest`.
+    """Send a request to a member that hosts its kind: a random one, or with `oldest` always the oldest.
 
-    `cluster` needs none of its classes. With a `feature`, only members that support it are asked.
+    With a `feature`, only members that support it are considered.
     """
     system, members = cluster.system, cluster.member_list
-    hosts: Sequence[Member] = members.select(asked.kind)
+    hosts: Sequence[Member] = members.select(request.kind)
     if feature is not None:
-        hosts = supporting(hosts, feature, f"request for kind {asked.kind!r:.80}")
-    error: DbgrainsError = NoMemberForKindError(f"no member hosts kind {asked.kind!r:.80}; {members.describe()}")
+        hosts = supporting(hosts, feature, f"request for kind {request.kind!r:.80}")
+    error: DbgrainsError = NoMemberForKindError(f"no member hosts kind {request.kind!r:.80}; {members.describe()}")
     chosen = (
         sorted(hosts, key=lambda host: by_age(host.id))[:1]
         if oldest
@@ -102,7 +101,7 @@ async def ask_host(
     )
     for host in chosen:
         try:
-            answer = await system.root.request_async(PID(host.address, HOST_SERVICE, host.id), asked, timeout_s)
+            answer = await system.root.request_async(PID(host.address, HOST_SERVICE, host.id), request, timeout_s)
         except NotHereError as failure:
             error = failure
             continue

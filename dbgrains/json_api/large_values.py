@@ -1,7 +1,7 @@
-"""Large JSON is read and written in a thread, one value after the other, so that the event loop goes on meanwhile.
+"""Convert large JSON values in a thread, one at a time, so that they do not block the event loop.
 
-Protobuf reads JSON in Python: a megabyte of it takes more than a second, in which a member would answer no call and
-renew no lease. Small values are quicker here than there.
+Protobuf parses JSON in Python. A megabyte takes over a second, during which the member would serve no call and renew no
+lease. Small values are converted inline, which is faster than the thread switch.
 """
 
 from __future__ import annotations
@@ -22,11 +22,11 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 QUICK_BYTES_MAX: Final = 4096
-"""Values up to this size take a few milliseconds at most, and need no thread."""
+"""Values up to this size take a few milliseconds at most, and are converted inline."""
 
 
 class _Thread:
-    """The thread of this process. A forked process begins one of its own."""
+    """Holds the process's conversion thread. A forked child creates its own."""
 
     executor: ThreadPoolExecutor
 
@@ -41,7 +41,7 @@ if hasattr(os, "register_at_fork"):
 
 
 async def read_call(method: JsonMethod, arguments: bytes, caller: Any, turn: asyncio.Lock | None = None) -> CallMessage:
-    """`method.call`, without a long pause of the event loop. Large arguments wait for `turn`, if there is one."""
+    """Run `method.call` without blocking the event loop for long. Large arguments first acquire the lock `turn`."""
     if len(arguments) <= QUICK_BYTES_MAX:
         return method.call(arguments, caller)
     async with turn or nullcontext():
@@ -49,7 +49,7 @@ async def read_call(method: JsonMethod, arguments: bytes, caller: Any, turn: asy
 
 
 async def write_answer(method: JsonMethod, value: Any) -> bytes:
-    """`method.answer`, without a long pause of the event loop."""
+    """Run `method.answer` without blocking the event loop for long."""
     if not isinstance(value, Message) or value.ByteSize() <= QUICK_BYTES_MAX:
         return method.answer(value)
     return await _in_thread(lambda: method.answer(value))

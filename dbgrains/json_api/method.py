@@ -1,10 +1,10 @@
-"""JsonMethod: a method of a grain that is called with JSON and answers with JSON.
+"""JsonMethod: converts the arguments of a grain method from JSON, and its result to JSON.
 
-For callers that don't have the class: web clients and people at a prompt. The arguments are an object with their names,
-checked before anything is sent; an error names the place of the wrong value. Results are what a web service shows:
-pydantic models in their outside form, secrets as stars.
+The arguments are an object keyed by parameter name. They are validated before anything is sent, and an error has the
+path of the invalid value. Results are serialized as a web service would: pydantic models in their external form, with
+secrets masked.
 
-`TypedJson` is for the methods of grain classes, `ProtoJson` for those of a .proto. `json_method` chooses.
+`json_method` returns a `TypedJson` for a method of a grain class, and a `ProtoJson` for a method of a .proto service.
 """
 
 from __future__ import annotations
@@ -27,33 +27,33 @@ from dbgrains.serialization.tree import node_of
 from dbgrains.serialization.web import describable, json_reader, shown_json
 
 _FIELD: Final = re.compile(r"(?:missing required|contains unknown) field `(.*)`$")
-"""The name of an argument that is missing, or that the method doesn't have."""
+"""Extracts the name of a missing or unknown argument from a msgspec error."""
 
 
 class ArgumentsError(SerializationError):
-    """JSON that is no arguments of the method. Nothing was sent."""
+    """The JSON is not valid for the method's parameters. Nothing was sent."""
 
     def __init__(self, method: str, text: str, *, path: str = "", is_json: bool = True) -> None:
         super().__init__(f"{method}: {f'argument `{path}`: ' if path else ''}{text}")
         self.path = path
-        """The place of the wrong value, such as `order.lines[0].count`; empty if it is the whole."""
+        """The path of the invalid value, such as `order.lines[0].count`. Empty for the whole document."""
         self.is_json = is_json
-        """False if the text can't be read as JSON at all."""
+        """False if the input is not well-formed JSON."""
 
 
 class JsonMethod(Protocol):
-    """A method that takes and gives JSON."""
+    """The JSON codec of one grain method."""
 
     method: GrainMethod
 
     def call(self, arguments: bytes, caller: Any) -> CallMessage:
-        """The call with these arguments; nothing stands for none. References to grains in them call in the name of
-        `caller`. Raises ArgumentsError.
+        """Decode the arguments into a call. Empty input means no arguments. Grain references in the arguments make
+        their calls through `caller`. Raises ArgumentsError.
         """
         ...
 
     def answer(self, value: Any) -> bytes:
-        """A result, or an item of a stream, as JSON. Raises SerializationError for one that has no JSON."""
+        """Encode a result or a stream item. Raises SerializationError if it is not JSON serializable."""
         ...
 
 
@@ -62,7 +62,7 @@ def json_method(method: GrainMethod) -> JsonMethod:
 
 
 class TypedJson:
-    """A method of a grain class."""
+    """The codec of a method of a grain class."""
 
     def __init__(self, method: GrainMethod) -> None:
         assert isinstance(method.arguments, TypedArguments)
@@ -72,13 +72,13 @@ class TypedJson:
         result = method.result
         self._result = node_of(result.annotation if isinstance(result, TypedValue) else Any, is_web=True)
         self.arguments = self._struct(lambda one: describable(one.annotation))
-        """A class with the arguments as fields, for their JSON schema."""
+        """A Struct with a field for each parameter, from which the JSON schema is generated."""
         self._decoder = msgspec.json.Decoder(self._struct(lambda _: msgspec.Raw))
 
     def _struct(self, type_of: Any) -> Any:
-        """A class with the arguments as fields. An omitted argument decodes to its `Parameter`."""
+        """Define a Struct with a field for each parameter. An omitted argument decodes to its `Parameter`."""
         fields: list[Any] = [
-            (one.name, type_of(one), *(() if one.required else (_left_out(one),))) for one in self.parameters
+            (one.name, type_of(one), *(() if one.required else (_omitted(one),))) for one in self.parameters
         ]
         name, kind = self.method.attribute, self.method.kind
         return msgspec.defstruct(name, sorted(fields, key=len), forbid_unknown_fields=True, module=kind)
@@ -92,9 +92,9 @@ class TypedJson:
             raise ArgumentsError(name, text, path=path) from None
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
             form = ", ".join(f'"{one.name}": ...' for one in self.parameters)
-            raise ArgumentsError(name, f"this is no JSON: {error}; expected {{{form}}}", is_json=False) from None
+            raise ArgumentsError(name, f"invalid JSON: {error}; expected {{{form}}}", is_json=False) from None
         while values and values[-1] is self.parameters[len(values) - 1]:
-            values.pop()  # left out at the end: the grain's own defaults apply
+            values.pop()  # trailing omitted arguments get the grain's own defaults
         return self.method.call(tuple(values))
 
     def _decode(self, arguments: bytes) -> list[Any]:
@@ -110,13 +110,13 @@ class TypedJson:
         return _result_as_json(self.method, value, self._result)
 
 
-def _left_out(parameter: Parameter) -> Any:
-    """The field's default. It is made by a function, because msgspec describes only defaults that it can encode."""
+def _omitted(parameter: Parameter) -> Any:
+    """The default of an optional field. A factory, because msgspec's schemas need plain defaults to be encodable."""
     return msgspec.field(default_factory=lambda: parameter)
 
 
 class ProtoJson:
-    """A method of a service in a .proto: its request and response are objects, as protobuf writes them in JSON."""
+    """The codec of a method of a .proto service, which uses protobuf's JSON mapping."""
 
     def __init__(self, method: GrainMethod) -> None:
         self.method = method
@@ -143,11 +143,13 @@ def _result_as_json(method: GrainMethod, value: Any, node: Node | None = None) -
     try:
         return to_json(value, node)
     except Exception as error:
-        raise SerializationError(f"{method.full_name}: its result has no JSON: {error}", outcome=Outcome.RAN) from error
+        raise SerializationError(
+            f"{method.full_name}: its result is not JSON serializable: {error}", outcome=Outcome.RAN
+        ) from error
 
 
 def to_json(value: Any, node: Node | None = None) -> bytes:
-    """The JSON of a value as a web service shows it. Numbers that JSON lacks, such as NaN, are null."""
+    """Encode a value as a web service would. Numbers that JSON lacks, such as NaN, become null."""
     if isinstance(value, Message):
         return json_format.MessageToJson(value, indent=None).encode()
     return shown_json(value, node)
@@ -160,12 +162,12 @@ def _explained(error: MismatchError) -> tuple[str, str]:
         return first["msg"], path + _joined(first["loc"])
     if field := _FIELD.search(text):
         path = f"{path}.{field[1]}" if path else field[1]
-        text = "it is missing" if "missing" in text else "there is none of this name"
+        text = "it is missing" if "missing" in text else "there is no such parameter or field"
     return text, path
 
 
-def _joined(place: Iterable[str | int]) -> str:
-    return "".join(f"[{part}]" if isinstance(part, int) else f".{part}" for part in place)
+def _joined(path: Iterable[str | int]) -> str:
+    return "".join(f"[{part}]" if isinstance(part, int) else f".{part}" for part in path)
 
 
 def _is_json(text: bytes) -> bool:

@@ -1,11 +1,11 @@
-"""Public texts: what callers outside of the cluster read when a call has failed.
+"""The error messages that callers outside the cluster may see.
 
-The text of an error is written for the people who run the cluster: it may hold the address of a database, the id of a
-member, or whatever an exception of the grain says. Callers read a text only if it was written for them: that of a
-`GrainError` which the grain has raised itself, or what is wrong with their own identity or arguments. For all others
-there is a plain sentence, and the log has the rest.
+Most error messages are written for operators, and may contain a database address, a member ID or the text of an
+arbitrary exception. An external caller sees a message only if it was written for callers: a `GrainError` that the grain
+raised itself, or a problem with the caller's own identity or arguments. Every other error gets a generic message, and
+the details go to the log.
 
-The gateway, the gRPC server and `http_body` go by `public_text`.
+The gateway, the gRPC server and `http_body` all use `public_text`.
 """
 
 from __future__ import annotations
@@ -27,15 +27,15 @@ from dbgrains.errors import (
 from dbgrains.json_api.method import ArgumentsError
 
 _TEXTS: Final[tuple[tuple[type[DbgrainsError], str], ...]] = (
-    (AccessDeniedError, "you have no right to make this call"),
-    (IdentityRefusedError, "there is none of this identity"),
-    (OverloadedError, "there is too much to do at the moment; nothing was started"),
-    (RequestTimeoutError, "there was no answer in time"),
+    (AccessDeniedError, "you do not have permission to make this call"),
+    (IdentityRefusedError, "this identity does not exist"),
+    (OverloadedError, "the service is overloaded; nothing was started"),
+    (RequestTimeoutError, "the call timed out"),
 )
 
 
 def public_text(error: DbgrainsError) -> str:
-    """The text of `error` for a caller outside of the cluster. It can always be encoded."""
+    """The message of `error` for an external caller. It can always be encoded as UTF-8."""
     if is_for_callers(error):
         return encodable(str(error))
     if isinstance(error, MessageTooLargeError) and error.outcome is not Outcome.RAN:
@@ -44,24 +44,24 @@ def public_text(error: DbgrainsError) -> str:
         if isinstance(error, cls) and error.outcome is not Outcome.RAN:
             return text
     if error.retryable:
-        return "something that this call needs does not answer at the moment"
+        return "the service is temporarily unavailable"
     return "the call failed"
 
 
 def encodable(text: str) -> str:
-    """`text` with a question mark for each half of an emoji, which UTF-8 has no bytes for."""
+    """Replace lone surrogates, which UTF-8 cannot encode, with question marks."""
     return text.encode("utf-8", "replace").decode()
 
 
 def is_only_for_the_log(error: DbgrainsError) -> bool:
-    """True if the code that answers the caller must log `error`, because no other code does."""
-    is_logged = isinstance(error, ActorFailedError | AccessDeniedError)  # where the grain is, and by the access policy
+    """True if the code that responds to the caller must log `error`, because nothing else does."""
+    is_logged = isinstance(error, ActorFailedError | AccessDeniedError)  # by the grain's member, or by `Access`
     return not is_logged and not is_for_callers(error)
 
 
 def is_for_callers(error: DbgrainsError) -> bool:
-    """True if the text of `error` was written for its caller."""
+    """True if the message of `error` was written for the caller."""
     if isinstance(error, GrainError):
-        # For another exception of its method, a grain puts the name of the method and the type before the text.
+        # When a grain wraps another exception, it prefixes the message with the method and the exception type.
         return error.code != GrainError.code or str(error) == error.text
     return isinstance(error, ArgumentsError | InvalidIdentityError)

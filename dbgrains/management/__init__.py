@@ -1,1 +1,1 @@
-"""Operator tools. `member` answers questions on each member; `client` asks them, for the CLI and the dashboard."""
+"""Operator tools. `member` serves queries on each member; `client` sends them, for the CLI and the dashboard."""

@@ -154,7 +154,7 @@ async def test_a_process_whose_certificate_is_not_that_of_a_member_cannot_join(s
         await shop.start("web.shop")
     with pytest.raises(HandshakeError, match=r"'web.shop' may not be a member"):
         await shop.start("web.shop", access=None)
-    with pytest.raises(HandshakeError, match=r"'nobody.shop' may do nothing in this cluster"):
+    with pytest.raises(HandshakeError, match=r"'nobody.shop' has no permissions in this cluster"):
         await shop.client("nobody.shop")
 
     await until(lambda: [one.id for one in member.member_list.members] == [member.member_id])
@@ -202,7 +202,7 @@ async def test_a_client_that_may_only_call_grains_does_not_end_them(shop: Shop):
     assert await web.grain(Cart, "ada").visits() == 1
 
     for message in (PoisonPill(), Stop()):
-        with pytest.raises(AccessDeniedError, match=r"'web.shop' may not end actors or grains"):
+        with pytest.raises(AccessDeniedError, match=r"'web.shop' may not stop actors or grains"):
             await send(web, member, "@grain/cart/ada", message)
 
     assert await web.grain(Cart, "ada").visits() == 2

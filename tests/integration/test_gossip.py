@@ -349,7 +349,7 @@ class TestWire:
         ("target", "said"),
         [
             (GOSSIP_ID, "takes no dict"),
-            ("$operator", "does not know the operator's question dict"),
+            ("$operator", "does not support the operator request dict"),
             ("$spawn", "takes no dict"),
             ("$contracts", "hosts no kind"),
             ("@place/$topic/1", r"does not host kind '\$topic'"),

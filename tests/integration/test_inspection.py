@@ -180,7 +180,7 @@ async def test_an_operator_ends_a_grain_that_is_stuck_and_the_next_call_starts_i
     begun = await inspector.ask(owner, DeactivateGrain("store", "north", stuck.report.token), DeactivationBegun)
 
     assert begun.cancelled == "take"
-    with pytest.raises(DbgrainsError, match="was ended by an operator"):
+    with pytest.raises(DbgrainsError, match="was deactivated by an operator"):
         await call
     Store.doors["north"].set()
     assert await fixture.client.grain(Store, "north", timeout=20).take() == "taken"

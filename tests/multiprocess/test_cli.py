@@ -247,7 +247,7 @@ async def test_a_grain_that_hangs_can_be_found_and_ended():
         )
         end = ("end", "subscription/ada", "--redis", redis.url, "--cluster", "shop", "--timeout", "30")
         ended = await run(*end)
-        with pytest.raises(RequestCancelledError, match="ended by an operator"):
+        with pytest.raises(RequestCancelledError, match="deactivated by an operator"):
             await hanging
         again = await run(*end)
         forgotten = await run("forget", *end[1:])

@@ -136,7 +136,6 @@ const TROUBLES = [
   [(one, all) => unreachedBy(one, all).length > 0 && `isn't reached by ${someOf(unreachedBy(one, all), 3)}`, "aren't reached by some others"],
   [(one) => one.loop_lag_s > LATE_LOOP_S && `its event loop was late by ${duration(one.loop_lag_s)}`, "had an event loop that was late"],
   [(one, all) => one.members !== null && one.members !== all.length && `knows ${one.members} ${one.members === 1 ? "member" : "members"}, not ${all.length}`, "don't know the same members as this page"],
-  [(one) => one.state !== "no answer" && one.error, "run an older version, which tells no more"],
 ];
 
 // The place of a member's worst trouble in the list; its length if there is none.

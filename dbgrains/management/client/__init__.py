@@ -1,15 +1,16 @@
-"""Inspection: asks the members of a cluster what they do, and puts their answers together.
+"""The client's side of the operator tools: queries the members and merges their replies.
 
-    inspector       sends questions to one member or to all
-    survey          the whole cluster: members, kinds, rates, turns that wait, events
-    lost_members    members that went without leaving, from those events
-    bottlenecks     the grains for which others wait, from those turns
-    explanation     one grain: why it does not answer, and whom it waits for
-    grain_state     the declared states of one grain
-    reminders       the reminders that have failed, and those that come next
-    any_member      asks one member of several that know the answer
-    shared_answer   asks once for all who look at the same time
+    inspector       sends a request to one member or to all; start here
+    survey          the whole cluster: members, kinds, call rates, waiting turns, events
+    lost_members    the members that failed, derived from those events
+    bottlenecks     the grains that others wait for, derived from those turns
+    explanation     the reason why one grain does not respond, and the grains that it waits for
+    grain_state     the declared state of one grain
+    reminders       failed and upcoming reminders
+    topics          subscribers, retained messages and dead letters
+    any_member      sends a request to any member that hosts a kind
+    shared_answer   caches a result for concurrent viewers
 
-The dashboard and the commands `top`, `why` and `events` show the results. What a member answers is made in
-`cluster.reports`. Any process of the cluster can ask, a client too.
+The dashboard and the commands `top`, `why` and `events` display the results. `dbgrains.management.member` builds the
+replies. Any process in the cluster can send these requests, including a client.
 """

@@ -1,4 +1,4 @@
-"""Questions that any member can answer that has a certain extension."""
+"""Requests that any member with a certain extension can serve."""
 
 from __future__ import annotations
 
@@ -12,18 +12,18 @@ if TYPE_CHECKING:
 
 
 async def ask_any_member(
-    cluster: CoreCluster, kind: str, actor_id: str, question: Any, *, without: str, timeout_s: float | None = None
+    cluster: CoreCluster, kind: str, actor_id: str, request: Any, *, without: str, timeout_s: float | None = None
 ) -> Any:
-    """Ask an actor of a member that hosts `kind`, the newest first, and the next one if the question didn't reach it.
+    """Send a request to an actor on a member that hosts `kind`, newest first. Try the next member if it did not start.
 
-    `without` is the text of the ClusterStateError when no member hosts it.
+    `without` is the message of the ClusterStateError that is raised if no member hosts the kind.
     """
     error: DbgrainsError = ClusterStateError(without)
     for member in sorted(cluster.member_list.members, key=lambda one: one.id, reverse=True):
         if kind in member.kinds:
             try:
                 pid = PID(member.address, actor_id, member.id)
-                return await cluster.system.root.request_async(pid, question, timeout_s)
+                return await cluster.system.root.request_async(pid, request, timeout_s)
             except RequestError as failure:
                 if failure.outcome is not Outcome.NOT_STARTED:
                     raise

@@ -1,8 +1,8 @@
-"""Bottlenecks: the grains for which others wait, from the turns that all members tell of.
+"""Find the grains that others wait for, from the turns that all members report.
 
-Of the hundred orders that hang, the operator needs the one bank that they wait for. So each turn is followed from grain
-to grain to the one that waits for no other, and those that end at the same grain are one bottleneck.
-A reentrant turn blocks no other call, so it appears only if a blocking turn waits for it.
+If a hundred orders hang, the operator needs the one bank that they wait for. So each turn is followed along the calls
+that it awaits, to a grain that awaits no other. The turns that lead to the same grain form one bottleneck. A reentrant
+turn blocks no other call, so it appears only if a blocking turn awaits it.
 """
 
 from __future__ import annotations
@@ -17,38 +17,38 @@ if TYPE_CHECKING:
     from dbgrains.management.member.messages import TurnRow
 
 LONG_S: Final = 5.0
-"""A turn, or a wait in line, is worth the operator's attention after this time."""
+"""The duration from which a turn, or a wait in a mailbox, is shown to the operator."""
 
 STEPS_MAX: Final = 100
-"""Grains that are followed from one turn."""
+"""The maximum length of the chain that is followed from one turn."""
 
 
 class Bottleneck(msgspec.Struct, frozen=True):
-    """Grain that keeps others waiting, or only its own caller."""
+    """A grain that delays other grains, or only its own caller."""
 
     kind: str
     identity: str
     method: str = ""
     runs_for_s: float | None = None
-    """Time for which its turn has been running; None if no member tells of it."""
+    """The time for which its turn has been running. None if no member reported the turn."""
 
     waiting: int = 0
-    """Messages behind its turn, or turns of other grains that wait for it, whichever are more."""
+    """The number of messages queued behind its turn, or of other grains' turns that await it, whichever is larger."""
 
     longest_s: float = 0.0
-    """Time for which the first caller has waited, or the last one in its line will have to."""
+    """The longest wait so far, or the estimated wait of the last queued message if that is longer."""
 
     victim: TurnRow | None = None
     """The longest turn of another grain that waits for it, directly or not."""
 
     ring: list[str] = []
-    """Grains that wait for each other, if this is one of them."""
+    """The grains of the deadlock cycle, if this grain is in one."""
 
 
 def find_bottlenecks(turns: Iterable[TurnRow], median_s: Mapping[tuple[str, str], float]) -> list[Bottleneck]:
-    """Put turns together that wait for the same grain, the longest wait first.
+    """Group the turns by the grain that they wait for, longest wait first.
 
-    `median_s` are the usual durations of methods, by kind and method: a line moves at that pace.
+    `median_s` has the median duration of each (kind, method), which is used to estimate the waits in a mailbox.
     """
     by_grain: defaultdict[tuple[str, str], list[TurnRow]] = defaultdict(list)
     for turn in turns:
@@ -70,9 +70,9 @@ def find_bottlenecks(turns: Iterable[TurnRow], median_s: Mapping[tuple[str, str]
 
 
 def by_age(one: TurnRow | Bottleneck, age_s: float) -> tuple[int, str, str]:
-    """Sort key: the oldest first, by name within a second.
+    """A sort key: oldest first, and by name within one second.
 
-    Members measure the ages a few milliseconds apart, so by these alone the order would change with each look.
+    Members measure the ages a few milliseconds apart, so sorting by age alone would reorder rows on each refresh.
     """
     return -round(age_s), one.kind, one.identity
 
@@ -80,14 +80,14 @@ def by_age(one: TurnRow | Bottleneck, age_s: float) -> tuple[int, str, str]:
 def _followed(
     turn: TurnRow, by_grain: Mapping[tuple[str, str], list[TurnRow]]
 ) -> tuple[tuple[str, str], TurnRow | None, list[str]]:
-    """Follow a turn to the grain that it waits for in the end, with the turn there and the ring that it is part of."""
+    """Follow a turn to the grain that it ultimately waits for. Return that grain, its turn, and the cycle if any."""
     path = [turn]
     while (awaited := path[-1].awaits) is not None and len(path) < STEPS_MAX:
         grain = awaited.kind, awaited.identity
         there = by_grain.get(grain)
         if there is None:
             return grain, None, []
-        # A grain may have several turns: the awaited one, or that which it has to wait for.
+        # Of the grain's turns, prefer the awaited method, and then a turn that blocks it.
         method = awaited.method
         after = min(there, key=lambda one: (one.method != method, one.is_reentrant))
         if after in path:

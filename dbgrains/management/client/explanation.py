@@ -1,6 +1,6 @@
-"""Explanation of a grain that doesn't answer: its record, member and running turn, and the chain of who waits for whom.
+"""Explain why a grain does not respond: its ownership record, its running turn, and the chain of calls that it awaits.
 
-`explain` collects the facts. `findings` turns them into sentences, and is a function of them alone.
+`explain` collects the facts. `findings` is a pure function that turns them into sentences.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from dbgrains.activation.call_chain import call_name
-from dbgrains.errors import ClusterStateError, DbgrainsError, UnknownMessageTypeError
+from dbgrains.errors import ClusterStateError, DbgrainsError
 from dbgrains.management.client.reminders import describe_waiting_jobs
 from dbgrains.management.member.messages import ActivationReport, AwaitedRow, ReportActivation, TurnReport
 from dbgrains.management.member.operator import FindIdentity, IdentityFound
@@ -24,23 +24,23 @@ if TYPE_CHECKING:
 GRAINS_MAX: Final = 20
 
 NAME_MAX: Final = 80
-"""Characters of a name in a sentence. The views have the whole name."""
+"""Names are truncated to this length in sentences, but not in the views."""
 
-_CALLS_GRAIN: Final = re.compile(r"/dbgrains/(actor|cluster|grains|remote)/")
-"""Files in which a turn is that waits for its call of a grain."""
+_CALLS_GRAIN: Final = re.compile(r"/dbgrains/(activation|actor|api|cluster|grains|messaging|remote)/")
+"""Matches the innermost frame of a turn that awaits a call to a grain."""
 
 LONG_S: Final = 1.0
-"""A turn that has been running for longer is worth a sentence about its place."""
+"""A turn that has been running for longer than this is considered stuck."""
 
 
 class GrainView(msgspec.Struct, frozen=True):
-    """All that the cluster tells about one grain."""
+    """The facts that the cluster reports about one grain."""
 
     kind: str
     identity: str
     record: IdentityFound = IdentityFound()
     member_id: str = ""
-    """The member whose `report` this is."""
+    """The member that sent `report`."""
 
     report: ActivationReport | None = None
     error: str = ""
@@ -52,23 +52,23 @@ class GrainView(msgspec.Struct, frozen=True):
 
 
 class Explanation(msgspec.Struct, frozen=True):
-    """The reason why a grain does not answer, or that it does."""
+    """The result of `explain`."""
 
     grains: list[GrainView]
     """The grain, and those that it waits for, directly or not."""
 
     findings: list[str]
     cycle: list[str]
-    """Grains each of which waits for the next, and the last for the first; empty if there is no such cycle."""
+    """The grains of a deadlock, each waiting for the next and the last for the first. Empty if there is none."""
 
     is_stuck: bool
-    """True if something keeps the grain from answering now."""
+    """True if the grain cannot respond now."""
 
 
 async def explain(inspector: Inspector, kind: str, identity: str) -> Explanation:
-    """Find out what a grain does and whom it waits for. Activates nothing.
+    """Report what a grain is doing and which grains it waits for, without activating anything.
 
-    ClusterStateError when no member hosts the kind.
+    Raises ClusterStateError if no member hosts the kind.
     """
     hosted = sorted({name for member in inspector.members for name in member.kinds})
     if kind not in hosted:
@@ -91,17 +91,17 @@ async def explain(inspector: Inspector, kind: str, identity: str) -> Explanation
 
 
 async def look_at(inspector: Inspector, kind: str, identity: str) -> GrainView:
-    """Ask for the record of a grain, and its owner for the activation."""
+    """Fetch a grain's ownership record, and then the activation report from its owner."""
     try:
         record = await inspector.ask_any(FindIdentity(kind, identity), IdentityFound)
     except DbgrainsError as error:
-        record, trouble = IdentityFound(), f"its record was not found: {error}"
+        record, problem = IdentityFound(), f"its record was not found: {error}"
     else:
-        trouble = ""
+        problem = ""
     members = {member.id: member for member in inspector.members}
     if record.member_id and record.member_id not in members:
         return GrainView(kind, identity, record, error="its owner is not among the members")
-    # Without a record its start may wait or have failed, on any member that hosts the kind.
+    # Without a record, its activation may be pending or have failed on any member that hosts the kind.
     owner = members.get(record.member_id)
     asked = [owner] if owner is not None else [member for member in members.values() if kind in member.kinds]
     answers = await inspector.ask_all(asked, ReportActivation(kind, identity), ActivationReport)
@@ -109,13 +109,12 @@ async def look_at(inspector: Inspector, kind: str, identity: str) -> GrainView:
     reports.sort(key=lambda found: (found[1].state == "not here", not found[1].failure))
     if reports:
         member, report = reports[0]
-        return GrainView(kind, identity, record, member.id, report, error=trouble)
+        return GrainView(kind, identity, record, member.id, report, error=problem)
     errors = [(member.id, answer) for member, answer in answers if isinstance(answer, DbgrainsError)]
     if errors:
         member_id, first = errors[0]
-        text = "it runs an older version" if isinstance(first, UnknownMessageTypeError) else str(first)
-        return GrainView(kind, identity, record, member_id, error=f"{member_id} does not tell: {text}")
-    return GrainView(kind, identity, record, error=trouble)
+        return GrainView(kind, identity, record, member_id, error=f"{member_id} sent no report: {first}")
+    return GrainView(kind, identity, record, error=problem)
 
 
 def awaited_by(view: GrainView) -> list[AwaitedRow]:
@@ -123,30 +122,30 @@ def awaited_by(view: GrainView) -> list[AwaitedRow]:
 
 
 def cycle_of(views: list[GrainView]) -> list[str]:
-    """Return the names of grains whose turns wait for each other in a ring; empty if none do."""
+    """The names of the grains whose turns wait for each other in a cycle. Empty if there is none."""
     grains = {view.name: view for view in views}
     path: list[tuple[str, int]] = []
     done: set[tuple[str, int]] = set()
 
-    def search(place: tuple[str, int]) -> list[str]:
-        if place in path:
-            return [name for name, _ in path[path.index(place) :]]
-        if place in done:
+    def search(turn_id: tuple[str, int]) -> list[str]:
+        if turn_id in path:
+            return [name for name, _ in path[path.index(turn_id) :]]
+        if turn_id in done:
             return []
-        path.append(place)
-        name, number = place
+        path.append(turn_id)
+        name, number = turn_id
         for other in _turns_awaited_by(grains[name], number, grains):
             if found := search(other):
                 return found
         done.add(path.pop())
         return []
 
-    places = ((view.name, number) for view in views for number in range(len(_turns(view))))
-    return next((found for place in places if (found := search(place))), [])
+    turn_ids = ((view.name, number) for view in views for number in range(len(_turns(view))))
+    return next((found for turn_id in turn_ids if (found := search(turn_id))), [])
 
 
 def _turns_awaited_by(view: GrainView, number: int, grains: Mapping[str, GrainView]) -> Iterator[tuple[str, int]]:
-    """The turns, by the names of their grains and their numbers, that have to end before a turn can go on."""
+    """The turns, as (grain name, index), that must finish before a turn can resume."""
     turn = _turns(view)[number]
     caller = call_name(view.kind, view.identity, turn.method)
     for call in turn.awaits:
@@ -154,11 +153,11 @@ def _turns_awaited_by(view: GrainView, number: int, grains: Mapping[str, GrainVi
         if not call.kind or name not in grains:
             continue
         turns = _turns(grains[name])
-        # A call that runs beside other turns waits for none of them, and one in the mailbox for any.
+        # A call that has started waits only for its own turn. One that is still queued waits for all turns.
         running = [
-            place for place, one in enumerate(turns) if one.method == call.method and one.callers[-1:] == [caller]
+            index for index, one in enumerate(turns) if one.method == call.method and one.callers[-1:] == [caller]
         ]
-        yield from ((name, place) for place in running or range(len(turns)))
+        yield from ((name, index) for index in running or range(len(turns)))
 
 
 def _turns(view: GrainView) -> list[TurnReport]:
@@ -166,7 +165,7 @@ def _turns(view: GrainView) -> list[TurnReport]:
 
 
 def is_stuck(view: GrainView) -> bool:
-    """True if a call to this grain would not be answered now."""
+    """True if a call to this grain would get no response now."""
     report = view.report
     if report is None:
         return bool(view.error)
@@ -178,46 +177,46 @@ def is_stuck(view: GrainView) -> bool:
 
 
 def findings(views: list[GrainView], cycle: list[str]) -> list[str]:
-    """Say in sentences what the views show, beginning with the first grain."""
+    """Describe the views in sentences, starting with the first grain."""
     found = [sentence.rstrip() for view in views for sentence in _about(view)]
     if cycle:
-        found.append(f"These wait for each other, and none can go on: {' -> '.join([*cycle, cycle[0]])}.")
+        found.append(f"These grains are deadlocked: {' -> '.join([*cycle, cycle[0]])}.")
     return found
 
 
 def _about(view: GrainView) -> list[str]:
     report, record, name = view.report, view.record, _short(view.name)
     if record.member_id and not record.live and (report is None or report.state == "not here"):
-        return [f"{name} was on {record.member_id}, whose lease has run out: the next call activates it elsewhere."]
+        return [f"{name} was on {record.member_id}, whose lease has expired: the next call activates it elsewhere."]
     if report is None:
-        where = f" It is recorded on {record.member_id}, and no other member can have it before that lease ends."
+        where = f" It is recorded on {record.member_id}, and no other member can have it before that lease expires."
         return [f"{name}: {view.error or 'nothing is known'}.{where if record.live else ''}"]
-    place = f"on {view.member_id}"
+    where = f"on {view.member_id}"
     match report.state:
         case "not here" if report.failure:
-            return [f"{name} could not start {place} a moment ago: {report.failure}"]
+            return [f"{name} could not start {where} a moment ago: {report.failure}"]
         case "not here" if report.storage:
             return [f"{name} is not active, and no grain can start now: {report.storage}."]
         case "not here" if record.live:
-            return [f"{name} is recorded {place} and not active there: it is just starting or ending."]
+            return [f"{name} is recorded {where} and not active there: it is being activated or deactivated."]
         case "not here":
             return [f"{name} is not active: the next call activates it."]
         case "waiting for its grant":
             why = f": {report.storage}" if report.storage else ""
-            return [f"{name} waits {place} for permission to start{why}. {_waiting(report)}"]
+            return [f"{name} waits {where} for permission to start{why}. {_waiting(report)}"]
         case "suspended":
-            return [f"{name} stands still {place}: its member could not renew its lease in time. {_waiting(report)}"]
+            return [f"{name} is suspended {where}: its member could not renew its lease in time. {_waiting(report)}"]
         case "failed":
-            return [f"{name} has failed {place}, and its supervisor has not decided what follows. {_waiting(report)}"]
+            return [f"{name} has failed {where}, and its supervisor has not handled the failure. {_waiting(report)}"]
         case "ready":
-            return [f"{name} is about to run {place}: other grains of the member come first. {_waiting(report)}"]
+            return [f"{name} is about to run {where}: other grains of the member are ahead of it. {_waiting(report)}"]
         case "idle":
-            return [f"{name} is idle {place}: it answers."]
+            return [f"{name} is idle {where}: it can take calls."]
     if not report.turns:
-        return [f"{name} is {report.state} {place}. {_waiting(report)}"]
+        return [f"{name} is {report.state} {where}. {_waiting(report)}"]
     waiting = _waiting(report) and f"{_waiting(report)} "
     return [
-        f"{name} {_doing(turn)} {place}{', without blocking other calls' if turn.is_reentrant else ''}. "
+        f"{name} {_doing(turn)} {where}{', without blocking other calls' if turn.is_reentrant else ''}. "
         f"{waiting if turn is report.turns[0] else ''}{_reason(turn)}"
         for turn in report.turns
     ]
@@ -236,7 +235,7 @@ def duration(seconds: float) -> str:
 
 
 def _reason(turn: TurnReport) -> str:
-    """The calls and the line of code for which a turn waits. The line comes last: a full stop would look like code."""
+    """Describe the calls and the line of code that a turn awaits. The code comes last, without a period after it."""
     called = ", ".join(
         _short(f"{call.kind}/{call.identity}") + (f".{call.method}" if call.method else "") for call in turn.awaits
     )
@@ -245,8 +244,8 @@ def _reason(turn: TurnReport) -> str:
     if not turn.stack:
         return "It waits for no grain."
     frame = next((frame for frame in reversed(turn.stack) if not frame.is_library), turn.stack[-1])
-    # It may have asked in a task of its own, and wait for something else.
-    begins = f"It has asked {called}, and is" if called else "It waits for no grain, but"
+    # The call may run in a separate task while the turn awaits something else.
+    begins = f"It has called {called}, and is" if called else "It waits for no grain, but"
     return f"{begins} in {frame.function}, line {frame.line} of {frame.file}: {frame.code}"
 
 

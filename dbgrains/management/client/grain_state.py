@@ -1,4 +1,4 @@
-"""State of one grain, for operators: from the memory of its member, or as it is stored when no member has it active."""
+"""Read one grain's state for an operator: from its member's memory, or from the store if it is not active."""
 
 from __future__ import annotations
 
@@ -6,13 +6,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from dbgrains.errors import (
-    AccessDeniedError,
-    ClusterNotRunningError,
-    ClusterStateError,
-    DbgrainsError,
-    UnknownMessageTypeError,
-)
+from dbgrains.errors import AccessDeniedError, ClusterNotRunningError, ClusterStateError, DbgrainsError
 from dbgrains.management.member.messages import ReportState, StateReport, StateRow
 
 if TYPE_CHECKING:
@@ -21,49 +15,47 @@ if TYPE_CHECKING:
     from dbgrains.model.topology import Member
 
 ASKED_MAX: Final = 3
-"""Members that are asked for one state, one after the other."""
+"""The number of members to try in turn."""
 
 
 class StateView(msgspec.Struct, frozen=True):
-    """Declared states of one grain, as JSON."""
+    """The declared state of one grain, as JSON."""
 
     source: str
-    """Sentence that says where they come from, or why there are none."""
+    """A sentence that says where the values come from, or why there are none."""
 
     states: list[StateRow] = []
 
 
 async def look_at_state(inspector: Inspector, view: GrainView) -> StateView:
-    """Read the states of a grain that was looked at. Activates nothing, and waits for no turn.
+    """Read the state of the grain in `view`, without activating it or waiting for a turn.
 
-    A member that is away, or of an older version, is replaced by others that host the kind: they read what is stored.
+    If its owner is unreachable, another member that hosts the kind reads the stored state.
     """
     owner_id = view.member_id or view.record.member_id
     hosts = [member for member in inspector.members if view.kind in member.kinds]
     hosts.sort(key=lambda member: member.id != owner_id)
-    trouble = ""
+    problem = ""
     for member in hosts[:ASKED_MAX]:
         if member.id == owner_id and view.report is None:
-            trouble = f"{view.error or 'its member tells nothing'}."  # it was asked a moment ago
+            problem = f"{view.error or 'its member sent no report'}."  # it failed to respond a moment ago
             continue
         try:
             report = await inspector.ask(member, ReportState(view.kind, view.identity), StateReport)
         except (AccessDeniedError, ClusterStateError) as error:
             if not isinstance(error, ClusterNotRunningError):
-                return StateView(f"{error}.")  # another member must not tell what this one refuses
-            trouble = trouble or f"{error}."
-        except UnknownMessageTypeError:
-            trouble = trouble or f"{member.id} runs an older version, which shows no states."
+                return StateView(f"{error}.")  # do not bypass a denial through another member
+            problem = problem or f"{error}."
         except DbgrainsError as error:
-            trouble = trouble or f"{member.id} does not tell: {error}."
+            problem = problem or f"{member.id} sent no report: {error}."
         else:
-            return StateView(_source(report, member, trouble), report.states)
-    return StateView(trouble or f"No member hosts {view.kind}.")
+            return StateView(_source(report, member, problem), report.states)
+    return StateView(problem or f"No member hosts {view.kind}.")
 
 
-def _source(report: StateReport, member: Member, trouble: str) -> str:
+def _source(report: StateReport, member: Member, problem: str) -> str:
     if not report.states:
         return "Its class declares no states."
     if report.is_in_memory:
         return f"In the memory of {member.id}, unsaved changes included."
-    return f"{trouble} This is what is stored.".strip() if trouble else "As it is stored: the grain is not active."
+    return f"{problem} This is what is stored.".strip() if problem else "As it is stored: the grain is not active."

@@ -1,4 +1,4 @@
-"""Inspector: sends the questions of an operator to members."""
+"""Inspector: sends operator requests to members."""
 
 from __future__ import annotations
 
@@ -15,33 +15,33 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-ASKED_AT_ONCE_MAX: Final = 64
+CONCURRENCY_MAX: Final = 64
 
-SUBSTITUTES: Final = 3
-"""Members that are asked at the same time when any one can answer: one of them may be in trouble."""
+HEDGED_REQUESTS: Final = 3
+"""The number of members that `ask_any` queries concurrently, because one of them may be unhealthy."""
 
 
 class Inspector:
-    """Asks the members of the cluster that `cluster` has joined, as a member or a client."""
+    """Queries the members of the cluster that `cluster` has joined, as a member or a client."""
 
     def __init__(self, cluster: CoreCluster, timeout_s: float) -> None:
         self.cluster = cluster
         self.timeout_s = timeout_s
-        self._places = asyncio.Semaphore(ASKED_AT_ONCE_MAX)
+        self._concurrency = asyncio.Semaphore(CONCURRENCY_MAX)
 
     @property
     def members(self) -> tuple[Member, ...]:
-        """The living members, sorted by id."""
+        """The live members, sorted by ID."""
         return self.cluster.member_list.members
 
     async def ask(self, member: Member, message: object, reply: type[T], *, timeout_s: float | None = None) -> T:
-        async with self._places:
+        async with self._concurrency:
             return await ask_member(self.cluster, member, message, reply, timeout_s or self.timeout_s)
 
     async def ask_all(
         self, members: Iterable[Member], message: object, reply: type[T]
     ) -> list[tuple[Member, T | DbgrainsError]]:
-        """Ask these members the same, and return what each has answered, or why it has not."""
+        """Send one request to all these members, and return each member's reply or error."""
 
         async def ask(member: Member) -> tuple[Member, T | DbgrainsError]:
             try:
@@ -52,11 +52,11 @@ class Inspector:
         return list(await asyncio.gather(*(ask(member) for member in members)))
 
     async def ask_any(self, message: object, reply: type[T]) -> T:
-        """Ask a question that all members can answer, and return the first good answer."""
+        """Send a request that any member can serve, and return the first successful reply."""
         members = self.members
         if not members:
             raise ClusterStateError(f"cluster {self.cluster.name!r} has no members: is its name right?")
-        asked = [asyncio.ensure_future(self.ask(member, message, reply)) for member in members[:SUBSTITUTES]]
+        asked = [asyncio.ensure_future(self.ask(member, message, reply)) for member in members[:HEDGED_REQUESTS]]
         try:
             error: DbgrainsError | None = None
             for answer in asyncio.as_completed(asked):

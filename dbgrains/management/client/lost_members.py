@@ -1,6 +1,6 @@
-"""Lost members: those that went without leaving, from the events that the others tell of.
+"""Find the members that failed recently, from the events that the other members report.
 
-They are on no list any more, so they are in no trouble there. But their grains were cut off a moment ago.
+A failed member is no longer in the member list, so the list looks healthy although its grains were just interrupted.
 """
 
 from __future__ import annotations
@@ -16,11 +16,11 @@ if TYPE_CHECKING:
     from dbgrains.management.client.survey import SharedEvent
 
 SHOWN_S: Final = 600.0
-"""Time for which a lost member is shown."""
+"""The time for which a failed member is shown."""
 
 
 class LostMember(msgspec.Struct, frozen=True):
-    """Member that has ended without leaving, stands still, or was cut off."""
+    """A member that crashed, froze or was partitioned, and did not leave gracefully."""
 
     id: str
     at: float
@@ -28,14 +28,14 @@ class LostMember(msgspec.Struct, frozen=True):
 
     reason: str
     is_replaced: bool
-    """True if another one has joined since."""
+    """True if another member has joined since."""
 
 
 def find_lost_members(events: Iterable[SharedEvent], present: Collection[str], now: float) -> list[LostMember]:
-    """The members that were lost lately, the latest first. Each one that joins afterwards replaces one of them.
+    """The members that failed recently, latest first. Each member that joins afterwards replaces one of them.
 
-    One that has told any other member that it leaves isn't lost: news of it may reach some too late. So may the
-    news that a member has joined, which counts at the first time only.
+    Gossip can reach some members late. So a member has not failed if any member saw it announce its shutdown, and only
+    the first report that a member has joined is used.
     """
     found: dict[str, LostMember] = {}
     replaced: set[str] = set()
@@ -51,7 +51,7 @@ def find_lost_members(events: Iterable[SharedEvent], present: Collection[str], n
             found.pop(event.about, None)
         elif event.what == "blocked" or (event.text == LEFT_SILENTLY and event.about not in announced):
             before = found.get(event.about)
-            if before is None or before.reason == LEFT_SILENTLY:  # a block has more to say
+            if before is None or before.reason == LEFT_SILENTLY:  # an eviction has a better reason
                 found[event.about] = LostMember(event.about, event.at, event.text, False)
         known.add(event.about)
     lately = [one for one in found.values() if one.at > now - SHOWN_S]

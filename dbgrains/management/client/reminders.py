@@ -1,6 +1,6 @@
-"""Reminders of a whole cluster, for operators: those that have failed, and those that come next.
+"""The failed and upcoming reminders of a whole cluster, for operators.
 
-Any member that keeps reminders can read all of their queues.
+Any member with the `Reminders` extension can read all queues.
 """
 
 from __future__ import annotations
@@ -34,17 +34,15 @@ if TYPE_CHECKING:
 
 ROWS_MAX: Final = 100
 
-ASKED_AT_ONCE: Final = 100
+CONCURRENCY_MAX: Final = 100
 
 REPORT_TIMEOUT_S: Final = 3.0
 
 
 async def read_reminders(cluster: CoreCluster, kind: str, limit: int, *, failed: bool) -> list[ReminderRow]:
-    """Reminders of all queues in the order of their due times; 0 for no limit. `kind` may be empty for all kinds.
+    """The reminders of all queues, ordered by due time. Up to `limit` are read from each queue; 0 means no limit.
 
-    Calls of an outbox belong to the kind of their receiver, too.
-
-    Each queue is read until it has given enough.
+    An empty `kind` selects all kinds. An outbox call also matches the kind of its receiver.
     """
     found: list[ReminderRow] = []
     queue, queues = 0, 1
@@ -62,12 +60,12 @@ async def read_reminders(cluster: CoreCluster, kind: str, limit: int, *, failed:
 
 
 async def ask_about_reminders(cluster: CoreCluster, message: Any) -> Any:
-    """Ask a member that keeps reminders. ClusterStateError when none does."""
+    """Send a request to a member that has reminders. Raises ClusterStateError if there is none."""
     if cluster.remote is not None:
         register_messages(cluster.remote.serializers)
     return await ask_any_member(
         cluster, QUEUE_KIND, REMINDERS_ID, message,
-        without=f"no member of cluster {cluster.name!r} keeps reminders; let them: Cluster(extensions=[Reminders()])",
+        without=f"no member of cluster {cluster.name!r} has reminders; add them: Cluster(extensions=[Reminders()])",
     )  # fmt: skip
 
 
@@ -93,11 +91,11 @@ def waiting_text(row: ReminderRow) -> str:
 async def ask_about_failed(
     cluster: CoreCluster, kind: str, question: Callable[[str, str, str], RetryReminder | GiveUpReminder]
 ) -> list[ReminderRow]:
-    """Ask `question` about each reminder that has failed for good, of one kind or of all (''). Returns those found."""
+    """Send `question` for each reminder of a kind ('' for all) that has exhausted its retries. Returns those found."""
     failed = await read_reminders(cluster, kind, 0, failed=True)
     done: list[ReminderRow] = []
-    for start in range(0, len(failed), ASKED_AT_ONCE):
-        some = failed[start : start + ASKED_AT_ONCE]
+    for start in range(0, len(failed), CONCURRENCY_MAX):
+        some = failed[start : start + CONCURRENCY_MAX]
         asked = [question(row.kind, row.identity, row.name) for row in some]
         answers = await asyncio.gather(*(ask_about_reminders(cluster, one) for one in asked))
         done += [row for row, answer in zip(some, answers, strict=True) if answer.found]
@@ -105,7 +103,7 @@ async def ask_about_failed(
 
 
 async def read_job_problems(cluster: CoreCluster) -> tuple[JobProblems, list[str]]:
-    """The sum of the members' reports, and the ids of the members that sent none, such as those of 0.2.0."""
+    """The sum of the members' reports, and the IDs of the members that sent none, such as those of 0.2.0."""
     if cluster.remote is not None:
         register_messages(cluster.remote.serializers)
     total, silent = JobProblems(), []
@@ -130,10 +128,10 @@ class RemindersView(msgspec.Struct, frozen=True):
     """The reminders to show: at most `ROWS_MAX` of each."""
 
     failed: list[ReminderRow]
-    """Reminders that are called no more, until they are tried again."""
+    """The reminders that have exhausted their retries."""
 
     next: list[ReminderRow]
-    """The others by their due times, with the error of the last attempt if there is one."""
+    """The other reminders by due time, each with the error of its last attempt, if any."""
 
     problems: JobProblems = msgspec.field(default_factory=JobProblems)
 
@@ -141,5 +139,5 @@ class RemindersView(msgspec.Struct, frozen=True):
 async def look_at_reminders(cluster: CoreCluster) -> RemindersView:
     failed = await read_reminders(cluster, "", ROWS_MAX, failed=True)
     coming = await read_reminders(cluster, "", ROWS_MAX, failed=False)
-    problems, _ = await read_job_problems(cluster)  # the page of the cluster lists members that do not respond
+    problems, _ = await read_job_problems(cluster)  # the cluster page lists members that do not respond
     return RemindersView(failed[:ROWS_MAX], coming[:ROWS_MAX], problems)

@@ -1,4 +1,4 @@
-"""SharedAnswer: the answer to a question that many viewers ask again and again."""
+"""SharedAnswer: caches the result of a query that many viewers poll."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ T = TypeVar("T")
 
 
 class SharedAnswer(Generic[T]):
-    """Asks once in `fresh_s`, however many viewers there are. An error is only for the viewer that has asked."""
+    """Runs the query at most once in `fresh_s`. Errors are not cached, and go only to the viewer that ran it."""
 
     def __init__(self, ask: Callable[[], Awaitable[T]], fresh_s: float) -> None:
         self._ask = ask
@@ -24,11 +24,11 @@ class SharedAnswer(Generic[T]):
         self._lock = asyncio.Lock()
         self._asked_at = -fresh_s
         self._asking: asyncio.Task[None] | None = None
-        """Renews the answer for `latest`."""
+        """The background refresh of `latest`."""
 
     @property
     def latest(self) -> T | None:
-        """The last answer at once, and None before the first one. If it is old, a new one is on its way."""
+        """The cached result, or None before the first one. Starts a background refresh if it is stale."""
         if (self._asking is None or self._asking.done()) and time.monotonic() - self._asked_at > self._fresh_s:
             self._asked_at = time.monotonic()
             self._asking = new_task(self._renew())
@@ -39,11 +39,11 @@ class SharedAnswer(Generic[T]):
             await self.get()
 
     def forget(self) -> None:
-        """Ask anew next time: something was changed."""
+        """Invalidate the cache after a change."""
         self._known = None
 
     async def get(self) -> T:
-        """Return the last answer if it is fresh, or ask."""
+        """Return the cached result if it is fresh, or else run the query."""
         async with self._lock:
             if self._known is None or time.monotonic() - self._known[1] > self._fresh_s:
                 answer = await self._ask()

@@ -1,7 +1,7 @@
-"""Survey: what a whole cluster does, from one question to each member.
+"""Survey: a view of the whole cluster, from one request to each member.
 
-`Survey.look` asks, and `merged` puts the answers together. However many look at the same time, each member is asked
-once in `FRESH_S`.
+`Survey.look` sends the requests, and `merged` combines the replies. Each member is queried at most once in `FRESH_S`,
+however many viewers there are.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 import msgspec
 
-from dbgrains.errors import DbgrainsError, RequestTimeoutError, UnknownMessageTypeError
+from dbgrains.errors import DbgrainsError, RequestTimeoutError
 from dbgrains.management.client.bottlenecks import LONG_S, Bottleneck, by_age, find_bottlenecks
 from dbgrains.management.client.lost_members import LostMember, find_lost_members
 from dbgrains.management.client.shared_answer import SharedAnswer
@@ -27,7 +27,6 @@ from dbgrains.management.member.messages import (
     TopicRow,
     TurnRow,
 )
-from dbgrains.management.member.operator import DescribeMember, MemberDescription
 from dbgrains.util.tasks import new_task
 
 if TYPE_CHECKING:
@@ -37,10 +36,10 @@ if TYPE_CHECKING:
 FRESH_S: Final = 1.0
 
 LOOK_S: Final = 0.7
-"""Longest time that a look takes. What a slow member answers later is in the next one."""
+"""The time that a survey waits for replies. A later reply goes into the next survey."""
 
 LATE_ANSWER_S: Final = 15.0
-"""Age of a question whose late answer is not shown any more. The member is asked again instead."""
+"""A reply to a request older than this is discarded, and the member is queried again."""
 
 GRAINS_MAX: Final = 10
 METHODS_MAX: Final = 200
@@ -48,25 +47,25 @@ METHODS_MAX: Final = 200
 EVENTS_MAX: Final = 300
 
 SAME_EVENT_S: Final = 60.0
-"""Members that tell of the same event within this time mean one event."""
+"""Equal events that different members report within this time are merged."""
 
 
 TELLERS_MAX: Final = 3
-"""Names of members with one event. All names of 100 members were most of what the page loaded."""
+"""The number of reporting members listed for an event. With 100 members, full lists were most of the page's data."""
 
 
-Answer: TypeAlias = ActivityReport | MemberDescription | DbgrainsError
+Answer: TypeAlias = ActivityReport | DbgrainsError
 
 
 class MemberView(msgspec.Struct, frozen=True, kw_only=True):
-    """One member, as it describes itself."""
+    """One member, as reported by itself."""
 
     id: str
     address: str
     labels: dict[str, str]
     state: str = ""
     error: str = ""
-    """Reason why it has told nothing, or less than others."""
+    """The reason why the member sent no report."""
 
     version: str = ""
     up_s: float | None = None
@@ -76,15 +75,15 @@ class MemberView(msgspec.Struct, frozen=True, kw_only=True):
     loop_lag_s: float | None = None
     memory_bytes: int = 0
     members: int | None = None
-    """Number of members that it knows itself."""
+    """The number of members in its own list."""
 
     unreachable: list[str] = []
     storage: str = ""
-    """Reason why no new grains can start there."""
+    """The reason why it cannot activate grains."""
 
     storage_latency_s: float | None = None
     outdated_kinds: list[str] = []
-    """Kinds of which a member that was started later has another version: a deployment is under way."""
+    """The kinds of which a newer member has another version, as during a rolling upgrade."""
 
 
 class KindView(msgspec.Struct, frozen=True):
@@ -97,14 +96,14 @@ class KindView(msgspec.Struct, frozen=True):
 
 
 class Placed(msgspec.Struct, frozen=True):
-    """Row about a grain or topic, with its member."""
+    """A row about a grain or topic, with the member that hosts it."""
 
     member_id: str
     row: GrainRow | TurnRow | TopicRow
 
 
 class SharedEvent(msgspec.Struct, frozen=True):
-    """Event of which one or more members tell."""
+    """An event that one or more members reported."""
 
     at: float
     what: str
@@ -112,28 +111,28 @@ class SharedEvent(msgspec.Struct, frozen=True):
     text: str
     times: int
     told_by: list[str]
-    """The first members that tell of it, `TELLERS_MAX` at most."""
+    """The first `TELLERS_MAX` members that reported it."""
 
     tellers: int = 1
 
 
 class ClusterView(msgspec.Struct, frozen=True):
-    """All members together, at one moment."""
+    """A snapshot of all members."""
 
     cluster: str
     at: float
     members: list[MemberView]
     measured_s: float
-    """Time to which the rates refer; 0 while the measurement has just begun."""
+    """The length of the window for the rates. 0 if sampling has just started."""
 
     kinds: list[KindView]
     methods: list[MethodRow]
-    """The median is the mean of the members' medians, the 99th percentile that of the slowest member."""
+    """The median is the weighted mean of the members' medians. The 99th percentile is the slowest member's."""
 
     busiest: list[Placed]
     slowest: list[Placed]
     running: list[Placed]
-    """Turns that wait: first those for which others wait, then the longest."""
+    """Suspended turns: the bottlenecks first, and then the longest."""
 
     running_count: int
     events: list[SharedEvent]
@@ -141,29 +140,29 @@ class ClusterView(msgspec.Struct, frozen=True):
 
     figures: dict[str, dict[str, float]]
     topics: list[Placed]
-    """The topics with the most unfinished messages."""
+    """The topics with the most unacknowledged messages."""
 
     lost: list[LostMember]
-    """Members that went without leaving, a few minutes ago at most."""
+    """The members that failed in the last few minutes."""
 
     bottlenecks: list[Bottleneck]
-    """The grains that others have been waiting for, or their own callers, for long."""
+    """The grains that have delayed other grains, or their own callers, for a long time."""
 
 
 class Survey:
-    """Looks at the whole cluster, again and again."""
+    """Polls all members, and accumulates their events."""
 
     def __init__(self, inspector: Inspector) -> None:
         self._inspector = inspector
         self._events: dict[str, list[EventRow]] = {}
         self._shared_events: list[SharedEvent] = []
-        """Events of all members in one list. It is made again only when there are new ones."""
+        """The merged events of all members. Rebuilt only when new events arrive."""
         self._asked: dict[str, tuple[float, asyncio.Task[Answer]]] = {}
-        """Questions under way by member, with their beginning."""
+        """The in-flight request to each member, with its start time."""
         self._view = SharedAnswer(self._ask, FRESH_S)
 
     async def look(self) -> ClusterView:
-        """Ask all members. Each gets the number of its last event that is known here, and tells only later ones."""
+        """Return the current view. Each member sends only the events that this survey does not have yet."""
         return await self._view.get()
 
     async def _ask(self) -> ClusterView:
@@ -182,16 +181,16 @@ class Survey:
         if asked:
             await asyncio.wait([task for _, task in asked.values()], timeout=LOOK_S)
         answers = {member: self._answer_of(member) for member in members}
-        has_news = False
+        has_new_events = False
         for member, answer in answers.items():
             if isinstance(answer, ActivityReport) and answer.events:
                 known = self._events.get(member.id, [])
                 self._events[member.id] = [*known, *answer.events][-EVENTS_MAX:]
-                has_news = True
+                has_new_events = True
         for gone in [member_id for member_id in self._events if member_id not in listed][:-EVENTS_MAX]:
             del self._events[gone]
-            has_news = True
-        if has_news:
+            has_new_events = True
+        if has_new_events:
             self._shared_events = shared_events(self._events)
         return merged(self._inspector.cluster.name, time.time(), answers, self._shared_events)
 
@@ -208,12 +207,6 @@ class Survey:
         asked = ReportActivity(events_after=known[-1].number if known else 0)
         try:
             return await self._inspector.ask(member, asked, ActivityReport)
-        except UnknownMessageTypeError:
-            pass
-        except DbgrainsError as error:
-            return error
-        try:
-            return await self._inspector.ask(member, DescribeMember(), MemberDescription)
         except DbgrainsError as error:
             return error
 
@@ -224,7 +217,7 @@ def merged(
     answers: dict[Member, Answer],
     events: list[SharedEvent],
 ) -> ClusterView:
-    """Put the answers of the members together."""
+    """Combine the members' replies into one view."""
     reports = [answer for answer in answers.values() if isinstance(answer, ActivityReport)]
     figures: dict[str, Counter[str]] = defaultdict(Counter)
     for report in reports:
@@ -240,7 +233,7 @@ def merged(
         at=at,
         members=[_member_view(member, answer) for member, answer in answers.items()],
         measured_s=max((report.measured_s for report in reports), default=0.0),
-        kinds=_kinds(answers.values(), methods),
+        kinds=_kinds(reports, methods),
         methods=sorted(methods, key=lambda row: row.calls_per_s, reverse=True)[:METHODS_MAX],
         busiest=_placed((r.member_id, row, row.calls_per_s) for r in reports for row in r.busiest),
         slowest=_placed((r.member_id, row, row.longest_s) for r in reports for row in r.slowest),
@@ -255,18 +248,18 @@ def merged(
 
 
 def shared_events(events: dict[str, list[EventRow]]) -> list[SharedEvent]:
-    """Put the events of all members into one list, the newest first. What several tell of is in it once."""
+    """Merge the events of all members, newest first. An event that several members report appears once."""
     found: dict[tuple[str, str], tuple[EventRow, dict[str, None]]] = {}
     done: list[tuple[EventRow, dict[str, None]]] = []
-    told = [(event, teller) for teller, rows in events.items() for event in rows]
-    for event, teller in sorted(told, key=lambda pair: pair[0].at):
+    reported = [(event, reporter) for reporter, rows in events.items() for event in rows]
+    for event, reporter in sorted(reported, key=lambda pair: pair[0].at):
         key = (event.what, event.about)
         before = found.get(key)
-        if before is None or event.at - before[0].at > SAME_EVENT_S or teller in before[1]:
-            found[key] = event, {teller: None}
+        if before is None or event.at - before[0].at > SAME_EVENT_S or reporter in before[1]:
+            found[key] = event, {reporter: None}
             done.append(found[key])
         else:
-            before[1][teller] = None
+            before[1][reporter] = None
     return [
         SharedEvent(
             event.at, event.what, event.about, event.text, event.times, list(tellers)[:TELLERS_MAX], len(tellers)
@@ -296,16 +289,6 @@ def _member_view(member: Member, answer: Answer) -> MemberView:
                 storage_latency_s=answer.storage_latency_s,
                 outdated_kinds=answer.outdated_kinds,
             )
-        case MemberDescription():
-            return MemberView(
-                id=member.id,
-                address=member.address,
-                labels=dict(member.labels),
-                state=answer.state,
-                error="runs an older version, which tells no more",
-                up_s=answer.up_s,
-                activations=sum(answer.activations.values()),
-            )
         case error:
             return MemberView(
                 id=member.id, address=member.address, labels=dict(member.labels), state="no answer", error=str(error)
@@ -331,20 +314,15 @@ def _methods(reports: list[ActivityReport]) -> list[MethodRow]:
     ]
 
 
-def _kinds(answers: Iterable[Answer], methods: list[MethodRow]) -> list[KindView]:
+def _kinds(reports: list[ActivityReport], methods: list[MethodRow]) -> list[KindView]:
     active: Counter[str] = Counter()
     changing: Counter[str] = Counter()
     members: Counter[str] = Counter()
-    for answer in answers:
-        if isinstance(answer, ActivityReport):
-            hosted = {kind.name: kind.active for kind in answer.kinds}
-            changing.update({kind.name: kind.changing for kind in answer.kinds})
-        elif isinstance(answer, MemberDescription):
-            hosted = answer.activations
-        else:
-            continue
-        active.update(hosted)
-        members.update(hosted.keys())
+    for report in reports:
+        for kind in report.kinds:
+            active[kind.name] += kind.active
+            changing[kind.name] += kind.changing
+            members[kind.name] += 1
     calls: dict[str, float] = defaultdict(float)
     errors: dict[str, float] = defaultdict(float)
     for row in methods:
@@ -355,12 +333,12 @@ def _kinds(answers: Iterable[Answer], methods: list[MethodRow]) -> list[KindView
 
 
 def _running(reports: list[ActivityReport], bottlenecks: list[Bottleneck]) -> list[Placed]:
-    """The turns to show. Victims of a bottleneck come after it, however long they have been waiting."""
-    places = {(one.kind, one.identity, one.method): place for place, one in enumerate(bottlenecks)}
+    """The turns to show. A bottleneck comes before the turns that wait for it, even if those are older."""
+    ranks = {(one.kind, one.identity, one.method): rank for rank, one in enumerate(bottlenecks)}
 
     def order(placed: Placed) -> tuple[int, tuple[int, str, str]]:
         row: Any = placed.row
-        return places.get((row.kind, row.identity, row.method), len(places)), by_age(row, row.runs_for_s)
+        return ranks.get((row.kind, row.identity, row.method), len(ranks)), by_age(row, row.runs_for_s)
 
     return sorted((Placed(report.member_id, row) for report in reports for row in report.running), key=order)[
         :GRAINS_MAX

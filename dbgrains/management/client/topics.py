@@ -42,7 +42,7 @@ REDELIVERY_TIMEOUT_S: Final = 120.0
 
 class DeadLetterRow(msgspec.Struct, frozen=True):
     position: str
-    """In the dead-letter topic."""
+    """The position in the dead-letter topic."""
     at: datetime
     topic: str
     message_position: str
@@ -60,7 +60,7 @@ async def look_at_topic(cluster: CoreCluster, topic: str) -> TopicView:
 
 
 async def read_topic(cluster: CoreCluster, topic: str, start: str) -> AsyncIterator[tuple[str, KeptMessage]]:
-    """The messages of a topic from a place on, then the new ones: plain values, each with the name of its type."""
+    """Follow a topic from `start`. Yields each message as a plain value, with the name of its type."""
     while True:
         found: KeptMessages = await _ask(cluster, ReadTopic(topic, start, WAIT_S), 2 * WAIT_S)
         assert cluster.remote is not None
@@ -107,7 +107,7 @@ async def redelivered_positions(cluster: CoreCluster) -> set[str]:
 
 
 async def redeliver_dead_letter(cluster: CoreCluster, position: str) -> str:
-    """Give a dead letter to the subscriber that failed. Returns the error, or "" if the subscriber has handled it."""
+    """Redeliver a dead letter to the subscriber that failed. Returns the error, or "" on success."""
     result: Redelivered = await _ask(cluster, RedeliverDeadLetter(position), REDELIVERY_TIMEOUT_S)
     return result.error
 
@@ -123,11 +123,11 @@ def _plain(serializer: int, payload: bytes) -> Any:
     return f"{len(payload)} bytes"
 
 
-async def _ask(cluster: CoreCluster, question: Any, timeout_s: float | None) -> Any:
-    """Ask a member that hosts topics. ClusterStateError when none does."""
+async def _ask(cluster: CoreCluster, request: Any, timeout_s: float | None) -> Any:
+    """Send a request to a member that hosts topics. Raises ClusterStateError if there is none."""
     if cluster.remote is not None:
         register_messages(cluster.remote.serializers)
     return await ask_any_member(
-        cluster, TOPIC_KIND, SUBSCRIBERS_ID, question, timeout_s=timeout_s,
-        without=f"no member of cluster {cluster.name!r} hosts topics; let them: Cluster(extensions=[Topics(store)])",
+        cluster, TOPIC_KIND, SUBSCRIBERS_ID, request, timeout_s=timeout_s,
+        without=f"no member of cluster {cluster.name!r} hosts topics; add them: Cluster(extensions=[Topics(store)])",
     )  # fmt: skip

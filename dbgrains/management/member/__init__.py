@@ -1,12 +1,13 @@
-"""Reports: what a member tells operators about itself and its grains. The asking side is `dbgrains.management.client`.
+"""The member's side of the operator tools. The querying side is `dbgrains.management.client`.
 
-    messages        the questions and the answers
-    activity        what the member does: kinds, rates, running turns
-    activation      what one grain does: its turns with their stacks, whom it waits for, and who waits for it
-    state           the declared states of one grain, as the `json_form` of their values
-    call_meter      measures methods while an operator looks
-    event_log       what has happened to the member lately
+    operator        the service that receives queries and commands; start here
+    messages        the report requests and their replies
+    activity        the member's kinds, call rates and running turns
+    activation      one grain's turns with their stacks, the calls that it awaits, and its queued messages
+    state           one grain's declared state, shortened by `json_form`
+    call_meter      samples method calls while an operator is watching
+    event_log       the member's recent events
 
-Reports are bounded, and no question changes or activates anything. Nothing is measured before the first question, nor
-some seconds after the last one.
+Reports have a bounded size, and none changes or activates anything. Sampling starts with the first query and stops a
+few seconds after the last.
 """

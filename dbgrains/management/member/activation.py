@@ -1,7 +1,7 @@
-"""Report on one grain: the turns that have begun, where each waits, whom it waits for, and who waits behind it.
+"""The report on one grain: its running turns, where each is waiting, and its queued messages.
 
-Everything is read from what the activation keeps for its own work. So a grain pays nothing for being explained, and a
-question about one grain costs the same on a member with a million.
+The report reads only what the activation tracks anyway. It adds no cost to calls, and takes the same time on a member
+with a million grains.
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ def report_activation(hosted: HostedKind | None, identity: str, now: float, stor
     cell = None if hosted is None else hosted.cell(identity)
     pending = None if hosted is None else hosted.pending.get(identity)
     failure = None if hosted is None else hosted.recent_failure(identity, now)
-    if isinstance(failure, MovedError):  # it was handed over, and has not failed
+    if isinstance(failure, MovedError):  # it has migrated, not failed
         failure = None
     parked = [] if pending is None else pending.parked
     if cell is None:
@@ -97,12 +97,12 @@ def waiting_count(cell: GrainCell) -> int:
 
 
 def turn_name(cell: GrainCell) -> str:
-    """Name of the mailbox's turn that runs: that of the method, the hook, or the type of the message."""
+    """The name of the running mailbox turn: its method, its hook, or the type of its message."""
     return cell.name_of(cell._message)
 
 
 def awaited_by(cell: GrainCell) -> AwaitedRow | None:
-    """The latest call of another grain for which the mailbox's turn waits."""
+    """The latest call to another grain that the mailbox turn is awaiting."""
     return last_awaited(_mailbox_calls(cell))
 
 
@@ -200,7 +200,7 @@ def _waiting_row(item: Queued, method: str, now: float) -> WaitingRow:
 
 
 def _stack_of(awaited: Any) -> list[FrameRow]:
-    """The frames of a coroutine that waits, the innermost last, without those that dbgrains has around each turn."""
+    """The frames of a suspended coroutine, innermost last, without the frames that dbgrains wraps around each turn."""
     frames = [(frame.f_code.co_filename, frame.f_lineno, frame.f_code.co_qualname) for frame in _frames_of(awaited)]
     while frames and frames[0][0].startswith(_PACKAGE):
         del frames[0]

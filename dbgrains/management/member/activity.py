@@ -1,6 +1,6 @@
-"""Report on one member: its kinds and rates, the turns that wait, its events.
+"""The report on one member: its kinds, call rates, waiting turns and events.
 
-The size of the report, and the work for it, don't grow with the number of activations: nothing goes through them.
+Nothing here iterates over the activations, so the report's size and cost do not depend on their number.
 """
 
 from __future__ import annotations
@@ -28,11 +28,11 @@ if TYPE_CHECKING:
     from dbgrains.management.member.event_log import EventLog
     from dbgrains.management.member.messages import ReportActivity
 
-LOOKED_AT_MAX: Final = 200
-"""Oldest turns that are looked at. Some belong to actors that are no grains."""
+TURNS_INSPECTED_MAX: Final = 200
+"""The number of oldest turns to inspect. Some belong to plain actors."""
 
-LINES_LOOKED_AT_MAX: Final = 5_000
-"""Oldest turns whose mailboxes are counted, which takes a millisecond."""
+MAILBOXES_INSPECTED_MAX: Final = 5_000
+"""The number of oldest turns whose mailbox lengths are compared, which takes a millisecond."""
 
 UNREACHABLE_MAX: Final = 20
 
@@ -71,18 +71,19 @@ def report_activity(
 
 
 def storage_trouble(cluster: CoreCluster) -> str:
-    """Reason why no new grains can start on this member now; empty if they can."""
+    """The reason why this member cannot activate grains now. Empty if it can."""
     return str(getattr(cluster.lookup, "trouble", ""))  # isinstance(..., StoredLookup) takes half of a report's time
 
 
 def longest_turns(system: ActorSystem) -> list[TurnRow]:
-    return _rows_of(system.workers.longest_waiting(LOOKED_AT_MAX), system.clock.now())
+    return _rows_of(system.workers.longest_waiting(TURNS_INSPECTED_MAX), system.clock.now())
 
 
 def notable_turns(system: ActorSystem) -> list[TurnRow]:
-    """Return the turns that tell most about a jam, the longest first.
+    """The turns that best explain congestion, longest first.
 
-    The longest turns alone may all belong to victims: the grain that they wait for can begin a new turn each second.
+    The longest turns alone may all be victims, because the grain that they wait for can start a new turn every second.
+    So this adds turns that await no other grain, and those with the longest mailboxes.
     """
     longest = longest_turns(system)
     causes = [row for row in longest if row.awaits is None and not row.is_reentrant]
@@ -92,12 +93,12 @@ def notable_turns(system: ActorSystem) -> list[TurnRow]:
 
 
 def longest_lines(system: ActorSystem) -> list[GrainCell]:
-    looked_at = system.workers.longest_waiting(LINES_LOOKED_AT_MAX)
+    looked_at = system.workers.longest_waiting(MAILBOXES_INSPECTED_MAX)
     return nlargest(ROWS_MAX, [one for one in looked_at if isinstance(one, GrainCell) and one.box], key=waiting_count)
 
 
 def _rows_of(running: Iterable[object], now: float) -> list[TurnRow]:
-    """The rows of turns, the longest first. Those of actors that are no grains are left out."""
+    """A row for each turn of a grain, longest first. Turns of plain actors are skipped."""
     return sorted((row for one in running if (row := _turn_row(one, now)) is not None), key=_age, reverse=True)
 
 
@@ -126,24 +127,24 @@ def _topics(cluster: CoreCluster) -> list[TopicRow]:
 
 
 def _figures(cluster: CoreCluster) -> dict[str, dict[str, float]]:
-    """The numbers of the extensions that keep statistics."""
+    """The numeric fields of each extension's `statistics()`."""
     found = {}
     for extension in cluster.extensions:
         read = getattr(extension, "statistics", None)
         try:
             statistics: Any = read() if callable(read) else None
-        except Exception:  # noqa: BLE001  it may be stopping, or code of the application
+        except Exception:  # noqa: BLE001  it may be stopping, or be application code
             continue
         if is_dataclass(statistics) and not isinstance(statistics, type):
             numbers = {name: value for name, value in asdict(statistics).items() if isinstance(value, int | float)}
             if (by_clients := numbers.pop("delivered_to_clients", 0)) and "delivered" in numbers:
-                numbers["delivered"] += by_clients  # clients are not asked
+                numbers["delivered"] += by_clients  # clients send no reports
             found[type(extension).__name__] = numbers
     return found
 
 
 def _memory_bytes() -> int:
-    """Memory that the process has in use; 0 where the system doesn't tell."""
+    """The resident memory of the process. 0 on platforms without /proc."""
     try:
         pages = int(_STATM.read_text(encoding="ascii").split()[1])
     except (OSError, ValueError, IndexError):

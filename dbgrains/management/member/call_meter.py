@@ -1,8 +1,8 @@
-"""CallMeter: measures the calls of grains on one member, while an operator looks.
+"""CallMeter: samples the grain calls on one member while an operator is watching.
 
-The first question puts a measurement around each method, and `KEEP_S` after the last question it is taken away. At most
-`CALLS_MAX` calls are measured in each second: from a busy member the first ones stand for all. So the measurement costs
-the same for a hundred calls per second and for a hundred thousand.
+The first query wraps each method in a timer, and the timers are removed `KEEP_S` after the last query, so unwatched
+members pay nothing. Only the first `CALLS_MAX` calls of each second are measured, and the rates are extrapolated from
+them. The overhead is therefore the same at a thousand calls per second as at a hundred thousand.
 """
 
 from __future__ import annotations
@@ -34,12 +34,12 @@ if TYPE_CHECKING:
 SECOND_S: Final = 1.0
 
 SECONDS_KEPT: Final = 10
-"""Rates and durations are those of so many seconds."""
+"""The length of the window over which rates and durations are computed."""
 
 CALLS_MAX: Final = 500
 
 KEEP_S: Final = 15.0
-"""The measurement ends so long after the last question."""
+"""The time after the last query at which sampling stops."""
 
 
 class MeasuredCall(NamedTuple):
@@ -49,28 +49,28 @@ class MeasuredCall(NamedTuple):
     duration_s: float
     has_failed: bool
     was_refused: bool = False
-    """The method has refused the call, by an error with a code of its own. That is no failure."""
+    """True if the method raised a GrainError with a custom code, which is not counted as a failure."""
 
 
 class SecondOfCalls:
-    """Calls that ended in one second, more or less."""
+    """The sample of calls that finished in about one second."""
 
     def __init__(self, began_at: float) -> None:
         self.began_at = began_at
         self.calls: list[MeasuredCall] = []
         self.lasted_s = 0.0
-        """Length of the second; 0 until it is over, and then no call is added."""
+        """The actual length of the interval. 0 until it has ended."""
         self.measured_s = 0.0
         """Time until `CALLS_MAX` was reached; 0 before that."""
 
     @property
     def weight(self) -> float:
-        """Number of calls for which one measured call stands."""
+        """The number of calls that each sampled call represents."""
         return self.lasted_s / self.measured_s if self.measured_s else 1.0
 
 
 class CallFigures(NamedTuple):
-    """Summary of the last seconds."""
+    """The summary of the window."""
 
     measured_s: float = 0.0
     calls_per_s: float = 0.0
@@ -81,23 +81,21 @@ class CallFigures(NamedTuple):
 
 
 class CallMeter:
-    """Measures the methods of the grains of one member."""
-
     def __init__(self, system: ActorSystem, kinds: Iterable[ClusterKind]) -> None:
         self._system = system
         self._producers = [producer for kind in kinds if isinstance(producer := kind.props.producer, GrainProducer)]
         self._around: dict[MethodHandler, Around] = {}
-        """The measurement around each method; empty while there is none."""
+        """The installed timer of each method."""
         self._seconds: deque[SecondOfCalls] = deque(maxlen=SECONDS_KEPT)
         self._second: SecondOfCalls | None = None
-        """The present second; None while nothing is measured."""
+        """The current sample. None while sampling is off."""
         self._timer: asyncio.TimerHandle | None = None
         self._asked_at = 0.0
         self._figures: CallFigures | None = CallFigures()
-        """Made once per second, however many ask."""
+        """Cached until the next sample is complete."""
 
     def figures(self) -> CallFigures:
-        """Return what was measured, and go on measuring for a while."""
+        """Return the summary, and start or prolong the sampling."""
         self._asked_at = self._system.stopwatch()
         if self._second is None:
             self._begin_second()
@@ -119,7 +117,7 @@ class CallMeter:
         self._timer = asyncio.get_running_loop().call_later(SECOND_S, self._end_second)
         for producer in self._producers:
             for handler in producer.handlers():
-                if handler not in self._around:  # a class may be needed later than the others
+                if handler not in self._around:  # a kind may create handlers later
                     around = self._around[handler] = self._measure(producer.kind.name, handler.method.name)
                     begin_around(handler, around)
 
@@ -162,7 +160,7 @@ class CallMeter:
 
 
 class Measured:
-    """Context manager that tells `ended` how long a method took, and its error."""
+    """A context manager that passes its duration and its exception to `ended`."""
 
     __slots__ = ("_began_at", "_ended", "_stopwatch")
 
@@ -178,7 +176,7 @@ class Measured:
 
 
 def summarize(seconds: Sequence[SecondOfCalls]) -> CallFigures:
-    """Make the rates and durations of some seconds."""
+    """Compute the rates and durations of these samples."""
     lasted_s = sum(second.lasted_s for second in seconds)
     if not lasted_s:
         return CallFigures()

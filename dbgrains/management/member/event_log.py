@@ -1,6 +1,6 @@
-"""EventLog: what has happened to a member lately, for operators who look later.
+"""EventLog: a member's recent events, for operators who investigate afterwards.
 
-Events come from the event stream of the system, and are rare. Each member keeps its own latest ones.
+The events come from the actor system's event stream, and are rare. Each member holds its own in memory.
 """
 
 from __future__ import annotations
@@ -24,19 +24,19 @@ if TYPE_CHECKING:
 EVENTS_MAX: Final = 200
 
 REPEATED_S: Final = 10.0
-"""An event that follows an equal one within this time only raises its count: 64 shards lose their leases together."""
+"""An event that repeats within this time only increments a count. 64 shards lose their leases together."""
 
 TEXT_MAX: Final = 500
 
 LEFT_SILENTLY: Final = "without a word: its process ended, or was cut off"
-"""Text of `left` for a member that was lost."""
+"""The text of a `left` event for a member that failed. Clients compare it, so it must not change."""
 
 
 class EventLog:
-    """The latest events of one process, in all its incarnations."""
+    """The latest events of one process, across its incarnations."""
 
     def __init__(self, system: ActorSystem, has_announced_leaving: Callable[[str], bool]) -> None:
-        """`has_announced_leaving` tells of a member whether it said that it leaves."""
+        """`has_announced_leaving` returns whether a member ID announced a graceful shutdown."""
         self._system = system
         self._has_announced_leaving = has_announced_leaving
         self._events: deque[EventRow] = deque(maxlen=EVENTS_MAX)
@@ -45,17 +45,17 @@ class EventLog:
         self._subscriptions: list[Subscription[Any]] = []
 
     def joined(self, member_id: str, members: int) -> None:
-        """Note that the process has joined. The first call begins to listen."""
+        """Record that the process has joined. The first call subscribes to the event stream."""
         what = "joined again" if self._member_id else "joined"
         self._member_id = member_id
-        self._note(what, member_id, "the first member" if members == 1 else f"one of {members} members")
+        self._record(what, member_id, "the first member" if members == 1 else f"one of {members} members")
         if not self._subscriptions:
             handlers: list[tuple[type, Callable[[Any], None]]] = [
                 (TopologyChanged, self._topology_changed),
-                (MemberBlocked, lambda event: self._note("blocked", event.member_id, event.reason)),
-                (MemberCleared, lambda event: self._note("unblocked", event.member_id, f"by {event.by}")),
+                (MemberBlocked, lambda event: self._record("blocked", event.member_id, event.reason)),
+                (MemberCleared, lambda event: self._record("unblocked", event.member_id, f"by {event.by}")),
                 (LoopStalled, self._loop_stalled),
-                (MemberNotice, lambda event: self._note(event.what, self._member_id, event.text)),
+                (MemberNotice, lambda event: self._record(event.what, self._member_id, event.text)),
             ]
             stream = self._system.event_stream
             self._subscriptions = [stream.subscribe(event, handler) for event, handler in handlers]
@@ -65,21 +65,21 @@ class EventLog:
             subscription.unsubscribe()
 
     def after(self, number: int) -> list[EventRow]:
-        """Return the events with larger numbers, the oldest first."""
+        """The events with a larger number, oldest first."""
         return [event for event in self._events if event.number > number]
 
     def _topology_changed(self, change: TopologyChanged) -> None:
         for member in change.joined:
             if member.id != self._member_id:
-                self._note("joined", member.id, f"at {member.address}")
+                self._record("joined", member.id, f"at {member.address}")
         for member in change.left:
-            self._note("left", member.id, "" if self._has_announced_leaving(member.id) else LEFT_SILENTLY)
+            self._record("left", member.id, "" if self._has_announced_leaving(member.id) else LEFT_SILENTLY)
 
     def _loop_stalled(self, event: LoopStalled) -> None:
-        place = f" in {event.kind}/{event.identity}" if event.kind else ""
-        self._note("event loop stalled", self._member_id, f"{event.for_s:.1f} s{place}")
+        location = f" in {event.kind}/{event.identity}" if event.kind else ""
+        self._record("event loop stalled", self._member_id, f"{event.for_s:.1f} s{location}")
 
-    def _note(self, what: str, about: str, text: str = "") -> None:
+    def _record(self, what: str, about: str, text: str = "") -> None:
         event = EventRow(next(self._numbers), self._system.clock.wall(), what, about, text[:TEXT_MAX])
         last = self._events[-1] if self._events else None
         is_repeated = last is not None and (last.what, last.about, last.text) == (what, about, event.text)

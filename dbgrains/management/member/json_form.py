@@ -1,7 +1,7 @@
-"""JsonForm: any value as JSON that is small enough to be looked at, with a word where something was left out.
+"""JsonForm: converts any value to JSON that is small enough to display, and marks what it truncates.
 
-For operators who read the state of a grain. What has no form in JSON becomes text. The work is bounded as well: of a
-large value only the part that is shown is looked at.
+Operators see grain state in this form. Values without a JSON equivalent become strings. The work is bounded too: only
+the displayed part of a large value is traversed.
 """
 
 from __future__ import annotations
@@ -17,17 +17,17 @@ TEXT_MAX: Final = 1_000
 DEPTH_MAX: Final = 12
 
 HIDDEN: Final = "(not shown)"
-"""Stands for a field whose class says `repr=False`, as for passwords."""
+"""Replaces the value of a field that is declared with `repr=False`, such as a password."""
 
 _INT_MAX: Final = 2**53 - 1
 """JavaScript would round larger numbers."""
 
 _PART: Final = 8
-"""Characters that count for each part besides its text: names of fields, brackets."""
+"""The characters charged for each value in addition to its text, for brackets and separators."""
 
 
 class JsonForm:
-    """Makes the JSON forms of values that are shown together, with `characters` in all."""
+    """Converts values that are displayed together, with a total budget of `characters`."""
 
     def __init__(self, characters: int) -> None:
         self._left = characters
@@ -48,7 +48,7 @@ class JsonForm:
         if isinstance(value, bytes | bytearray | memoryview):
             return self._bytes(value)
         if depth >= DEPTH_MAX or self._left <= 0:
-            return self._left_out()
+            return self._truncated()
         fields = _fields_of(value)
         if fields is not None:
             return self._object(fields, len(fields), depth)
@@ -60,7 +60,7 @@ class JsonForm:
 
     def _bytes(self, value: bytes | bytearray | memoryview) -> str:
         shown = bytes(value[: TEXT_MAX // 4])
-        rest = self._left_out() if len(shown) < len(value) else ""
+        rest = self._truncated() if len(shown) < len(value) else ""
         return f"{self._shortened(repr(shown))}{rest} ({len(value):,} bytes)"
 
     def _list(self, values: Collection[Any], depth: int) -> list[Any]:
@@ -70,7 +70,7 @@ class JsonForm:
                 break
             found.append(self.of(value, depth + 1))
         if len(found) < len(values):
-            found.append(self._left_out(len(values) - len(found)))
+            found.append(self._truncated(len(values) - len(found)))
         return found
 
     def _object(self, fields: Collection[tuple[Any, Any]], count: int, depth: int) -> dict[str, Any]:
@@ -84,22 +84,22 @@ class JsonForm:
                 name = f"{name} ({len(found) + 1})"
             found[name] = self.of(value, depth + 1)
         if len(found) < count:
-            found["…"] = self._left_out(count - len(found))
+            found["…"] = self._truncated(count - len(found))
         return found
 
     def _text(self, text_of: Callable[[Any], str], value: Any) -> str:
         try:
             return self._shortened(text_of(value))
         except Exception as error:  # noqa: BLE001  the code of a user's class
-            return f"({type(value).__name__}, whose text could not be made: {type(error).__name__})"
+            return f"({type(value).__name__}, whose str() raised {type(error).__name__})"
 
     def _shortened(self, text: str) -> str:
         shown = text[: max(0, min(TEXT_MAX, self._left))]
         self._left -= len(shown)
-        whole = shown.encode("utf-8", "backslashreplace").decode()  # half a surrogate pair can't be sent
-        return whole if len(shown) == len(text) else f"{whole}{self._left_out()} ({len(text):,} characters)"
+        whole = shown.encode("utf-8", "backslashreplace").decode()  # lone surrogates cannot be encoded
+        return whole if len(shown) == len(text) else f"{whole}{self._truncated()} ({len(text):,} characters)"
 
-    def _left_out(self, count: int = 0) -> str:
+    def _truncated(self, count: int = 0) -> str:
         self.is_shortened = True
         return f"… and {count:,} more" if count else "…"
 
@@ -110,7 +110,7 @@ def _fields_of(value: Any) -> list[tuple[str, Any]] | None:
 
 
 def _shown_names(cls: Any) -> Mapping[str, bool] | None:
-    """The fields of a class, and whether they may be shown."""
+    """The fields of a class, each with whether its value may be displayed."""
     if dataclasses.is_dataclass(cls):
         return {field.name: field.repr for field in dataclasses.fields(cls)}
     if isinstance(names := getattr(cls, "__struct_fields__", None), tuple):

@@ -1,7 +1,7 @@
-"""Questions about what members and grains do, and their answers.
+"""The requests for reports on members and grains, and their replies.
 
-Each answer has a bounded size, whatever the member hosts. Fields may be added with a default: a member ignores those
-that it does not know. A member of an older version refuses the questions with UnknownMessageTypeError.
+Each reply has a bounded size, however much the member hosts. A field with a default can be added, because members
+ignore unknown fields. A member rejects an unknown request type with UnknownMessageTypeError.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from typing import Any, Final
 import msgspec
 
 ROWS_MAX: Final = 10
-"""Grains of each sort in an `ActivityReport`."""
+"""The maximum length of each list of grains in an `ActivityReport`."""
 
 METHODS_MAX: Final = 50
 """Methods in an `ActivityReport`: those with the most calls."""
@@ -21,17 +21,17 @@ KINDS_MAX: Final = 200
 
 
 class ReportActivity(msgspec.Struct, frozen=True):
-    """Ask a member what it does. The answer is an ActivityReport."""
+    """Request an ActivityReport."""
 
     events_after: int = 0
-    """Number of the last event that the asker knows."""
+    """The number of the last event that the caller already has."""
 
 
 class KindRow(msgspec.Struct, frozen=True):
     name: str
     active: int
     changing: int
-    """Activations that start or stop."""
+    """The number of activations that are starting or stopping."""
 
 
 class MethodRow(msgspec.Struct, frozen=True):
@@ -41,12 +41,12 @@ class MethodRow(msgspec.Struct, frozen=True):
     method: str
     calls_per_s: float
     errors_per_s: float
-    """Without refusals. Members of 0.1.0 and the first ones with this report count these too."""
+    """Excludes `refusals_per_s`."""
 
     p50_s: float
     p99_s: float
     refusals_per_s: float = 0.0
-    """Calls that ended with a GrainError that has a code of its own, such as `sold_out`."""
+    """Calls that raised a GrainError with a custom code, such as `sold_out`."""
 
 
 class GrainRow(msgspec.Struct, frozen=True):
@@ -59,7 +59,7 @@ class GrainRow(msgspec.Struct, frozen=True):
 
 
 class AwaitedRow(msgspec.Struct, frozen=True):
-    """Call that a turn has made and waits for."""
+    """A call that a turn has made and is awaiting."""
 
     kind: str
     identity: str
@@ -67,17 +67,17 @@ class AwaitedRow(msgspec.Struct, frozen=True):
 
 
 class TurnRow(msgspec.Struct, frozen=True):
-    """Turn that has begun and waits for something."""
+    """A turn that has started and is suspended at an await."""
 
     kind: str
     identity: str
     method: str
     runs_for_s: float
     waiting: int
-    """Messages that wait behind it."""
+    """The number of messages queued behind it."""
 
     awaits: AwaitedRow | None = None
-    """Latest call of another grain for which it waits."""
+    """The latest call to another grain that it is awaiting."""
 
     is_reentrant: bool = False
     """True if it blocks no other call of its grain."""
@@ -87,15 +87,15 @@ class TopicRow(msgspec.Struct, frozen=True):
     name: str
     subscribers: int
     unfinished: int
-    """Messages that some subscriber has not finished."""
+    """The number of messages that at least one subscriber has not acknowledged."""
 
     kept: int = 0
-    """Messages that the topic keeps."""
+    """The number of retained messages."""
 
 
 class EventRow(msgspec.Struct, frozen=True):
     number: int
-    """Larger than that of each earlier event of this process."""
+    """Increases with each event of the process."""
 
     at: float
     """Seconds since 1970, by the clock of the member."""
@@ -116,7 +116,7 @@ class ActivityReport(msgspec.Struct, frozen=True):
     state: str
     up_s: float
     loop_lag_s: float
-    """Largest delay of the event loop in the last seconds."""
+    """The maximum event loop lag in the last few seconds."""
 
     memory_bytes: int
     """Memory of the process; 0 if unknown."""
@@ -124,7 +124,7 @@ class ActivityReport(msgspec.Struct, frozen=True):
     activations: int
     kinds: list[KindRow]
     measured_s: float
-    """Time to which the rates refer; 0 while the measurement has just begun."""
+    """The length of the window for the rates. 0 if sampling has just started."""
 
     calls_per_s: float
     errors_per_s: float
@@ -132,21 +132,22 @@ class ActivityReport(msgspec.Struct, frozen=True):
     busiest: list[GrainRow]
     slowest: list[GrainRow]
     running: list[TurnRow]
-    """The turns that have been waiting for longest, with or without a call of another grain, and those with the longest
-    lines of messages behind them: `ROWS_MAX` of each."""
+    """The longest turns, the longest that await no other grain, and those with the longest mailboxes: `ROWS_MAX` of
+    each.
+    """
 
     running_count: int
     events: list[EventRow]
-    """Events after the one that the asker knew, the oldest first."""
+    """The events after `ReportActivity.events_after`, oldest first."""
 
     members: int
-    """Number of members that this one knows."""
+    """The number of members in this member's list."""
 
     unreachable: list[str]
     """Ids of members that it cannot reach."""
 
     storage: str = ""
-    """Reason why no new grains can start; empty if they can."""
+    """The reason why grains cannot be activated. Empty if they can."""
 
     storage_latency_s: float | None = None
     """Time that the database took to renew the lease; None without a lease."""
@@ -155,21 +156,21 @@ class ActivityReport(msgspec.Struct, frozen=True):
     """Statistics of the extensions, such as topics, by the name of their class."""
 
     topics: list[TopicRow] = []
-    """The topics with the most unfinished messages."""
+    """The topics with the most unacknowledged messages."""
 
     outdated_kinds: list[str] = []
-    """Kinds of which the member that was started last has another version."""
+    """The kinds of which the newest member has another version."""
 
 
 class ReportActivation(msgspec.Struct, frozen=True):
-    """Ask a member about one of its grains. The answer is an ActivationReport."""
+    """Request an ActivationReport on one of the member's grains."""
 
     kind: str
     identity: str
 
 
 class FrameRow(msgspec.Struct, frozen=True):
-    """Line of code at which a turn waits, or that led there."""
+    """One stack frame of a suspended turn."""
 
     file: str
     line: int
@@ -180,16 +181,16 @@ class FrameRow(msgspec.Struct, frozen=True):
 
 
 class TurnReport(msgspec.Struct, frozen=True):
-    """Turn that has begun and not ended."""
+    """A turn that is in progress."""
 
     method: str
     runs_for_s: float
     callers: list[str] = []
-    """The calls that wait for its end, the oldest first: `cart/ada.pay`. Empty if no grain has called."""
+    """The call chain that waits for it, oldest first, such as `cart/ada.pay`. Empty if the caller is not a grain."""
 
     awaits: list[AwaitedRow] = []
     stack: list[FrameRow] = []
-    """The place where it waits, the innermost frame last."""
+    """The stack at which it is suspended, innermost frame last."""
 
     is_reentrant: bool = False
     """True for a `@reentrant` method or a stream: it blocks no other call of its grain."""
@@ -198,7 +199,7 @@ class TurnReport(msgspec.Struct, frozen=True):
 class WaitingRow(msgspec.Struct, frozen=True):
     method: str
     caller: str = ""
-    """The call of another grain that sent it; empty if the caller is no grain."""
+    """The grain method that sent the message. Empty if the caller is not a grain."""
 
     gives_up_in_s: float | None = None
 
@@ -209,7 +210,7 @@ class ActivationReport(msgspec.Struct, frozen=True):
 
     token: int = 0
     may_act_s: float | None = None
-    """Time for which it may act if its lease is not renewed; 0 while suspended, None without a lease."""
+    """The time until its lease expires unless it is renewed. 0 while suspended, None without a lease."""
 
     age_s: float = 0.0
     idle_s: float = 0.0
@@ -221,14 +222,14 @@ class ActivationReport(msgspec.Struct, frozen=True):
 
     waiting_count: int = 0
     failure: str = ""
-    """Error of the last attempt to start it, if that failed a moment ago."""
+    """The error of the last activation attempt, if that failed recently."""
 
     storage: str = ""
-    """Reason why no new grains can start on this member; empty if they can."""
+    """The reason why this member cannot activate grains. Empty if it can."""
 
 
 class ReportState(msgspec.Struct, frozen=True):
-    """Ask a member that hosts the kind for the declared states of a grain. The answer is a StateReport."""
+    """Request a StateReport from a member that hosts the kind."""
 
     kind: str
     identity: str
@@ -237,22 +238,22 @@ class ReportState(msgspec.Struct, frozen=True):
 class StateRow(msgspec.Struct, frozen=True):
     name: str
     value: Any = None
-    """JSON form of the value. Of a large one only a part, with `…` where something is left out."""
+    """The value as JSON. A large value is truncated, with `…` for what is omitted."""
 
     note: str = ""
-    """Words about the value: which part of it this is, or the reason why it is missing."""
+    """A remark for the operator: which part of the value this is, or why it is missing."""
 
 
 class StateReport(msgspec.Struct, frozen=True):
     is_in_memory: bool
-    """True if they are those of the activation, and False if they are what is stored."""
+    """True if the values come from the activation's memory, False if they come from the store."""
 
     states: list[StateRow] = []
     """Empty if the class declares none."""
 
 
 class ReportMetrics(msgspec.Struct, frozen=True):
-    """Ask a member for its metrics if it serves this port. The answer is a MetricsReport."""
+    """Request a MetricsReport, which has the member's metrics if it serves this port."""
 
     port: int
 

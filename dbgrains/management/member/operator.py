@@ -1,18 +1,15 @@
-"""OperatorService: answers the questions of the command line and the dashboard on each member.
+"""OperatorService: serves the queries and commands of the CLI and the dashboard on each member.
 
-The messages come first, then the service, then `ask_member` for those who ask. No message activates a grain or waits
-for one. What a member tells about its activity is in `reports`.
+Requests use the system lane, like membership traffic, so a member that is overloaded with user messages still responds.
+Only processes that passed the handshake can send them; with TLS that requires a certificate.
 
-Questions use the lane of membership traffic, so a member that is full of user messages still answers. Only processes
-that passed the handshake can ask; with TLS these are the processes with a certificate. Questions change nothing. The
-commands are logged with the name of the operator, and `ClusterConfig.operator_drain` switches them off, as
-`operator_states` does with the question for a grain's state.
-`DrainMember` must name the present incarnation, and is refused for the last host of a kind unless forced.
-`DeactivateGrain` must name the token of the present activation. `ForgetGrain` is the exception to the first rule: what
-is stored may only be removed by an activation.
+Queries change nothing, and neither activate a grain nor wait for one. Most are answered inline. `FindIdentity` and
+`ReportState` need the database, and run in a bounded number of tasks. `ClusterConfig.operator_states` can disable
+`ReportState`.
 
-Most questions are answered in the step in which they arrive. `FindIdentity` has to wait for the lookup, and
-`ReportState` for the store of the states. They run in tasks, whose number is bounded.
+Commands are logged with the operator's name, and `ClusterConfig.operator_drain` can disable them. `DrainMember` must
+name the current incarnation and `DeactivateGrain` the current token, so that a late command does not hit a successor.
+`ForgetGrain` activates the grain, because only an activation may delete its stored data.
 """
 
 from __future__ import annotations
@@ -60,7 +57,7 @@ if TYPE_CHECKING:
     from dbgrains.model.topology import Member
 
 ROWS_MAX: Final = 1000
-"""Largest number of activations in one answer. Ask for the rest with an offset."""
+"""The maximum number of activations in one reply. Request the rest with an offset."""
 
 OPERATOR_SERVICE: Final = "$operator"
 
@@ -69,7 +66,7 @@ LOOKUPS_MAX: Final = 64
 NAME_LENGTH_MAX: Final = 200
 
 FURTHER_ANSWERS: Final[dict[type, Callable[[Any, Any], object]]] = {}
-"""Functions that answer questions about parts above this one, by the type of the question."""
+"""Handlers that higher layers add, by request type. Each receives the request and the public `Cluster`."""
 
 T = TypeVar("T")
 
@@ -77,11 +74,11 @@ log = get_logger(__name__)
 
 
 class DescribeMember(msgspec.Struct, frozen=True):
-    """Ask how a member is doing. The answer is a MemberDescription."""
+    """Request a MemberDescription."""
 
 
 class MemberDescription(msgspec.Struct, frozen=True):
-    """State of one member, from its own view."""
+    """The status of one member, as reported by that member."""
 
     member_id: str
     state: str
@@ -95,7 +92,7 @@ class MemberDescription(msgspec.Struct, frozen=True):
 
 
 class ListActivations(msgspec.Struct, frozen=True):
-    """Ask for the activations of a member. The answer is an ActivationList."""
+    """Request an ActivationList."""
 
     kind: str = ""
     """Name of the kind; '' for all kinds."""
@@ -111,84 +108,83 @@ class ActivationRow(msgspec.Struct, frozen=True):
 
 
 class ActivationList(msgspec.Struct, frozen=True):
-    """Page of the activations of a member. They may change between two questions, so pages may overlap or have gaps."""
+    """One page of a member's activations. They change between requests, so pages may overlap or have gaps."""
 
     rows: list[ActivationRow]
     more: bool
 
 
 class FindIdentity(msgspec.Struct, frozen=True):
-    """Ask any member where an identity is recorded as active. The answer is an IdentityFound."""
+    """Request the ownership record of an identity, as an IdentityFound. Any member can reply."""
 
     kind: str
     identity: str
 
 
 class IdentityFound(msgspec.Struct, frozen=True):
-    """Record of the identity lookup; `member_id` is '' when there is none."""
+    """The identity lookup's ownership record. `member_id` is '' if there is none."""
 
     member_id: str = ""
     address: str = ""
     token: int = 0
     live: bool = False
-    """True if the lease of the owner is running."""
+    """True if the owner's lease is valid."""
     lease_age_s: float | None = None
     """Time since the owner renewed its lease; None without a lease."""
 
 
 class InspectActivation(msgspec.Struct, frozen=True):
-    """Ask the owner of an identity about its activation. The answer is an ActivationDetails."""
+    """Request the ActivationDetails of an identity from its owner."""
 
     kind: str
     identity: str
 
 
 class ActivationDetails(msgspec.Struct, frozen=True):
-    """State of an activation, from the view of its member."""
+    """The status of an activation, as reported by its member."""
 
     active: bool
     token: int = 0
     may_act_s: float | None = None
-    """Time for which it may act if its lease is not renewed; 0 while suspended, None without a lease."""
+    """The time until its lease expires unless it is renewed. 0 while suspended, None without a lease."""
 
 
 class DrainMember(msgspec.Struct, frozen=True):
-    """Tell a member to leave the cluster. It answers with a DrainBegun when it begins to leave."""
+    """Tell a member to leave the cluster gracefully. It replies with DrainBegun."""
 
     member_id: str
-    """Id of the incarnation that must leave; another one refuses."""
+    """The ID of the incarnation that must leave. Any other incarnation rejects the command."""
 
     force: bool = False
-    """True to leave also as the last host of a kind."""
+    """True to leave even if the member is the last host of a kind."""
 
     asked_by: str = ""
 
 
 class DrainBegun(msgspec.Struct, frozen=True):
-    """The member has begun to leave."""
+    """The member has started to leave."""
 
     activations: int
     budget_s: float
-    """Longest time for which it waits for running turns."""
+    """The maximum time that it waits for running turns."""
 
 
 class DeactivateGrain(msgspec.Struct, frozen=True):
-    """Tell a member to end an activation, so that the next call starts another one. It answers with a
-    DeactivationBegun."""
+    """Tell a member to deactivate a grain, which the next call reactivates. It replies with DeactivationBegun."""
 
     kind: str
     identity: str
     token: int
-    """Token of the activation that must end; another one goes on."""
+    """The token of the activation to stop. An activation with another token keeps running."""
 
     asked_by: str = ""
 
 
 class DeactivationBegun(msgspec.Struct, frozen=True):
-    """The activation ends, and `on_stopping` runs as ever."""
+    """The grain is being deactivated. `on_stopping` runs as usual."""
 
     cancelled: str = ""
-    """The method that was cancelled where it waited; empty if none ran."""
+    """The running method that was cancelled. Empty if none was running."""
 
 
 MESSAGES: Final = (
@@ -210,7 +206,7 @@ MESSAGES: Final = (
 )
 
 COMMANDS: Final = (DrainMember, DeactivateGrain, ForgetGrain)
-"""Messages that change something. An `AccessPolicy` leaves them to operators."""
+"""The messages with side effects. An `AccessPolicy` restricts them to operators."""
 
 
 OPERATOR: Final[Slot[OperatorService]] = Slot("operator service")
@@ -243,7 +239,7 @@ class OperatorService(Process, NodePlugin):
             self._events.joined(node.member.id, len(node.members.members))
 
     async def close(self) -> None:
-        """Cancel the open lookups; their callers get an error."""
+        """Cancel the requests in progress. Their callers get an error."""
         self._events.close()
         self._meter.stop()
         await self._lookups.close()
@@ -268,11 +264,11 @@ class OperatorService(Process, NodePlugin):
                 sender.reply(self._answer(message, self._running()))
         except DbgrainsError as error:
             sender.fail(error)
-        except Exception as error:  # noqa: BLE001  extensions are asked too; the operator must get an answer
+        except Exception as error:  # noqa: BLE001  reports call extensions; the operator must get a reply
             sender.fail(_defect("report", error))
 
     def right_for(self, message: object) -> Right:
-        """Most questions need the right to look. Commands, and the question for a state, need that to operate."""
+        """Commands and `ReportState` need `Action.OPERATE`. Other queries need `Action.LOOK`."""
         needs_more = isinstance(message, (*COMMANDS, reports.ReportState))
         return Right(Action.OPERATE if needs_more else Action.LOOK, type(message).__name__)
 
@@ -327,7 +323,7 @@ class OperatorService(Process, NodePlugin):
                 return answer(other, self._cluster)
             case other:
                 raise ClusterStateError(
-                    f"member {node.member.id} does not know the operator's question {type(other).__name__}"
+                    f"member {node.member.id} does not support the operator request {type(other).__name__}"
                 )
 
     def _up_s(self, node: Node) -> float:
@@ -364,8 +360,8 @@ class OperatorService(Process, NodePlugin):
             identity=asked.identity, asked_by=asked_by,
         )  # fmt: skip
         node.activator.passivate(cell)
-        # Otherwise the end would wait for the turn, and a grain that is stuck has one that doesn't end.
-        ended = f"{cell.describe()} was ended by an operator: {asked_by}"
+        # Deactivation waits for the running turn, which never finishes in a stuck grain.
+        ended = f"{cell.describe()} was deactivated by an operator: {asked_by}"
         is_cancelled = cell.cancel_turn(RequestCancelledError(ended, outcome=Outcome.MAY_HAVE_RUN))
         return DeactivationBegun(cancelled=turns[0].method if is_cancelled and turns else "")
 
@@ -377,9 +373,7 @@ class OperatorService(Process, NodePlugin):
         """Send the request to the grain, wherever it is: only an activation may delete stored data."""
         self._check_takes_commands(node)
         if self._cluster.kinds[asked.kind].contract is None:
-            raise ClusterStateError(
-                f"kind {asked.kind!r:.80} is made from Props: its actors know themselves what they keep"
-            )
+            raise ClusterStateError(f"kind {asked.kind!r:.80} is made from Props: its actors manage their own storage")
         identity = check_name("identity", asked.identity)
         try:
             reply = await self._cluster.request(identity, asked.kind, asked)
@@ -412,11 +406,8 @@ class OperatorService(Process, NodePlugin):
     def _in_task(self, work: Coroutine[Any, Any, object], sender: ReplyTo) -> None:
         if len(self._lookups) >= LOOKUPS_MAX:
             work.close()
-            raise OverloadedError(f"{LOOKUPS_MAX} lookups of operators are under way; try again", retry_after_s=0.5)
+            raise OverloadedError(f"{LOOKUPS_MAX} operator lookups are in progress; try again", retry_after_s=0.5)
         self._lookups.spawn(_answered(work, sender), "dbgrains operator lookup")
-
-    def __repr__(self) -> str:
-        return f"OperatorService({self._cluster.name!r})"
 
 
 def _listed(asked: ListActivations, node: Node) -> ActivationList:
@@ -436,19 +427,19 @@ async def _answered(work: Coroutine[Any, Any, object], sender: ReplyTo) -> None:
     except asyncio.CancelledError:
         sender.fail(ClusterNotRunningError("the member stopped before the lookup had answered"))
         raise
-    except Exception as error:  # noqa: BLE001  a lookup is foreign code; its caller must get an answer
+    except Exception as error:  # noqa: BLE001  a lookup may be custom code; the operator must get a reply
         sender.fail(_defect("lookup", error))
 
 
 def _defect(what: str, error: Exception) -> ActorFailedError:
-    """Log an unexpected error, and return that for the operator."""
-    log.error("question of an operator failed", what=what, **failure_fields(error))
+    """Log an unexpected error, and return the error to send to the operator."""
+    log.error("operator request failed", what=what, **failure_fields(error))
     text = text_of(error)
     return ActorFailedError(f"the {what} failed: {text}", type_name=type(error).__name__, text=text)
 
 
 async def ask_member(cluster: CoreCluster, member: Member, message: object, reply: type[T], timeout_s: float) -> T:
-    """Send a question to one member and return its answer. `cluster` is a client or member of the same cluster."""
+    """Send an operator request to one member, and return its reply. `cluster` may be a client or a member."""
     remote = cluster.remote
     answer = Future(cluster.system, target=f"{OPERATOR_SERVICE} of {member.id}", asked=type(message), timeout=timeout_s)
     if member.id == cluster.member_id and not cluster.is_client:

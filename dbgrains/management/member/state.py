@@ -1,11 +1,11 @@
-"""Report on the declared states of one grain, as JSON of a bounded size.
+"""The report on one grain's declared state, as JSON of a bounded size.
 
-The grain is neither activated nor asked, so the report comes also while one of its turns never ends.
+The grain is neither activated nor called, so the report also works for a grain that is stuck in a turn.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from dbgrains.management.member.json_form import JsonForm
 from dbgrains.management.member.messages import StateReport, StateRow
@@ -13,13 +13,14 @@ from dbgrains.model.identity import ClusterIdentity
 
 if TYPE_CHECKING:
     from dbgrains.activation.hosted_kind import HostedKind
+    from dbgrains.actor.system import ActorSystem
     from dbgrains.grains.context import StateSeen
 
 CHARACTERS_MAX: Final = 60_000
-"""Size of a report. The states of a grain share it equally."""
+"""The size limit of a report, divided equally among the grain's state fields."""
 
 
-async def report_state(hosted: HostedKind, identity: str, system: Any) -> StateReport:
+async def report_state(hosted: HostedKind, identity: str, system: ActorSystem) -> StateReport:
     cell = hosted.cell(identity)
     grain = None if cell is None else getattr(cell.actor, "grain", None)
     cls = getattr(hosted.kind, "class_with_states", None) if grain is None else type(grain)
@@ -34,5 +35,5 @@ async def report_state(hosted: HostedKind, identity: str, system: Any) -> StateR
 def _row(state: StateSeen, characters: int) -> StateRow:
     form = JsonForm(characters)
     value = form.of(state.value)
-    shortened = "It is shortened where … stands." if form.is_shortened else ""
+    shortened = "An ellipsis (…) marks what was truncated." if form.is_shortened else ""
     return StateRow(state.name, value, " ".join(filter(None, (form.of(state.note), shortened))))

@@ -237,9 +237,9 @@ async def test_every_identity_can_be_in_a_path(prefix: str):
         ("POST", "/shop/%00/name", "", 400, "control character"),
         ("POST", "/shop/%FF/name", "", 400, "no UTF-8"),
         ("GET", "/shop/x/name", "", 405, "call it by POST"),
-        ("POST", "/shop/x/order", "{", 400, "this is no JSON"),
+        ("POST", "/shop/x/order", "{", 400, "invalid JSON"),
         ("POST", "/shop/x/order", "[1]", 422, "Expected `object`, got `array`"),
-        ("POST", "/shop/x/name", '{"a": 1}', 422, "argument `a`: there is none of this name"),
+        ("POST", "/shop/x/name", '{"a": 1}', 422, "argument `a`: there is no such parameter or field"),
         ("POST", "/shop/x/refuse", "{}", 422, "sold out"),
     ],
 )
@@ -295,10 +295,13 @@ async def test_clients_read_no_text_that_was_not_written_for_them():
 @pytest.mark.parametrize(
     ("error", "text"),
     [
-        (StorageUnavailableError("redis://10.0.0.7 is away"), "something that this call needs does not answer"),
+        (StorageUnavailableError("redis://10.0.0.7 is away"), "the service is temporarily unavailable"),
         (GrainError("cart/a.pay failed: KeyError: 'k7Qw'", type_name="KeyError", text="'k7Qw'"), "the call failed"),
-        (AccessDeniedError("'web' may not call kind 'price', only: 'cart'"), "you have no right to make this call"),
-        (RequestTimeoutError("no answer from 10.0.0.7:4000"), "there was no answer in time"),
+        (
+            AccessDeniedError("'web' may not call kind 'price', only: 'cart'"),
+            "you do not have permission to make this call",
+        ),
+        (RequestTimeoutError("no answer from 10.0.0.7:4000"), "the call timed out"),
         (MessageTooLargeError("Add has 9 bytes"), "the arguments are too large"),
         (MessageTooLargeError("Added has 9 bytes", outcome=Outcome.RAN), "the call failed"),
         (StorageConfigError("redis://10.0.0.7 evicts keys"), "the call failed"),
@@ -315,7 +318,7 @@ async def test_what_a_client_is_not_told_is_in_the_log():
         with capture_logs() as lines:
             answer = await client.post("/shop/busy/slow")
 
-    assert (answer.status_code, answer.json()["error"]) == (504, "there was no answer in time")
+    assert (answer.status_code, answer.json()["error"]) == (504, "the call timed out")
     assert any("shop/busy.slow" in line.get("reason", "") for line in lines)
 
 

@@ -119,7 +119,7 @@ def test_classes_that_name_themselves_and_enums_are_json_too():
 def test_a_protobuf_result_without_json_is_an_error_that_a_stream_can_send():
     method = ProtoJson(rpc("feed", "Run", "run", None, any_pb2.Any, stream=True))
 
-    with pytest.raises(SerializationError, match=r"feed\.Run: its result has no JSON") as raised:
+    with pytest.raises(SerializationError, match=r"feed\.Run: its result is not JSON") as raised:
         method.answer(any_pb2.Any(type_url="type.googleapis.com/not.Known"))
 
     assert raised.value.outcome is Outcome.RAN

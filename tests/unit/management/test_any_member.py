@@ -23,5 +23,5 @@ async def test_another_member_is_asked_when_the_newest_one_is_dead_and_nobody_ha
 
 async def test_without_a_member_that_knows_the_answer_the_error_says_what_is_missing():
     async with cluster_of(1, client=True) as cluster:
-        with pytest.raises(ClusterStateError, match=r"hosts topics; let them: Cluster\(extensions=\[Topics"):
+        with pytest.raises(ClusterStateError, match=r"hosts topics; add them: Cluster\(extensions=\[Topics"):
             await look_at_topic(cluster.client, "news")

@@ -25,7 +25,7 @@ def turn(*awaits: str) -> TurnReport:
 @pytest.mark.parametrize(
     ("found", "sentence", "stuck"),
     [
-        (view(ActivationReport("idle", 7)), "order/7 is idle on a.1: it answers.", False),
+        (view(ActivationReport("idle", 7)), "order/7 is idle on a.1: it can take calls.", False),
         (
             view(ActivationReport("running", 7, turns=[SLEEPS])),
             "in Order.pay, line 12 of shop.py: await door.wait()",
@@ -38,7 +38,7 @@ def turn(*awaits: str) -> TurnReport:
         ),
         (
             view(ActivationReport("running", 7, turns=[replace(SLEEPS, awaits=turn("x").awaits)], waiting_count=2)),
-            "2 messages wait for it. It has asked node/x.go, and is in Order.pay, line 12 of shop.py: await door",
+            "2 messages wait for it. It has called node/x.go, and is in Order.pay, line 12 of shop.py: await door",
             True,
         ),
         (view(ActivationReport("suspended", 7)), "could not renew its lease in time", True),
@@ -53,8 +53,12 @@ def turn(*awaits: str) -> TurnReport:
             True,
         ),
         (view(ActivationReport("not here"), IdentityFound()), "not active: the next call activates it", False),
-        (view(ActivationReport("not here"), IdentityFound("b.1", token=7)), "on b.1, whose lease has run out", False),
-        (view(error="its owner is not among the members"), "no other member can have it before that lease ends", True),
+        (view(ActivationReport("not here"), IdentityFound("b.1", token=7)), "on b.1, whose lease has expired", False),
+        (
+            view(error="its owner is not among the members"),
+            "no other member can have it before that lease expires",
+            True,
+        ),
     ],
 )
 def test_each_state_of_a_grain_has_a_sentence(found: GrainView, sentence: str, stuck: bool):

@@ -68,7 +68,7 @@ class Silent:
             {"name": "ada", "token": "**********", "pin": "(not shown)"},
         ),
         (SimpleNamespace(cluster_identity="cart/ada"), "cart/ada"),
-        (Silent(), "(Silent, whose text could not be made: RuntimeError)"),
+        (Silent(), "(Silent, whose str() raised RuntimeError)"),
     ],
 )
 def test_each_value_has_a_form(value: Any, form: Any):
