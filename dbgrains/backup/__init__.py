@@ -1,1 +1,5 @@
-"""Export and import of stored grains."""
+"""Export and import of stored grains, for `dbgrains export` and `dbgrains import`.
+
+Start with `export`, which has both directions. `databases` adapts Redis and PostgreSQL, and `file_format` reads and
+writes the file.
+"""

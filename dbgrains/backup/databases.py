@@ -1,7 +1,7 @@
-"""Places where grains are stored, for commands that read or write them beside the cluster's members.
+"""Access to stored grains from outside the cluster, for export and import.
 
-`RedisPlace` is the database of a `DbIdentityLookup`, `PostgresPlace` that of a `PostgresStateStore`. Reading changes
-nothing. To write, a command claims grains as a member does: so it never writes over one that runs.
+`RedisExportBackend` uses the database of a `DbIdentityLookup`, and `PostgresExportBackend` uses a `PostgresStateStore`.
+An export only reads. An import claims each grain as a member would, so it never overwrites an active grain.
 """
 
 from __future__ import annotations
@@ -30,21 +30,21 @@ TIMEOUT_S: Final = 10.0
 
 
 STARTS_MAX: Final = 10
-"""Starts of a grain that may come between two parts of its import. After more, the import must be repeated."""
+"""How often a grain may be activated between two chunks of its import. Beyond that, the import must be rerun."""
 
 
 class ListedReminders(ReminderStore, Protocol):
-    """A ReminderStore that knows its grains."""
+    """A ReminderStore that can enumerate its grains."""
 
     def grains(self, kind: str) -> AsyncIterator[Sequence[str]]:
-        """All grains of a kind, or of all kinds (''), that have reminders. Some may come twice."""
+        """Yield the grains of `kind` ('' for all kinds) that have reminders. May yield duplicates."""
 
 
-class GrainPlace(Protocol):
-    """A place where grains are stored. They are named as `key_form` writes them."""
+class ExportBackend(Protocol):
+    """A database that stores grains. Grain names are in `key_form`."""
 
     states: Any
-    """The StateStore and ReadableStore, to be read with a `StateReader`."""
+    """A StateStore that is also a ReadableStore. Read it through a `StateReader`."""
 
     reminders: ListedReminders
 
@@ -52,37 +52,37 @@ class GrainPlace(Protocol):
     """True if `snapshot` covers both state and reminders."""
 
     async def open(self, *, is_new: bool) -> None:
-        """Connect. ConfigError if nothing is stored for the cluster, unless it may be new."""
+        """Connect. Unless `is_new`, raise ConfigError if the database has no data for the cluster."""
 
     async def close(self) -> None: ...
 
     def snapshot(self) -> AbstractAsyncContextManager[None]:
-        """Make all reads within the block see one moment, as far as the database supports that."""
+        """Make all reads inside the block use one snapshot, if the database supports that."""
 
     def grains(self, kind: str) -> AsyncIterator[Sequence[str]]:
-        """All grains of a kind, or of all kinds (''), for which something is stored. Some may come twice."""
+        """Yield the grains of `kind` ('' for all kinds) that have stored data. May yield duplicates."""
 
     async def maps_of(self, grain: str) -> Sequence[str]:
         """Names of maps and lists that the grain may have."""
 
     async def claim(self, grains: Sequence[str]) -> Mapping[str, int]:
-        """Claim grains, and return the token of each that no member has active.
+        """Claim the grains that are not active, and return their fencing tokens.
 
-        Notes that they are written without their indexes, so that no search misses them.
+        An import writes no index entries, so this also marks the indexes of their kinds as incomplete.
         """
 
     async def write(self, grain: str, token: int, version: int, write: Write) -> SaveReply:
         """Write the state of a claimed grain, as `StateStore.write` does."""
 
     async def release(self, tokens: Mapping[str, int]) -> None:
-        """Give claimed grains back."""
+        """Release claimed grains."""
 
 
-class RedisPlace:
-    """The states and reminders beside the records of a `RedisIdentityStorage`, which isn't started.
+class RedisExportBackend:
+    """State and reminders in a `RedisIdentityStorage` that has not been started yet.
 
-    `reminders` are those that are kept there, too, unless others are given. `tell_wait` gets the seconds for which
-    claims have to wait because of a quarantine.
+    Pass `reminders` if they are stored in another database. When a quarantine delays a claim, `on_wait` is called with
+    the delay in seconds.
     """
 
     has_snapshots = False
@@ -94,9 +94,9 @@ class RedisPlace:
         reminders: ListedReminders | None = None,
         lease: LeaseConfig | None = None,
         *,
-        tell_wait: Callable[[float], None] = lambda _: None,
+        on_wait: Callable[[float], None] = lambda _: None,
     ) -> None:
-        self._tell_wait = tell_wait
+        self._on_wait = on_wait
         self._cluster = cluster
         self._storage = storage
         self._lease = LeaseConfig() if lease is None else lease
@@ -113,7 +113,7 @@ class RedisPlace:
     async def open(self, *, is_new: bool) -> None:
         if not is_new and not await self._storage.knows(self._cluster):
             raise ConfigError(
-                f"{self._storage.deployment} has nothing of cluster {self._cluster!r}; is its name right?"
+                f"{self._storage.deployment} has no data for cluster {self._cluster!r}. Check the cluster name"
             )
         lease = self._lease
         terms = LeaseTerms(lease.ttl_s, lease.gap_s, lease.quarantine_s)
@@ -124,7 +124,7 @@ class RedisPlace:
         if self._renewing is not None:
             self._renewing.cancel()
             await asyncio.wait((self._renewing,))
-        with suppress(DbgrainsError):  # the leases end by themselves
+        with suppress(DbgrainsError):  # the leases expire anyway
             await asyncio.gather(*(self._storage.leave(shard, self._member, "import") for shard in self._leases))
         await self.reminders.stop()
         await self._storage.stop()
@@ -133,7 +133,7 @@ class RedisPlace:
         return nullcontext()
 
     async def grains(self, kind: str) -> AsyncIterator[Sequence[str]]:
-        # Nothing lists the maps of a grain that an earlier version has written. Those of its kind are few.
+        # Records from earlier releases do not list their maps, so collect the map names of each kind.
         kinds = f"{encoded(kind)}/*" if kind else "*"
         self._maps = defaultdict(set)
         async for keys in self._storage.keys("E", f"*:{kinds}"):
@@ -144,8 +144,8 @@ class RedisPlace:
             yield grains
 
     async def maps_of(self, grain: str) -> Sequence[str]:
-        noted = await self._storage.maps_of(shard_of(grain, self._storage.shards), grain)
-        return sorted(self._maps.get(grain.partition("/")[0], set()).union(noted))
+        recorded = await self._storage.maps_of(shard_of(grain, self._storage.shards), grain)
+        return sorted(self._maps.get(grain.partition("/")[0], set()).union(recorded))
 
     async def claim(self, grains: Sequence[str]) -> Mapping[str, int]:
         shards = defaultdict(list)
@@ -189,36 +189,37 @@ class RedisPlace:
                         raise StorageUnavailableError(f"{grain} could not be claimed: {other}. Repeat the command")
             left = waiting
             if waiting:
-                self._tell_wait(wait_s)
+                self._on_wait(wait_s)
                 await asyncio.sleep(wait_s)
         return tokens
 
     async def _join(self, shard: int) -> LeaseReply:
-        """Take a lease. A member that meets it finds the address of a process that can't be connected to."""
+        """Acquire a lease. It has a client's address, so members do not try to connect to this process."""
         if self._renewing is None:
             self._member = f"import.{socket.gethostname()}.{id(self):x}"
-            self._renewing = new_task(self._renew_for_ever(), name="dbgrains import lease")
+            self._renewing = new_task(self._renew_forever(), name="dbgrains import lease")
         reply = await self._storage.join(shard, self._member, "import", f"client:{self._member}", 0)
         if reply.code is not LeaseCode.OK:
             raise StorageUnavailableError(f"no lease in shard {shard}: {reply.code.name}. Repeat the command")
         self._leases[shard] = reply
         return reply
 
-    async def _renew_for_ever(self) -> None:
+    async def _renew_forever(self) -> None:
         while True:
             await asyncio.sleep(self._lease.renew_interval_s)
-            with suppress(DbgrainsError):  # the next claim finds out
+            with suppress(DbgrainsError):  # the next claim reports the error
                 await asyncio.gather(*(self._renew(shard, lease) for shard, lease in list(self._leases.items())))
 
     async def _renew(self, shard: int, lease: LeaseReply) -> None:
         await self._storage.renew(shard, self._member, "import", token_seen=0, generation=lease.generation, more=False)
 
 
-class PostgresPlace:
-    """The states and reminders of a cluster in PostgreSQL.
+class PostgresExportBackend:
+    """State and reminders in PostgreSQL.
 
-    There are no records of activations here, so no grain is claimed. Where nothing is stored a write can't be over
-    anything: a grain that runs, and has saved nothing yet, starts again with what was imported when it saves.
+    PostgreSQL has no activation records, so grains are not claimed. The version check is enough: an import writes only
+    to an empty record. An active grain that has not saved yet gets a conflict at its first save, and is recreated from
+    the imported state.
     """
 
     def __init__(self, states: PostgresStateStore, reminders: ListedReminders | None = None) -> None:
@@ -233,7 +234,7 @@ class PostgresPlace:
             return
         async for _ in self.grains(""):
             return
-        raise ConfigError(f"PostgreSQL has nothing of cluster {self.states.cluster!r}; is its name right?")
+        raise ConfigError(f"PostgreSQL has no data for cluster {self.states.cluster!r}. Check the cluster name")
 
     async def close(self) -> None:
         await self.reminders.stop()
@@ -249,14 +250,14 @@ class PostgresPlace:
         return await self.states.maps_of(grain)
 
     async def claim(self, grains: Sequence[str]) -> Mapping[str, int]:
-        await self._note_writer(grains)
+        await self._invalidate_indexes(grains)
         return dict.fromkeys(grains, 0)
 
     async def write(self, grain: str, token: int, version: int, write: Write) -> SaveReply:
-        """Write part of a grain, with the stored token if it has one.
+        """Write one chunk of a grain, with the stored fencing token if there is one.
 
-        A recent `forget` leaves a token, and so does a failed activation between two parts. The version still protects
-        whatever an activation has saved.
+        A recent `forget` leaves a token, and so does a failed activation between two chunks. The version check still
+        protects anything that an activation has saved.
         """
         writer = partial(StateReader, from_key_form(grain), None, self.states)
         reply = await self.states.write(writer(token=token), version, write)
@@ -267,9 +268,9 @@ class PostgresPlace:
         return reply
 
     async def release(self, tokens: Mapping[str, int]) -> None:
-        await self._note_writer(tokens)  # again, for indexes that became complete meanwhile
+        await self._invalidate_indexes(tokens)  # an index build may have finished during the import
 
-    async def _note_writer(self, grains: Collection[str]) -> None:
+    async def _invalidate_indexes(self, grains: Collection[str]) -> None:
         for kind in _kinds_of(grains):
             await self.states.note_writer(kind, "")
 
@@ -277,8 +278,11 @@ class PostgresPlace:
 async def _all_grains(
     with_states: Callable[[], AsyncIterator[Sequence[str]]], reminders: ListedReminders, kind: str
 ) -> AsyncIterator[Sequence[str]]:
-    """The grains with states or reminders. A grain may exchange one for the other meanwhile: it saves when its only
-    reminder ends, or forgets and stores a call. Listing both sorts twice finds a grain after two exchanges."""
+    """Yield the grains that have state or reminders.
+
+    A grain can move between the two sets during the scan: it saves when its only reminder completes, or deletes its
+    state and stores an outbox call. Scanning both sets twice finds a grain even after two such moves.
+    """
     for listing in (partial(reminders.grains, kind), with_states) * 2:
         async for grains in listing():
             yield grains

@@ -1,13 +1,12 @@
-"""The file of `dbgrains export`: JSON lines, which other programs can read, too.
+"""The file format of `dbgrains export`: JSON lines, which other tools can read too.
 
     {"dbgrains_export": 1, "cluster": "shop", "kind": ""}
     {"kind": "cart", "identity": "ada", "version": 7, "values": {"total": "Kg=="}, "maps": {"lines": [["dGVh", "Aw"]]}}
     {"grains": 1, "digest": "9f86d0..."}
 
-Values, and the keys and values of entries, are the stored bytes in base64. A grain with large maps has several lines,
-each with `more` except for the last. The last line of the file has the digest of all lines before it: a file that was
-cut off has no such line, and one that was edited has another digest. The digest ignores what editors and file transfers
-add: a byte order mark, CRLF line endings and blank lines.
+Values, map keys and map values are the stored bytes in base64. A grain with large maps spans several lines, and all but
+the last have `more` set. The last line of the file has the digest of the preceding lines, which detects truncation and
+edits. The digest ignores what editors and file transfers add: a byte order mark, CRLF line endings and blank lines.
 """
 
 from __future__ import annotations
@@ -47,11 +46,11 @@ class Head(msgspec.Struct, frozen=True, omit_defaults=True):
     kind: str = ""
     """The kind whose grains are in the file; empty for all."""
     source: str = ""
-    """Source of the grains. An export that goes on from another one would leave out parts of the first grains."""
+    """The source database. Resuming an export from another source would omit data of the first grains."""
 
 
 class ExportedReminder(msgspec.Struct, frozen=True):
-    """A reminder, or a call of the outbox."""
+    """A reminder or an outbox call."""
 
     name: str
     due_us: int
@@ -65,13 +64,13 @@ class ExportedGrain(msgspec.Struct, frozen=True, omit_defaults=True):
     kind: str
     identity: str
     version: int = 0
-    """The number of times that it has saved something."""
+    """The version of the stored record, which counts its writes."""
     values: dict[str, bytes] = {}
     maps: dict[str, list[tuple[bytes, bytes]]] = {}
     """Entries of maps and lists."""
     reminders: list[ExportedReminder] = []
     readable: dict[str, Any] = {}
-    """The states as JSON, if the program was there that knows their types. For people; nothing reads it back."""
+    """The state as JSON, if the export had the application's types. An import ignores it."""
     more: bool = False
     """True if the next line has more of the same grain."""
 
@@ -82,20 +81,20 @@ class End(msgspec.Struct, frozen=True, omit_defaults=True):
     grains: int
     digest: str
     left_out: list[str] = []
-    """Grains that are not in the file, because they changed each time when they were read."""
+    """Grains that are not in the file, because they changed during every attempt to read them."""
 
 
 class ExportWriter:
     """Writes an export file. Raises ConfigError if it cannot be written.
 
-    An unfinished file is resumed, or with `resumes=False` written again from its start.
+    An unfinished file is resumed, or rewritten from the start with `resumes=False`.
     """
 
     def __init__(self, path: Path, head: Head, *, resumes: bool = True) -> None:
         self._path = path
         self._digest = hashlib.sha256()
         self._names: set[bytes] = set()
-        """Digests of the names of the grains that are in the file: a million of them need no more than 100 MB."""
+        """Digests of the exported grains' names. A million of them take at most 100 MB."""
         with self._writing():
             self._file: BinaryIO = path.open("r+b") if path.exists() and path.stat().st_size else path.open("w+b")
         try:
@@ -110,25 +109,25 @@ class ExportWriter:
         return len(self._names)
 
     def has(self, grain: str) -> bool:
-        """True if the file has this grain, whose name is as `key_form` writes it."""
-        return _short(grain) in self._names
+        """True if the file contains this grain. The name is in `key_form`."""
+        return _name_digest(grain) in self._names
 
     def write(self, grain: ExportedGrain) -> None:
         """Write a grain, or a part of one."""
         self._write(grain)
         if not grain.more:
-            self._names.add(_short(key_form(grain.kind, grain.identity)))
+            self._names.add(_name_digest(key_form(grain.kind, grain.identity)))
 
-    def place(self) -> tuple[int, Any]:
-        """The present end of the file, for `return_to`."""
+    def checkpoint(self) -> tuple[int, Any]:
+        """The current end of the file, for `roll_back_to`."""
         return self._file.tell(), self._digest.copy()
 
-    def return_to(self, place: tuple[int, Any]) -> None:
-        """Drop what was written since then."""
+    def roll_back_to(self, checkpoint: tuple[int, Any]) -> None:
+        """Discard everything that was written after `checkpoint`."""
         with self._writing():
-            self._file.seek(place[0])
+            self._file.seek(checkpoint[0])
             self._file.truncate()
-        self._digest = place[1].copy()
+        self._digest = checkpoint[1].copy()
 
     def finish(self, left_out: Sequence[str] = ()) -> None:
         self._write(End(self.count, self._digest.hexdigest(), list(left_out)))
@@ -159,21 +158,21 @@ class ExportWriter:
         """Read an interrupted export, and continue after its last complete grain, or else after its first line."""
         first = self._file.readline(_HEAD_BYTES_MAX)
         if msgspec.json.encode(head).startswith(first):  # nothing, or only a part of the first line
-            self.return_to((0, self._digest))
+            self.roll_back_to((0, self._digest))
             self._write(head)
             return
         if (found := _head(self._path, first)) != head:
             raise ConfigError(f"{self._path}: this is an export of {_described(found)}; expected another file name")
         self._digest.update(_normalized(first.removeprefix(codecs.BOM_UTF8)))
-        whole = self.place()
+        whole = self.checkpoint()
         while (line := self._file.readline()).endswith(b"\n"):
             if (part := _decoded(line, ExportedGrain)) is None:
                 raise ConfigError(f"{self._path}: this export is complete; expected another file name")
             self._digest.update(_normalized(line))
             if keeps_grains and not part.more:
-                self._names.add(_short(key_form(part.kind, part.identity)))
-                whole = self.place()
-        self.return_to(whole)
+                self._names.add(_name_digest(key_form(part.kind, part.identity)))
+                whole = self.checkpoint()
+        self.roll_back_to(whole)
 
 
 def check_export(path: Path, line_mb_max: int = LINE_MB_MAX) -> tuple[Head, End]:
@@ -201,7 +200,7 @@ def check_export(path: Path, line_mb_max: int = LINE_MB_MAX) -> tuple[Head, End]
                 )
     if end is None:
         raise ConfigError(
-            f"{path}: this file was cut off: its last line is missing. Repeat the export. Nothing was imported"
+            f"{path}: this file is truncated: its last line is missing. Repeat the export. Nothing was imported"
         )
     if end.digest != digest.hexdigest():
         raise ConfigError(f"{path}: this file was changed after the export. Nothing was imported")
@@ -256,10 +255,10 @@ def _head(path: Path, line: bytes) -> Head:
         raise ConfigError(f"{path}: this file is in UTF-16; convert it back to UTF-8")
     head = _decoded(line.removeprefix(codecs.BOM_UTF8), Head)
     if head is None:
-        raise ConfigError(f"{path}: this is no file of `dbgrains export`")
+        raise ConfigError(f"{path}: this file was not written by `dbgrains export`")
     if head.dbgrains_export > FORMAT:
         raise ConfigError(
-            f"{path}: a newer version of dbgrains has written it (format {head.dbgrains_export}; this one reads up to "
+            f"{path}: written by a newer version of dbgrains (format {head.dbgrains_export}; this one reads up to "
             f"{FORMAT}). Update dbgrains here. Nothing was imported"
         )
     return head
@@ -270,5 +269,5 @@ def _described(head: Head) -> str:
     return f"cluster {head.cluster!r}{kind}" + (f", read from {head.source:.40}" if head.source else "")
 
 
-def _short(grain: str) -> bytes:
+def _name_digest(grain: str) -> bytes:
     return hashlib.blake2b(grain.encode(), digest_size=12).digest()

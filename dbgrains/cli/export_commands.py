@@ -13,7 +13,7 @@ import typer
 
 from dbgrains.backends.postgres.state import PostgresStateStore
 from dbgrains.backends.redis.identity import RedisIdentityStorage
-from dbgrains.backup.databases import GrainPlace, ListedReminders, PostgresPlace, RedisPlace
+from dbgrains.backup.databases import ExportBackend, ListedReminders, PostgresExportBackend, RedisExportBackend
 from dbgrains.backup.export import Exported, Imported, export_grains, import_grains
 from dbgrains.backup.file_format import FORMAT, LINE_MB_MAX, ExportWriter, Head, check_export
 from dbgrains.cli.observer import CLUSTER_VARIABLE, DEFAULT_REDIS_URL, PROGRAM_VARIABLE, REDIS_VARIABLE, Address
@@ -100,7 +100,7 @@ async def _export(address: Address, path: Path, kind: str, postgres: str) -> tup
         source = "--postgres" if postgres else "Redis" if address.program is None else "--program"
         head = Head(FORMAT, address.cluster, kind, source)
         with ExportWriter(path, head, resumes=not place.has_snapshots) as writer:  # resuming would mix two snapshots
-            found = await export_grains(place, writer, kind, program=address.program, tell=_progress("exported"))
+            found = await export_grains(place, writer, kind, program=address.program, on_progress=_progress("exported"))
             writer.finish(found.changing)
             return found, place.has_snapshots
     finally:
@@ -116,12 +116,12 @@ async def _import(address: Address, path: Path, postgres: str, line_mb_max: int)
     place = _place(address, postgres)
     await place.open(is_new=True)
     try:
-        return await import_grains(place, path, tell=_progress(f"of {end.grains:,} imported")), end.left_out
+        return await import_grains(place, path, on_progress=_progress(f"of {end.grains:,} imported")), end.left_out
     finally:
         await place.close()
 
 
-def _place(address: Address, postgres: str) -> GrainPlace:
+def _place(address: Address, postgres: str) -> ExportBackend:
     """The database that the options name, or that the program uses."""
     if postgres:
         if is_typed(address.redis_url, REDIS_VARIABLE):
@@ -131,11 +131,11 @@ def _place(address: Address, postgres: str) -> GrainPlace:
         states = PostgresStateStore(postgres)
         _check_same_postgres(states, address.program)
         states.serve(address.cluster)
-        return PostgresPlace(states)
+        return PostgresExportBackend(states)
     program = address.program
     if program is None:
         url = address.redis_url or DEFAULT_REDIS_URL
-        return RedisPlace(address.cluster, RedisIdentityStorage(url), tell_wait=_waiting())
+        return RedisExportBackend(address.cluster, RedisIdentityStorage(url), on_wait=_waiting())
     address.check_same_redis()
     if address.cluster != program.name:
         raise ConfigError(
@@ -144,10 +144,10 @@ def _place(address: Address, postgres: str) -> GrainPlace:
         )
     reminders = _reminders_of(program)
     if isinstance(program.states, PostgresStateStore):
-        return PostgresPlace(program.states, reminders)
+        return PostgresExportBackend(program.states, reminders)
     storage = getattr(program.lookup, "storage", None)
     if program.states is None and isinstance(storage, RedisIdentityStorage):
-        return RedisPlace(program.name, storage, reminders, program.config.lease, tell_wait=_waiting())
+        return RedisExportBackend(program.name, storage, reminders, program.config.lease, on_wait=_waiting())
     raise ConfigError(f"cluster {program.name!r} keeps its states neither in Redis nor in PostgreSQL")
 
 

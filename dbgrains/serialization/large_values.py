@@ -1,8 +1,8 @@
 """Decodes a large value in parts, and yields to the event loop after each part.
 
-A list of many entries is cut into shorter lists, and each of them is decoded separately; dicts, sets and tuples
-likewise. An entry that is large is decoded in parts as well. A dataclass or Struct is first decoded without its large
-collections, which are then put into it. Start with `decode_in_parts`.
+A long list, dict, set or tuple is split into shorter ones, which are decoded separately. A large entry is split
+recursively. A dataclass or Struct is first decoded without its large collections, which are assigned afterwards. Start
+with `decode_in_parts`.
 """
 
 from __future__ import annotations
@@ -22,10 +22,10 @@ from dbgrains.serialization.annotations import field_types
 from dbgrains.serialization.msgpack_parts import PART_BYTES, first_item, header_of, split, with_header
 
 DecoderOf: TypeAlias = Callable[[Any], Callable[[bytes | memoryview], Any]]
-"""Returns the function that decodes values of a type in one step. Called often with the same types."""
+"""Returns the function that decodes a whole value of a type. It should cache its results."""
 
 LEVELS_MAX: Final = 64
-"""Values within values that are decoded in parts; deeper ones are decoded in one step."""
+"""Maximum nesting depth that is split. Deeper values are decoded whole."""
 
 _EMPTY_ARRAY: Final = msgspec.Raw(b"\x90")
 
@@ -35,11 +35,11 @@ _NONE: Final = b"\xc0"
 
 
 class Collection(NamedTuple):
-    """A type whose values are any number of entries, side by side."""
+    """A type whose values have a variable number of entries."""
 
     cls: type
     entry: Any
-    """Type of the entries; of a dict, of its values."""
+    """The type of the items, or of a dict's values."""
     key: Any = Any
 
 
@@ -49,7 +49,7 @@ def has_parts(annotation: Any) -> bool:
 
 
 async def decode_in_parts(annotation: Any, payload: memoryview, decoder_of: DecoderOf, levels: int = LEVELS_MAX) -> Any:
-    """Decode a value. May fail where decoding in one step doesn't, and then the error says nothing about the value."""
+    """Decode a value. It may fail for a valid value, so after an error the caller must decode the value whole."""
     if len(payload) > PART_BYTES and levels:
         if annotation is Any and (header := header_of(payload)) is not None:
             annotation = dict if header[2] else list
@@ -104,7 +104,7 @@ async def _decode_object(cls: Any, payload: memoryview, decoder_of: DecoderOf, l
         if isinstance(decoded, msgspec.Struct):
             msgspec.structs.force_setattr(decoded, attribute, collection)
         else:
-            object.__setattr__(decoded, attribute, collection)  # also where the class is frozen
+            object.__setattr__(decoded, attribute, collection)  # works for a frozen class too
     return decoded
 
 
@@ -128,9 +128,9 @@ def _collection(annotation: Any) -> Collection | None:
 
 @lru_cache(maxsize=1024)
 def _collections_of(cls: type) -> Mapping[str, tuple[str, Any]]:
-    """The fields of a class that may be large collections, by their names in the payload: attribute and type.
+    """The attribute and type of each field that may be a large collection, by its name in the payload.
 
-    Empty for all other classes, and for one whose `__post_init__` or setters may need the whole object.
+    Empty if the class is not a dataclass or Struct, or if its `__post_init__` or setters may need the whole object.
     """
     if hasattr(cls, "__post_init__"):
         return {}
@@ -141,7 +141,7 @@ def _collections_of(cls: type) -> Mapping[str, tuple[str, Any]]:
     elif dataclasses.is_dataclass(cls):
         try:
             hints = field_types(cls)
-        except NameError:  # of a class within a function, which msgspec finds
+        except NameError:  # a local class, whose annotations only msgspec can resolve
             return {}
         fields = [(field.name, field.name, hints[field.name]) for field in dataclasses.fields(cls) if field.init]
     if any(_has_setter(cls, attribute) for _, attribute, _ in fields):

@@ -1,8 +1,8 @@
-"""Copies of messages: a receiver gets a message as it was sent, whatever its sender or another receiver does with it.
+"""Copies local messages, so that a receiver is not affected by later mutations of the sender or of other receivers.
 
-Between processes a message travels as bytes. Within a process `copied` does the same for data: containers, dataclasses,
-Structs, attrs classes, pydantic models and protobuf messages, and what is in them. Data that can't change is shared.
-All other objects are passed as they are, because they are no data: an event, a connection, an object of a plain class.
+Between processes, serialization provides that isolation. Within a process, `copied` deep-copies data: containers,
+dataclasses, Structs, attrs classes, pydantic models and protobuf messages. Immutable data is shared. Any other object,
+such as an event, a connection or an instance of a plain class, is passed by reference.
 """
 
 from __future__ import annotations
@@ -33,28 +33,28 @@ FIXED: Final = frozenset({
     type(None), bool, int, float, complex, str, bytes, decimal.Decimal, uuid.UUID,
     datetime.date, datetime.datetime, datetime.time, datetime.timedelta,
 })  # fmt: skip
-"""Classes of single values that can't change."""
+"""Immutable scalar classes."""
 
 _CONTAINERS: Final = (list, dict, tuple, set, deque, bytearray, array, UserList, UserDict, ChainMap)
-"""Classes whose subclasses may have attributes beside their items."""
+"""Classes whose subclasses may have attributes in addition to their items."""
 
 _CONSTRUCTED: Final = (set, deque, bytearray, OrderedDict, defaultdict, Counter)
-"""Containers that `copy` makes by a call of their class."""
+"""Containers that `copy` creates by calling their class."""
 
 _PROTOBUF_MODULES: Final = ("google._upb.", "google.protobuf.")
 
 _VIEWS: Final[dict[type, str]] = {
     type(getattr(cls(), name)()): name for cls in (dict, OrderedDict) for name in ("keys", "values", "items")
 }
-"""Classes of the views of dicts, each with the method that makes one."""
+"""The dict view classes, each with the name of the method that returns it."""
 
 
 def is_fixed(value: Any) -> bool:
-    """True if neither `value` nor anything in it can change."""
+    """True if `value` is deeply immutable."""
     if value.__class__ in FIXED or _frozen_attributes(value.__class__) == ():
         return True
     rest = [value]
-    known: dict[int, Any] = {}  # by id: a part may stand in several places, or contain itself
+    known: dict[int, Any] = {}  # by id: an object may occur several times, or contain itself
     while rest:
         one = rest.pop()
         if id(one) in known:
@@ -77,28 +77,28 @@ def is_fixed(value: Any) -> bool:
 
 
 def copied(message: T) -> T:
-    """The message for one receiver: a copy, unless it can't change."""
+    """A copy of `message` for one receiver, or the message itself if it is immutable."""
     try:
         return message if message.__class__ in FIXED else copied_and_shared(message)[0]
-    except Exception:  # noqa: BLE001  a proxy may raise when it is looked at; that must not end a turn halfway
-        _tell_shared(cast("Any", type(message)))
+    except Exception:  # noqa: BLE001 - a proxy may raise on any access, which must not abort a turn
+        _warn_shared(cast("Any", type(message)))
         return message
 
 
 def copied_and_shared(message: T) -> tuple[T, bool]:
-    """The result of `copied`, and whether it shares an object with `message` that may change."""
+    """The result of `copied`, and whether it shares a mutable object with `message`."""
     if is_fixed(message):
         return message, False
     copier = _Copier(copies_all_keys=True)
     copy_: T = copier.copy_all(message)
     if copier.keyed and not all(key in one for one in copier.keyed for key in one):
-        # The hash of a key has changed when its parts were replaced, as that of a pair of objects with `eq=False`.
+        # Copying a key's parts changed its hash, as for a tuple of objects with `eq=False`.
         copy_ = _Copier(copies_all_keys=False).copy_all(message)
     return copy_, copier.shares
 
 
 class _Copier:
-    """Copies one message, level by level: its data may be nested more deeply than Python lets functions be."""
+    """Copies one message iteratively, because its nesting may exceed the recursion limit."""
 
     __slots__ = ("_copies", "_copies_all_keys", "_shallow", "keyed", "shares")
 
@@ -107,11 +107,11 @@ class _Copier:
         self.keyed: list[Any] = []
         """The sets and dicts whose keys were copied."""
         self.shares = False
-        """True if an object that may change was not copied."""
+        """True if a mutable object was not copied."""
         self._copies: dict[int, tuple[Any, Any]] = {}
-        """Original and copy, by the id of the original: a part may stand in several places, or contain itself."""
+        """Original and copy, by the original's id. An object may occur several times, or contain itself."""
         self._shallow: list[tuple[Callable[[Any], None], Any]] = []
-        """Copies that still have the parts of their originals, each with the method that replaces these."""
+        """Shallow copies whose parts are not copied yet, each with the method that copies them."""
 
     def copy_all(self, message: Any) -> Any:
         new = self._copy(message)
@@ -119,9 +119,9 @@ class _Copier:
             replace_parts, shallow = self._shallow.pop()
             try:
                 replace_parts(shallow)
-            except Exception:  # noqa: BLE001  a container that refuses changes keeps its parts
+            except Exception:  # noqa: BLE001 - a read-only container keeps the original items
                 cls: Any = type(shallow)
-                _tell_shared(cls)
+                _warn_shared(cls)
         return new
 
     def _copy(self, value: Any) -> Any:
@@ -133,9 +133,9 @@ class _Copier:
             new = self._shallow_copy(value)
             if isinstance(value, _CONTAINERS) and value.__class__ not in _CONTAINERS and new is not value:
                 self._shallow.append((partial(self._replace_attributes, value), new))
-        except Exception:  # noqa: BLE001  what refuses to be copied is no data
+        except Exception:  # noqa: BLE001 - an object that cannot be copied is passed by reference
             cls: Any = type(value)
-            _tell_shared(cls)
+            _warn_shared(cls)
             new = value
         if new is value and not self.shares:
             self.shares = not isinstance(value, tuple) and not is_fixed(value)  # each item was checked
@@ -166,12 +166,14 @@ class _Copier:
             if _is_hashed_by_identity(cls) and is_fixed(value):
                 return value  # a copy of such a constant would not be equal to it
             new = _copy_of_error(value) if isinstance(value, BaseException) else _copy_with_fields(value)
-            if new is not value:  # its `__copy__` may say that there is only one
+            if new is not value:  # `__copy__` may return a singleton
                 self._shallow.append((self._replace_fields, new))
         elif hasattr(cls, "SerializeToString"):
             new = deepcopy(value)
         elif cls.__module__.startswith(_PROTOBUF_MODULES) and hasattr(cls, "MergeFrom"):  # a repeated field, or a map
-            new = deepcopy(dict(value) if isinstance(value, Mapping) else value)  # a map can't be without its message
+            new = deepcopy(
+                dict(value) if isinstance(value, Mapping) else value
+            )  # a map cannot exist without its message
         elif isinstance(value, UserList | UserDict):
             new = copy(value)
             new.data = self._copy(value.data)
@@ -187,13 +189,13 @@ class _Copier:
         return new
 
     def _replace_items(self, new: list[Any] | deque[Any]) -> None:
-        base: Any = list if isinstance(new, list) else deque  # a subclass may refuse a change, or report it
-        for place, item in enumerate(list(base.__iter__(new))):
+        base: Any = list if isinstance(new, list) else deque  # a subclass may reject or track changes
+        for position, item in enumerate(list(base.__iter__(new))):
             if item.__class__ not in FIXED:
-                base.__setitem__(new, place, self._copy(item))
+                base.__setitem__(new, position, self._copy(item))
 
     def _copy_key(self, key: Any) -> Any:
-        """A key that is found by its identity must be the same copy as in the rest of the message."""
+        """Copy a key. A key that is hashed by identity must be the same copy as elsewhere in the message."""
         return self._copy(key) if self._copies_all_keys or _is_hashed_by_identity(key.__class__) else key
 
     def _replace_values(self, new: dict[Any, Any]) -> None:
@@ -202,25 +204,25 @@ class _Copier:
             new.clear()
             new.update(items)
             self.keyed.append(new)
-        for key, item in dict.items(new):  # the methods of a subclass may hide a value, refuse it, or move its key
+        for key, item in dict.items(new):  # a subclass may hide or reject a value, or reorder keys
             if item.__class__ not in FIXED:
                 dict.__setitem__(new, key, self._copy(item))
 
     def _replace_attributes(self, original: Any, new: Any) -> None:
         old, own = getattr(original, "__dict__", {}), getattr(new, "__dict__", {})
         if own is not old and own is not new:
-            # What the class has made anew for its copy stays: it may be an index of the items.
-            # Nor does it get a cached property that the class has left out: SQLAlchemy keeps the row of a list there.
+            # Keep attributes that the class has rebuilt for its copy, such as an index of the items. Skip cached
+            # properties that the class has omitted: SQLAlchemy stores a list's parent row in one.
             names = [name for name in old if name in own or not hasattr(getattr(type(new), name, None), "__get__")]
             own.update({name: self._copy(old[name]) for name in names if own.get(name, old[name]) is old[name]})
         cls: Any = type(new)
         for slot in _slots(cls):
-            with suppress(AttributeError):  # it is not set, or can't be
+            with suppress(AttributeError):  # unset or read-only
                 if (item := slot.__get__(original)) is slot.__get__(new):
                     slot.__set__(new, self._copy(item))
 
     def _replace_fields(self, new: Any) -> None:
-        """Replace all that the object keeps, where it keeps it: a property may refuse a value, or change it."""
+        """Copy attributes and slots directly. A property might reject or change a value."""
         attributes = _attributes(new)
         for name, item in attributes.items():
             if item.__class__ not in FIXED:
@@ -230,12 +232,12 @@ class _Copier:
             try:
                 if (item := slot.__get__(new)).__class__ not in FIXED:
                     slot.__set__(new, self._copy(item))
-            except AttributeError:  # it is not set, or `__new__` has set it for good
+            except AttributeError:  # unset or read-only
                 continue
 
 
 @lru_cache(maxsize=4096)  # once
-def _tell_shared(cls: Any) -> None:
+def _warn_shared(cls: Any) -> None:
     _log.warning(
         "a part of a message cannot be copied, so its sender and its receivers share it",
         type=f"{cls.__module__}.{cls.__qualname__}",
@@ -251,12 +253,12 @@ def is_row(cls: Any) -> bool:
 
 @lru_cache(maxsize=4096)
 def _is_never_copied(cls: Any) -> bool:
-    """True for enums, classes, what must be closed, and rows of SQLAlchemy and the collections of their relationships.
+    """True for enums, classes, resources, and SQLAlchemy's rows and relationship collections.
 
-    These may have items or fields all the same: anyio's streams are dataclasses, and SQLModel's rows are models.
-    A session knows only the original row, and stores each item that is put into the copy of a collection once more.
+    These may still have items or fields: anyio's streams are dataclasses, and SQLModel's rows are models. A SQLAlchemy
+    session tracks only the original row, and would insert the items of a copied collection a second time.
     """
-    marks = ("__enter__", "__aenter__", "__del__", "_sa_adapter")  # no public name tells a class of such collections
+    marks = ("__enter__", "__aenter__", "__del__", "_sa_adapter")  # SQLAlchemy has no public marker
     is_handle = any(hasattr(cls, name) for name in marks) or is_row(cls)
     return issubclass(cls, enum.Enum | type) or (is_handle and cls is not memoryview)
 
@@ -280,9 +282,9 @@ def _may_change(keys: Iterable[Any]) -> bool:
 
 @lru_cache(maxsize=4096)
 def _frozen_attributes(cls: Any) -> tuple[str, ...] | None:
-    """Names of the attributes that hold all parts of a frozen class; None for other classes.
+    """The attributes that hold the data of a frozen class; None for other classes.
 
-    These are its fields, and `__dict__` if its `__post_init__` may set more.
+    These are its fields, and `__dict__` if a `__post_init__` may set more.
     """
     if issubclass(cls, enum.Enum | type) or hasattr(cls, "__dbgrains_fixed__"):
         return ()
@@ -299,7 +301,7 @@ def _frozen_attributes(cls: Any) -> tuple[str, ...] | None:
 
 @lru_cache(maxsize=4096)
 def _slots(cls: Any) -> tuple[Any, ...]:
-    """The slots of a class and its bases, and what built-in classes keep, such as `errno` and `args`."""
+    """The slots of a class and its bases, including built-in members such as `errno` and `args`."""
     members = (one for base in cls.__mro__ for name, one in vars(base).items() if name != "__dict__")
     slots = [one for one in members if isinstance(one, MemberDescriptorType)]
     return (*slots, vars(BaseException)["args"]) if issubclass(cls, BaseException) else tuple(slots)
@@ -312,13 +314,13 @@ def _attributes(value: Any) -> dict[str, Any]:
 
 @lru_cache(maxsize=4096)
 def _copies_itself(cls: Any) -> bool:
-    """True if the author of a class has said how it is copied."""
+    """True if the class customizes copying."""
     own = [base for base in cls.__mro__ if base.__module__ not in ("builtins", "collections")]
     return any(name in vars(base) for base in own for name in ("__copy__", "__reduce__", "__reduce_ex__"))
 
 
 def _copy_with_fields(value: Any) -> Any:
-    """A shallow copy. `copy` would ask `__getstate__` and `__getattr__`, which may fail, or leave something out."""
+    """A shallow copy. `copy` would call `__getstate__` and `__getattr__`, which may fail or omit data."""
     cls: Any = type(value)
     if cls.__new__ is object.__new__ and not _copies_itself(cls):
         return _with_parts_of(value, object.__new__(cls))
@@ -366,6 +368,6 @@ def _with_parts_of(value: Any, new: Any) -> Any:
             # An empty slot of a built-in class reads as None, but an `OSError` would show a None that was set.
             if (item := slot.__get__(value)) is not None or slot.__objclass__.__module__ != "builtins":
                 slot.__set__(new, item)
-        except AttributeError:  # it is not set, or `__new__` has set it for good
+        except AttributeError:  # unset or read-only
             continue
     return new

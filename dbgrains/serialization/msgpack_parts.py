@@ -1,8 +1,7 @@
-"""Parts of a msgpack container, which `large_values` decodes one after the other.
+"""Splits a msgpack container into parts, which `large_values` decodes one at a time.
 
-An array or map is a header with the number of its entries, and then the entries. So any entries that stand side by side
-are a container of their own once they get a header, and msgspec finds the end of one without making objects. Start with
-`split`.
+An array or map is a header with the entry count, followed by the entries. So any run of adjacent entries becomes a
+container when it gets a header. msgspec can find the end of a container without creating objects. Start with `split`.
 """
 
 from __future__ import annotations
@@ -13,7 +12,7 @@ from typing import Final
 import msgspec
 
 PART_BYTES: Final = 128 * 1024
-"""Decoding this much holds up the event loop for some milliseconds."""
+"""Decoding this much blocks the event loop for a few milliseconds."""
 
 _ARRAY_32: Final = b"\xdd"
 
@@ -33,8 +32,7 @@ _first = msgspec.msgpack.Decoder(_First).decode
 
 
 def header_of(value: memoryview) -> tuple[int, int, bool] | None:
-    """Return where the entries of a container begin, how many there are, and whether it is a map; None for other
-    values."""
+    """Return a container's offset of the first entry, its entry count, and whether it is a map. None for a scalar."""
     first = value[0]
     match first:
         case 0xDC | 0xDE:
@@ -47,7 +45,7 @@ def header_of(value: memoryview) -> tuple[int, int, bool] | None:
 
 
 def split(entries: memoryview, count: int, width: int) -> Iterator[tuple[memoryview, int]]:
-    """The entries in parts that are small or a single entry, with their numbers. `width`: items that make an entry."""
+    """Yield parts that are small or a single entry, each with its entry count. `width` is 2 for a map, otherwise 1."""
     todo = [(entries, count)]
     while todo:
         entries, count = todo.pop()
@@ -55,7 +53,7 @@ def split(entries: memoryview, count: int, width: int) -> Iterator[tuple[memoryv
             yield entries, count
             continue
         half = count // 2
-        # The first half as an array within an array: its length is where the second half begins.
+        # Encode the first half as a nested array. Its length is the offset of the second half.
         both = b"".join((_ARRAY_32, _number(1 + (count - half) * width), _ARRAY_32, _number(half * width), entries))
         middle = first_item(both).nbytes - _HEADER_BYTES
         todo += (entries[middle:], count - half), (entries[:middle], half)
@@ -67,7 +65,7 @@ def first_item(array: bytes) -> memoryview:
 
 
 def with_header(entries: memoryview, count: int, *, is_map: bool) -> bytes:
-    """The container that has these entries."""
+    """Build a container from encoded entries."""
     return b"".join((_MAP_32 if is_map else _ARRAY_32, _number(count), entries))
 
 

@@ -27,7 +27,7 @@ from dbgrains import (
     StateMap,
     atomic,
 )
-from dbgrains.backup.databases import GrainPlace, PostgresPlace, RedisPlace
+from dbgrains.backup.databases import ExportBackend, PostgresExportBackend, RedisExportBackend
 from dbgrains.backup.export import Exported, Imported, export_grains, import_grains
 from dbgrains.backup.file_format import (
     FORMAT,
@@ -129,31 +129,31 @@ def in_postgres(name: str, dsn: str) -> Cluster:
     return Cluster(name, kinds=[Cart, Shelf], lookup=SingleNodeIdentityLookup(), extensions=extensions)
 
 
-def redis_place(name: str, url: str) -> RedisPlace:
-    return RedisPlace(name, RedisIdentityStorage(url), lease=LeaseConfig.fast())
+def redis_place(name: str, url: str) -> RedisExportBackend:
+    return RedisExportBackend(name, RedisIdentityStorage(url), lease=LeaseConfig.fast())
 
 
-def postgres_place(name: str, dsn: str) -> PostgresPlace:
+def postgres_place(name: str, dsn: str) -> PostgresExportBackend:
     states = PostgresStateStore(dsn)
     states.serve(name)
-    return PostgresPlace(states)
+    return PostgresExportBackend(states)
 
 
 async def exported(
-    place: GrainPlace, path: Path, name: str, kind: str = "", program: Cluster | None = None
+    place: ExportBackend, path: Path, name: str, kind: str = "", program: Cluster | None = None
 ) -> Exported:
     await place.open(is_new=False)
     with ExportWriter(path, Head(FORMAT, name, kind)) as writer:
-        found = await export_grains(place, writer, kind, program=program, tell=lambda _: None)
+        found = await export_grains(place, writer, kind, program=program, on_progress=lambda _: None)
         writer.finish()
     await place.close()
     check_export(path)
     return found
 
 
-async def imported(place: GrainPlace, path: Path) -> Imported:
+async def imported(place: ExportBackend, path: Path) -> Imported:
     await place.open(is_new=True)
-    found = await import_grains(place, path, tell=lambda _: None)
+    found = await import_grains(place, path, on_progress=lambda _: None)
     await place.close()
     return found
 
@@ -411,10 +411,10 @@ async def test_reminders_in_redis_are_exported_with_states_in_postgres(
 ):
     path = tmp_path / "carts.jsonl"
 
-    def place(name: str) -> PostgresPlace:
+    def place(name: str) -> PostgresExportBackend:
         states = PostgresStateStore(postgres.dsn)
         states.serve(name)
-        return PostgresPlace(states, RedisIdentityStorage(valkey.url).reminder_store())
+        return PostgresExportBackend(states, RedisIdentityStorage(valkey.url).reminder_store())
 
     def in_both(name: str) -> Cluster:
         lookup = DbIdentityLookup(RedisIdentityStorage(valkey.url))
@@ -688,7 +688,7 @@ async def test_an_import_into_a_new_redis_tells_that_it_waits_and_waits_once(tmp
     with ExportWriter(path, Head(FORMAT, name, "")) as writer:
         writer.write(ExportedGrain("cart", "ada"))
         writer.finish()
-    place = RedisPlace(name, RedisIdentityStorage(valkey.url), lease=LeaseConfig.fast(), tell_wait=waits.append)
+    place = RedisExportBackend(name, RedisIdentityStorage(valkey.url), lease=LeaseConfig.fast(), on_wait=waits.append)
     began = time.monotonic()
 
     found = await imported(place, path)

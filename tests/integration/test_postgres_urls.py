@@ -135,7 +135,7 @@ async def test_a_failed_connection_names_the_cause_and_not_the_password(server: 
 @pytest.mark.parametrize(
     ("arguments", "reason"),
     [
-        (["--postgres", "postgresql+asyncpg://{raw}?ssl=require"], "has nothing of cluster"),
+        (["--postgres", "postgresql+asyncpg://{raw}?ssl=require"], "has no data for cluster"),
         (["--postgres", "postgresql://{raw}_missing"], "does not exist"),
         (["postgresql://{raw}"], "unexpected extra argument"),
         (["--timeout=postgresql://{raw}"], "Invalid value"),

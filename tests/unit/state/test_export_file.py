@@ -33,10 +33,10 @@ def test_a_whole_file_tells_what_it_has(path: Path):
         (b'"bob"', b'"eve"', "was changed after the export"),
         (b'"bob"', b'"b\xffb"', "line 3 is not an exported grain"),
         pytest.param(b'"bob"', b'"bob","readable":{"a":' + b"[" * 200_000, "line 3 is not an exported", id="nesting"),
-        pytest.param(b'"shop"', b'"shop","a":' + b"[" * 60_000, "is no file of", id="nesting in the first line"),
+        pytest.param(b'"shop"', b'"shop","a":' + b"[" * 60_000, "was not written by", id="nesting in the first line"),
         (b'{"grains"', b'{"kind":"cart"}\n{"grains"', "was changed after the export"),
-        (b'"dbgrains_export":1', b'"dbgrains_export":2', "a newer version of dbgrains has written it"),
-        (b'{"dbgrains_export"', b'{"other"', "is no file of `dbgrains export`"),
+        (b'"dbgrains_export":1', b'"dbgrains_export":2', "written by a newer version of dbgrains"),
+        (b'{"dbgrains_export"', b'{"other"', "was not written by `dbgrains export`"),
     ],
 )
 def test_a_file_that_was_edited_or_is_another_one_says_so(path: Path, before: bytes, after: bytes, error: str):
@@ -51,7 +51,7 @@ def test_a_file_that_was_cut_off_anywhere_says_so(path: Path):
 
     for length in range(whole.index(b"\n") + 1, len(whole) - 1):
         path.write_bytes(whole[:length])
-        with pytest.raises(ConfigError, match="this file was cut off"):
+        with pytest.raises(ConfigError, match="this file is truncated"):
             check_export(path)
 
 
@@ -122,7 +122,7 @@ def test_a_file_that_an_editor_has_saved_again_has_the_same_grains(path, resave)
     assert list(read_export(path)) == grains
 
 
-@pytest.mark.parametrize(("lines_before", "error"), [(0, "is no file of"), (2, "line 3 is longer than 128 MB")])
+@pytest.mark.parametrize(("lines_before", "error"), [(0, "was not written by"), (2, "line 3 is longer than 128 MB")])
 def test_an_oversized_line_is_rejected_without_being_loaded(path, lines_before, error):
     path.write_bytes(b"".join(path.read_bytes().splitlines(keepends=True)[:lines_before]))
     with path.open("r+b") as file:
