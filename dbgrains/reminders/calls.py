@@ -52,24 +52,23 @@ HOSTS_ASKED_MAX: Final = 3
 """Members that are tried in turn before a call is rescheduled."""
 
 DUE: Final = "due"
-"""Name of the parameter that gets the due time."""
+"""The name of the parameter that receives the due time."""
 
 FORGET: Final = "dbgrains.forget"
-"""Name and method of the reminder by which an unused grain is forgotten. No method has this name, so members of older
-releases leave the call to others."""
+"""The name and method of the reminder that implements `forget_after`. No grain method can have this name."""
 
 _ACKNOWLEDGED: Final = object()
 """Key in `Turn.extensions`."""
 
 REMINDER_HEADER: Final = "dbgrains-reminder"
-"""Header of a call with the name of the reminder that makes it, percent-encoded, and the version that was read."""
+"""Identifies the calling reminder: the version that the queue read, and the percent-encoded name."""
 
 
 class CallId(NamedTuple):
     """The id of a job."""
 
     grain: str
-    """The grain with which it is stored, as `key_form` writes it."""
+    """The grain with which the job is stored, in `key_form`."""
     number: str
     """A ULID. For a job with a key: the name of its entry, a dot and a ULID."""
 
@@ -94,11 +93,11 @@ def id_of(grain: str, name: str, call: StoredCall | None) -> CallId:
 
 
 class MethodMissingError(DbgrainsError):
-    """The class of the grain has no such method here; another member may have a newer one."""
+    """This member's version of the grain class lacks the method. Another member's version may have it."""
 
 
 def receiver_of(reminder: StoredReminder, plan: Plan) -> ClusterIdentity:
-    """The grain that a reminder, or a call of the outbox, is for."""
+    """The grain that a reminder or job calls."""
     return from_key_form(reminder.grain if plan.call is None else plan.call.grain)
 
 
@@ -111,24 +110,24 @@ async def call_grain(
     headers: dict[str, str],
     call: StoredCall | None = None,
 ) -> None:
-    """Call `method` of a grain, or make `call`, and wait for its end. Another member does it if this one can't."""
+    """Call a reminder's `method` or a job's `call`, and await it. Delegates to another member if this one cannot."""
     hosts: Sequence[Member] = cluster.member_list.select(identity.kind)
     error: DbgrainsError = NoMemberForKindError(f"no member hosts kind {identity.kind!r}")
     if identity.kind in cluster.kinds:
         try:
             await call_from_here(cluster, identity, method, due_us, timeout_s, headers, call)
         except DbgrainsError as failure:
-            if not is_unread(failure) or not (hosts := cluster.other_versions(identity.kind)):
+            if not is_unsupported_call(failure) or not (hosts := cluster.other_versions(identity.kind)):
                 raise
             error = failure
         else:
             return
     else:
         hosts = cluster.system.random.sample(hosts, len(hosts))
-    question = CallReminded(identity.kind, identity.identity, method, due_us, timeout_s, dict(headers), call)
+    request = CallReminded(identity.kind, identity.identity, method, due_us, timeout_s, dict(headers), call)
     for host in hosts[:HOSTS_ASKED_MAX]:
         try:
-            await cluster.system.root.request_async(PID(host.address, REMINDERS_ID, host.id), question, timeout_s)
+            await cluster.system.root.request_async(PID(host.address, REMINDERS_ID, host.id), request, timeout_s)
         except DbgrainsError as failure:
             error = failure
             if failure.outcome is not Outcome.NOT_STARTED:
@@ -173,13 +172,13 @@ async def call_from_here(
         await cluster.system.root.request_async(PID(host.address, REMINDERS_ID), request, timeout_s)
 
 
-def is_unread(error: BaseException) -> bool:
-    """True if this member's class cannot take the call. That of a newer or older member may."""
+def is_unsupported_call(error: BaseException) -> bool:
+    """True if this member's class cannot take the call. The class of a newer or older member may."""
     return isinstance(error, MethodMissingError | MessageError) and error.outcome is Outcome.NOT_STARTED
 
 
 def call_of(cluster: CoreCluster, kind: str, method: str, due_us: int, call: StoredCall | None = None) -> CallMessage:
-    """The call of a method of a hosted kind. MethodMissingError when its class has none of that name."""
+    """Build the call message for a hosted kind. Raises MethodMissingError if its class lacks the method."""
     contract = cluster.kinds[kind].contract if kind in cluster.kinds else None
     name = method if call is None else call.method
     found = None if contract is None else contract.methods.get(name)
@@ -189,8 +188,8 @@ def call_of(cluster: CoreCluster, kind: str, method: str, due_us: int, call: Sto
         )
     if found.oneway or found.is_stream:
         raise SerializationError(
-            f"{found.full_name} is a stream or @oneway now, so nobody would know whether this stored call has "
-            "succeeded. Let it return when it is done, as before"
+            f"{found.full_name} is now a stream or @oneway, so the outcome of this stored call would be unknown. Make "
+            "it an ordinary method again"
         )
     if call is None:
         return found.call((from_us(due_us),) if takes_due(found) else ())
@@ -199,13 +198,13 @@ def call_of(cluster: CoreCluster, kind: str, method: str, due_us: int, call: Sto
     if moved:
         raise SerializationError(
             f"{found.full_name}: this call was stored for the parameters ({', '.join(call.parameters)}), and "
-            f"{moved[0]!r} has another place now: ({', '.join(present)}). Give the method its former order again"
+            f"{moved[0]!r} is now in another position: ({', '.join(present)}). Restore the former order"
         )
     return found.bytes_call(call.arguments)
 
 
 def names_of_parameters(method: GrainMethod) -> tuple[str, ...]:
-    """The names of a method's parameters; none if it is one of a .proto, whose request is self-describing."""
+    """The names of a method's parameters. Empty for a protobuf method, whose request is self-describing."""
     arguments = method.arguments
     return tuple(one.name for one in arguments.parameters) if isinstance(arguments, TypedArguments) else ()
 
@@ -221,18 +220,18 @@ def headers_for(reminder: StoredReminder, progress: Progress, call: StoredCall |
 
 
 def key_of(headers: Mapping[str, str]) -> str:
-    """The idempotency key of a call that a reminder makes.
+    """The idempotency key of a reminder call or job.
 
-    A retry that arrives while the method runs, after a timeout or a move of the queue, joins that run. The result is
-    not cached afterwards: a database that has lost the end of a call has also lost what the call saved.
+    A retry that arrives while the method runs, after a timeout or a queue migration, joins that run. The result is not
+    cached afterwards: a database that has lost the completion of a call has also lost what the call saved.
     """
-    made_by = headers.get(OUTBOX_HEADER) or headers.get(REMINDER_HEADER, "")
-    digest = sha256(made_by.encode())  # names may be longer than a key
+    origin = headers.get(OUTBOX_HEADER) or headers.get(REMINDER_HEADER, "")
+    digest = sha256(origin.encode())  # names may be longer than a key
     return f"{WHILE_RUNNING}{digest.hexdigest()}"
 
 
 def calling_reminder(context: Any) -> tuple[str, int] | None:
-    """Name and version of the reminder that has called the running method; None if something else has."""
+    """The name and version of the reminder that called the running method, if any."""
     turn = context.current_turn()
     value = None if turn is None or turn.headers is None else turn.headers.get(REMINDER_HEADER)
     if value is None:
@@ -256,10 +255,10 @@ def job_of(headers: Mapping[str, str] | None) -> CallId | None:
     return CallId(grain, number)
 
 
-def was_called_later(grain: Any, function: Callable[..., Any]) -> bool:
-    """True if a reminder or an outbox has called `function`, by any name that it has in its class."""
+def is_called_by_queue(grain: Any, function: Callable[..., Any]) -> bool:
+    """True if a reminder or job called `function`, under any name that it has in its class."""
     turn = grain.context.current_turn()
-    if turn is None or not turn.is_method or not is_of_later_call(turn):
+    if turn is None or not turn.is_method or not is_queue_call(turn):
         return False
     if is_acknowledged(turn):  # an override or a decorator calls it once more: that is not a duplicate
         return False
@@ -285,8 +284,8 @@ def is_acknowledged(turn: Turn | None) -> bool:
     return turn is not None and _ACKNOWLEDGED in (turn.extensions or ())
 
 
-def is_of_later_call(turn: Turn) -> bool:
-    """True if a reminder or an outbox has made the call of this turn."""
+def is_queue_call(turn: Turn) -> bool:
+    """True if this turn runs a reminder call or a job."""
     return not (turn.headers or {}).keys().isdisjoint((OUTBOX_HEADER, REMINDER_HEADER))
 
 
@@ -298,7 +297,7 @@ def takes_due(method: GrainMethod) -> bool:
 
 
 def counts_as_attempt(error: BaseException) -> bool:
-    """True if the grain has failed or took too long; False if it was not reached, or its member was lost."""
+    """True if the method failed or timed out. False if the grain was not reached, or its member crashed."""
     if not isinstance(error, DbgrainsError):
         return False
     if isinstance(error, ActorFailedError) and error.raised is FeatureUnavailableError:
@@ -320,7 +319,7 @@ def jobs_max_of(cluster: CoreCluster, kind: str) -> int | None:
 
 
 def check_method(contract: GrainContract, name: str, text: str) -> None:
-    """ConfigError unless a reminder can call the method `name`. `text` begins the error."""
+    """Raise ConfigError unless a reminder can call the method `name`. `text` is the prefix of the error message."""
     method = contract.methods.get(name)
     if method is None:
         known = ", ".join(contract.methods) or "none"

@@ -31,7 +31,6 @@ from dbgrains.errors import (
     OverloadedError,
     SerializationError,
     StorageUnavailableError,
-    UnknownMessageTypeError,
 )
 from dbgrains.grains.kind import ClusterKind, SystemKind
 from dbgrains.logger import get_logger
@@ -98,16 +97,16 @@ MOVE_POLL_S: Final = 0.1
 ACTIVE_S: Final = 30.0
 """A queue stays active for at least this long after a request, even if it is empty."""
 
-QUESTIONS_MAX: Final = 10_000
+SERVICE_REQUESTS_MAX: Final = 10_000
 """Concurrent requests from other members, clients and operators."""
 
 CALLS_MAX: Final = 10_000
 """Jobs and reminders per grain, so that a faulty grain cannot fill the database."""
 
-GIVE_UP_LOOKS: Final = 40
-"""Searches for the jobs of a method that an operator removes."""
+REMOVAL_SCANS: Final = 40
+"""How often the jobs of a method are searched for when an operator removes them."""
 
-GIVE_UP_LOOK_S: Final = 0.05
+REMOVAL_SCAN_S: Final = 0.05
 
 CALLS_PER_COUNT: Final = 500
 """One in this many new jobs counts the stored ones, so `CALLS_MAX` can be exceeded slightly."""
@@ -115,21 +114,21 @@ CALLS_PER_COUNT: Final = 500
 REQUESTS_MAX: Final = 128
 """Concurrent requests of one process to store, read or cancel a job, unless the store has a `requests_max`."""
 
-CALL_ENDS_S: Final = 0.05
+CALL_POLL_S: Final = 0.05
 """Interval at which `pass_time` checks whether a call has ended, unless the store notifies it."""
 
 log = get_logger(__name__)
 
 
 class Reminders:
-    """Reminders for one cluster object.
+    """The cluster extension that provides durable reminders and the outbox.
 
     Without a `store`, reminders and jobs are stored with the grains' records: in Redis with `RedisIdentityStorage`. A
     single process without a database holds them in memory, and loses them when it exits.
 
     `call_timeout_s` limits how long a call waits for its turn, and how long a reminder's method runs. The attempt then
-    fails, and is retried after the method has ended. It does not limit a running job. `calls_max` limits the concurrent
-    calls of each queue. There are at least 16 queues.
+    fails, and is retried after the method has returned. It does not limit a running job. `calls_max` limits the
+    concurrent calls of each queue. There are at least 16 queues.
     """
 
     def __init__(
@@ -140,7 +139,7 @@ class Reminders:
         self.call_timeout_s = check_positive("Reminders: call_timeout_s", call_timeout_s, maximum=REQUEST_TIMEOUT_S_MAX)
         self.calls_max = check_count("Reminders: calls_max", calls_max)
         self.slices: Slices
-        """The share of the event loop in which this member's queues start their calls."""
+        """The event-loop time budget in which this member's queues start their calls."""
         self.job_slots = JobSlots()
         self._requests: asyncio.Semaphore
         self.health: JobHealth
@@ -148,9 +147,9 @@ class Reminders:
         self._cluster: CoreCluster | None = None
         self._is_open = False
         self._tending: asyncio.Task[None] | None = None
-        self._tasks = TaskSet(log, "reminder queue not woken")
+        self._tasks = TaskSet(log, "failed to activate reminder queue")
         self._full: set[str] = set()
-        """Grains with too many stored calls."""
+        """Grains that have reached `CALLS_MAX`."""
         self._last_number = 0
         self._active_until: dict[int, float] = {}
         """For recently activated queues, the time until which they stay active."""
@@ -158,18 +157,18 @@ class Reminders:
     @property
     def cluster(self) -> CoreCluster:
         if self._cluster is None:
-            raise ConfigError("these reminders belong to no cluster; give them to one: Cluster(extensions=[reminders])")
+            raise ConfigError("these Reminders belong to no cluster; use Cluster(extensions=[reminders])")
         return self._cluster
 
     @property
     def store(self) -> ReminderStore:
         if self._store is None:
-            raise ConfigError(f"cluster {self.cluster.name!r}: a client keeps no reminders; ask a grain")
+            raise ConfigError(f"cluster {self.cluster.name!r}: a client has no reminder store; call a grain")
         return self._store
 
     def of(self, context: ActivationContext) -> GrainReminders:
         """The reminders of the grain with this context."""
-        return GrainReminders(context, self.store, self.was_set)
+        return GrainReminders(context, self.store, self.activate_queue_of)
 
     # --- the outbox ---------------------------------------------------------------------------------------
 
@@ -194,7 +193,7 @@ class Reminders:
     async def store_call(
         self, call: StoredCall, due_us: int | None, delay_us: int, *, sender: str = "", headers: Headers | None = None
     ) -> CallId | None:
-        """Store a job with the grain `sender`, or else with its receiver. A client lets a member do it."""
+        """Store a job with the grain `sender`, or else with its receiver. A client delegates this to a member."""
         progress = self.new_progress() if headers is None else Progress(headers=dict(headers))
         async with self._request():
             if self.cluster.is_client:
@@ -213,7 +212,7 @@ class Reminders:
             except StorageUnavailableError as error:
                 error.mark_as_write()
                 raise
-        self.was_set(grain)
+        self.activate_queue_of(grain)
         return job
 
     async def job_status(self, job: CallId) -> JobStatus | None:
@@ -269,7 +268,8 @@ class Reminders:
     async def _ask_member(self, request: StoreCall | GetJobStatus | CancelJob) -> Any:
         cluster = self.cluster
         error: DbgrainsError = ConfigError(
-            f"cluster {cluster.name!r}: no member keeps an outbox; let them: Cluster(extensions=[Reminders()])"
+            f"cluster {cluster.name!r}: no member has an outbox. Start the members with "
+            "Cluster(extensions=[Reminders()])"
         )
         if not cluster.members:
             raise NoMemberForKindError(f"outbox: cluster {cluster.name!r} has no member now; the call was not stored")
@@ -280,7 +280,7 @@ class Reminders:
                 return await cluster.system.root.request_async(service, request, self.call_timeout_s)
             except DbgrainsError as failure:
                 error = failure
-                if failure.outcome is not Outcome.NOT_STARTED and not isinstance(failure, UnknownMessageTypeError):
+                if failure.outcome is not Outcome.NOT_STARTED:
                     break
         raise error
 
@@ -294,8 +294,8 @@ class Reminders:
         if (found := await self.store.count(grain)) >= CALLS_MAX:
             self._full.add(grain)
             raise OverloadedError(
-                f"outbox of {grain}: {found:,} calls wait there already, and {CALLS_MAX:,} may; `dbgrains reminders` "
-                "tells why they don't succeed. This one was not stored"
+                f"outbox of {grain}: {found:,} jobs are pending, and the limit is {CALLS_MAX:,}. This job was not "
+                "stored. `dbgrains reminders` shows why the others fail"
             )
         self._full.discard(grain)
 
@@ -308,12 +308,14 @@ class Reminders:
             self._last_number = now_ms << 80 | self.cluster.system.random.getrandbits(79)
         return ulid(self._last_number >> 80, self._last_number)
 
-    # --- the cluster's part -------------------------------------------------------------------------------
+    # --- lifecycle ------------------------------------------------------------------------------------------
 
     def attach(self, cluster: CoreCluster) -> Iterable[ClusterKind]:
-        """Add the kind of the queues, and their messages. The cluster calls this when it is made."""
+        """Register the queue kind and its messages. The cluster calls this when it is constructed."""
         if self._cluster is not None and not self._cluster.stopped.is_reached:
-            raise ConfigError(f"these reminders belong to cluster {self._cluster.name!r} already; make others")
+            raise ConfigError(
+                f"these Reminders already belong to cluster {self._cluster.name!r}; create a new Reminders()"
+            )
         self._cluster = cluster
         self._active_until.clear()
         self.slices = Slices(cluster.system)
@@ -337,10 +339,10 @@ class Reminders:
         if cluster.is_client:
             return
         cluster.system.registry.add(REMINDERS_ID, ReminderService(self))
-        self._tending = new_task(self._tend_for_ever(), name="dbgrains reminders")
+        self._tending = new_task(self._tend_forever(), name="dbgrains reminders")
 
     async def stop(self) -> None:
-        """Leave the queues to the others. The cluster calls this before it leaves; its grains are deactivated later."""
+        """Stop activating queues. The cluster calls this before it leaves, and deactivates its grains later."""
         await self._tasks.close()
         if self._tending is not None:
             self._tending.cancel()
@@ -357,7 +359,7 @@ class Reminders:
 
     # --- activating the queues ----------------------------------------------------------------------------
 
-    async def _tend_for_ever(self) -> None:
+    async def _tend_forever(self) -> None:
         cluster = self.cluster
         if cluster.provider is not None:
             await cluster.member_list.settled(SETTLED_S, SETTLED_MAX_S)
@@ -366,9 +368,9 @@ class Reminders:
             try:
                 await self._tend()
             except DbgrainsError as error:
-                log.debug("reminder queues not looked after", error=str(error))
-            except Exception as error:  # noqa: BLE001  the next round may do better
-                log.error("reminder queues not looked after", **failure_fields(error))
+                log.debug("failed to activate reminder queues", error=str(error))
+            except Exception as error:  # noqa: BLE001 - retried in the next round
+                log.error("failed to activate reminder queues", **failure_fields(error))
             await asyncio.wait((change,), timeout=TEND_S)
 
     async def _tend(self) -> None:
@@ -390,8 +392,8 @@ class Reminders:
     async def _tend_queue(self, queue: int) -> None:
         cluster = self.cluster
         message = TendQueue(cluster.member_id)
-        answer: QueueTended = await cluster.request(str(queue), QUEUE_KIND, message)
-        if not answer.moves:
+        reply: QueueTended = await cluster.request(str(queue), QUEUE_KIND, message)
+        if not reply.moves:
             return
         # A call that arrives before the deactivation is complete would reactivate it on the old member.
         identity, until = ClusterIdentity(QUEUE_KIND, str(queue)), cluster.system.now() + MOVE_MAX_S
@@ -400,10 +402,10 @@ class Reminders:
         cluster.forget_place(str(queue), QUEUE_KIND)
         await cluster.request(str(queue), QUEUE_KIND, message)
 
-    def was_set(self, grain: str) -> None:
+    def activate_queue_of(self, grain: str) -> None:
         """Activate the queue of a grain that has just stored an entry. Empty queues are inactive."""
         if self._tending is not None and self._tending.done():
-            return  # a grain has set it while this member leaves: the others will find it
+            return  # this member is leaving, and the others will find the entry
         queue, now = shard_of(grain, self.store.queues), self.cluster.system.now()
         if now >= self._active_until.get(queue, 0.0):
             self._active_until[queue] = now + ACTIVE_S
@@ -414,29 +416,30 @@ class Reminders:
             await self.cluster.request(str(queue), QUEUE_KIND, TendQueue(""))
         except DbgrainsError as error:  # it is activated within TEND_S
             self._active_until.pop(queue, None)
-            log.debug("reminder queue not woken", queue=queue, error=str(error))
+            log.debug("failed to activate reminder queue", queue=queue, error=str(error))
 
     # --- for tests ----------------------------------------------------------------------------------------
 
     async def pass_time(self, time: timedelta) -> None:
-        """Let time pass for the reminders: each is called when it is due, and none is waited for.
+        """Advance the reminders' clock by `time`, and call each reminder that becomes due. For tests.
 
-        For tests: a month takes as long as the calls in it. Returns when the calls have ended. Only the reminders'
-        clock moves: in memory, or in PostgreSQL for a cluster of one process. ConfigError otherwise.
+        Returns when these calls have finished, so a simulated month takes only as long as its calls. No other clock
+        moves. The reminders must be in memory, or in PostgreSQL with a single-process cluster; otherwise this raises
+        ConfigError.
         """
         store = cast("PassesTime", self._store)
         if not hasattr(store, "pass_time") or (store.has_clock_per_member and self.cluster.provider is not None):
-            found = "this client keeps no reminders" if self._store is None else f"{store!r} has a clock of its own"
+            found = "this client has no reminder store" if self._store is None else f"{store!r} has its own clock"
             raise ConfigError(
                 f"pass_time: {found}; expected a Cluster without `redis=`, with reminders in memory or in PostgreSQL, "
                 "or cluster_of with reminders in memory"
             )
-        await store.start(self.cluster.name)  # a client has not, and would move the clock of no cluster
+        await store.start(self.cluster.name)  # a client has not started it, so it has no cluster's clock yet
         until_us = store.now_us + time // timedelta(microseconds=1)
         while True:
             next_us = await store.next_us()
             if next_us is not None and next_us <= store.now_us:
-                await store.wait(-1, CALL_ENDS_S)  # its call has not ended; no queue has the number -1
+                await store.wait(-1, CALL_POLL_S)  # a call is in flight; no queue has the number -1
             elif next_us is not None and next_us <= until_us:
                 store.pass_time(next_us - store.now_us)
             else:
@@ -459,8 +462,8 @@ def _store_for(cluster: CoreCluster) -> ReminderStore | None:
     if cluster.is_client:
         return None
     raise ConfigError(
-        f"cluster {cluster.name!r}: {type(cluster.lookup).__name__} has no database in which reminders could be kept; "
-        "expected Reminders(RedisReminderStore(url)), or one MemoryReminderStore that all members of this process share"
+        f"cluster {cluster.name!r}: {type(cluster.lookup).__name__} has no database for reminders; expected "
+        "Reminders(RedisReminderStore(url)), or one MemoryReminderStore that all members of this process share"
     )
 
 
@@ -469,20 +472,20 @@ class ReminderService(Process):
 
     def __init__(self, reminders: Reminders) -> None:
         self._reminders = reminders
-        self._tasks = TaskSet(log, "question about reminders failed")
+        self._tasks = TaskSet(log, "reminder request failed")
 
     def post_user(
         self, message: object, sender: Sender = None, headers: Headers | None = None, deadline: float | None = None
     ) -> None:
         if not isinstance(sender, ReplyTo):
             return
-        if len(self._tasks) >= QUESTIONS_MAX:
-            sender.fail(OverloadedError(f"{QUESTIONS_MAX} questions about reminders are answered already"))
+        if len(self._tasks) >= SERVICE_REQUESTS_MAX:
+            sender.fail(OverloadedError(f"{SERVICE_REQUESTS_MAX} reminder requests are already in progress"))
         else:
-            self._tasks.spawn(self._answer(message, sender), "dbgrains reminders answer")
+            self._tasks.spawn(self._respond(message, sender), "dbgrains reminders request")
 
     def right_for(self, message: object) -> Right:
-        """Only members make reminded calls, because these may reach every grain."""
+        """The permission that a request needs. Only members may send `CallReminded`, which can reach any grain."""
         match message:
             case StoreCall(call):
                 return Right(Action.CALL, from_key_form(call.grain).kind)
@@ -500,7 +503,7 @@ class ReminderService(Process):
     def post_system(self, message: object) -> None:
         """Ignore the message: this service cannot be stopped or watched."""
 
-    async def _answer(self, message: object, sender: ReplyTo) -> None:
+    async def _respond(self, message: object, sender: ReplyTo) -> None:
         cluster, store = self._reminders.cluster, self._reminders.store
         try:
             match message:
@@ -527,8 +530,8 @@ class ReminderService(Process):
                 case RetryReminder():
                     sender.reply(ReminderRetried(await self._retry(message)))
                 case GiveUpReminder(kind, identity, name):
-                    is_gone = await self._give_up(message)
-                    log.warning("reminder given up by an operator", kind=kind, identity=identity, reminder=name)
+                    is_gone = await self._remove(message)
+                    log.warning("reminder removed by an operator", kind=kind, identity=identity, reminder=name)
                     sender.reply(ReminderGivenUp(is_gone))
                 case other:
                     raise SerializationError(f"{type(other).__name__} is not a request about reminders")
@@ -536,48 +539,50 @@ class ReminderService(Process):
             sender.fail(error)
 
     async def _waiting_jobs(self, grain: ClusterIdentity) -> list[ReminderRow]:
-        """They may be stored with any grain, so only the receiver's journal lists them."""
+        """The jobs that wait in `grain`. They may be stored with any grain, so only its journal lists them."""
         cluster, store = self._reminders.cluster, self._reminders.store
         cls = getattr(cluster.kinds.get(grain.kind), "class_with_states", None)
         jobs = [] if cls is None else await cls.__dbgrains_states__.jobs_with_open_waits(grain, cluster.system)
         found = [await find_job(store, job) for job in jobs[:ROWS_MAX]]
         return [_row(one) for one in found if one is not None and one.read()[1].is_waiting(store.now_us)]
 
-    async def _give_up(self, asked: GiveUpReminder) -> bool:
-        """Remove a reminder by its name, or calls by their method. Returns whether there was one.
+    async def _remove(self, request: GiveUpReminder) -> bool:
+        """Remove a reminder by name, or jobs by method. Returns whether any was stored.
 
-        A running job may store the next one of the same method, so the search is repeated for a while.
+        A running job may store its successor, so the search for jobs is repeated for a while.
         """
-        store, grain = self._reminders.store, key_form(asked.kind, asked.identity)
+        store, grain = self._reminders.store, key_form(request.kind, request.identity)
         is_gone = False
-        for _ in range(GIVE_UP_LOOKS):
-            found = [stored for stored in await store.of_grain(grain) if _is_given_up(stored, asked)]
+        for _ in range(REMOVAL_SCANS):
+            found = [stored for stored in await store.of_grain(grain) if _should_remove(stored, request)]
             await store.change(shard_of(grain, store.queues), [ReminderChange(stored, None) for stored in found])
             is_gone = is_gone or bool(found)
-            if not is_gone or any(stored.name == asked.name for stored in found):
+            if not is_gone or any(stored.name == request.name for stored in found):
                 break
-            await asyncio.sleep(GIVE_UP_LOOK_S)
+            await asyncio.sleep(REMOVAL_SCAN_S)
         return is_gone
 
-    async def _retry(self, asked: RetryReminder) -> bool:
+    async def _retry(self, request: RetryReminder) -> bool:
         store = self._reminders.store
-        grain = key_form(asked.kind, asked.identity)
+        grain = key_form(request.kind, request.identity)
         for stored in await store.of_grain(grain):
             plan, progress = stored.read()
-            if stored.name == asked.name and plan.method and progress.error:  # another one is called when it is due
-                anew = replace(
+            if (
+                stored.name == request.name and plan.method and progress.error
+            ):  # a reminder without an error runs when it is due
+                reset = replace(
                     stored, progress=replace(progress, failures=0, pauses=0, error="", failed=False).as_text()
                 )
-                change = ReminderChange(stored, anew, store.now_us)
+                change = ReminderChange(stored, reset, store.now_us)
                 await store.change(shard_of(grain, store.queues), [change])
                 return True
         return False
 
 
-def _is_given_up(stored: StoredReminder, asked: GiveUpReminder) -> bool:
+def _should_remove(stored: StoredReminder, request: GiveUpReminder) -> bool:
     plan, progress = stored.read()
-    is_meant = stored.name == asked.name or (plan.call is not None and plan.method == asked.name)
-    return is_meant and (progress.failed or not asked.if_failed)
+    matches = stored.name == request.name or (plan.call is not None and plan.method == request.name)
+    return matches and (progress.failed or not request.if_failed)
 
 
 def _row(stored: StoredReminder) -> ReminderRow:

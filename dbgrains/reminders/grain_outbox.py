@@ -82,7 +82,7 @@ class GrainOutbox(Outbox):
         if step_of(self._context) is not None:
             raise ConfigError(
                 f"outbox of {self._context.cluster_identity}: {what} cannot record its result inside a transaction or "
-                "an atomic step, which commits later. Remove the decorator from the job's method, and pass a "
+                "`atomic` block, which commits later. Remove the decorator from the job's method, and pass a "
                 "`@transaction` method to `step`"
             )
         return await replay.step(name, partial(function, *args, **kwargs))
@@ -114,9 +114,9 @@ class GrainOutbox(Outbox):
         await self._suspendable("sleep").sleep(duration_us)
 
     async def signal(self, name: str, value: object = None, /) -> None:
-        """Store a signal for one `wait` of a job that this grain runs. It is kept for seven days if none waits yet."""
+        """Store a signal for one `wait` of a job that this grain runs. If unconsumed, it expires in seven days."""
         name = check_name("outbox.signal: name", name, SIGNAL_BYTES_MAX)
-        attempt = self._check_may_act()
+        attempt = self._check_can_write()
         session = self._journal("signal").session
         self._check_same_database(session, "signal")
         self._reminders.require_jobs("outbox.signal")
@@ -143,7 +143,7 @@ class GrainOutbox(Outbox):
         return grain.__dbgrains_states__.journal_of(grain)
 
     def _replay(self, what: str) -> Any:
-        self._check_may_act()
+        self._check_can_write()
         job, turn = self._job(what), self._context.current_turn()
         attempt = turn.job = turn.job or JobAttempt()  # a method with a `_reenter` form has none yet
         if attempt.replay is None:
@@ -173,7 +173,7 @@ class GrainOutbox(Outbox):
             return replay
         raise turn.job.abort(NonRetryableError(f"{prefix} {why}"))
 
-    def _check_may_act(self) -> JobAttempt | None:
+    def _check_can_write(self) -> JobAttempt | None:
         self._context.check_gate()
         if (attempt := current_attempt(self._context)) is not None:
             attempt.check_not_suspended()
@@ -191,7 +191,7 @@ class GrainOutbox(Outbox):
 
     async def cancel(self, job: str) -> bool:
         """See `Outbox.cancel`. A transaction can cancel the jobs that are stored with this grain."""
-        self._check_may_act()
+        self._check_can_write()
         if (block := step_of(self._context)) is None:
             with Operation(responsible_turns(self._context)):
                 return await super().cancel(job)
@@ -211,7 +211,7 @@ class GrainOutbox(Outbox):
         return is_stored
 
     async def _store(self, call: StoredCall, due_us: int | None, delay_us: int) -> CallId | None:
-        attempt, block = self._check_may_act(), step_of(self._context)
+        attempt, block = self._check_can_write(), step_of(self._context)
         if block is not None:
             return await self._store_in(block, call, due_us, delay_us)
         grain = getattr(self._context.actor, "grain", None)
@@ -230,8 +230,8 @@ class GrainOutbox(Outbox):
         if not block.keeps(reminders.store):
             raise ConfigError(
                 f"outbox of {self._context.cluster_identity}: its jobs are stored in {reminders.store!r}, and the "
-                "state of this transaction elsewhere. Keep both in one place, with PostgresStateStore by "
-                "Reminders(states.reminder_store()); or call after the block"
+                "state of this transaction in another database. Store the job after the transaction, or use one "
+                "database: with PostgresStateStore, `Reminders(states.reminder_store())`"
             )
         await reminders.check_capacity(grain)
         job, plan = new_job(grain, grain, call, reminders.new_number())
@@ -240,7 +240,7 @@ class GrainOutbox(Outbox):
         asked = call, delay_us if due_us is None else due_us
         due_us = reminders.store.now_us + delay_us if due_us is None else due_us
         write = ReminderWrite(due_us, due_us, plan.as_text(), reminders.new_progress().as_text(), asked=asked)
-        block.change_reminder(job.name, write, lambda: reminders.was_set(grain))
+        block.change_reminder(job.name, write, lambda: reminders.activate_queue_of(grain))
         return job
 
     async def _job_named(self, block: AtomicStep, name: str) -> CallId | None:

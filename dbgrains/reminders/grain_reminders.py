@@ -6,8 +6,8 @@
 
         async def renew(self) -> None: ...
 
-What can't work is refused here, with the name of the argument, and not when the time has come. `rules` says what
-happens after a call.
+This module validates a reminder when it is set, so that a mistake does not surface only when it is due. `rules` decides
+what happens after a call.
 """
 
 from __future__ import annotations
@@ -32,10 +32,10 @@ from dbgrains.interfaces.state_store import ReminderWrite
 from dbgrains.model.identity import check_name, key_form
 from dbgrains.reminders.calls import FORGET, CallId, calling_outbox, calling_reminder, check_method
 from dbgrains.reminders.jobs import find_job, remove_job
-from dbgrains.reminders.rules import ATTEMPTS, ATTEMPTS_MAX, Missed, Next, Plan, Progress, after_success, goes_on
+from dbgrains.reminders.rules import ATTEMPTS, ATTEMPTS_MAX, Missed, Next, Plan, Progress, after_success, is_unchanged
 from dbgrains.reminders.schedule import LATEST, Cron, from_us, name_of_zone
 from dbgrains.reminders.store import ReminderStore, StoredReminder
-from dbgrains.reminders.times import checked_delay, checked_moment, checked_period
+from dbgrains.reminders.times import checked_delay, checked_period, checked_timestamp
 
 if TYPE_CHECKING:
     from dbgrains.grains.context import ActivationContext
@@ -45,7 +45,7 @@ NAME_BYTES_MAX: Final = 255
 
 @dataclass(frozen=True, slots=True)
 class Reminder:
-    """A reminder as it is stored."""
+    """A stored reminder, as `set` and `list` return it."""
 
     name: str
     method: str
@@ -54,18 +54,21 @@ class Reminder:
     attempts: int = 0
     """Failed attempts at this due time."""
     error: str = ""
-    """Reason why the latest call did not succeed; empty when all is well."""
+    """The error of the latest failed call; empty if there is none."""
     failed: bool = False
-    """True if no attempt is left. Set it again to restart it."""
+    """True if it has exhausted its attempts. Set it again to restart it."""
     over: bool = False
-    """True if no due time is left. `GrainReminders.list` leaves these out."""
+    """True if it has no further due time. `GrainReminders.list` omits such reminders."""
 
 
 _Reminders: TypeAlias = list[Reminder]
 
 
 class GrainReminders:
-    """The reminders of one grain. Raises FencedError while its activation may not act."""
+    """The reminders of one grain: `self.reminders`. In a transaction, changes commit with the state.
+
+    Raises FencedError while the activation has no valid lease.
+    """
 
     __slots__ = ("_context", "_on_set", "_store")
 
@@ -90,19 +93,21 @@ class GrainReminders:
         missed: Missed = "once",
         attempts: int = ATTEMPTS,
     ) -> Reminder:
-        """Have `method` of this grain called: once `at` a time or `after` a delay, or on a recurring schedule.
+        """Schedule `method` of this grain: once `at` a time or `after` a delay, or on a recurring schedule.
 
-        * `every` counts from the first due time: `at`, `after`, or one period from now.
-        * `cron` has five fields, read on the clock of `zone` (default UTC): `cron="0 8 * * MON", zone="Europe/Berlin"`.
-        * `until` and `times` end it; `zone` is also for times without one.
-        * `missed` is for due times that passed while no member was there, or during an earlier call: call `"once"` for
-          all of them, for `"all"` in order, or `"skip"` them.
-        * After `attempts` failures, with exponential backoff, the reminder is kept as failed.
+        * `every` is the interval from the first due time, which is `at`, `after`, or one interval from now.
+        * `cron` has five fields, in the time zone `zone` (default UTC): `cron="0 8 * * MON", zone="Europe/Berlin"`.
+        * `until` and `times` limit a recurring reminder. `zone` also applies to naive datetimes.
+        * `missed` handles due times that passed during an outage or an earlier call: call `"once"` for all of them,
+          call for `"all"` in order, or `"skip"` them.
+        * A failed call is retried with exponential backoff. After `attempts` failures the reminder is marked as failed.
 
-        A reminder of the same name is replaced. A recurring one with the same schedule is unchanged, even if it is
-        over, so a grain can set it at each activation. With `at`, the schedule is the same if that is one of its due
-        times. A parameter `due` of the method gets the due time, which is the same in a retry. For other arguments, use
-        `outbox.call_later`. Raises ConfigError if the reminder could never work.
+        A reminder with the same name is replaced. A recurring reminder with the same schedule is unchanged, even if it
+        has finished, so a grain can set it at each activation. With `at`, the schedule is the same if `at` is one of
+        its due times.
+
+        If the method has a parameter `due`, it receives the due time, which is the same in a retry. To pass other
+        arguments, use `outbox.call_later`. Raises ConfigError if the reminder could never run.
         """
         self._context.check_gate()
         text = f"reminder {name!r:.80} of {self._context.cluster_identity}"
@@ -122,7 +127,7 @@ class GrainReminders:
             every_us=0 if every is None else checked_period(every, text),
             cron="" if cron is None else _expression(cron, text),
             zone="UTC" if zone is None or cron is None else zone,
-            until_us=0 if until is None else checked_moment("until", until, zone, text),
+            until_us=0 if until is None else checked_timestamp("until", until, zone, text),
             times=0 if times is None else check_count(f"{text}: times", times),
             missed=missed,
             attempts=check_count(f"{text}: attempts", attempts, maximum=ATTEMPTS_MAX),
@@ -130,7 +135,7 @@ class GrainReminders:
         if missed not in get_args(Missed):
             raise ConfigError(f"{text}: missed is {missed!r}; expected 'once', 'all' or 'skip'")
         _check_combination(text, at=at, after=after, every=every, cron=cron, zone=zone, until=until, times=times)
-        due_us = None if at is None else checked_moment("at", at, zone, text)
+        due_us = None if at is None else checked_timestamp("at", at, zone, text)
         delay_us = plan.every_us if after is None else checked_delay(after, text)
         now_us = self._store.now_us
         if cron is not None:
@@ -140,98 +145,100 @@ class GrainReminders:
                 raise ConfigError(f"{text}: {error}") from error
         first_us = due_us if due_us is not None or cron is not None else now_us + delay_us
         if first_us is None:
-            raise ConfigError(f"{text}: it never comes: no time before {LATEST.year} fits cron={cron!r:.80}")
-        step = self._step(f"{text}: it can't be set")
-        if step is None:
+            raise ConfigError(f"{text}: it would never be due: no time before {LATEST.year} matches cron={cron!r:.80}")
+        block = self._block(f"{text}: it can't be set")
+        if block is None:
             await self._settle(name)
-        order, repeats = plan.as_text(), plan.schedule is not None
+        plan_text, is_recurring = plan.as_text(), plan.schedule is not None
         is_starting = isinstance(self._context.message, Started)
-        # A grain that starts after the last due time sets it as before.
+        # `on_started` may set the reminder again after its last due time. That is not an error.
         is_over = plan.until_us and (first_us > plan.until_us or (is_starting and now_us > plan.until_us))
-        has_end_or_begin = any(one is not None for one in (at, until, times))
-        looks = repeats and (has_end_or_begin or step is not None)  # else the store itself keeps one with this plan
-        if looks:
-            known = await self._known(step, name)
-            if known is not None and known.plan == order:
-                is_kept = goes_on(
-                    *known.read(), known.due_us, None if at is None else first_us, is_starting=is_starting
+        is_bounded = any(one is not None for one in (at, until, times))
+        must_compare = is_recurring and (is_bounded or block is not None)  # otherwise the store's `keep` does that
+        if must_compare:
+            current = await self._current(block, name)
+            if current is not None and current.plan == plan_text:
+                is_same = is_unchanged(
+                    *current.read(), current.due_us, None if at is None else first_us, is_starting=is_starting
                 )
-                if is_kept or is_over:
+                if is_same or is_over:
                     self._on_set(self._grain)
-                    return reminder_of(known)
+                    return reminder_of(current)
         if is_over:
             if not is_starting:
-                raise ConfigError(f"{text}: it never comes: its first due time would be after {until}")
+                raise ConfigError(f"{text}: it would never be due: its first due time would be after {until}")
             await self.cancel(name)
             return Reminder(name, plan.method, from_us(plan.until_us), over=True)
         propagation = self._context.system.propagation
-        # What a grain sets up when it starts belongs to no caller: it is for all who call.
+        # A reminder that is set during activation serves all callers, so it does not inherit one caller's trace.
         context = {} if propagation is None or is_starting else headers_for_later(propagation.carried())
-        stays = repeats and (is_starting or (bool(plan.times or plan.until_us) and self._has_start_hook))
+        stays = is_recurring and (is_starting or (bool(plan.times or plan.until_us) and self._has_start_hook))
         progress = Progress(headers=context, stays=stays).as_text()
         grain = self._grain
-        if step is not None:
-            asked = name, order, delay_us if at is None else first_us
-            change = ReminderWrite(first_us, first_us, order, progress, asked=asked)
-            step.change_reminder(name, change, lambda: self._on_set(grain))
-            return reminder_of(StoredReminder(grain, name, 0, first_us, order, progress))
-        keep = repeats and not looks
+        if block is not None:
+            asked = name, plan_text, delay_us if at is None else first_us
+            change = ReminderWrite(first_us, first_us, plan_text, progress, asked=asked)
+            block.change_reminder(name, change, lambda: self._on_set(grain))
+            return reminder_of(StoredReminder(grain, name, 0, first_us, plan_text, progress))
+        keep = is_recurring and not must_compare
         with nullcontext() if keep else self._as_effect():  # with `keep` a second run changes nothing
-            stored = await self._store.set(grain, name, order, progress, due_us=due_us, delay_us=delay_us, keep=keep)
+            stored = await self._store.set(
+                grain, name, plan_text, progress, due_us=due_us, delay_us=delay_us, keep=keep
+            )
         self._on_set(grain)
         return reminder_of(stored)
 
     async def cancel(self, name: str) -> bool:
-        """Cancel a reminder. Returns whether there was one. A call in flight continues."""
+        """Cancel a reminder, and return whether it existed. A call in flight continues."""
         self._context.check_gate()
-        step = self._step(f"reminder {name!r:.80} of {self._context.cluster_identity}: it can't be cancelled")
-        if step is None:
+        block = self._block(f"reminder {name!r:.80} of {self._context.cluster_identity}: it can't be cancelled")
+        if block is None:
             await self._settle(name)
             with self._as_effect():
                 return await self._store.cancel(self._grain, name)
-        may_be_known = name in step.unanswered_reminders and name not in step.reminders
-        is_known = may_be_known or await self._known(step, name) is not None
-        if is_known:
-            step.change_reminder(name, ReminderWrite(), _nothing)
-        return is_known
+        may_exist = name in block.unanswered_reminders and name not in block.reminders
+        exists = may_exist or await self._current(block, name) is not None
+        if exists:
+            block.change_reminder(name, ReminderWrite(), _do_nothing)
+        return exists
 
     async def acknowledge(self) -> None:
         """Record that this reminder call or job is done, atomically with the state that it changes.
 
             async def renew(self) -> None:
-                async with atomic(self):
-                    await self.paid.save(self.paid.value + 1)
+                async with transaction(self):
+                    self.paid.value += 1
                     await self.reminders.acknowledge()
 
-        `@atomic` above a method does the same. Without it a call is done when the method has returned, and is retried
-        if its member crashes before that is stored. With it the state changes exactly once: a duplicate call raises
-        ReminderOutdatedError, here or at the end of the block, and writes nothing. What follows the block is not
-        retried.
+        A `@transaction` or `@atomic` method does this automatically. An unacknowledged call is done when its method
+        returns, and is retried if the member crashes before that is stored. An acknowledged call changes the state
+        exactly once: a duplicate raises ReminderOutdatedError, here or at the commit, and writes nothing. Code after
+        the block is not retried.
         """
         self._context.check_gate()
         text = f"reminders of {self._context.cluster_identity}: nothing to acknowledge"
-        call, step = calling_outbox(self._context), step_of(self._context)
-        if step is not None and call is not None:
-            await self._acknowledge_call(step, call)
+        call, block = calling_outbox(self._context), step_of(self._context)
+        if block is not None and call is not None:
+            await self._acknowledge_call(block, call)
             return
-        step = self._step(text)
-        if step is None:
+        block = self._block(text)
+        if block is None:
             raise ConfigError(
-                f"{text}: this is no atomic step; expected it within `async with atomic(self):`. Elsewhere a call is "
+                f"{text}: no transaction is open; call it inside `async with transaction(self):`. Elsewhere a call is "
                 "done when its method returns"
             )
         calling = calling_reminder(self._context)
         if calling is None:
-            raise ConfigError(f"{text}: no reminder has called this method, nor has an outbox")
+            raise ConfigError(f"{text}: this method was not called by a reminder or an outbox")
         name, version = calling
         stored = await self._store.get(self._grain, name)
         if stored is None or stored.version != version:
             raise ReminderOutdatedError(
-                f"reminder {name!r:.80} of {self._context.cluster_identity}: this call was acknowledged before, or the "
-                "reminder was set again or cancelled meanwhile; nothing written"
+                f"reminder {name!r:.80} of {self._context.cluster_identity}: this call is a duplicate, or the "
+                "reminder was replaced or cancelled. Nothing was written"
             )
-        change = step.reminders.get(name)
-        if change is None:  # else the method has set or cancelled it: that counts
+        change = block.reminders.get(name)
+        if change is None:  # otherwise the method has set or cancelled it, which takes precedence
             plan, progress = stored.read()
             if not plan.method:
                 raise ConfigError(f"{text}: {progress.error}")
@@ -240,15 +247,15 @@ class GrainReminders:
                     change = ReminderWrite(due_us, at_us, stored.plan, following.as_text())
                 case _:
                     change = ReminderWrite()
-        step.change_reminder(name, replace(change, before=version), _nothing)
-        step.acknowledges = True
+        block.change_reminder(name, replace(change, before=version), _do_nothing)
+        block.acknowledges = True
 
-    async def _acknowledge_call(self, step: AtomicStep, call: CallId) -> None:
+    async def _acknowledge_call(self, block: AtomicStep, call: CallId) -> None:
         """Remove the job in this block. If it is stored with another grain, record in the journal that it is done.
 
         The journal is read first: a missing record was never written, or was pruned after the job was removed.
         """
-        is_here = call.grain == self._grain and step.keeps(self._store)
+        is_here = call.grain == self._grain and block.keeps(self._store)
         journal = self._context.actor.grain.__dbgrains_states__.journal_of(self._context.actor.grain)
         if await journal.is_done(call):
             await remove_job(self._store, call)
@@ -257,17 +264,17 @@ class GrainReminders:
             stored = await find_job(self._store, call)
         if stored is None:
             raise ReminderOutdatedError(
-                f"call {call.number} of {call.grain} to {self._context.cluster_identity}: it was made before; nothing "
-                "written"
+                f"Outbox call {call.number} from {call.grain} to {self._context.cluster_identity} is a duplicate or "
+                "was removed. Nothing was written"
             )
         if is_here:
-            step.change_reminder(call.name, ReminderWrite(before=stored.version), _nothing)
+            block.change_reminder(call.name, ReminderWrite(before=stored.version), _do_nothing)
         else:
             await journal.record_done(call)
-        step.acknowledges = True
+        block.acknowledges = True
 
     async def list(self) -> _Reminders:
-        """All reminders of this grain, the next one first."""
+        """The reminders of this grain, ordered by due time."""
         plans = [(one, one.read()[0]) for one in await self._store.of_grain(self._grain)]
         found = [one for one, plan in plans if plan.call is None and plan.wakes is None and plan.method != FORGET]
         return sorted((one for one in map(reminder_of, found) if not one.over), key=lambda one: (one.due, one.name))
@@ -289,23 +296,24 @@ class GrainReminders:
         if loader is not None:
             await loader.settle_reminder(grain, name)
 
-    # --- in one step with states --------------------------------------------------------------------------
+    # --- transactions ---------------------------------------------------------------------------------------
 
-    def _step(self, text: str) -> AtomicStep | None:
-        """The atomic step that the running code is in. ConfigError when it can't write these reminders."""
-        step = step_of(self._context)
-        if step is not None and not step.keeps(self._store):
+    def _block(self, text: str) -> AtomicStep | None:
+        """The transaction of the running code, if any. ConfigError if it cannot write to the reminder store."""
+        block = step_of(self._context)
+        if block is not None and not block.keeps(self._store):
             raise ConfigError(
-                f"{text} in an atomic step: the states are kept elsewhere than {self._store!r}. Do it before or after "
-                "the block; or keep both in one place, with PostgresStateStore by Reminders(states.reminder_store())"
+                f"{text} in a transaction: the state is not stored in the database of {self._store!r}. Do it before "
+                "or after the transaction, or use one database: with PostgresStateStore, "
+                "`Reminders(states.reminder_store())`"
             )
-        return step
+        return block
 
-    async def _known(self, step: AtomicStep | None, name: str) -> StoredReminder | None:
-        """The reminder as it is before this change. None if that is unknown too, so that it is set again."""
-        change = None if step is None else step.reminders.get(name)
+    async def _current(self, block: AtomicStep | None, name: str) -> StoredReminder | None:
+        """The reminder before this change. None if it does not exist, or if an in-doubt write may have changed it."""
+        change = None if block is None else block.reminders.get(name)
         if change is None:
-            if step is not None and name in step.unanswered_reminders:
+            if block is not None and name in block.unanswered_reminders:
                 return None
             return await self._store.get(self._grain, name)
         if change.at_us is None:
@@ -323,7 +331,7 @@ class GrainReminders:
         return key_form(self._context.kind, self._context.identity)
 
     def _name_of(self, method: Any, text: str) -> str:
-        """The name of a method of this grain. ConfigError when a reminder can't call it."""
+        """The name of a method of this grain. Raises ConfigError if a reminder cannot call it."""
         contract = self._context.hosted.kind.contract
         grain = getattr(method, "__self__", None)
         name = attribute_of(type(grain), method, contract)
@@ -350,7 +358,7 @@ class GrainReminders:
         return f"GrainReminders({self._context.cluster_identity})"
 
 
-def _nothing() -> None:
+def _do_nothing() -> None:
     """Do nothing: no queue needs activating."""
 
 
@@ -368,7 +376,7 @@ def reminder_of(stored: StoredReminder) -> Reminder:
 
 
 def _check_combination(text: str, **given: Any) -> None:
-    """ConfigError for arguments that contradict each other, or that mean nothing together."""
+    """Raise ConfigError for arguments that contradict each other, or have no effect together."""
     named = [name for name, value in given.items() if value is not None]
     if not {"at", "after", "every", "cron"} & set(named):
         raise ConfigError(f"{text}: it has no time; expected at=, after=, every= or cron=")
@@ -376,7 +384,7 @@ def _check_combination(text: str, **given: Any) -> None:
         if one in named and other in named:
             raise ConfigError(f"{text}: it has {one}= and {other}=; expected one of them")
     if not {"every", "cron"} & set(named) and (more := {"until", "times"} & set(named)):
-        raise ConfigError(f"{text}: {more.pop()}= is for reminders that repeat; expected every= or cron= as well")
+        raise ConfigError(f"{text}: {more.pop()}= is for recurring reminders; expected every= or cron= as well")
     times = (given["at"], given["until"])
     if "zone" in named and "cron" not in named and all(one is None or one.tzinfo is not None for one in times):
         raise ConfigError(
@@ -387,5 +395,5 @@ def _check_combination(text: str, **given: Any) -> None:
 
 def _expression(cron: Any, text: str) -> str:
     if not isinstance(cron, str):
-        raise ConfigError(f"{text}: cron is {cron!r:.80}; expected text such as '0 8 * * MON'")
+        raise ConfigError(f"{text}: cron is {cron!r:.80}; expected a string such as '0 8 * * MON'")
     return " ".join(cron.split())

@@ -1,7 +1,7 @@
-"""MemoryReminderStore: reminders in the memory of one process, for tests and for programs without Redis.
+"""MemoryReminderStore: reminders in the memory of one process, for tests and for applications without a database.
 
-`ReminderTable` has the rules, as the Lua scripts have them for Redis. Its clock can be set forward:
-`Reminders.pass_time` lets a month of reminders come within milliseconds.
+`ReminderTable` implements the same rules as the Lua scripts for Redis. Its clock can be advanced, so
+`Reminders.pass_time` can simulate a month of reminders in milliseconds.
 """
 
 from __future__ import annotations
@@ -21,16 +21,15 @@ from dbgrains.model.identity import shard_of
 from dbgrains.reminders.store import PAGE_MAX, DuePage, ListPage, Place, ReminderChange, StoredReminder
 
 CLOCK_SET_S: Final = 3.0
-"""Difference from which the time of day counts as set. With smaller ones the clock would go back by less than a queue
-notices."""
+"""The store's clock follows jumps of the wall clock that exceed this. A queue would not notice a smaller step back."""
 
 POLL_S: Final = 0.25
-"""Interval at which a queue is looked at when other processes write to the store, too."""
+"""Polling interval of a queue if other processes also write to the store."""
 
 _steady_s: Final[Callable[[], float]] = (
     partial(time.clock_gettime, time.CLOCK_MONOTONIC) if hasattr(time, "CLOCK_MONOTONIC") else time.monotonic
 )
-"""The machine's own clock, which can't be set; also where a test has replaced `time.monotonic`."""
+"""The operating system's monotonic clock, even if a test has patched `time.monotonic`."""
 
 T = TypeVar("T")
 
@@ -38,26 +37,26 @@ _Key = tuple[str, str]
 
 
 class ReminderTable:
-    """The reminders of one cluster. Each method is one atomic step at the moment `now_us`."""
+    """The reminders of one cluster. Each method is one atomic operation at the time `now_us`."""
 
     def __init__(self, queues: int = 1) -> None:
         self.queues = queues
         self.passed_us = 0
-        """Time that `pass_time` has added to the clock. Callers of the methods have added it to `now_us`."""
+        """The offset that `pass_time` has added to the clock. Callers include it in `now_us`."""
         self.entries: dict[_Key, StoredReminder] = {}
         self._at: dict[_Key, int] = {}
-        """The moment of each entry that stands in its queue; the others have failed."""
+        """The scheduled time of each queued entry. Entries without one have failed."""
         self._waiting: list[list[tuple[int, _Key]]] = [[] for _ in range(queues)]
         self._failed: list[dict[_Key, None]] = [{} for _ in range(queues)]
 
     def copy(self) -> ReminderTable:
-        """Copy everything, for a database that goes back to an earlier state."""
-        twin = ReminderTable(self.queues)
-        twin.passed_us = self.passed_us
-        twin.entries, twin._at = dict(self.entries), dict(self._at)
-        twin._waiting = [list(queue) for queue in self._waiting]
-        twin._failed = [dict(queue) for queue in self._failed]
-        return twin
+        """A snapshot, for a simulated database that loses its latest writes."""
+        clone = ReminderTable(self.queues)
+        clone.passed_us = self.passed_us
+        clone.entries, clone._at = dict(self.entries), dict(self._at)
+        clone._waiting = [list(queue) for queue in self._waiting]
+        clone._failed = [dict(queue) for queue in self._failed]
+        return clone
 
     @property
     def next_us(self) -> int | None:
@@ -66,10 +65,10 @@ class ReminderTable:
     def set(
         self, now_us: int, key: _Key, plan: str, progress: str, due_us: int | None, delay_us: int, keep: bool
     ) -> StoredReminder:
-        known = self.entries.get(key)
-        if known is not None and keep and known.plan == plan and key in self._at:
-            return known
-        version = now_us if known is None else max(now_us, known.version + 1)
+        existing = self.entries.get(key)
+        if existing is not None and keep and existing.plan == plan and key in self._at:
+            return existing
+        version = now_us if existing is None else max(now_us, existing.version + 1)
         due_us = now_us + delay_us if due_us is None else due_us
         entry = StoredReminder(*key, version, due_us, plan, progress)
         self._put(key, entry, max(due_us, now_us))
@@ -79,13 +78,13 @@ class ReminderTable:
         return self._remove((grain, name))
 
     def write(self, now_us: int, grain: str, changes: Mapping[str, ReminderWrite], *, clears: bool = False) -> bool:
-        """Make the changes that a write of states brings. False, and no change, when one is outdated.
+        """Apply the reminder changes of a state write. Returns False, and changes nothing, if one is outdated.
 
-        `clears`: all other reminders of the grain are removed, except calls that are due.
+        `clears` also removes the grain's other entries, except jobs that are due.
         """
-        known = {name: self.entries.get((grain, name)) for name in changes}
+        existing = {name: self.entries.get((grain, name)) for name in changes}
         for name, change in changes.items():
-            entry = known[name]
+            entry = existing[name]
             if change.before is not None and (entry is None or entry.version != change.before):
                 return False
         for entry in self.of_grain(grain) if clears else ():
@@ -95,7 +94,7 @@ class ReminderTable:
             if change.at_us is None:
                 self._remove((grain, name))
                 continue
-            entry = known[name]
+            entry = existing[name]
             version = now_us if entry is None else max(now_us, entry.version + 1)
             after = StoredReminder(grain, name, version, change.due_us, change.plan, change.progress)
             self._put((grain, name), after, max(change.at_us, now_us))
@@ -119,8 +118,8 @@ class ReminderTable:
         for change in changes:
             before, after = change.before, change.after
             key = before.grain, before.name
-            known = self.entries.get(key)
-            if known is None or known.version != before.version:
+            existing = self.entries.get(key)
+            if existing is None or existing.version != before.version:
                 continue
             if after is None:
                 self._remove(key)
@@ -157,7 +156,7 @@ class ReminderTable:
 
 
 class Database(Protocol):
-    """A database in memory that several processes use, with its delays and failures."""
+    """A simulated database that several members share, with latency and failures."""
 
     @property
     def now_us(self) -> int: ...
@@ -168,10 +167,10 @@ class Database(Protocol):
 
 
 class MemoryReminderStore:
-    """Reminders in this process; they are lost when it exits. Members share one store object, or one `database`.
+    """Stores reminders in this process, so they are lost when it exits. Members share one store or one `database`.
 
-    Its clock follows the event loop, also in virtual time. When the time of day is set, or advances while the machine
-    sleeps, the clock follows it.
+    Its clock runs with the event loop, including virtual time. It also follows the wall clock when that is set, or
+    advances while the machine sleeps.
     """
 
     def __init__(self, database: Database | None = None, *, timeout_s: float = 1.0) -> None:
@@ -180,12 +179,12 @@ class MemoryReminderStore:
         self._cluster = ""
         self._tables: dict[str, ReminderTable] = {}
         self._ahead_s: float | None = None
-        """Time of day less that of the event loop."""
+        """The wall clock minus the event loop's clock."""
         self._boot_s = 0.0
-        """Time of day less that of the machine's own clock, when the two were last compared."""
+        """The wall clock minus the monotonic clock, at the last comparison."""
         self._waiting: set[asyncio.Future[None]] = set()
         self._up_to_date: set[int] = set()
-        """Queues whose last `wait` has ended after the last change. The others may have missed it."""
+        """Queues whose last `wait` returned after the last change. The others may have missed that change."""
 
     @property
     def queues(self) -> int:
@@ -199,16 +198,16 @@ class MemoryReminderStore:
 
     @property
     def is_in_this_process(self) -> bool:
-        """True if the reminders and their clock are this store's own."""
+        """True unless the store uses a shared `database`."""
         return self._database is None
 
     @property
     def database(self) -> Database | None:
-        """The database that the members share, if this store is not all there is."""
+        """The simulated database that the members share, if any."""
         return self._database
 
     def write(self, grain: str, changes: Mapping[str, ReminderWrite], *, clears: bool = False) -> bool:
-        """Change reminders of a grain at once, as a part of a write of its states: see `MemoryStateStore`."""
+        """Apply the reminder changes of a `MemoryStateStore` write atomically."""
         is_done = self.table.write(self.now_us, grain, changes, clears=clears)
         self._wake()
         return is_done
@@ -291,33 +290,33 @@ class MemoryReminderStore:
         if self._database is not None:
             await asyncio.sleep(min(seconds, POLL_S))
             return
-        news: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._waiting.add(news)
+        changed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._waiting.add(changed)
         try:
-            await asyncio.wait((news,), timeout=seconds if queue in self._up_to_date else 0)
+            await asyncio.wait((changed,), timeout=seconds if queue in self._up_to_date else 0)
         finally:
             self._up_to_date.add(queue)
-            self._waiting.discard(news)
-            news.cancel()
+            self._waiting.discard(changed)
+            changed.cancel()
 
     def _wake(self) -> None:
         self._up_to_date.clear()
-        for news in self._waiting:
-            if not news.done():
-                news.set_result(None)
+        for changed in self._waiting:
+            if not changed.done():
+                changed.set_result(None)
 
-    async def _perform(self, verb: str, step: Callable[[ReminderTable, int], T]) -> T:
+    async def _perform(self, verb: str, operation: Callable[[ReminderTable, int], T]) -> T:
         database = self._database
         if database is None:
             await asyncio.sleep(0)  # as a database round trip does, so that a test sees the same races
-            return step(self.table, self.now_us)
+            return operation(self.table, self.now_us)
         cluster = self._cluster
         if not cluster:
             raise StorageUnavailableError("memory: the reminder store is not running")
 
         def performed() -> T:
             table = database.reminders(cluster)
-            return step(table, database.now_us + table.passed_us)
+            return operation(table, database.now_us + table.passed_us)
 
         return await database.perform(verb, performed, self._timeout_s)
 

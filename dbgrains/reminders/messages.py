@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from dbgrains.remote.serializer import Serializers
 
 QUEUE_KIND: Final = "dbgrains.reminders"
-"""Kind of the grains that work on the queues. Its identities are the numbers of the queues."""
+"""The kind of the grains that process the queues. Its identities are the queue numbers."""
 
 REMINDERS_ID: Final = "$reminders"
 ROWS_MAX: Final = 500
@@ -26,13 +26,13 @@ class TendQueue(msgspec.Struct, frozen=True):
 
 
 class QueueTended(msgspec.Struct, frozen=True):
-    """Answer to `TendQueue`. `moves`: the asking member gets the queue when it asks again."""
+    """The response to `TendQueue`. `moves`: the queue is deactivating, so that the sender can activate it."""
 
     moves: bool
 
 
 class CallReminded(msgspec.Struct, frozen=True):
-    """Call a grain's method for a reminder. Sent by a member that does not know the kind to one that hosts it."""
+    """Execute a reminder call or job. Sent by a member that lacks the kind to one that hosts it."""
 
     kind: str
     identity: str
@@ -41,7 +41,7 @@ class CallReminded(msgspec.Struct, frozen=True):
     timeout_s: float
     headers: dict[str, str] = {}
     call: StoredCall | None = None
-    """The call of the outbox to make instead. A member that doesn't know this field has no method named `method`."""
+    """Set for a job, and then executed instead of `method`."""
     is_placed: bool = False
     """True if the sender has found the grain on the receiving member, which then does not forward the request."""
 
@@ -51,7 +51,7 @@ class Called(msgspec.Struct, frozen=True):
 
 
 class StoreCall(msgspec.Struct, frozen=True):
-    """Store a call that a client wants to be made. The answer is a CallStored."""
+    """Store a job for a client. The response is a CallStored."""
 
     call: StoredCall
     due_us: int | None
@@ -82,7 +82,7 @@ class CancelJob(msgspec.Struct, frozen=True):
 
 
 class ListReminders(msgspec.Struct, frozen=True):
-    """Ask for some reminders of a queue. The answer is a ReminderRows."""
+    """Request one page of a queue. The response is a ReminderRows."""
 
     queue: int
     begin: int = 0
@@ -115,7 +115,7 @@ class ReminderRow(msgspec.Struct, frozen=True):
 
 
 class ReminderRows(msgspec.Struct, frozen=True):
-    """Page of the reminders of a queue. `next` is the begin of the next page; 0 after the last."""
+    """One page of a queue. `next` is the `begin` of the next page, or 0 after the last page."""
 
     rows: list[ReminderRow]
     next: int
@@ -142,7 +142,7 @@ class JobProblems(msgspec.Struct, frozen=True):
 
 
 class RetryReminder(msgspec.Struct, frozen=True):
-    """Repeat a failed call now, and give the reminder all its attempts again. The answer is a ReminderRetried."""
+    """Retry a failed call now, and reset its attempts. The response is a ReminderRetried."""
 
     kind: str
     identity: str
@@ -156,18 +156,18 @@ class ReminderRetried(msgspec.Struct, frozen=True):
 
 
 class GiveUpReminder(msgspec.Struct, frozen=True):
-    """Remove a reminder, or a call of an outbox. The answer is a ReminderGivenUp."""
+    """Remove a reminder or job. The response is a ReminderGivenUp."""
 
     kind: str
     identity: str
     name: str
-    """Name of the reminder; or a method as reminders are listed with it, for all calls of that method."""
+    """The name of a reminder; or a job's method as it is listed, to remove all jobs of that method."""
     if_failed: bool = False
     """Remove it only if it has failed permanently."""
 
 
 class ReminderGivenUp(msgspec.Struct, frozen=True):
-    """`found`: there was one."""
+    """`found`: the reminder or job existed."""
 
     found: bool
 

@@ -26,7 +26,7 @@ from dbgrains.model.identity import check_name, key_form
 from dbgrains.reminders.calls import CallId, names_of_parameters
 from dbgrains.reminders.jobs import parse_job_id
 from dbgrains.reminders.rules import ATTEMPTS, ATTEMPTS_MAX, JobOptions, JobStatus, StoredCall
-from dbgrains.reminders.times import checked_delay, checked_moment
+from dbgrains.reminders.times import checked_delay, checked_timestamp
 
 if TYPE_CHECKING:
     from dbgrains.reminders.extension import Reminders
@@ -70,7 +70,7 @@ class Outbox:
     ) -> Coroutine[Any, Any, None]:
         """Like `call`, but the job starts at `moment`, which needs a time zone."""
         call = self._stored_call(method, args, kwargs)
-        return self._store_only(call, checked_moment("moment", moment, None, "outbox"), 0)
+        return self._store_only(call, checked_timestamp("moment", moment, None, "outbox"), 0)
 
     def options(
         self,
@@ -162,7 +162,7 @@ class OutboxWithOptions:
     ) -> Coroutine[Any, Any, str]:
         """See `Outbox.call_at`."""
         call = self._outbox._stored_call(method, args, kwargs)
-        return self._store(call, checked_moment("moment", moment, None, "outbox"), 0)
+        return self._store(call, checked_timestamp("moment", moment, None, "outbox"), 0)
 
     async def _store(self, call: StoredCall, due_us: int | None, delay_us: int) -> str:
         self._outbox._reminders.require_jobs("outbox.options")
@@ -173,8 +173,8 @@ def stored_call(grain: str, message: CallMessage | None, method: object) -> Stor
     """The stored form of a call to `grain`. `message` is None for a stream."""
     if message is None or message.method.is_stream or message.method.oneway:
         raise ConfigError(
-            f"outbox: {described(method)} is a stream or @oneway, so nobody would know whether it has succeeded; "
-            "expected a method that returns when it is done"
+            f"outbox: {described(method)} is a stream or @oneway, so its outcome would be unknown; expected a method "
+            "that returns when it is done"
         )
     found = message.method
     payload = found.payload_of(message)
@@ -182,7 +182,7 @@ def stored_call(grain: str, message: CallMessage | None, method: object) -> Stor
     if len(payload) > ARGUMENTS_BYTES_MAX:
         raise ConfigError(
             f"outbox: the arguments of {found.full_name} have {len(payload):,} bytes; expected at most "
-            f"{ARGUMENTS_BYTES_MAX:,}. Save what is large in a state, and pass its name"
+            f"{ARGUMENTS_BYTES_MAX:,}. Save large data in the state, and pass its key"
         )
     return StoredCall(grain, found.attribute, payload, names_of_parameters(found))
 

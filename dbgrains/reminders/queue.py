@@ -41,11 +41,11 @@ if TYPE_CHECKING:
     from dbgrains.activation.activation import GrainCell
     from dbgrains.reminders.extension import Reminders
 
-DRAIN_SHARE: Final = 0.9
+DRAIN_FRACTION: Final = 0.9
 """Fraction of `ClusterConfig.activation_timeout_s` for which a stopping queue waits for its calls. The next member
 joins those that are still running."""
 
-BEGIN_SHARE: Final = 0.2
+START_FRACTION: Final = 0.2
 """Fraction of the drain period during which queued calls may still start."""
 
 LONG_S: Final = 5.0
@@ -125,7 +125,7 @@ class QueueActor:
         return call is not None and (call.request is None or call.request.has_begun is not False)
 
     async def _tend(self, context: GrainCell, message: TendQueue) -> QueueTended:
-        """Hand the queue over to the requesting member, if this one agrees that it belongs there."""
+        """Migrate the queue to the requesting member, if this member agrees that it belongs there."""
         now = self._tended_at = asyncio.get_running_loop().time()
         if message.member_id in ("", context.system.id) or now - self._started_at < MOVED_AFTER_S:
             return QueueTended(moves=False)
@@ -172,13 +172,13 @@ class QueueActor:
     async def _drain(self) -> None:
         """Stop reading, and let the calls in flight end."""
         self._is_draining = True
-        drain_s = DRAIN_SHARE * self._reminders.cluster.config.activation_timeout_s
-        await self._wait_until(lambda: not self._calls, drain_s * BEGIN_SHARE)
-        self._withdraw_queued_calls()
-        await self._wait_until(lambda: not self._calls, drain_s * (1 - BEGIN_SHARE))
+        drain_s = DRAIN_FRACTION * self._reminders.cluster.config.activation_timeout_s
+        await self._wait_until(lambda: not self._calls, drain_s * START_FRACTION)
+        self._cancel_queued_calls()
+        await self._wait_until(lambda: not self._calls, drain_s * (1 - START_FRACTION))
 
-    def _withdraw_queued_calls(self) -> None:
-        """Withdraw the calls that wait for their turn. If they outlived this queue, they would run twice.
+    def _cancel_queued_calls(self) -> None:
+        """Cancel the calls that wait for their turn. If they outlived this queue, they would run twice.
 
         If it is unknown which call of a receiver is running, its two oldest stay: the second may start at any time.
         """
@@ -216,7 +216,7 @@ class QueueActor:
                 wait_s = await self._read_page(calls, calls_max - len(self._calls))
             except DbgrainsError as error:
                 if not is_unavailable:
-                    log.warning("reminders not read", queue=self._queue, error=str(error))
+                    log.warning("failed to read reminders", queue=self._queue, error=str(error))
                 is_unavailable = True
                 self._cursor.reset()
                 self._retry_unwritten_jobs()
@@ -328,7 +328,9 @@ class QueueActor:
                 is_unavailable = False
             except DbgrainsError as error:
                 if not is_unavailable:
-                    log.warning("reminders not written", queue=self._queue, count=len(self._changes), error=str(error))
+                    log.warning(
+                        "failed to write reminders", queue=self._queue, count=len(self._changes), error=str(error)
+                    )
                 is_unavailable = True
                 self._cursor.reset()  # some may have been written, and so have moved in the queue
                 await asyncio.sleep(PAUSE_S)

@@ -37,7 +37,7 @@ from dbgrains.reminders.calls import (
     call_of,
     counts_as_attempt,
     headers_for,
-    is_unread,
+    is_unsupported_call,
     jobs_max_of,
     key_of,
     may_still_run,
@@ -87,7 +87,7 @@ class Call:
     request: ClusterCall | None = None
     """The request, if this member has sent it without a task."""
     withdraw: Callable[[], object] | None = None
-    """Withdraws the call. None if it has ended, if its method is `@reentrant`, or if another member sends it."""
+    """Cancels the call. None if it has ended, if its method is `@reentrant`, or if another member sends it."""
     is_shared: bool = False
     """True if its method is `@readonly`, so that the next such call may run concurrently."""
 
@@ -184,7 +184,7 @@ class QueueCalls:
 
     def _on_error(self, call: Call, error: BaseException) -> None:
         """If this member's class cannot take the call, let a member with another version of it try."""
-        if is_unread(error) and self._cluster.other_versions(call.receiver.kind):
+        if is_unsupported_call(error) and self._cluster.other_versions(call.receiver.kind):
             headers = headers_for(call.reminder, call.progress, call.plan.call)
             self._spawn(self._send_in_task(call, GatedHeaders.of(self._cell, headers)))
         else:
@@ -243,12 +243,12 @@ class QueueCalls:
         elif isinstance(error, MethodMissingError) and not call.progress.pauses:
             log.warning("reminder without a method", **fields)
         elif isinstance(error, NoMemberForKindError):
-            warn("stored call waits for a member with its kind", about)
+            warn("job waits for a member that hosts its kind", about)
         elif call.plan.call is None:
             return
         elif isinstance(error, RequestTimeoutError) and error.outcome is Outcome.NOT_STARTED:
-            event = "stored call waited too long for its turn, and later ones may come first"
+            event = "job timed out waiting for its turn, and later jobs may overtake it"
             warn(event, about, help="raise Reminders(call_timeout_s=)")
         elif isinstance(error, OverloadedError):
-            event = "stored call found no room, and later ones may come first"
-            warn(event, about, help="let more calls wait, by ClusterConfig.waiting_line")
+            event = "job was rejected by a full wait queue, and later jobs may overtake it"
+            warn(event, about, help="raise ClusterConfig.waiting_line")

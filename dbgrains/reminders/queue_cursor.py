@@ -25,7 +25,7 @@ class QueueCursor:
         self._skipped: dict[Lane, int] = {}
         """The time of the first skipped entry of each full lane."""
         self._furthest: Place | None = None
-        """The place before a rewind. None while the cursor is not rewound."""
+        """The position before a rewind. None while the cursor is not rewound."""
         self._rewound_for: set[Lane] = set()
 
     def admit(self, lane: Lane, at_us: int) -> bool:

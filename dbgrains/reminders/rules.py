@@ -1,17 +1,17 @@
-"""Rules of a reminder: what follows a successful, failed or late call.
+"""Decides what follows a successful, failed or late reminder call.
 
-    due time came                      next
+    outcome                            next
     ---------------------------------  ----------------------------------------------------------------
-    the method ran                     the next due time; the reminder ends after the last one
-    it failed, attempts are left       the same due time again, with exponential backoff
-    it failed, no attempt is left      kept as failed, until it is set again or retried
-    it could not be called             the same due time again, as often as needed: no attempt is counted
-    later due times have passed too    missed="once" leaves them out; "all" calls for each, LATE_MAX in a row at most
-    late, and missed="skip"            no call; the next due time that is still to come
-    the next due time can't be found   no call; retried with backoff, as often as needed
+    the method returned                the next due time; the reminder is deleted after the last one
+    it failed, with attempts left      a retry with exponential backoff
+    it failed its last attempt         marked as failed, until it is set again or retried by an operator
+    it could not be called             a retry with backoff, which does not use up an attempt
+    later due times have passed too    missed="once" skips them; "all" calls for up to LATE_MAX in a row
+    late, with missed="skip"           no call; the next due time in the future
+    the next due time is unknown       no call; the computation is retried with backoff, without a limit
 
-No I/O, clock or randomness: `now_us` and random numbers are arguments. Moments are microseconds since 1970 on the clock
-of the database. `Plan` and `Progress` are stored as JSON.
+This module has no I/O, clock or randomness: `now_us` and random numbers are arguments. Timestamps are microseconds
+since 1970 on the database's clock. `Plan` and `Progress` are stored as JSON.
 """
 
 from __future__ import annotations
@@ -31,18 +31,18 @@ from dbgrains.util.backoff import backoff_s
 JobStatus: TypeAlias = Literal["pending", "waiting", "failed"]
 
 Missed: TypeAlias = Literal["once", "all", "skip"]
-"""Treatment of due times that passed while no member could call."""
+"""The policy for due times that passed while no call was possible."""
 
 ATTEMPTS: Final = 20
-"""Default number of attempts: they take about eleven hours, so that a fault can be fixed in the morning."""
+"""The default number of attempts. They span about eleven hours, so a fault at night can be fixed in the morning."""
 
 ATTEMPTS_MAX: Final = 1000
 
 LATE_MAX: Final = 100
-"""Late due times in a row that missed="all" calls for. After them the reminder skips to the present."""
+"""Consecutive late calls with missed="all". The reminder then skips to the present."""
 
 SKIPPED_AFTER_S: Final = 60.0
-"""Delay after which missed="skip" takes a due time for missed. Longer than a fail-over of a member."""
+"""With missed="skip", a call that is later than this is skipped. It is longer than the failover of a member."""
 
 PAUSE_MIN_S: Final = 1.0
 
@@ -85,10 +85,10 @@ class StoredCall(msgspec.Struct, frozen=True, omit_defaults=True):
     """The call of a job: a method of any grain, with its arguments."""
 
     grain: str
-    """The receiver, as `model.identity.key_form` writes it."""
+    """The receiver, in `key_form`."""
     method: str
     arguments: bytes = b""
-    """The bytes that a call has on the wire."""
+    """The arguments in their wire format."""
     parameters: tuple[str, ...] = ()
     """Names of the method's parameters when the call was stored."""
     options: JobOptions | None = None
@@ -98,19 +98,18 @@ class Plan(msgspec.Struct, frozen=True, omit_defaults=True):
     """The definition of a reminder or job. A reminder with another plan replaces the one of the same name."""
 
     method: str
-    """For a call of the outbox receiver and method: a name that no method can have. So a member that knows no outbox
-    finds no such method, and leaves the call to others."""
+    """For a job, the receiver and the method joined by a dot, which no method's name can contain."""
     every_us: int = 0
     cron: str = ""
     zone: str = "UTC"
     until_us: int = 0
-    """No due time is later; 0 for no end."""
+    """The latest possible due time; 0 for no limit."""
     times: int = 0
-    """Number of due times; 0 for no end."""
+    """The number of due times; 0 for no limit."""
     missed: Missed = "once"
     attempts: int = ATTEMPTS
     call: StoredCall | None = None
-    """The call of the outbox that this is; None for a reminder."""
+    """Set for a job; None for a reminder."""
     wakes: Wakeup | None = None
     """Set if this entry is a wake-up: see `jobs`."""
 
@@ -124,34 +123,33 @@ class Plan(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @property
     def schedule(self) -> Schedule | None:
-        """The due times after the first; None when there are no others."""
+        """The schedule of a recurring reminder; otherwise None."""
         return _schedule(self.every_us, self.cron, self.zone)
 
 
 class Progress(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Calls and failures of a reminder so far, and what its calls bring along."""
+    """The mutable part of a reminder or job: its counters, its last error and its headers."""
 
     done: int = 0
-    """Due times that were called for."""
+    """Due times that have been handled."""
     failures: int = 0
-    """Failed attempts at the present due time."""
+    """Failed attempts at the current due time."""
     pauses: int = 0
-    """Backoffs at the present due time, after failures and after calls that could not be sent."""
+    """Backoffs at the current due time, after failures and after calls that could not be sent."""
     late: int = 0
-    """Late due times that were called for in a row."""
+    """Consecutive late calls."""
     error: str = ""
     """The reason for the latest backoff."""
     failed: bool = False
     """True if no attempt is left."""
     called: bool = False
-    """True if the present due time was called for, and only the next one is to be found: this member may not know the
-    time zone, and another one may."""
+    """True if the call succeeded, but the next due time is not computed yet. This member may lack the time zone."""
     stays: bool = False
-    """True if the reminder is kept when it is over, because its grain may set it again each time it starts."""
+    """True if the entry is retained after its last call, so that setting it in `on_started` does not restart it."""
     over: bool = False
     """True if no due time is left."""
     headers: dict[str, str] = {}
-    """Headers of each call: the context of the code that has set the reminder, such as its trace."""
+    """The headers of each call: the context of the code that set the reminder, such as its trace."""
     waiting: Waiting | None = None
 
     def is_waiting(self, now_us: int) -> bool:
@@ -159,7 +157,7 @@ class Progress(msgspec.Struct, frozen=True, omit_defaults=True):
         return self.waiting is not None and now_us < self.waiting.until_us
 
     def at_next(self, done: int, *, late: int = 0) -> Progress:
-        """Return the progress with which another due time begins."""
+        """The initial progress for the next due time."""
         return Progress(done=done, late=late, headers=self.headers, stays=self.stays)
 
     def as_text(self) -> str:
@@ -168,7 +166,7 @@ class Progress(msgspec.Struct, frozen=True, omit_defaults=True):
 
 @dataclass(frozen=True, slots=True)
 class Next:
-    """Call for `due_us`, not before `at_us`."""
+    """Schedule the call for `due_us` to start at `at_us`."""
 
     due_us: int
     at_us: int
@@ -177,28 +175,28 @@ class Next:
 
 @dataclass(frozen=True, slots=True)
 class KeepAsFailed:
-    """Keep the reminder, and call no more."""
+    """Retain the reminder as failed, and stop calling it."""
 
     progress: Progress
 
 
 @dataclass(frozen=True, slots=True)
 class Over:
-    """Forget the reminder: no due time is left."""
+    """Delete the reminder: it has no further due time."""
 
 
 Step: TypeAlias = Next | KeepAsFailed | Over
 
 
 def is_skipped(plan: Plan, progress: Progress, due_us: int, now_us: int) -> bool:
-    """True if a due time is too late to be called for."""
+    """True if missed="skip" skips this due time."""
     return plan.missed == "skip" and not progress.pauses and now_us - due_us > SKIPPED_AFTER_S * SECOND_US
 
 
-def goes_on(plan: Plan, progress: Progress, due_us: int, first_us: int | None, *, is_starting: bool) -> bool:
-    """True if a reminder that is set again with the same plan stays as it is.
+def is_unchanged(plan: Plan, progress: Progress, due_us: int, first_us: int | None, *, is_starting: bool) -> bool:
+    """True if setting a reminder again with the same plan leaves it unchanged.
 
-    `first_us` is the first due time that was asked for by name. `is_starting`: the grain sets it as part of its start.
+    `first_us` is the `at` argument, if given. `is_starting`: the grain sets the reminder during its activation.
     """
     if progress.over or progress.failed:
         return progress.over and is_starting
@@ -206,7 +204,7 @@ def goes_on(plan: Plan, progress: Progress, due_us: int, first_us: int | None, *
 
 
 def after_success(plan: Plan, progress: Progress, due_us: int, now_us: int) -> Step:
-    """Return the next step when the method has returned, or when its next due time is looked for again."""
+    """Return what follows a successful call, or a retry of computing the next due time."""
     done = progress.done + (not progress.called)
     if plan.times and done >= plan.times:
         return _end(progress.at_next(done), due_us)
@@ -238,7 +236,12 @@ def after_failure(
     failures = progress.failures + has_run
     failed = has_run and (is_final or failures >= plan.attempts)
     following = replace(
-        progress, failures=failures, pauses=progress.pauses + 1, error=_storable(error), failed=failed, waiting=None
+        progress,
+        failures=failures,
+        pauses=progress.pauses + 1,
+        error=_storable_message(error),
+        failed=failed,
+        waiting=None,
     )
     if failed and plan.on_failure is not None:
         return Next(now_us, now_us, following)  # it stays queued until its handler, named after this time, is stored
@@ -260,7 +263,7 @@ def due_after_step_back(plan: Plan, progress: Progress, due_us: int, now_us: int
         too_late_us = max(0, due_us - now_us - plan.every_us)
         return due_us - -(-too_late_us // plan.every_us) * plan.every_us
     if plan.cron:
-        with suppress(ConfigError):  # an unknown time zone: a member that knows it will do better
+        with suppress(ConfigError):  # this member lacks the time zone
             cron = Cron(plan.cron, plan.zone)
             first_us = cron.next(0, now_us)
             second_us = None if first_us is None else cron.next(0, first_us)
@@ -269,24 +272,24 @@ def due_after_step_back(plan: Plan, progress: Progress, due_us: int, now_us: int
     return due_us
 
 
-def _storable(error: object) -> str:
-    """The beginning of an error's text. Half an emoji, as in text that was cut off, can't be stored as it is."""
+def _storable_message(error: object) -> str:
+    """A truncated error message. Lone surrogates are escaped, because they cannot be stored."""
     return str(error)[:ERROR_LENGTH_MAX].encode(errors="backslashreplace").decode()[:ERROR_LENGTH_MAX]
 
 
 def _following(plan: Plan, progress: Progress, done: int, due_us: int, after_us: int, now_us: int) -> Step:
-    """The due time that follows `due_us` and comes after `after_us`.
+    """The first due time after both `due_us` and `after_us`.
 
-    When it can't be found it is looked for again after a pause, perhaps by another member.
+    If it cannot be computed, that is retried with backoff, possibly by another member.
     """
     try:
         schedule = plan.schedule
         following_us = None if schedule is None else schedule.next(due_us, after_us)
-    except Exception as error:  # noqa: BLE001  whatever it is, the reminder must not fall silent
+    except Exception as error:  # noqa: BLE001 - no error may stop the reminder silently
         pauses = progress.pauses if progress.called else 0
         pause_s = backoff_s(pauses, first_s=PAUSE_MIN_S, max_s=PAUSE_MAX_S, jitter=0.0, random=0.0)
         waiting = progress.at_next(done, late=progress.late)
-        waiting = replace(waiting, pauses=pauses + 1, error=_storable(error), called=True)
+        waiting = replace(waiting, pauses=pauses + 1, error=_storable_message(error), called=True)
         return Next(due_us, now_us + round(pause_s * SECOND_US), waiting)
     if following_us is None or (plan.until_us and following_us > plan.until_us):
         return _end(progress.at_next(done), due_us)
@@ -299,7 +302,7 @@ def _end(progress: Progress, due_us: int) -> Step:
 
 @lru_cache(maxsize=4096)
 def _schedule(every_us: int, cron: str, zone: str) -> Schedule | None:
-    """The schedule of a plan. Members read the same few expressions again and again."""
+    """The schedule of a plan. Cached, because members parse the same few expressions repeatedly."""
     if cron:
         return Cron(cron, zone)
     return Every(every_us) if every_us else None

@@ -1,14 +1,14 @@
-"""Due times: when a reminder comes next after a moment. No I/O, and no clock: the moment is an argument.
+"""Computes the due times of recurring reminders. It has no I/O and reads no clock.
 
-Moments are whole microseconds since 1970, as in the database. `Every` counts elapsed time. `Cron` goes by the local
-time of a zone. That clock is set forward and back, for daylight saving time for instance:
+Timestamps are whole microseconds since 1970, as in the database. `Every` measures elapsed time. `Cron` follows the
+local time of a zone, whose offset can change, as for daylight saving time:
 
-    the schedule names every hour     it follows the clock: a repeated hour counts twice, a missing one not at all
-    it names certain hours            each time of day comes once a day: the first time if it is repeated, and with the
-                                      end of the gap if the clock jumps over it
+    the expression matches every hour   it follows the clock: a repeated hour fires twice, and a skipped hour never
+    it names specific hours             each time of day fires once a day: at its first occurrence if it is repeated,
+                                        and at the end of the gap if it is skipped
 
-cronsim says which readings of the wall clock match an expression. Which moments those are is found out here, because
-cronsim steps through the changes of a zone in whole hours, and some zones change by 30 minutes.
+cronsim yields the local times that match an expression. This module converts them to timestamps, because cronsim steps
+through offset changes in whole hours, and some zones change by 30 minutes.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from dbgrains.errors import ConfigError
 SECOND_US: Final = 1_000_000
 
 LATEST: Final = datetime(2200, 1, 1, tzinfo=UTC)
-"""Latest due time. Redis keeps moments exactly until 2255."""
+"""The latest possible due time. Redis represents microsecond timestamps exactly until 2255."""
 
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _SECOND: Final = timedelta(seconds=1)
@@ -36,7 +36,7 @@ _STEPS: Final = re.compile(r"\*(?=/(?!0*1(?:,|$)))")
 """The star of `*/2`. That of `*/1` means any day, as a star alone does."""
 
 _EXPRESSION_MAX: Final = 1000
-"""Longest cron expression. One that lists every minute, hour, day and month by itself has less than 400 characters."""
+"""Length limit of a cron expression. Listing every minute, hour, day and month takes under 400 characters."""
 
 
 def to_us(moment: datetime) -> int:
@@ -49,18 +49,18 @@ def from_us(moment_us: int) -> datetime:
 
 
 NEVER_US: Final = to_us(LATEST)
-"""Moment of a reminder that is over, and kept."""
+"""The scheduled time of a finished reminder that is retained."""
 
 
 class Schedule(Protocol):
-    """Due times that follow one another."""
+    """A sequence of due times."""
 
     def next(self, due_us: int, after_us: int) -> int | None:
-        """The first due time that is later than both arguments; None when there is none. `due_us` is a due time."""
+        """The first due time after both arguments, or None. `due_us` is an earlier due time."""
 
 
 class Every:
-    """Due times at equal distances."""
+    """Due times at a fixed interval."""
 
     def __init__(self, period_us: int) -> None:
         self._period_us = period_us
@@ -71,7 +71,7 @@ class Every:
 
 
 class Cron:
-    """Due times by a cron expression of five fields, on the clock of `zone`. ConfigError when it can't be read."""
+    """Due times from a five-field cron expression, in the time zone `zone`. ConfigError if either is invalid."""
 
     def __init__(self, expression: str, zone: str = "UTC") -> None:
         self._expression = _with_either_day(expression)
@@ -83,7 +83,7 @@ class Cron:
             )
         if len(expression) > _EXPRESSION_MAX:
             raise ConfigError(f"cron: got {len(expression):,} characters; expected at most {_EXPRESSION_MAX:,}")
-        from cronsim import CronSim, CronSimError  # here, because most programs start without any
+        from cronsim import CronSim, CronSimError  # imported lazily: most applications use no cron
 
         try:
             parsed = CronSim(self._expression, datetime(2000, 1, 1))
@@ -96,42 +96,40 @@ class Cron:
 
     def next(self, due_us: int, after_us: int) -> int | None:
         after = from_us(max(due_us, after_us))
-        found = self._next_reading(after) if self._follows_clock else self._next_time_of_day(after)
+        found = self._next_on_clock(after) if self._follows_clock else self._next_time_of_day(after)
         return None if found is None else to_us(found)
 
-    def _next_reading(self, after: datetime) -> datetime | None:
-        """The first moment after `after` at which the clock shows a matching time."""
+    def _next_on_clock(self, after: datetime) -> datetime | None:
+        """The first instant after `after` whose local time matches."""
         start, offset = after, _offset(self._zone, after)
-        shown = start + offset
+        local_start = start + offset
         while True:
-            reading = next(self._readings(shown), None)
-            if reading is None:
+            local_time = next(self._local_times(local_start), None)
+            if local_time is None:
                 return None
-            # Right as long as the zone does not change before that.
-            found = reading.replace(tzinfo=UTC) - offset
+            # Correct unless the offset changes before then.
+            found = local_time.replace(tzinfo=UTC) - offset
             change = _next_change(self._zone, start, found)
             if change is None:
                 return found
             start, offset = change, _offset(self._zone, change)
-            shown = start + offset - _SECOND  # the moment of the change itself may match
+            local_start = start + offset - _SECOND  # the instant of the change may match
 
     def _next_time_of_day(self, after: datetime) -> datetime | None:
-        """The first moment after `after` at which a matching time of day comes."""
-        for reading in self._readings(after + _offset(self._zone, after)):
-            found = first_moment(self._zone, reading)
+        """The first instant after `after` that is the first occurrence of a matching time of day."""
+        for local_time in self._local_times(after + _offset(self._zone, after)):
+            found = first_instant(self._zone, local_time)
             if found > after:
                 return found
         return None
 
-    def _readings(self, after: datetime) -> Iterator[datetime]:
-        """The matching readings of the clock after the reading `after`, in order."""
+    def _local_times(self, after: datetime) -> Iterator[datetime]:
+        """Yield the matching local times after the local time `after`."""
         return self._read(self._expression, after.replace(tzinfo=None))
 
 
 def _with_either_day(expression: str) -> str:
-    """`expression` without a star that begins the steps of a day: cronsim would want both kinds of days to match then,
-    as Debian's cron does.
-    """
+    """Rewrite `*/n` in the two day fields as a range. Otherwise cronsim, like Debian's cron, requires both to match."""
     fields = expression.split()
     if len(fields) == _FIELDS:
         fields[2], fields[4] = _STEPS.sub("1-31", fields[2]), _STEPS.sub("0-6", fields[4])
@@ -139,7 +137,7 @@ def _with_either_day(expression: str) -> str:
 
 
 def zone_of(name: str) -> tzinfo:
-    """The time zone of that name. ConfigError when there is none."""
+    """The time zone with this name. Raises ConfigError if it is unknown."""
     if name == "UTC":  # also on a system without time zones
         return UTC
     from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
@@ -151,11 +149,11 @@ def zone_of(name: str) -> tzinfo:
         hint = f"did you mean {near[0]!r}?" if near else "expected a name such as 'Europe/Berlin'"
         if not _zones():
             hint = "this system has no time zones: pip install tzdata"
-        raise ConfigError(f"zone: got {name!r:.80}, which is no time zone; {hint}") from error
+        raise ConfigError(f"zone: got {name!r:.80}, which is an unknown time zone; {hint}") from error
 
 
 def name_of_zone(zone: tzinfo) -> str:
-    """The name of a `ZoneInfo`, or of a zone of pytz. ConfigError when other members would not find it."""
+    """The name of a `ZoneInfo` or pytz zone. Raises ConfigError if it has none that other members could look up."""
     name = "UTC" if zone is UTC else getattr(zone, "key", None) or getattr(zone, "zone", None)
     if not isinstance(name, str):
         raise ConfigError(f"zone: got {zone!r:.80}, which has no name; expected one such as ZoneInfo('Europe/Berlin')")
@@ -169,20 +167,20 @@ def _zones() -> frozenset[str]:
     return frozenset(available_timezones())
 
 
-def first_moment(zone: tzinfo, reading: datetime) -> datetime:
-    """The moment at which the clock first shows `reading`, or jumps over it."""
-    local = reading.replace(tzinfo=zone)
+def first_instant(zone: tzinfo, local_time: datetime) -> datetime:
+    """The instant at which the zone's clock first shows `local_time`, or skips it."""
+    local = local_time.replace(tzinfo=zone)
     moment = local.astimezone(UTC)
-    if moment.astimezone(zone).replace(tzinfo=None) == reading:
+    if moment.astimezone(zone).replace(tzinfo=None) == local_time:
         return moment
-    # In a gap, `fold=1` stands for a moment before the change, and `fold=0` for one after it.
+    # In a gap, `fold=1` gives an instant before the change, and `fold=0` one after it.
     change = _next_change(zone, local.replace(fold=1).astimezone(UTC), moment)
     assert change is not None
     return change
 
 
 def _next_change(zone: tzinfo, start: datetime, end: datetime) -> datetime | None:
-    """The first moment after `start`, and not after `end`, at which the zone has another offset than at `start`."""
+    """The first instant in (`start`, `end`] at which the zone's offset differs from that at `start`."""
     offset = _offset(zone, start)
     before = start
     while before < end:

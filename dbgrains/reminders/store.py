@@ -1,15 +1,14 @@
 """ReminderStore: the storage protocol for reminders and jobs.
 
-Each reminder is one entry, found by its grain and name. It also stands in one of the store's *queues*, in the order of
-the moments at which the reminders are to be looked at next. One member at a time works on a queue (see `queue`).
+Each reminder or job is one entry, keyed by grain and name. It is also in one of the store's *queues*, ordered by its
+*scheduled time*: the time at which the queue reads it next. One member at a time processes a queue (see `queue`).
 
-An entry has a version, which grows with each write. A member that has called a reminder writes the result only over the
-version that it has read. So a reminder that was replaced or cancelled during its call is unchanged, and a member that
+Each write increases an entry's version. After a call, the member writes the result with a compare-and-set on the
+version that it read. So a reminder that was replaced or cancelled during its call is not overwritten, and a member that
 has lost its queue changes nothing.
 
-`memory` has the store in memory, `dbgrains.backends.redis.reminders` that in Redis, and
-`dbgrains.backends.postgres.reminders` that in PostgreSQL. The suite `dbgrains.testing.conformance.reminder_store`
-checks each, and a store of your own.
+The implementations are in `memory`, `dbgrains.backends.redis.reminders` and `dbgrains.backends.postgres.reminders`.
+`dbgrains.testing.conformance.reminder_store` tests them, and custom stores.
 """
 
 from __future__ import annotations
@@ -23,17 +22,17 @@ import msgspec
 from dbgrains.reminders.rules import Plan, Progress
 
 PAGE_MAX: Final = 256
-"""Largest number of reminders in one request to a store."""
+"""Maximum number of entries in one request to a store."""
 
 QUEUES_MIN: Final = 16
-"""Smallest number of queues, so that up to so many members share the work."""
+"""Minimum number of queues, so that this many members can share the work."""
 
 
 class StoredReminder(msgspec.Struct, frozen=True, gc=False):
-    """An entry. Moments are microseconds since 1970 on the clock of the store."""
+    """An entry. Timestamps are microseconds since 1970 on the store's clock."""
 
     grain: str
-    """Kind and identity, as `model.identity.key_form` writes them."""
+    """Kind and identity, in `key_form`."""
     name: str
     version: int
     due_us: int
@@ -43,9 +42,9 @@ class StoredReminder(msgspec.Struct, frozen=True, gc=False):
     """The `rules.Progress`, as JSON."""
 
     def read(self) -> tuple[Plan, Progress]:
-        """Plan and progress. The plan of an entry that can't be read has no method, and the progress says why.
+        """Decode plan and progress. If that fails, the plan has no method and the progress has the error.
 
-        A later version may have written it, so it stays as it is, for a member that can read it.
+        A newer release may have written the entry, so it is left for a member that can decode it.
         """
         try:
             return msgspec.json.decode(self.plan, type=Plan), msgspec.json.decode(self.progress, type=Progress)
@@ -53,19 +52,19 @@ class StoredReminder(msgspec.Struct, frozen=True, gc=False):
             return Plan(""), Progress(error=f"this member can't read it: {error}")
 
     def is_due_call(self, now_us: int) -> bool:
-        """True for a call of the outbox whose time has come, and that has attempts left. `forget` leaves these."""
+        """True for a job that is due and has attempts left. `forget` does not delete such jobs."""
         plan, progress = self.read()
         return plan.call is not None and self.due_us <= now_us and not progress.failed
 
 
 class ReminderChange(msgspec.Struct, frozen=True):
-    """New state of an entry after a call. Written if the entry still has the version that was read."""
+    """A compare-and-set of an entry. It applies only if the entry still has the version of `before`."""
 
     before: StoredReminder
     after: StoredReminder | None
     """None removes the entry."""
     at_us: int | None = None
-    """Moment to look at it next; None puts it among the failed ones."""
+    """The next scheduled time. None moves the entry to the failed set."""
 
 
 class Place(msgspec.Struct, frozen=True):
@@ -73,61 +72,63 @@ class Place(msgspec.Struct, frozen=True):
 
     at_us: int = 0
     last: tuple[str, str] | None = None
-    """Grain and name of the reminder with this moment that was read last. Thousands may have the same moment, and each
-    may leave it at any time. When `last` has left it, those with its moment may be read again."""
+    """The grain and name of the last entry that was read. Thousands may share one scheduled time, and any may be
+    rescheduled. If `last` was, the entries at `at_us` may be read again.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class DuePage:
-    """Reminders of a queue whose moment has come, in order."""
+    """The entries of a queue whose scheduled time has passed, in order."""
 
     now_us: int
     due: Sequence[tuple[int, StoredReminder]]
-    """Each with the moment at which it stood in the queue."""
+    """The entries, each with its scheduled time."""
     next_us: int | None
-    """The next moment in the queue; None when nothing follows, or when more is due now."""
+    """The next scheduled time in the queue. None if there is none, or if more entries are due now."""
     is_full: bool
     """True if there may be more."""
 
 
 @dataclass(frozen=True, slots=True)
 class ListPage:
-    """Page of the reminders of a queue, for people."""
+    """One page of a queue's entries, for listings."""
 
     reminders: Sequence[StoredReminder]
     next: int
-    """Begin of the next page; 0 after the last one."""
+    """The `begin` of the next page; 0 after the last page."""
 
 
 class ReminderStore(Protocol):
-    """Keeps reminders. Raises StorageErrors; after one it is unknown whether a write took effect.
+    """Stores reminders and jobs. Methods raise StorageError, after which the outcome of a write is unknown.
 
-    `grain` is always written by `model.identity.key_form`. Queue and shard of a grain are found by `shard_of`.
+    `grain` is always in `model.identity.key_form`. `shard_of` gives a grain's queue and shard.
     """
 
     @property
     def queues(self) -> int:
-        """Number of queues; known after `start`, and the same for all members."""
+        """The number of queues. It is available after `start`, and the same for all members."""
 
     @property
     def now_us(self) -> int:
-        """The time on the store's clock, at most as late as it really is."""
+        """An estimate of the store's clock. It is never ahead of that clock."""
 
     async def start(self, cluster: str) -> None:
-        """Get ready to serve this cluster. Raises an error if that is impossible."""
+        """Prepare to serve this cluster, or raise an error."""
 
     async def stop(self) -> None: ...
 
     async def set(
         self, grain: str, name: str, plan: str, progress: str = "{}", *, due_us: int | None, delay_us: int, keep: bool
     ) -> StoredReminder:
-        """Write an entry, due at `due_us` or `delay_us` from now on the store's clock. Returns what is stored then.
+        """Write an entry that is due at `due_us`, or else `delay_us` from now on the store's clock. Returns the stored
+        entry.
 
-        With `keep` an entry that has the same plan and has not failed stays as it is.
+        With `keep`, an existing entry with the same plan is left unchanged, unless it has failed.
         """
 
     async def cancel(self, grain: str, name: str) -> bool:
-        """Remove an entry. Returns whether there was one."""
+        """Remove an entry, and return whether it existed."""
 
     async def get(self, grain: str, name: str) -> StoredReminder | None:
         """Read an entry."""
@@ -139,25 +140,25 @@ class ReminderStore(Protocol):
         """Count the entries of one grain. Only the outbox needs it."""
 
     async def due(self, queue: int, place: Place, count: int) -> DuePage:
-        """Read what is due from `place` on, and change nothing.
+        """Read up to `count` due entries, starting at `place`. Changes nothing.
 
-        Only moments before the present one are due: what is written later always comes behind what was read.
+        Only entries that are scheduled strictly before now are due. So a later write always sorts after this page.
         """
 
     async def change(self, queue: int, changes: Sequence[ReminderChange]) -> None:
-        """Write what became of reminders. An entry with another version stays as it is.
+        """Apply each change whose entry still has the expected version.
 
-        A moment that has passed becomes the present one, so that `due` finds it behind all that it has read.
+        A scheduled time in the past is replaced by the current time, so that the entry sorts after the queue's cursor.
         """
 
     async def page(self, queue: int, begin: int, *, failed: bool) -> ListPage:
-        """Read some entries, the first to be called first; or those that have failed, the latest last."""
+        """Read one page of entries by scheduled time; or with `failed`, of the failed entries, oldest first."""
 
     async def used(self, queues: Sequence[int]) -> Sequence[int]:
-        """Return those of `queues` in which reminders stand. Also compares `now_us` with the store's clock."""
+        """Return those of `queues` that are not empty. Also synchronizes `now_us` with the store's clock."""
 
     async def wait(self, queue: int, seconds: float) -> None:
-        """Wait until `due` should be asked again: at most `seconds`, and less if the queue may have changed."""
+        """Wait until the queue may have changed, but for at most `seconds`."""
 
 
 @runtime_checkable
@@ -176,10 +177,10 @@ class PassesTime(ReminderStore, Protocol):
 
     @property
     def has_clock_per_member(self) -> bool:
-        """True if other members would not see that the clock was set."""
+        """True if `pass_time` does not affect other members."""
 
     def pass_time(self, microseconds: int) -> None:
         """Set the clock forward."""
 
     async def next_us(self) -> int | None:
-        """Read the first moment in all queues. What was due when it was written is not after `now_us` then."""
+        """The earliest scheduled time in all queues. For an entry that was written as due, it is at most `now_us`."""

@@ -1,4 +1,4 @@
-"""StoreClock: the time on the clock of the server that keeps reminders, as this process knows it."""
+"""StoreClock: this process's estimate of the reminder store's clock."""
 
 from __future__ import annotations
 
@@ -10,32 +10,35 @@ from typing import Final
 from dbgrains.reminders.schedule import SECOND_US
 
 SET_BACK_US: Final = 2 * SECOND_US
-"""Difference from which the server's clock counts as set back."""
+"""A step back of at least this much means that the server's clock was set back."""
 
 TICK_US: Final = 1_000
-"""The clock of uvloop has whole milliseconds. So it may run ahead by this much between two readings."""
+"""uvloop's clock has millisecond resolution, so it may run ahead by this much between two readings."""
 
 
 class StoreClock:
-    """Between two answers of the server it runs with the clock of the event loop. It is never ahead of the server,
-    because answers take time. A late answer doesn't set it back: calls with the same delay must keep their order."""
+    """Extrapolates the server's time with the event loop's clock.
+
+    The estimate is never ahead of the server, because responses take time. A slow response does not set it back, so
+    that jobs with the same delay keep their order.
+    """
 
     def __init__(self) -> None:
         self._ahead_us = 0
-        """Time on the server's clock less that of the event loop and one tick, as of the latest answer."""
+        """The server's time minus the event loop's time and one tick, as of the latest response."""
         self._least_us = 0
-        """The latest time that this clock or the server has shown, since the server's clock was last set back."""
+        """The latest time that was returned or received since the server's clock was last set back."""
 
     @property
     def now_us(self) -> int:
         return max(self._least_us, loop_us() + self._ahead_us)
 
     def begin_request(self) -> Callable[[int], None]:
-        """Call this before a request. Returns a function: call that with the time in the server's answer."""
-        return partial(self._note_answer, self.now_us)
+        """Call this before a request. Call the returned function with the server's time from the response."""
+        return partial(self._on_response, self.now_us)
 
-    def _note_answer(self, asked_us: int, server_us: int) -> None:
-        self._least_us = max(self.now_us, server_us) if asked_us - server_us < SET_BACK_US else server_us
+    def _on_response(self, sent_us: int, server_us: int) -> None:
+        self._least_us = max(self.now_us, server_us) if sent_us - server_us < SET_BACK_US else server_us
         self._ahead_us = server_us - loop_us() - TICK_US
 
 

@@ -1,6 +1,6 @@
-"""Times that users give to reminders and to the outbox, checked, in microseconds.
+"""Validates the time arguments of reminders and the outbox, and converts them to microseconds.
 
-`text` begins each error: a ConfigError that names the argument.
+Each function raises a ConfigError that starts with `text` and names the argument.
 """
 
 from __future__ import annotations
@@ -9,25 +9,23 @@ from datetime import UTC, datetime, timedelta
 from typing import Any, Final
 
 from dbgrains.errors import ConfigError
-from dbgrains.reminders.schedule import LATEST, SECOND_US, first_moment, to_us, zone_of
+from dbgrains.reminders.schedule import LATEST, SECOND_US, first_instant, to_us, zone_of
 
 PERIOD_MIN: Final = timedelta(seconds=1)
-"""Shortest distance of due times. What happens more often needs no database: `context.timers`."""
+"""The shortest interval. For more frequent work, use `context.timers`, which needs no database."""
 
 
 def checked_period(every: Any, text: str) -> int:
-    """Distance of due times."""
     if not isinstance(every, timedelta):
         raise ConfigError(f"{text}: every is {every!r:.80}; expected a timedelta, such as timedelta(days=30)")
     if every < PERIOD_MIN:
         raise ConfigError(
-            f"{text}: every is {every}; expected at least {PERIOD_MIN}. For more often there is self.context.timers"
+            f"{text}: every is {every}; expected at least {PERIOD_MIN}. For shorter intervals, use self.context.timers"
         )
     return checked_delay(every, text, "every")
 
 
 def checked_delay(after: Any, text: str, name: str = "after") -> int:
-    """Time from now on."""
     if not isinstance(after, timedelta):
         raise ConfigError(f"{text}: {name} is {after!r:.80}; expected a timedelta, such as timedelta(minutes=15)")
     if after < timedelta(0) or after > LATEST - datetime.now(UTC):
@@ -35,17 +33,17 @@ def checked_delay(after: Any, text: str, name: str = "after") -> int:
     return round(after.total_seconds() * SECOND_US)
 
 
-def checked_moment(name: str, moment: Any, zone: str | None, text: str) -> int:
-    """Moment since 1970. One without a time zone is read on the clock of `zone`."""
+def checked_timestamp(name: str, moment: Any, zone: str | None, text: str) -> int:
+    """Microseconds since 1970. A naive datetime is interpreted in `zone`."""
     if not isinstance(moment, datetime):
         raise ConfigError(f"{text}: {name} is {moment!r:.80}; expected a datetime with a time zone")
     if moment.tzinfo is None:
         if zone is None:
             raise ConfigError(
-                f"{text}: {name} is {moment}, which has no time zone; give it one, or for a reminder zone="
+                f"{text}: {name} is {moment}, which has no time zone; add one, or pass zone= to a reminder"
             )
         try:
-            moment = first_moment(zone_of(zone), moment)
+            moment = first_instant(zone_of(zone), moment)
         except ConfigError as error:
             raise ConfigError(f"{text}: {error}") from error
         except OverflowError as error:

@@ -15,7 +15,7 @@ from dbgrains.errors import ReminderOutdatedError
 from dbgrains.grains.context import GrainBase
 from dbgrains.grains.reentrancy import TurnMode
 from dbgrains.interfaces.state_store import StateTransaction
-from dbgrains.reminders.calls import is_of_later_call
+from dbgrains.reminders.calls import is_queue_call
 from dbgrains.state.block import Block, BlockState, in_block
 from dbgrains.state.changes import Changes
 from dbgrains.state.saved_value import SavedValue, values_used
@@ -94,7 +94,7 @@ class AtomicBlock(Block):
             outermost._failed_saves += saves
             return
         if not isinstance(error, ReminderOutdatedError):
-            is_retried = is_message or (self._turn is not None and is_of_later_call(self._turn))
+            is_retried = is_message or (self._turn is not None and is_queue_call(self._turn))
             self._warn_of_mutations([*saves, *self._failed_saves], is_retried=is_retried)
         if is_message:  # now, or the next call in this turn would save these changes
             self._session.restore_values()

@@ -25,7 +25,7 @@ from dbgrains.grains.codec import PASSES_ARGUMENTS_ON
 from dbgrains.grains.context import GrainBase
 from dbgrains.interfaces.state_store import ReminderWrite, StateTransaction
 from dbgrains.pubsub.messages import TopicMessage
-from dbgrains.reminders.calls import is_acknowledged, is_method, mark_acknowledged, was_called_later
+from dbgrains.reminders.calls import is_acknowledged, is_called_by_queue, is_method, mark_acknowledged
 from dbgrains.state.changes import Changes
 from dbgrains.state.message_notes import MessageCall
 from dbgrains.state.session import session_of
@@ -157,7 +157,7 @@ class Block:
         is_new = True
         if (message := TopicMessage.of(context)) is not None and is_method(type(grain), "on_receive", method):
             is_new = await self._note_message(message, arguments)
-        elif was_called_later(grain, method):
+        elif is_called_by_queue(grain, method):
             await context.system.cluster.reminders.of(context).acknowledge()
         self._deduplication_size = self._changes.size
         return is_new

@@ -78,7 +78,7 @@ async def _set_expiry(context: Any, forget_after: timedelta, due_us: int | None 
     # The reminder fires once. Its plan records the period, for `confirm_expiry` and for imports.
     plan = Plan(FORGET, every_us=delay_us, times=1).as_text()
     await reminders.store.set(grain, FORGET, plan, due_us=due_us, delay_us=delay_us, keep=False)
-    reminders.was_set(grain)
+    reminders.activate_queue_of(grain)
 
 
 def _interval_s(forget_after: timedelta) -> float:

@@ -94,5 +94,5 @@ async def test_time_passes_for_no_other_cluster_in_the_database(postgres: Postgr
 async def test_time_cannot_pass_for_one_of_several_members(postgres: PostgresServer):
     cluster = in_postgres(postgres.dsn, "redis://127.0.0.1:1")  # is never started
 
-    with pytest.raises(ConfigError, match=r"has a clock of its own; expected a Cluster without `redis=`"):
+    with pytest.raises(ConfigError, match=r"has its own clock; expected a Cluster without `redis=`"):
         await cluster.reminders.pass_time(DAY)

@@ -145,7 +145,7 @@ def test_the_log_warns_when_calls_wait_for_a_busy_receiver_for_longer_than_they_
 
     Simulation(Stage(kinds=lambda _: [Printer], extensions=lambda _: [Reminders(call_timeout_s=10)])).run(story)
 
-    assert "stored call waited too long for its turn" in caplog.text
+    assert "job timed out waiting for its turn" in caplog.text
 
 
 def test_calls_that_are_read_while_the_lease_has_lapsed_keep_their_order():

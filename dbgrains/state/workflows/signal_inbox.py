@@ -106,7 +106,7 @@ class SignalInbox:
         )
         if wakeups:
             grain = key_form(context.kind, context.identity)
-            changes.add(Changes(reminders=wakeups, saved=partial(reminders.was_set, grain)))
+            changes.add(Changes(reminders=wakeups, saved=partial(reminders.activate_queue_of, grain)))
         return changes
 
     def _expired(self) -> set[str]:

@@ -343,12 +343,12 @@ async def test_a_method_may_do_without_the_due_time(reminders: Reminders):
         ({"cron": "'0 8 * * *'", "zone": "'Europe/Berln'"}, "did you mean 'Europe/Berlin'"),
         ({"cron": "'0 8 * * *'", "every": "timedelta(days=1)"}, "cron= and every="),
         ({"every": "timedelta(days=1)", "zone": "'Europe/Berlin'"}, "zone= changes nothing"),
-        ({"every": "timedelta(days=1)", "until": "datetime(2020, 1, 1, tzinfo=UTC)"}, "never comes"),
-        ({"cron": "'0 8 * * *'", "until": "datetime(2020, 1, 1, tzinfo=UTC)"}, "never comes"),
+        ({"every": "timedelta(days=1)", "until": "datetime(2020, 1, 1, tzinfo=UTC)"}, "never be due"),
+        ({"cron": "'0 8 * * *'", "until": "datetime(2020, 1, 1, tzinfo=UTC)"}, "never be due"),
         ({"at": "datetime(2030, 1, 1)"}, "no time zone"),
         ({"at": "'tomorrow'"}, "expected a datetime"),
         ({"at": "datetime.max", "zone": "'America/New_York'"}, "at is 9999-12-31 .* out of range"),
-        ({"after": "DAY", "times": "3"}, "times= is for reminders that repeat"),
+        ({"after": "DAY", "times": "3"}, "times= is for recurring reminders"),
         ({"after": "DAY", "missed": "'twice'"}, "expected 'once', 'all' or 'skip'"),
         ({"after": "DAY", "attempts": "0"}, "attempts"),
         ({"after": "DAY", "method": "'expire'"}, "without parentheses"),
@@ -398,7 +398,7 @@ async def test_a_class_may_have_reminders_of_its_own():
 async def test_time_cannot_pass_in_redis_and_the_error_says_where_it_can():
     cluster = Cluster("test", kinds=[Booking], redis="redis://127.0.0.1:1")  # is never started
 
-    with pytest.raises(ConfigError, match=r"has a clock of its own; .* a Cluster without `redis=`"):
+    with pytest.raises(ConfigError, match=r"has its own clock; .* a Cluster without `redis=`"):
         await cluster.reminders.pass_time(DAY)
 
 

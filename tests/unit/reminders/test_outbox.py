@@ -232,7 +232,7 @@ async def test_a_grain_has_a_bounded_number_of_calls(cluster: Cluster, monkeypat
     monkeypatch.setattr(extension, "CALLS_PER_COUNT", 1)
     ada = cluster.grain(Journal, "ada")
 
-    with pytest.raises(OverloadedError, match=r"outbox of journal/ada: 20 calls wait"):
+    with pytest.raises(OverloadedError, match=r"outbox of journal/ada: 20 jobs are pending"):
         for _ in range(30):
             await cluster.outbox.call_later(SECOND, ada.note, "x")
     await cluster.outbox.call(cluster.grain(Journal, "bob").note, "another one")
@@ -309,9 +309,9 @@ class WithoutAnswer(Grain, kind="transfer"):
 @pytest.mark.parametrize(
     ("changed", "given", "text"),
     [
-        (Turned, ["ada", "bob"], "'giver' has another place now: (taker, giver)"),
-        (WithoutGiver, ["ada"], "'taker' has another place now: (taker)"),
-        (WithoutAnswer, ["ada"], "@oneway now"),
+        (Turned, ["ada", "bob"], "'giver' is now in another position: (taker, giver)"),
+        (WithoutGiver, ["ada"], "'taker' is now in another position: (taker)"),
+        (WithoutAnswer, ["ada"], "now a stream or @oneway"),
     ],
 )
 async def test_a_call_stored_for_other_parameters_is_not_made_with_them_confused(
@@ -324,7 +324,7 @@ async def test_a_call_stored_for_other_parameters_is_not_made_with_them_confused
     async with Cluster("two", kinds=[changed]) as two:
         store = two.reminders.store
         await store.set(stored.grain, stored.name, stored.plan, due_us=None, delay_us=0, keep=False)
-        two.reminders.was_set(stored.grain)
+        two.reminders.activate_queue_of(stored.grain)
         await two.reminders.pass_time(timedelta(days=1))
         [kept] = await store.of_grain(stored.grain)
 
@@ -449,7 +449,7 @@ async def test_a_step_that_outlasts_its_attempt_does_not_run_twice(workers: Clus
 async def test_a_call_to_a_kind_that_no_member_has_waits_with_a_warning(workers: Cluster, caplog):
     await workers.outbox.call(workers.grain(Account, "ada").receive_money, 5)
 
-    await until(lambda: "stored call waits for a member with its kind" in caplog.text)
+    await until(lambda: "job waits for a member that hosts its kind" in caplog.text)
     assert len(await workers.reminders.store.of_grain("account/ada")) == 1
 
 
@@ -487,7 +487,7 @@ async def test_results_are_forgotten_although_those_of_older_calls_that_have_fai
         ("large", "2,000,0.. bytes; expected at most 1,000,000. The step has run, and is not repeated", ["large"]),
         ("wrong type", "must be int, got 'text'.* is not repeated", ["wrong type"]),
         ("unreadable", "can't be made twice.* is not repeated", ["receipt"]),
-        ("atomic", "inside a transaction or an atomic step", []),
+        ("atomic", "inside a transaction or `atomic` block", []),
     ],
 )
 async def test_a_step_whose_result_can_not_be_kept_fails_its_call_and_is_not_repeated(

@@ -22,8 +22,8 @@ from dbgrains.reminders.rules import (
     after_skip,
     after_success,
     due_after_step_back,
-    goes_on,
     is_skipped,
+    is_unchanged,
 )
 from dbgrains.reminders.schedule import NEVER_US, SECOND_US
 
@@ -181,7 +181,7 @@ def test_a_next_due_time_that_cannot_be_found_is_looked_for_again_without_anothe
     for step, at_s in ((first, 2), (second, 4)):
         assert (step.due_us, step.at_us) == (moment(0), moment(at_s))
         assert (step.progress.done, step.progress.called, step.progress.headers) == (5, True, HEADERS)
-        assert "no time zone" in step.progress.error
+        assert "unknown time zone" in step.progress.error
     known = replace(ATLANTIS, zone="Europe/Berlin")
     found = after_success(known, second.progress, second.due_us, second.at_us)
     assert isinstance(found, Next)
@@ -223,7 +223,7 @@ def test_a_reminder_that_is_set_again_in_the_same_way_goes_on(
 ):
     first_us = None if first_s is None else moment(first_s)
 
-    assert goes_on(plan(), progress, moment(0), first_us, is_starting=is_starting) is expected
+    assert is_unchanged(plan(), progress, moment(0), first_us, is_starting=is_starting) is expected
 
 
 def test_a_reminder_of_the_start_of_its_grain_is_kept_when_it_is_over():

@@ -189,8 +189,8 @@ def test_equal_distances_are_counted_from_a_due_time():
         ("every day", "UTC", "five fields"),
         ("0," * 600 + "0 8 * * *", "UTC", "1,209 characters; expected at most 1,000"),
         ("0 8 * * *", "Europe/Berln", "did you mean 'Europe/Berlin'"),
-        ("0 8 * * *", "", "no time zone"),
-        ("0 8 * * *", "../etc/passwd", "no time zone"),
+        ("0 8 * * *", "", "unknown time zone"),
+        ("0 8 * * *", "../etc/passwd", "unknown time zone"),
     ],
 )
 def test_what_cannot_be_read_is_refused_by_name(cron: str, zone: str, named: str):

@@ -193,7 +193,7 @@ async def test_a_name_may_have_any_characters(reminders: Reminders):
     assert (await account(reminders).seen())[0] == 1
 
 
-@pytest.mark.parametrize(("in_step", "named"), [(False, "async with atomic"), (True, "no reminder has called")])
+@pytest.mark.parametrize(("in_step", "named"), [(False, "async with transaction"), (True, "not called by a reminder")])
 async def test_only_the_call_of_a_reminder_can_be_acknowledged(reminders: Reminders, in_step: bool, named: str):
     with pytest.raises(GrainError, match=named):
         await account(reminders).acknowledge(in_step=in_step)
@@ -207,7 +207,7 @@ async def test_reminders_that_are_kept_elsewhere_are_refused_in_a_step():
 
     found = Reminders(Elsewhere())
     async with Cluster(name="test", lookup=SingleNodeIdentityLookup(), kinds=[Account], extensions=[found]):
-        with pytest.raises(GrainError, match="kept elsewhere") as error:
+        with pytest.raises(GrainError, match="not stored in the database") as error:
             await account(found).open()
 
         assert error.value.type_name == "ConfigError"
