@@ -22,8 +22,11 @@ from dbgrains.json_api.calls import install_json_calls
 from dbgrains.json_api.host_service import HostService
 from dbgrains.management.member.operator import install_operator_service
 from dbgrains.pubsub.topics import Topics
+from dbgrains.rebalancing.always_running import AlwaysRunning
+from dbgrains.rebalancing.balancer import Balancer
 from dbgrains.reminders.extension import Reminders
 from dbgrains.state.search.find import install_search
+from dbgrains.versioning.plugin import Versioning
 
 if TYPE_CHECKING:
     from dbgrains.backends.redis.client.opening import RedisAccess
@@ -39,6 +42,7 @@ _RedisStore = TypeVar("_RedisStore", bound=_UsesRedis)
 
 def install_builtins(cluster: CoreCluster) -> None:
     """Plug in the capabilities that need no configuration. Call it after the extensions have added their kinds."""
+    cluster._hooks.node_plugins += [Versioning, AlwaysRunning, Balancer]
     install_operator_service(cluster)
     host_service = HostService(cluster)
     install_json_calls(cluster, host_service)

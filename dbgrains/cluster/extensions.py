@@ -18,9 +18,12 @@ from dbgrains.util.failure_text import failure_fields, repr_of
 from dbgrains.util.tasks import ends_task
 
 if TYPE_CHECKING:
+    from dbgrains.actor.process import Process
     from dbgrains.cluster.cluster import CoreCluster
     from dbgrains.cluster.node import Node
     from dbgrains.interfaces.plugins import ExtensionOf
+    from dbgrains.membership.member_list import TopologyChanged
+    from dbgrains.messaging.dispatcher import Dispatcher
 
 EXTENSION_SHARE: Final = 0.25
 """Fraction of `shutdown_timeout_s` that each extension gets to stop, and that queued calls get to start."""
@@ -34,14 +37,17 @@ log = get_logger(__name__)
 class Hooks:
     """Callbacks of capabilities. Each list is called in order."""
 
-    on_node: list[Callable[[Node], None]] = field(default_factory=list)
-    """Called with each new incarnation before it starts. The place to add a `NodePlugin`."""
+    node_plugins: list[Callable[[Node], NodePlugin]] = field(default_factory=list)
+    """Called with each new incarnation before it starts."""
+
+    services: dict[str, Process] = field(default_factory=dict)
+    """Processes that a member registers under these names from its start to its shutdown, also while it rejoins."""
 
     on_open: list[Callable[[], Awaitable[None]]] = field(default_factory=list)
     """Awaited on each join, after the lookup has started and before the first grain can activate. Grains may activate
     before extensions have started, so the stores that they need are opened here."""
 
-    on_close: list[Callable[[], Awaitable[None]]] = field(default_factory=list)
+    on_close: list[Callable[[], Awaitable[object]]] = field(default_factory=list)
     """Awaited at shutdown, after the extensions have detached and before the connections close."""
 
     pinned: list[Callable[[str], bool]] = field(default_factory=list)
@@ -49,10 +55,22 @@ class Hooks:
 
 
 class NodePlugin:
-    """Base class for the part of a capability that lives as long as one incarnation. Append it to `Node.plugins`."""
+    """Base class for the part of a capability that lives as long as one incarnation."""
+
+    def start(self, dispatcher: Dispatcher) -> None:
+        """Called when the node can serve calls, before other members know of it."""
 
     def joined(self) -> None:
         """Called when the node has joined the cluster."""
+
+    def topology_changed(self, change: TopologyChanged) -> None:
+        """Called before the node reacts to the change."""
+
+    def contracts_changed(self) -> None:
+        """Called when the contracts that this process uses, or those of the members, may have changed."""
+
+    async def stop(self) -> None:
+        """Called when the node has left, even if it never started."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -86,6 +104,12 @@ class ExtensionHost:
         self._cluster = cluster
         self._started: list[ExtensionOf[Any]] = []
 
+    def register_services(self) -> None:
+        cluster = self._cluster
+        if cluster.remote is not None and not cluster.is_client:
+            for name, service in cluster._hooks.services.items():
+                cluster.system.registry.add(name, service)
+
     async def start(self) -> None:
         for extension in self._cluster.extensions:
             self._started.append(extension)  # also stopped if its start fails halfway
@@ -101,6 +125,8 @@ class ExtensionHost:
         await self._call(self._cluster.extensions, "detach", "extension failed to detach")
         for close in self._cluster._hooks.on_close:
             await close()
+        for name in self._cluster._hooks.services:
+            self._cluster.system.registry.remove(name)
 
     async def _call(self, extensions: Sequence[object], method: str, failed: str) -> None:
         name, limit_s = self._cluster.name, self._cluster.config.shutdown_timeout_s * EXTENSION_SHARE

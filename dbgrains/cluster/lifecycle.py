@@ -142,6 +142,7 @@ class Lifecycle:
             raise
 
     async def _start(self) -> None:
+        self._extensions.register_services()
         node = await self._cluster._join(self._former_ids)
         await self._extensions.start()
         if self.state is ClusterState.STARTING:

@@ -48,7 +48,8 @@ class HostService(Process):
         self.handlers: dict[type, tuple[Action, Callable[[Any], Awaitable[object]]]] = {}
         """For each request type, the permission that it needs and the function that serves it."""
         self._work = TaskSet(log, "request of another process failed")
-        cluster._serve(HOST_SERVICE, self, self._work.close)
+        cluster._hooks.services[HOST_SERVICE] = self
+        cluster._hooks.on_close.append(self._work.close)
 
     def post_user(
         self, message: Any, sender: Sender = None, headers: Headers | None = None, deadline: float | None = None

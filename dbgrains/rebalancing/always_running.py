@@ -1,15 +1,15 @@
-"""AlwaysRunning: starts the grains that a kind names in `always`, without a call, and again when their member is lost.
+"""AlwaysRunning: activates the grains that a kind lists in `always`, at the start and after their member fails.
 
-The newest member that hosts a kind looks after these grains, wherever they run: during a deployment its list counts,
-and the lists of older members don't. It calls each of them now and then, which starts those that run nowhere. When that
-member leaves, the next one goes on.
+The newest member that hosts a kind is responsible for these grains, wherever they run, so during a rolling upgrade the
+new version's list applies. It calls each grain periodically, which activates those that are not running. When that
+member leaves, the next newest takes over.
 
 Such a grain works in a background task, and can stay active after that task has stopped: the task crashed, or it saw
-`may_act` turn false during a database outage. Each member deactivates those of its own grains, so that they are
-restarted like any that runs nowhere.
+`may_act` turn false during a database outage. Each member deactivates its own grains in that state, so that they are
+reactivated like any that is not running.
 
-The strategy of such a kind is `LeastActivationsStrategy` by default, so the grains are spread. `balancer` spreads them
-again when members have joined.
+These kinds use `LeastActivationsStrategy` by default, which spreads the grains. `balancer` spreads them again after
+members have joined.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from dbgrains.cluster.extensions import NodePlugin
 from dbgrains.errors import DbgrainsError
 from dbgrains.model.identity import ClusterIdentity
 from dbgrains.model.topology import by_age
@@ -25,45 +26,44 @@ from dbgrains.util.backoff import backoff_s
 if TYPE_CHECKING:
     from dbgrains.activation.activation import GrainCell
     from dbgrains.cluster.node import Node
-    from dbgrains.messaging.client import RequestPath
 
 SETTLED_S: Final = 3.0
-"""Members that start together wait until none has come for this long. Otherwise the first one would get all grains."""
+"""The time without a new member before the first activation. Otherwise the first member would get all grains."""
 
 SETTLED_MAX_S: Final = 10.0
 
-LOOK_S: Final = 5.0
-"""Interval at which the grains are called, besides each time that the members change."""
+CHECK_INTERVAL_S: Final = 5.0
+"""The interval between checks. A change in the membership also triggers one."""
 
-AT_ONCE_MAX: Final = 100
-"""Grains that are called at the same time."""
+CONCURRENCY_MAX: Final = 100
+"""The maximum number of concurrent activations."""
 
-PAUSE_MIN_S: Final = 1.0
+BACKOFF_MIN_S: Final = 1.0
 
-PAUSE_MAX_S: Final = 60.0
-"""Longest pause before a grain that failed to start is tried again. Pauses double up to it."""
+BACKOFF_MAX_S: Final = 60.0
+"""The maximum backoff after a grain failed to activate."""
 
 
-class AlwaysRunning:
-    """Looks after the grains of one incarnation's kinds that always run."""
+class AlwaysRunning(NodePlugin):
+    """Keeps the always-running grains of one incarnation's kinds active."""
 
-    def __init__(self, node: Node, requests: RequestPath) -> None:
+    def __init__(self, node: Node) -> None:
         self._node = node
-        self._requests = requests
         self._now = node.system.clock.now
         self._failures: dict[ClusterIdentity, _Failures] = {}
 
-    async def run(self) -> None:
-        """Keep the grains running. Runs until cancelled."""
+    def joined(self) -> None:
+        if any(kind.always for kind in self._node.kinds.values()):
+            self._node.activator.run_until_closed(self._run(), "dbgrains always running")
+
+    async def _run(self) -> None:
         node = self._node
-        if not any(kind.always for kind in node.kinds.values()):
-            return
         await node.members.settled(SETTLED_S, SETTLED_MAX_S)
         while True:
             changed = node.members.on_next_change()
             self._deactivate_stalled()
-            await self._look()
-            await asyncio.wait((changed,), timeout=LOOK_S)
+            await self._activate_missing()
+            await asyncio.wait((changed,), timeout=CHECK_INTERVAL_S)
             changed.cancel()
 
     def _deactivate_stalled(self) -> None:
@@ -83,8 +83,8 @@ class AlwaysRunning:
                 node.system.summary.warning(event, {"identity": identity}, error, member=node.member.id, kind=kind)
                 node.activator.passivate(cell)
 
-    async def _look(self) -> None:
-        """Call the grains of those kinds of which this is the newest member."""
+    async def _activate_missing(self) -> None:
+        """Call the grains of each kind of which this member is the newest host."""
         node = self._node
         for name, kind in node.kinds.items():
             newest = max((member.id for member in node.topology.hosting(name)), key=by_age, default="")
@@ -92,22 +92,24 @@ class AlwaysRunning:
                 continue
             active = node.activator.kinds[name].active
             due = [identity for identity in kind.always if identity not in active and self._is_due(name, identity)]
-            for first in range(0, len(due), AT_ONCE_MAX):
-                await asyncio.gather(*(self.start(name, identity) for identity in due[first : first + AT_ONCE_MAX]))
+            for first in range(0, len(due), CONCURRENCY_MAX):
+                await asyncio.gather(
+                    *(self._activate(name, identity) for identity in due[first : first + CONCURRENCY_MAX])
+                )
 
     def _is_due(self, kind: str, identity: str) -> bool:
         failures = self._failures.get(ClusterIdentity(kind, identity))
         return failures is None or self._now() >= failures.next_attempt_at
 
-    async def start(self, kind: str, identity: str) -> None:
-        """Start a grain if it runs nowhere. After a failure the next attempt comes later each time."""
+    async def _activate(self, kind: str, identity: str) -> None:
+        """Activate a grain if it is not running, and back off after a failure."""
         node, name = self._node, ClusterIdentity(kind, identity)
         try:
-            await self._requests.get(identity, kind)
+            await node.cluster.get(identity, kind)
         except DbgrainsError as error:
             times = 1 + (self._failures[name].times if name in self._failures else 0)
             random = node.system.random.random()
-            pause_s = backoff_s(times - 1, first_s=PAUSE_MIN_S, max_s=PAUSE_MAX_S, jitter=0.5, random=random)
+            pause_s = backoff_s(times - 1, first_s=BACKOFF_MIN_S, max_s=BACKOFF_MAX_S, jitter=0.5, random=random)
             self._failures[name] = _Failures(times, self._now() + pause_s)
             node.system.summary.warning(
                 "grain that always runs did not start",
@@ -135,7 +137,7 @@ def _task_failure(cell: GrainCell) -> BaseException | None:
 
 
 class _Failures(NamedTuple):
-    """Failed attempts in a row to start a grain."""
+    """The consecutive failed activations of a grain."""
 
     times: int
     next_attempt_at: float

@@ -1,13 +1,13 @@
-"""Balancer: hands grains over to members that have clearly fewer, after members have joined or left.
+"""Balancer: migrates idle grains to members that have significantly fewer, after members have joined or left.
 
-Each member decides for itself, by the counts in the heartbeats of the others. It goes through its activations of one
-kind after the other, and ends some that are idle at this moment. They start on the next member at once, and their
-callers are sent on (`Activator.hand_over`). The strategy of the kind names that member, as it does for a grain that
-starts. So weights and zones count, and a grain that has its place already stays there. `rebalancing/rules` has the
-rules.
+Each member decides on its own, from the activation counts in the other members' heartbeats. It scans its activations of
+each kind and deactivates some that are idle. They are activated on the new member immediately, and their callers are
+redirected (`Activator.hand_over`). The kind's placement strategy chooses that member, as it does for a new activation,
+so weights and zones apply and a grain that is already where it belongs does not move. `rebalancing/rules` has the
+thresholds.
 
-This is for the database lookup. With the partition lookup grains stay where they are when members join, which is a
-reason to choose it, and the consistent-hash lookup has a place for each identity.
+This applies only to the database lookup. The partition lookup deliberately leaves grains in place when members join,
+and the consistent-hash lookup has a fixed location for each identity.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ import asyncio
 from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Final
 
+from dbgrains.cluster.extensions import NodePlugin
 from dbgrains.errors import DbgrainsError
 from dbgrains.logger import get_logger
 from dbgrains.membership.heartbeat import MemberState
@@ -26,8 +27,8 @@ from dbgrains.rebalancing.rules import (
     RELIEF_S,
     UNEVEN,
     UNEVEN_MIN,
-    QuietTime,
-    Transfers,
+    MigrationWindow,
+    StabilityTimer,
     has_clearly_more,
     next_relief,
     share_of,
@@ -41,110 +42,107 @@ if TYPE_CHECKING:
     from dbgrains.activation.activation import GrainCell
     from dbgrains.activation.hosted_kind import HostedKind
     from dbgrains.cluster.node import Node
-    from dbgrains.interfaces.plugins import IdentityLookup
-    from dbgrains.messaging.client import RequestPath
+    from dbgrains.membership.member_list import TopologyChanged
     from dbgrains.model.topology import Member
 
 ROUND_S: Final = 0.2
 
 PASS_S: Final = 5.0
-"""Time between two passes through the activations of a kind, for those that were busy. It doubles when none could be
-handed over, up to `PASS_MAX_S`."""
+"""The interval between scans of a kind's activations, which retry the ones that were busy. It doubles up to
+`PASS_MAX_S` while no grain can be migrated.
+"""
 
 PASS_MAX_S: Final = 300.0
 
-LOOKED_AT_MAX: Final = 200
-"""Activations that are looked at in one round, which takes two milliseconds."""
+SCAN_BATCH_MAX: Final = 200
+"""The number of activations scanned in one round, which takes two milliseconds."""
 
 GOSSIP_ROUNDS: Final = 4
-"""Rounds of gossip after which all members have a heartbeat."""
+"""The number of gossip rounds until a heartbeat has reached all members."""
 
 FAILED_S: Final = 30.0
-"""Pause after an error, such as one of a strategy."""
+"""The backoff after an error, such as an exception in a placement strategy."""
 
 log = get_logger(__name__)
 
 
-class Balancer:
-    """Evens out the load of one member, for one incarnation."""
+class Balancer(NodePlugin):
+    """Rebalances the grains of one incarnation."""
 
-    def __init__(
-        self, node: Node, lookup: IdentityLookup, requests: RequestPath, is_subscribed: Callable[[str], bool]
-    ) -> None:
-        """`is_subscribed` tells whether the actor with this local id is subscribed to a topic."""
+    def __init__(self, node: Node) -> None:
         self._node = node
-        self._lookup = lookup
-        self._requests = requests
-        self._is_subscribed = is_subscribed
         self._now = node.system.clock.now
-        self._quiet = QuietTime(self._now())
+        self._stability = StabilityTimer(self._now())
         self._uneven: dict[str, UnevenKind] = {}
-        """Kinds of which another member has clearly fewer grains."""
-        self._processor: Callable[[], float] | None = getattr(node.system.clock, "processor", None)
-        """Processor time that the event loop has used."""
+        """The kinds of which another member has significantly fewer grains."""
+        self._cpu_time: Callable[[], float] | None = getattr(node.system.clock, "processor", None)
+        """Returns the CPU time that the event loop has used."""
         self._measured = self._now(), 0.0
-        """Time of the latest measurement, and what it was."""
+        """The time and the CPU time of the last measurement."""
 
-    def members_changed(self, *, has_left: bool) -> None:
-        """Wait again until the members have not changed for a while."""
-        self._quiet.members_changed(self._now(), has_left=has_left)
-        self._uneven.clear()
+    def joined(self) -> None:
+        node = self._node
+        if node.config.balance_per_s and not node.uses_views:
+            node.activator.run_until_closed(self._run(node.config.balance_per_s), "dbgrains balancer")
 
-    async def run(self) -> None:
-        """Hand over grains where needed. Runs until cancelled."""
-        per_s = self._node.config.balance_per_s
-        if not per_s:
-            return
+    def topology_changed(self, change: TopologyChanged) -> None:
+        """Pause until the membership is stable again. Flapping members are ignored, or they would prevent that."""
+        now = self._now()
+        if not all(self._node.flapping.includes(member, now) for member in (*change.joined, *change.left)):
+            self._stability.members_changed(now, has_left=bool(change.left))
+            self._uneven.clear()
+
+    async def _run(self, per_s: float) -> None:
         bucket = TokenBucket(per_s, max(1, round(per_s * ROUND_S)))
-        self._measured = self._now(), 0.0 if self._processor is None else self._processor()
+        self._measured = self._now(), 0.0 if self._cpu_time is None else self._cpu_time()
         while True:
             await asyncio.sleep(ROUND_S)
             try:
-                self._take_relief()
-                if self._is_calm():
+                self._adjust_relief()
+                if self._is_stable():
                     for hosted in self._node.activator.kinds.values():
-                        self._even_out(hosted, bucket)
-            except Exception as error:  # noqa: BLE001  a strategy is code of the application
-                log.error("load not evened out", member=self._node.member.id, **failure_fields(error))
+                        self._rebalance(hosted, bucket)
+            except Exception as error:  # noqa: BLE001  a strategy is application code
+                log.error("rebalancing failed", member=self._node.member.id, **failure_fields(error))
                 await asyncio.sleep(FAILED_S)
 
-    def _is_calm(self) -> bool:
-        """True if all members are there and well, and the database answers."""
+    def _is_stable(self) -> bool:
+        """True if the membership is stable, all members are healthy, and the database is reachable."""
         node = self._node
         members = node.members
-        if len(members.topology) < 2 or not self._quiet.is_over(self._now()) or members.suspected:
+        if len(members.topology) < 2 or not self._stability.is_over(self._now()) or members.suspected:
             return False
         beats = [node.gossiper.machine.heartbeat_of(member.id) for member in members.topology.members]
         return (
             all(beat is not None and beat.state is MemberState.ACTIVE for beat in beats)
-            and not getattr(self._lookup, "trouble", "")
+            and not getattr(node.cluster.lookup, "trouble", "")
             and not members.unreachable
         )
 
-    def _take_relief(self) -> None:
-        """Let other members have some grains while this one is much busier."""
+    def _adjust_relief(self) -> None:
+        """Measure CPU use, and reduce this member's weight while it is much busier than the others."""
         began, before_s = self._measured
-        if self._processor is None or (now := self._now()) < began + RELIEF_S:
+        if self._cpu_time is None or (now := self._now()) < began + RELIEF_S:
             return
         node, machine = self._node, self._node.gossiper.machine
-        self._measured = now, self._processor()
+        self._measured = now, self._cpu_time()
         heartbeat = node.heartbeat
         heartbeat.busy = (self._measured[1] - before_s) / (now - began)
-        if not self._is_calm():
+        if not self._is_stable():
             return
         beats = [machine.heartbeat_of(member.id) for member in node.topology.members if member.id != node.member.id]
-        others = [beat.busy for beat in beats if beat is not None and beat.busy]  # released versions don't tell
+        others = [beat.busy for beat in beats if beat is not None and beat.busy]  # 0 until measured
         relief = next_relief(heartbeat.relief, heartbeat.busy, others)
         if relief == heartbeat.relief:
             return
         heartbeat.relief = relief
         what = "this member is much busier than others" if relief else "this member takes its whole share again"
-        text = f"takes {1 - relief:.0%} of its share of grains; it uses {heartbeat.busy:.0%} of a processor"
+        text = f"takes {1 - relief:.0%} of its share of grains; it uses {heartbeat.busy:.0%} of a CPU core"
         node.notify(what, text)
         log.info(what, member=node.member.id, busy=round(heartbeat.busy, 2), relief=round(relief, 2))
 
-    def _even_out(self, hosted: HostedKind, bucket: TokenBucket) -> None:
-        """Hand over some grains of a kind, if another member has clearly fewer."""
+    def _rebalance(self, hosted: HostedKind, bucket: TokenBucket) -> None:
+        """Migrate some grains of a kind if another member has significantly fewer."""
         node, name, now = self._node, hosted.name, self._now()
         if hosted.kind.stays or not hosted.active or len(hosts := node.topology.hosting(name)) < 2:
             return
@@ -157,76 +155,76 @@ class Balancer:
 
         unwanted = {node.member.id, *node.flapping.ids(now)}
         others = [host.id for host in hosts if host.id not in unwanted]
-        fewer = [id_ for id_ in others if has_fewer(id_) and node.contract_check.is_same(id_, name)]
+        fewer = [id_ for id_ in others if has_fewer(id_) and node.has_same_contract(id_, name)]
         uneven = self._uneven.get(name)
         if not fewer:
             if uneven is not None:
                 del self._uneven[name]
-                self._tell_even(hosted, uneven, counts)
+                self._report_balanced(hosted, uneven, counts)
             return
         if uneven is None:
             uneven = self._uneven[name] = UnevenKind()
         gossip = node.config.gossip
         for id_ in fewer:
-            if id_ not in uneven.transfers:
-                uneven.transfers[id_] = Transfers(gossip.heartbeat_interval_s + GOSSIP_ROUNDS * gossip.interval_s)
+            if id_ not in uneven.windows:
+                uneven.windows[id_] = MigrationWindow(gossip.heartbeat_interval_s + GOSSIP_ROUNDS * gossip.interval_s)
 
-        def takes_more(id_: str) -> bool:
-            transfers = uneven.transfers[id_]
-            # The other members hand over as much to that one as this one does.
-            return transfers.has_room(now) and has_fewer(id_, transfers.uncounted(now) * (len(hosts) - 1))
+        def accepts_more(id_: str) -> bool:
+            window = uneven.windows[id_]
+            # Assume that every other host migrates as many grains to that member as this one does.
+            return window.has_capacity(now) and has_fewer(id_, window.uncounted(now) * (len(hosts) - 1))
 
-        def tell_end() -> None:
+        def report_stuck() -> None:
             if len(hosted.active) >= UNEVEN_MIN and any(has_fewer(id_, by=UNEVEN) for id_ in fewer):
-                self._tell_uneven(hosted, counts)
+                self._report_unbalanced(hosted, counts)
             else:
-                self._tell_even(hosted, uneven, counts)
+                self._report_balanced(hosted, uneven, counts)
 
-        ready = {id_ for id_ in fewer if takes_more(id_)}
+        ready = {id_ for id_ in fewer if accepts_more(id_)}
         if not ready or bucket.wait_s(now):
             return
-        for cell in uneven.next_cells(hosted, now, tell_end):
+        for cell in uneven.next_cells(hosted, now, report_stuck):
             to = node.choose_member(name, cell.identity) if self._may_move(cell, now) else None
             if to is None or to.id not in ready:
                 continue
             bucket.take(now)
-            self._hand_over(cell, to, uneven)
-            if not takes_more(to.id):
+            self._migrate(cell, to, uneven)
+            if not accepts_more(to.id):
                 ready.remove(to.id)
             if not ready or bucket.wait_s(now):
                 return
 
-    def _hand_over(self, cell: GrainCell, to: Member, uneven: UnevenKind) -> None:
-        node, hosted, transfers = self._node, cell.hosted, uneven.transfers[to.id]
-        uneven.handed_over += 1
-        transfers.begin()
-        node.activator.hand_over(cell, to, node.config.pid_cache_ttl_s)  # callers remember its place for so long
-        start = self._start_there(hosted, cell.identity, to, transfers)
+    def _migrate(self, cell: GrainCell, to: Member, uneven: UnevenKind) -> None:
+        node, hosted, window = self._node, cell.hosted, uneven.windows[to.id]
+        uneven.migrated += 1
+        window.begin()
+        node.activator.hand_over(cell, to, node.config.pid_cache_ttl_s)  # as long as callers cache its location
+        start = self._activate_migrated(hosted, cell.identity, to, window)
         node.activator.run_until_closed(start, f"dbgrains start {hosted.name}")
 
-    async def _start_there(self, hosted: HostedKind, identity: str, to: Member, transfers: Transfers) -> None:
-        """Start a grain that was handed over, before its callers need it. It goes on here if that fails."""
+    async def _activate_migrated(self, hosted: HostedKind, identity: str, to: Member, window: MigrationWindow) -> None:
+        """Activate a migrated grain before its callers need it. If that fails, it can be reactivated here."""
         try:
-            pid = await self._requests.get(identity, hosted.name)
+            pid = await self._node.cluster.get(identity, hosted.name)
         except DbgrainsError as error:
-            transfers.end(self._now(), has_arrived=False)
+            window.end(self._now(), has_arrived=False)
             hosted.failures.pop(identity, None)
             self._node.system.summary.warning(
-                "grain did not start where it was handed over",
+                "migrated grain failed to activate",
                 {"identity": identity, "error": str(error)},
                 member=self._node.member.id,
                 peer=to.id,
                 kind=hosted.name,
             )
         else:
-            transfers.end(self._now(), has_arrived=pid.member_id == to.id)  # a faulty version sends it to an older one
+            window.end(self._now(), has_arrived=pid.member_id == to.id)  # a faulty version redirects it
 
     def _may_move(self, cell: GrainCell, now: float) -> bool:
-        """True if an activation can end without a loss, and was not handed over to this member just now."""
+        """True if the activation can be deactivated without losing anything, and has not just migrated here."""
         kind, config = cell.hosted.kind, self._node.config
         return (
             (
-                cell.created_at < self._quiet.changed_at + JOINED_S / 2
+                cell.created_at < self._stability.changed_at + JOINED_S / 2
                 or cell.created_at < now - config.pid_cache_ttl_s  # see `Activator.hand_over`
             )
             and cell.is_idle
@@ -236,23 +234,23 @@ class Balancer:
                 or (
                     not cell.has_dependents
                     and kind.may_move(getattr(cell.actor, "grain", None))
-                    and not self._is_subscribed(cell.id)
+                    and not any(pins(cell.id) for pins in self._node.cluster._hooks.pinned)
                 )
             )
         )
 
-    def _tell_even(self, hosted: HostedKind, uneven: UnevenKind, counts: Mapping[str, int]) -> None:
-        if handed_over := uneven.handed_over - uneven.told:
-            uneven.told = uneven.handed_over
-            text = f"{handed_over} grains of kind {hosted.name} were handed over to members with fewer"
+    def _report_balanced(self, hosted: HostedKind, uneven: UnevenKind, counts: Mapping[str, int]) -> None:
+        if migrated := uneven.migrated - uneven.reported:
+            uneven.reported = uneven.migrated
+            text = f"{migrated} grains of kind {hosted.name} were migrated to members with fewer"
             self._node.notify("load evened out", text)
             log.info(
-                "load evened out", member=self._node.member.id, kind=hosted.name, handed_over=handed_over,
+                "load evened out", member=self._node.member.id, kind=hosted.name, handed_over=migrated,
                 left=len(hosted.active), others=sorted(counts.values()),
             )  # fmt: skip
 
-    def _tell_uneven(self, hosted: HostedKind, counts: Mapping[str, int]) -> None:
-        why = "its grains are busy, would forget something elsewhere, or belong here by their strategy"
+    def _report_unbalanced(self, hosted: HostedKind, counts: Mapping[str, int]) -> None:
+        why = "its grains are busy, would lose in-memory data by migrating, or belong here by their strategy"
         text = f"has {len(hosted.active)} grains of kind {hosted.name}, far more than another member: {why}"
         self._node.notify("load stays uneven", text)
         log.info(
@@ -262,33 +260,33 @@ class Balancer:
 
 
 class UnevenKind:
-    """Kind of which this member has clearly more grains than another one."""
+    """The progress of rebalancing one kind of which this member has too many grains."""
 
     def __init__(self) -> None:
-        self.handed_over = 0
-        self.told = 0
-        """Grains that had been handed over when operators were told last."""
-        self.transfers: dict[str, Transfers] = {}
-        """Grains on their way to each other member, by its id."""
+        self.migrated = 0
+        self.reported = 0
+        """The value of `migrated` at the last report to operators."""
+        self.windows: dict[str, MigrationWindow] = {}
+        """The migrations to each other member, by member ID."""
         self._cells: list[GrainCell] = []
-        """Activations that were not looked at in this pass."""
+        """The activations that the current scan has not reached yet."""
         self._next_pass_at = 0.0
         self._pause_s = PASS_S
-        self._handed_over_before = -1
-        """Grains that had been handed over when this pass began."""
+        self._migrated_before = -1
+        """The value of `migrated` when the current scan started."""
 
     def next_cells(self, hosted: HostedKind, now: float, on_stuck: Callable[[], None]) -> Iterator[GrainCell]:
-        """Go on through the activations, some in each round. After the last one the next pass begins.
+        """Yield the next batch of the current scan, or start a new scan if one is due.
 
-        `on_stuck` is called after the first of the passes in which no grain could be handed over.
+        `on_stuck` is called after the first of consecutive scans that migrated no grain.
         """
         if not self._cells and now >= self._next_pass_at:
-            is_stuck = self.handed_over == self._handed_over_before
+            is_stuck = self.migrated == self._migrated_before
             if is_stuck and self._pause_s == PASS_S:
                 on_stuck()
             self._pause_s = min(PASS_MAX_S, 2 * self._pause_s) if is_stuck else PASS_S
-            self._handed_over_before = self.handed_over
+            self._migrated_before = self.migrated
             self._cells = list(hosted.active.values())
             self._next_pass_at = now + self._pause_s
-        for _ in range(min(len(self._cells), LOOKED_AT_MAX)):
+        for _ in range(min(len(self._cells), SCAN_BATCH_MAX)):
             yield self._cells.pop()

@@ -16,7 +16,7 @@ from __future__ import annotations
 import asyncio
 import json
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
@@ -135,8 +135,8 @@ class ContractCheck:
         return newer.intersection(self._node.kinds)
 
     def _is_as_newest(self, kind: str) -> bool:
-        known = (member.id for member in self._node.topology.members if kind in self._fingerprints_of(member.id))
-        return self.is_same(max(known, key=by_age), kind)
+        known = (member.id for member in self._node.topology.members if kind in self._node.fingerprints_of(member.id))
+        return self._node.has_same_contract(max(known, key=by_age), kind)
 
     def _note_roll_back(self) -> None:
         """Tell operators when a member with this version has joined after members with another one."""
@@ -184,7 +184,7 @@ class ContractCheck:
         return (
             mine is not None
             and mine.methods.get(method.attribute) is method  # a second class for a kind is not compared
-            and self._fingerprints_of(member_id).get(method.kind) == mine.fingerprint
+            and self._node.fingerprints_of(member_id).get(method.kind) == mine.fingerprint
         )
 
     def members_without(self, method: GrainMethod) -> frozenset[str]:
@@ -195,17 +195,12 @@ class ContractCheck:
         found = {
             member.id: self._known.get(_Question(kind, fingerprint, mine.fingerprint))
             for member in self._node.topology.hosting(kind)
-            if (fingerprint := self._fingerprints_of(member.id).get(kind)) is not None
+            if (fingerprint := self._node.fingerprints_of(member.id).get(kind)) is not None
         }
         return frozenset(id for id, known in found.items() if known is not None and method.name in known.missing)
 
     def _contract(self, kind: str) -> GrainContract | None:
         return next((contract for contract in self._contracts() if contract.kind == kind), None)
-
-    def is_same(self, member_id: str, kind: str) -> bool:
-        """True if a member is known to have the same contract as this one for a kind that both host."""
-        contract = self._node.kinds[kind].contract
-        return contract is None or self._fingerprints_of(member_id).get(kind) == contract.fingerprint
 
     def _questions(self) -> list[tuple[str, _Question]]:
         """Members and kinds whose fingerprint differs from the one in this process."""
@@ -215,13 +210,9 @@ class ContractCheck:
             (member.id, _Question(kind, theirs, mine[kind].fingerprint))
             for member in node.topology.members
             if member.id != node.member.id
-            for kind, theirs in self._fingerprints_of(member.id).items()
+            for kind, theirs in self._node.fingerprints_of(member.id).items()
             if kind in mine and mine[kind].fingerprint != theirs
         ]
-
-    def _fingerprints_of(self, member_id: str) -> Mapping[str, str]:
-        said = self._node.gossiper.machine.published(member_id, GossipKeys.CONTRACTS)
-        return said.by_kind if isinstance(said, Fingerprints) else {}
 
     async def _ask(self) -> None:
         """Ask for unknown contracts, one after the other. Any member with a fingerprint can describe its contract."""

@@ -267,7 +267,7 @@ class TestBadInput:
     async def test_a_member_that_has_too_much_to_say_of_itself_is_refused(self, diary):
         proud = alone(diary, config=ClusterConfig(labels={"story": "once upon a time " * 20_000}))
 
-        with pytest.raises(ConfigError, match=r"cannot join 'shop': its heartbeat has some \d+ bytes, at most 262144"):
+        with pytest.raises(ConfigError, match=r"cannot join 'shop': its heartbeat has about \d+ bytes, .* is 262144"):
             await proud.start_member()
 
         assert proud.state is ClusterState.STOPPED
@@ -456,7 +456,7 @@ class TestMembers:
     async def test_a_process_that_no_member_can_connect_to_does_not_join_and_is_told_its_address(
         self, diary, lookup, monkeypatch
     ):
-        monkeypatch.setattr("dbgrains.cluster.node.REACHED_WITHIN_S", 0.5)
+        monkeypatch.setattr("dbgrains.cluster.join.REACHED_WITHIN_S", 0.5)
         site = MemorySite(lookup=lookup)
         async with cluster_of(1, kinds=kinds(diary), messages=MESSAGES, site=site) as fixture:
             parts = site.parts()
@@ -491,7 +491,7 @@ class TestMembers:
                 name="test", provider=parts.provider, lookup=parts.lookup, transport=parts.transport,
                 config=ClusterConfig.for_tests(),
             )  # fmt: skip
-            monkeypatch.setattr("dbgrains.cluster.node.Hello", partial(Hello, protocol_min=8, protocol_max=9))
+            monkeypatch.setattr("dbgrains.cluster.join.Hello", partial(Hello, protocol_min=8, protocol_max=9))
 
             with pytest.raises(HandshakeError) as info:
                 await newer.start_member()

@@ -10,6 +10,7 @@ from dbgrains import Cluster, ClusterConfig, Grain, KindsDiffer, Outcome, Serial
 from dbgrains.management.member.operator import DescribeMember, MemberDescription, ask_member
 from dbgrains.model.contract import differences
 from dbgrains.testing.cluster_fixture import cluster_of
+from dbgrains.versioning.plugin import Versioning
 from tests.integration.typed_grains import caller_in
 from tests.integration.worlds import LEASE
 from tests.waiting import until
@@ -122,7 +123,7 @@ async def test_members_that_mean_different_things_by_a_kind_say_what_does_not_fi
         assert (found.member_id, found.kind) == (new.member_id, "cart")
         assert found.differences == ("cart.total: the result is integer here and string there",)
         assert [(one.member_id, one.differences) for one in seen_by_client] == [(new.member_id, found.differences)]
-        await until(lambda: len(new.system.cluster._node.contract_check.differences()) == 2)
+        await until(lambda: len(new.system.cluster._node.plugin(Versioning).contracts.differences()) == 2)
         told = await ask_member(cluster.client, old.member, DescribeMember(), MemberDescription, 10.0)
         assert told.differences == [f"{new.member_id}: {found.differences[0]}"]
 
@@ -151,7 +152,7 @@ async def test_a_member_that_cannot_tell_its_contract_is_asked_a_few_times_and_l
         first = cluster.members[0]
         seen = reports_of(first)
         new = await cluster.add_member([New])
-        check = first.system.cluster._node.contract_check
+        check = first.system.cluster._node.plugin(Versioning).contracts
 
         await until(lambda: new.member_id in {m.id for m in first.member_list.members})
         await until(lambda: check._asking is None and check._questions())

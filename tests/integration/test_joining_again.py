@@ -130,7 +130,7 @@ async def test_a_call_waits_for_the_process_no_longer_than_its_caller_does():
         give_up(web)
 
         with pytest.raises(
-            RequestTimeoutError, match=r"not start; last: .* is no member any more: it was silent"
+            RequestTimeoutError, match=r"not start; last: .* is no longer a member: it was silent"
         ) as late:
             await web.grain(Room, "a", timeout=0.05).say("too late")
 
@@ -176,7 +176,7 @@ async def test_a_process_joins_again_however_long_its_database_is_away_and_its_c
         monkeypatch.setattr(InMemoryProvider, "start", start_if_there)
         give_up(web)
 
-        with pytest.raises(StorageUnavailableError, match="cannot join again without its database") as refused:
+        with pytest.raises(StorageUnavailableError, match="cannot rejoin without its database") as refused:
             await web.grain(Room, "a", timeout=30.0).say("too early")
         await until(lambda: len(attempts) > 4)
         is_away = False

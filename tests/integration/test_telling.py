@@ -115,7 +115,7 @@ async def test_a_grain_publishes_without_a_pause_while_the_member_of_the_topic_i
 
 
 async def test_one_way_calls_for_which_a_leaving_member_has_no_time_run_on_another_one(monkeypatch):
-    monkeypatch.setattr("dbgrains.cluster.node.OTHERS_LEAVE_WITHIN_S", 0.0)
+    monkeypatch.setattr("dbgrains.cluster.leave.OTHERS_LEAVE_WITHIN_S", 0.0)
     async with cluster_of(2, kinds=[Busy]) as cluster:
         busy = cluster.members[0].grain(Busy, "b")
         await busy.note(0)

@@ -10,6 +10,7 @@ from dbgrains import ClusterConfig, Grain, reentrant
 from dbgrains.testing.simulation.simulation import SimulatedMember, Simulation, Stage
 from dbgrains.testing.simulation.storm import quiet
 from dbgrains.versioning import contract_check
+from dbgrains.versioning.plugin import Versioning
 from tests.daily import daily
 from tests.simulation.told import events_of, logged
 
@@ -55,7 +56,7 @@ def test_a_grain_moves_after_its_turn_although_that_is_long_and_others_wait_for_
 
 def is_outdated(member: SimulatedMember) -> bool:
     """True if the dashboard names the member as one with an older version."""
-    return bool(member.cluster._running_node("test").contract_check.outdated_kinds())
+    return bool(member.cluster._running_node("test").plugin(Versioning).contracts.outdated_kinds())
 
 
 def test_operators_see_a_roll_back_and_which_members_are_still_to_be_replaced():

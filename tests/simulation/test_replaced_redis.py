@@ -53,7 +53,7 @@ def test_no_grain_runs_twice_when_a_registration_runs_out_on_the_old_primary_onl
         assert (a.id != first_id) is is_left_out
 
     async def renew_now(cluster) -> None:
-        await cluster._node._ordered.withdraw()  # reports the member as it is
+        await cluster._node.ordered_provider.withdraw()  # reports the member as it is
 
     sim = Simulation(stage_with(lookup))
     with quiet():

@@ -19,6 +19,7 @@ from dbgrains.grains.reentrancy import TurnMode
 from dbgrains.management.member.activation import awaited_by, last_awaited, turn_name, waiting_count
 from dbgrains.management.member.messages import KINDS_MAX, ROWS_MAX, ActivityReport, KindRow, TopicRow, TurnRow
 from dbgrains.version import __version__
+from dbgrains.versioning.plugin import Versioning
 
 if TYPE_CHECKING:
     from dbgrains.actor.system import ActorSystem
@@ -66,7 +67,7 @@ def report_activity(
         storage_latency_s=getattr(cluster.lookup, "latency_s", None),
         figures=_figures(cluster),
         topics=_topics(cluster),
-        outdated_kinds=node.contract_check.outdated_kinds()[:KINDS_MAX],
+        outdated_kinds=node.plugin(Versioning).contracts.outdated_kinds()[:KINDS_MAX],
     )
 
 

@@ -48,6 +48,7 @@ from dbgrains.model.identity import ClusterIdentity, check_name
 from dbgrains.remote.handshake import Lane
 from dbgrains.util.failure_text import failure_fields, text_of
 from dbgrains.util.tasks import TaskSet
+from dbgrains.versioning.plugin import Versioning
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -215,8 +216,9 @@ OPERATOR: Final[Slot[OperatorService]] = Slot("operator service")
 def install_operator_service(cluster: CoreCluster) -> None:
     service = OperatorService(cluster)
     OPERATOR.fill(cluster, service)
-    cluster._serve(OPERATOR_SERVICE, service, service.close)
-    cluster._hooks.on_node.append(lambda node: node.plugins.append(service))
+    cluster._hooks.services[OPERATOR_SERVICE] = service
+    cluster._hooks.node_plugins.append(lambda _: service)
+    cluster._hooks.on_close.append(service.close)
     if cluster.remote is not None:
         for cls in MESSAGES:
             cluster.remote.serializers.register(cls, f"dbgrains.operator.{cls.__name__}")
@@ -297,7 +299,7 @@ class OperatorService(Process, NodePlugin):
                     activations={name: len(hosted.active) for name, hosted in node.activator.kinds.items()},
                     differences=[
                         f"{one.member_id}: {text}"
-                        for one in node.contract_check.differences()
+                        for one in node.plugin(Versioning).contracts.differences()
                         for text in one.differences
                     ],
                 )

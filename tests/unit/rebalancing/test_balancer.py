@@ -26,7 +26,7 @@ def test_passes_stay_frequent_while_grains_are_handed_over():
     passes = []
     for now in range(60):
         if list(uneven.next_cells(hosted, now, lambda: None)):
-            uneven.handed_over += 1
+            uneven.migrated += 1
             passes.append(now)
 
     assert len(passes) == 60 / PASS_S

@@ -10,8 +10,8 @@ from dbgrains.rebalancing.rules import (
     REPLACED_S,
     TRIED_AGAIN_S,
     TRIED_FIRST,
-    QuietTime,
-    Transfers,
+    MigrationWindow,
+    StabilityTimer,
     has_clearly_more,
     next_relief,
     share_of,
@@ -30,7 +30,7 @@ def test_twice_the_weight_is_twice_the_fair_share():
 
 
 def test_grains_may_move_sooner_after_a_member_was_added_than_after_one_was_replaced():
-    quiet = QuietTime(0.0)
+    quiet = StabilityTimer(0.0)
     quiet.members_changed(100.0, has_left=False)
     assert [quiet.is_over(100.0 + after) for after in (JOINED_S - 1, JOINED_S)] == [False, True]
 
@@ -39,17 +39,17 @@ def test_grains_may_move_sooner_after_a_member_was_added_than_after_one_was_repl
     assert [quiet.is_over(205.0 + after) for after in (REPLACED_S - 1, REPLACED_S)] == [False, True]
 
 
-def fill(transfers: Transfers, now: float) -> int:
+def fill(transfers: MigrationWindow, now: float) -> int:
     """Hand over as many grains as may be on their way, and return their number."""
     count = 0
-    while transfers.has_room(now):
+    while transfers.has_capacity(now):
         transfers.begin()
         count += 1
     return count
 
 
 def test_a_member_on_which_grains_do_not_start_gets_few_and_is_tried_again_later():
-    transfers = Transfers(2.0)
+    transfers = MigrationWindow(2.0)
     assert fill(transfers, 0.0) == TRIED_FIRST
 
     for _ in range(TRIED_FIRST):
@@ -61,7 +61,7 @@ def test_a_member_on_which_grains_do_not_start_gets_few_and_is_tried_again_later
 
 
 def test_the_more_grains_arrive_the_more_follow():
-    transfers = Transfers(2.0)
+    transfers = MigrationWindow(2.0)
 
     for _ in range(fill(transfers, 0.0)):
         transfers.end(0.0, has_arrived=True)
@@ -70,7 +70,7 @@ def test_the_more_grains_arrive_the_more_follow():
 
 
 def test_a_grain_is_uncounted_until_heartbeats_had_time_to_show_it():
-    transfers = Transfers(2.0)
+    transfers = MigrationWindow(2.0)
     transfers.begin()
     assert transfers.uncounted(10.0) == 1
 

@@ -1,0 +1,167 @@
+"""LeaveProcedure: undoes the steps of a join in reverse order, within `shutdown_timeout_s`.
+
+For a member that has fully joined, a graceful shutdown runs these steps:
+
+1. Announce that it is leaving, so that no more grains are placed here.
+2. Deactivate the grains (the drain).
+3. Deregister from the provider, and stop serving calls.
+4. Stop the lookup, which releases the leases, and then gossip.
+
+A step that fails or times out is logged, and the next one still runs.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from dbgrains.activation.catalog import stop_serving_grain_names
+from dbgrains.activation.deactivate import drain, drop, fence
+from dbgrains.cluster.phase import JoinPolicy, Phase
+from dbgrains.logger import get_logger
+from dbgrains.membership.heartbeat import MemberState
+from dbgrains.messaging.relay import close_relay
+from dbgrains.util.failure_text import failure_fields
+
+if TYPE_CHECKING:
+    from dbgrains.cluster.health import Watchdog
+    from dbgrains.cluster.node import Node
+    from dbgrains.interfaces.plugins import ClusterProvider, OrderedProvider
+    from dbgrains.model.topology import Member
+
+OTHERS_LEAVE_WITHIN_S: Final = 1.0
+"""The time for the announcements of members that were shut down together with this one to arrive."""
+
+MIN_STEP_S: Final = 0.25
+"""The minimum timeout of each step, even if the shutdown deadline has passed."""
+
+MOVING_REPLIES_MAX_S: Final = 3.0
+"""The time for a grain's pending replies when a lookup moves it off a leaving member. The lookup drops it after 5 s."""
+
+AFTER_DRAIN_MAX_S: Final = 0.5
+"""The end of the shutdown timeout that is reserved for releasing the lease, so that other members can take over the
+remaining grains immediately."""
+
+AFTER_DRAIN_SHARE: Final = 0.05
+"""Limits `AFTER_DRAIN_MAX_S` to this fraction of a short timeout."""
+
+log = get_logger(__name__)
+
+
+class LeaveProcedure:
+    """A stack of named undo steps, which `JoinProcedure` fills."""
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self._steps: list[tuple[str, Callable[[], Awaitable[None]]]] = []
+        self._deadline: float | None = None
+
+    def push(self, name: str, undo: Callable[[], Awaitable[None]]) -> None:
+        self._steps.append((name, undo))
+
+    def push_provider(self, provider: ClusterProvider) -> None:
+        """Add the provider's steps. A member stays registered during its drain, so that new members can find it."""
+        node = self._node
+        ordered = node.ordered_provider if node.uses_views and not node.is_client else None
+
+        async def stop_provider() -> None:
+            if ordered is not None:  # without the registration, others activate the grains that outlasted the drain
+                fence(node.activator, node.activator.closed or "it leaves the cluster")
+            await provider.stop(graceful=self._is_graceful)
+
+        self._steps.insert(len(self._steps) if node.is_client else -1, ("provider", stop_provider))
+        if ordered is not None:
+            self.push("withdrawal", partial(self._withdraw, ordered))
+
+    def discard(self, *names: str) -> None:
+        self._steps = [step for step in self._steps if step[0] not in names]
+
+    async def run(self) -> None:
+        node = self._node
+        self._deadline = node.clock.now() + node.config.shutdown_timeout_s
+        if self._is_graceful:
+            self.push("announcement", self._announce)
+        else:
+            await drop(node.activator, node.activator.closed or "the member stops without leaving")
+        while self._steps:
+            name, undo = self._steps.pop()
+            timeout_s = max(MIN_STEP_S, self._deadline - node.clock.now())
+            try:
+                async with asyncio.timeout(timeout_s):
+                    await undo()
+            except TimeoutError:
+                log.warning("stopping took too long", what=name, budget_s=round(timeout_s, 3), **node.log_fields)
+            except Exception as error:  # noqa: BLE001  the remaining steps must still run
+                log.error("stopping failed", what=name, **node.log_fields, **failure_fields(error))
+
+    def reply_deadline(self) -> float | None:
+        """The deadline for the pending replies of a grain that the lookup moves away. None unless leaving."""
+        now = self._node.clock.now()
+        return None if self._deadline is None else now + min(MOVING_REPLIES_MAX_S, (self._deadline - now) / 3)
+
+    @property
+    def _is_graceful(self) -> bool:
+        return self._node.phase is Phase.LEAVING
+
+    async def _announce(self) -> None:
+        node = self._node
+        if not node.is_client and node.gossiper.is_running:
+            node.heartbeat.state = MemberState.LEAVING
+            node.gossiper.announce()
+            node.gossiper.register(None)
+
+    async def _withdraw(self, provider: OrderedProvider) -> None:
+        """Publish a view in which this member hosts nothing, so that its grains are handed over while it is listed."""
+        node = self._node
+        if self._is_graceful and any(member.id != node.member.id for member in node.view.topology.members):
+            node.member = replace(node.member, kinds=frozenset())
+            await provider.withdraw()
+
+    async def drain(self) -> None:
+        node, now, deadline = self._node, self._node.clock.now(), self._deadline
+        assert deadline is not None
+        # A lookup that uses views determines the next host itself.
+        successor = self._successor if self._is_graceful and node.policy is JoinPolicy.DATABASE else None
+        until = deadline - min(AFTER_DRAIN_MAX_S, AFTER_DRAIN_SHARE * (deadline - now))
+        if self._is_graceful:
+            node.activator.may_be_last = partial(self._may_be_last, now + OTHERS_LEAVE_WITHIN_S)
+        await drain(node.activator, "it leaves the cluster", until, successor)
+        has_peers = self._is_graceful and any(member.id != node.member.id for member in node.members.members)
+        await node.activator.one_way_calls.close(until - node.clock.now() if has_peers else 0.0)
+
+    def _may_be_last(self, known_at: float, kind: str) -> bool:
+        """True if no other host of `kind` is known to stay. Before `known_at`, any of them may be leaving too."""
+        node = self._node
+        others = (member.id for member in node.topology.hosting(kind) if member.id != node.member.id)
+        return node.clock.now() < known_at or all(map(node.gossiper.has_announced_leaving, others))
+
+    def _successor(self, kind: str, identity: str) -> Member | None:
+        chosen = self._node.choose_member(kind, identity)
+        return None if chosen is None or chosen.id == self._node.member.id else chosen
+
+    async def stop_serving(self) -> None:
+        stop_serving_grain_names(self._node.system.registry)
+        close_relay(self._node.system.registry)
+
+    async def stop_lookup(self) -> None:
+        try:
+            await self._node.cluster.lookup.stop()
+        finally:
+            self._node.release_services()
+
+    async def stop_gossip(self, watchdog: Watchdog) -> None:
+        node = self._node
+        try:
+            if self._is_graceful and not node.is_client:
+                node.heartbeat.state = MemberState.LEFT
+                node.gossiper.announce()
+        finally:
+            node.cluster.gossip.attach(None)
+            for plugin in node.plugins:
+                await plugin.stop()
+            watchdog.stop()
+            node.heartbeat.stop()
+            await node.gossiper.stop()

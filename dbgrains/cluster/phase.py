@@ -1,0 +1,38 @@
+"""The phases of an incarnation, and the policies by which it joins and leaves."""
+
+from __future__ import annotations
+
+from enum import Enum, auto
+
+
+class Phase(Enum):
+    """The state of a `Node`. The last three are final: the node keeps them after it has stopped."""
+
+    JOINING = auto()
+    JOINED = auto()
+    LEAVING = auto()
+    """Shutting down gracefully."""
+    ABORTING = auto()
+    """Stopping without an announcement, as a crash would."""
+    LOST = auto()
+    """Evicted by the other members, or its lease is gone."""
+
+    @property
+    def is_member(self) -> bool:
+        return self in (Phase.JOINING, Phase.JOINED)
+
+
+class JoinPolicy(Enum):
+    """The authority that decides which member owns an identity. It follows from the lookup and the provider."""
+
+    DATABASE = auto()
+    """Records in the lookup's database. A member that joins takes nothing over, so it may join first and verify
+    afterwards that it is reachable."""
+
+    ORDERED_VIEWS = auto()
+    """The provider's sequence of views, backed by a lease on each registration. The provider verifies reachability
+    before it registers a member. Leaving takes two views: one in which the member hosts nothing, and one without it."""
+
+    UNORDERED_VIEWS = auto()
+    """Each member's own list. Grains move to a member as soon as it gossips that it is active, so it must verify
+    reachability before that. After a partition, the members themselves decide which side survives."""
