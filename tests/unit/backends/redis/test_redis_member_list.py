@@ -371,7 +371,7 @@ def test_after_the_last_member_was_lost_the_next_one_does_not_wait(server: Serve
 
 
 def test_a_list_of_the_first_release_goes_on_with_its_number(server: Server, tmp_path: Path):
-    server.folder = unpack("0.1.0", tmp_path) / "dbgrains/backends/redis/lua/membership"
+    server.folder = unpack("0.1.0", tmp_path) / "dbgrains/providers/redis_scripts"
     before = opened(server, "ab")
 
     server.folder = SCRIPTS
@@ -383,7 +383,7 @@ def test_a_list_of_the_first_release_goes_on_with_its_number(server: Server, tmp
 def test_a_member_that_takes_the_place_of_the_only_one_of_the_first_release_does_not_wait(
     server: Server, tmp_path: Path
 ):
-    server.folder = unpack("0.1.0", tmp_path) / "dbgrains/backends/redis/lua/membership"
+    server.folder = unpack("0.1.0", tmp_path) / "dbgrains/providers/redis_scripts"
     before = opened(server, "a")
     server.leave("a")
 
