@@ -325,7 +325,7 @@ class GrainCell(ActorCell):
     def start_headers(self) -> Headers | None:
         """The headers of the oldest call that waits for the start that runs in the current turn."""
         step = self.transition
-        return step.parked[0][2] if step is not None and step.parked else None
+        return None if step is None or step.oldest is None else step.oldest[2]
 
     def waits_for(self, headers: Headers) -> bool:
         """True if any turn of this activation awaits the call with these headers."""
@@ -437,7 +437,9 @@ class GrainCell(ActorCell):
 
     @property
     def has_pending_replies(self) -> bool:
-        return super().has_pending_replies or self._activator.one_way_calls.holds_back((self.kind, self.identity))
+        return super().has_pending_replies or self._activator.outbound.one_way_calls.holds_back(
+            (self.kind, self.identity)
+        )
 
     @property
     def has_follow_ups(self) -> bool:
@@ -502,14 +504,14 @@ class GrainCell(ActorCell):
             self._activator.stopping.renew_time(self)  # if it was late, its end has the full time
 
     def _stops_later(self) -> bool:
-        return self._activator.stopping.lets_answer(self)
+        return self._activator.stopping.keeps_draining(self)
 
     async def _stop(self) -> None:
         stopping = self._activator.stopping
         stopping.cell_stopping(self)
         if not self.may_act:
             with suppress(asyncio.CancelledError):  # the lease is lost, or the time for stopping is over
-                await stopping.lease_decided(self)
+                await stopping.wait_for_lease(self)
         await super()._stop()
 
     async def _stop_children(self) -> None:
@@ -522,11 +524,11 @@ class GrainCell(ActorCell):
 
     def refuse_queued(self) -> None:
         if self.box is not None:
-            self._activator.stopping.take_over(self, self.box.drain(), first=True)
+            self._activator.stopping.requeue(self, self.box.drain(), first=True)
         super().refuse_queued()
 
     def _refuse(self, item: Queued) -> None:
-        self._activator.stopping.take_over(self, [item], first=False)
+        self._activator.stopping.requeue(self, [item], first=False)
 
 
 class TypedCell(GrainCell):
@@ -667,7 +669,7 @@ class TypedCell(GrainCell):
                 if (refusal := method.refusal(message)) is not None:  # the caller may know a newer class
                     sender.fail(refusal)
                     return
-                send_on = partial(self._activator.send_on, self.kind, self.identity, message, headers)
+                send_on = partial(self._activator.resend_oneway, self.kind, self.identity, message, headers)
                 accepted = OnewaySender(sender, method.accepted, send_on)
                 self.post_user(message, accepted, headers)
                 accepted.accept()
@@ -834,7 +836,7 @@ class TypedCell(GrainCell):
         """
         message, sender = self._message, self._keep_sender()
         if isinstance(message, CallMessage) and message.method.oneway and type(sender) is not OnewaySender:
-            self._activator.send_on(self.kind, self.identity, message, self._headers)
+            self._activator.resend_oneway(self.kind, self.identity, message, self._headers)
         elif isinstance(sender, ReplyTo):
             sender.fail(self.not_started_fenced())
 

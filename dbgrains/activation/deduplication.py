@@ -1,67 +1,49 @@
-"""Idempotency keys: an activation runs each key once, and repeats the answer.
+"""Deduplication by idempotency key: an activation runs each key once, and replays the reply.
 
-A caller that does not know whether its request ran may send it again with the same key. The activation then repeats the
-first answer, or lets the second request wait for the run that is still going on. Errors are remembered as well, except
-those that say that the request was not started, or with which the method asks for another attempt.
+A caller that does not know whether its request ran may retry it with the same key. The duplicate gets the cached reply,
+or waits for the run that is in progress. Errors are cached too, unless the request did not start or the method marked
+the error as retryable.
 
-A key stands for one call with its arguments. Another call with the same key is refused: its caller would take the first
-answer for its own. So is another message that is sent or published with the key, unless it comes from a producer: that
-leaves out the messages that were withdrawn when it publishes a batch again.
+A key belongs to one call and its arguments. A different call or message with the same key is rejected, because its
+caller would mistake the cached reply for its own. Batching producers send no digest: they omit cancelled messages when
+they retry a batch.
 
-The memory is bounded by count, size and time, and ends with the activation. State that must survive an activation
-belongs into fenced storage.
-
-Of a key that begins with `WHILE_RUNNING` no answer is remembered: only requests that come during the run share it.
+The cache is limited by count, size and age, and is lost when the grain is deactivated. Deduplication across activations
+must use the grain's stored state.
 """
 
 from __future__ import annotations
 
 import asyncio
-import re
-from array import array
-from collections import OrderedDict, deque
-from collections.abc import Callable, Collection, MutableMapping, Sequence
-from enum import Enum
-from functools import lru_cache, partial
-from hashlib import sha256
+from collections.abc import Callable, MutableMapping
 from math import inf
-from types import BuiltinMethodType, MappingProxyType, MethodType
 from typing import Any, Final, TypeAlias, cast
 from weakref import WeakValueDictionary
-
-import msgspec
 
 from dbgrains.actor.future import Future
 from dbgrains.actor.pid import PID
 from dbgrains.actor.process import Headers, ReplyTo, comes_from_a_turn, has_changed_nothing
 from dbgrains.errors import DbgrainsError, FencedError, GrainError, NoReplyError, Outcome, OverloadedError, RequestError
-from dbgrains.logger import get_logger
-from dbgrains.remote.serializer import Serializers
-from dbgrains.serialization.annotations import field_names
-from dbgrains.serialization.message_copy import FIXED, copied
-from dbgrains.serialization.plain import exact
-from dbgrains.serialization.pydantic_api import is_model
-from dbgrains.serialization.tree import dump
-
-log = get_logger(__name__)
+from dbgrains.serialization.message_copy import copied
 
 DIGEST_HEADER: Final = "dbgrains-idempotency-digest"
-"""Header with a digest of messages, or of the body of a web request, to tell those with the same key apart."""
+"""Carries a digest of the message or of an HTTP request body, to detect a reused key."""
 
-ANSWERS_BYTES_MAX: Final = 8 * 1024 * 1024
-"""Size of the answers that an activation remembers. Of older ones it knows only that the call has run."""
+REPLY_BYTES_MAX: Final = 8 * 1024 * 1024
+"""Total size of the replies that one activation caches. For older calls it records only that they ran."""
 
 WHILE_RUNNING: Final = "dbgrains-while-running "
+"""Prefix of keys whose reply is not cached. Only duplicates that arrive during the run share its reply."""
 
 Digest: TypeAlias = tuple[bytes, bytes | str] | str | None
-"""Two for a call of a method, of which one must match: see `CallMessage.digest`. None matches each."""
+"""A method call has two digests, of which one must match: see `CallMessage.digest`. None matches anything."""
 
 
 class IdempotencyCache:
-    """Runs of one activation by idempotency key."""
+    """The running and completed calls of one activation, by idempotency key."""
 
     __slots__ = (
-        "_bytes", "_call_later", "_count_max", "_ended", "_forgotten_until", "_now", "_overdue", "_running", "_timer",
+        "_bytes", "_call_later", "_count_max", "_ended", "_evicted_until", "_now", "_overdue", "_running", "_timer",
         "copy", "is_closed", "new_future", "ttl_s",
     )  # fmt: skip
 
@@ -75,7 +57,7 @@ class IdempotencyCache:
         copy: Callable[[object], object] = copied,
     ) -> None:
         self.copy = copy
-        """Copies an answer, also one that only a codec of the application can copy."""
+        """Copies a reply, with its custom codec if it has one."""
         self.new_future = new_future
         self._count_max = count_max
         self.ttl_s = ttl_s
@@ -84,11 +66,11 @@ class IdempotencyCache:
         self._timer: asyncio.TimerHandle | None = None
         self._running: dict[str, _Run] = {}
         self._overdue: MutableMapping[str, _Run] = {}
-        """Runs that take no room any more. Each is known for as long as some code has it, and so may still answer."""
+        """Abandoned runs that no longer count against the limit. Held weakly: as long as they can still reply."""
         self._ended: dict[str, _Run] = {}
-        """Requests that were answered, in the order in which they have ended."""
-        self._forgotten_until = -inf
-        """End time of the newest run that was forgotten."""
+        """Completed runs, oldest first."""
+        self._evicted_until = -inf
+        """When the most recently evicted run had completed."""
         self._bytes = 0
         self.is_closed = False
 
@@ -103,76 +85,75 @@ class IdempotencyCache:
         *,
         has_lease: bool = False,
     ) -> ReplyTo | None:
-        """Return the receiver for the answer of a new run; None if no run is needed.
+        """Register a request. Returns the reply target of a new run, or None if `sender` was answered or joined a run.
 
-        None: `sender` was answered, or waits for a run that is going on. The caller posts a new run without a deadline,
-        because later requests with the same key may wait longer. The run is `abandoned` when the deadlines of all its
-        callers have passed, and then need not start. `digest` is that of the call with its arguments.
+        Post a new run without a deadline, because a duplicate may have a later one. The run is `abandoned`, and need
+        not start, once the deadlines of all its callers have passed.
 
-        `queued_count` messages wait for the activation. They don't count as running: the mailbox and its line bound
-        them, and keep their order.
+        `queued_count` is the number of the activation's queued messages. They do not count as running, because the
+        mailbox has its own limit and must keep their order.
 
-        `unsure_since` is the time at which the call was made, if it may have run before. It is refused if its key may
-        have been forgotten since: each run would push out the key of the next such call.
+        `unsure_since` is when the call was first sent, if it may already have run. The call is rejected if its key may
+        have been evicted since. Otherwise each second run would evict the key of the next retry.
 
-        `has_lease`: the activation may act. A remembered FencedError is final then, because no other one takes over.
+        `has_lease` makes a cached FencedError final, because no other activation is about to take over.
         """
-        self._forget_old()
+        self._evict_expired()
         run = self._running.get(key) or self._ended.get(key) or self._overdue.get(key)
         if run is not None and key.startswith(WHILE_RUNNING) and run.drop_if_withdrawn():
-            run = None  # a new run goes to the end of the mailbox, behind earlier calls that were sent again
+            run = None  # a new run goes to the end of the mailbox, after earlier calls that were retried
         if run is not None:
             if _differ(digest, run.digest):
-                sender.fail(_used_otherwise())
+                sender.fail(_key_reused())
             elif has_lease and run.was_fenced:
                 text = (
-                    "this call has run while its grain had no lease, so its answer was withheld; it was not run again"
+                    "this call ran while its grain had no valid lease, so its reply was withheld; it was not run again"
                 )
                 sender.fail(RequestError(text, outcome=Outcome.MAY_HAVE_RUN))
             else:
                 run.join(sender, deadline)
             return None
-        if unsure_since <= self._forgotten_until:
+        if unsure_since <= self._evicted_until:
             text = (
-                f"this call may have run before it was sent again, and its grain remembers only {self._count_max} keys "
+                f"this call may have run before it was retried, and its grain caches only {self._count_max} keys "
                 f"for {self.ttl_s:g} s (ClusterConfig.idempotency_count_max, idempotency_ttl_s); it was not run again"
             )
             sender.fail(RequestError(text, outcome=Outcome.MAY_HAVE_RUN))
             return None
         running_count = len(self._running) - queued_count
         if running_count >= self._count_max and not self._set_overdue_aside():
-            sender.fail(OverloadedError(f"{running_count} requests with an idempotency key are running here already"))
+            sender.fail(OverloadedError(f"{running_count} requests with an idempotency key are already running here"))
             return None
-        # Take over a run that an ended activation has left. To wrap it would add a layer with each activation.
+        # Adopt a run that the previous activation left queued. Wrapping it would add a layer per activation.
         is_taken_over = type(sender) is _Run and sender.move_to(self, key)
         run = self._running[key] = cast("_Run", sender) if is_taken_over else _Run(self, key, sender, deadline, digest)
         return run
 
-    def ended(self, run: _Run, *, is_remembered: bool) -> None:
-        """Called by a run that has ended. One that is not remembered runs again with the next request."""
+    def ended(self, run: _Run, *, is_cached: bool) -> None:
+        """Called by a run that has completed. Unless `is_cached`, the next request with its key runs again."""
         if self._running.pop(run.key, None) is None:
             self._overdue.pop(run.key, None)
-        if not is_remembered:
+        if not is_cached:
             return
         if len(self._ended) >= self._count_max:
-            self._make_room()
+            self._evict_oldest()
         self._ended[run.key] = run
         self._bytes += run.size
         for old in self._ended.values():
-            if self._bytes <= ANSWERS_BYTES_MAX:
+            if self._bytes <= REPLY_BYTES_MAX:
                 break
             self._bytes -= old.size
-            old.forget_answer()
+            old.discard_reply()
         if self._timer is None:
-            self._timer = self._call_later(self.ttl_s, self._time_is_over)
+            self._timer = self._call_later(self.ttl_s, self._on_timer)
 
     def forget(self, key: str) -> None:
-        """Let a call with this key run: the last one was answered when it was accepted, and has not begun."""
+        """Let a key run again: its one-way call was acknowledged, but never started."""
         if (run := self._ended.pop(key, None)) is not None:
             self._bytes -= run.size
 
     def close(self) -> None:
-        """Forget everything, because the activation has ended."""
+        """Called when the grain is deactivated."""
         self.is_closed = True
         if self._timer is not None:
             self._timer.cancel()
@@ -183,87 +164,97 @@ class IdempotencyCache:
     def __len__(self) -> int:
         return len(self._running) + len(self._ended)
 
-    def _time_is_over(self) -> None:
+    def _on_timer(self) -> None:
         self._timer = None
-        self._forget_old()
+        self._evict_expired()
         if self._ended:
             left_s = next(iter(self._ended.values())).ended_at + self.ttl_s - self._now()
-            self._timer = self._call_later(max(left_s, 0.01), self._time_is_over)
+            self._timer = self._call_later(max(left_s, 0.01), self._on_timer)
 
-    def _forget_old(self) -> None:
+    def _evict_expired(self) -> None:
         oldest_allowed = self._now() - self.ttl_s
         while self._ended and next(iter(self._ended.values())).ended_at <= oldest_allowed:
-            self._make_room()
+            self._evict_oldest()
 
     def _set_overdue_aside(self) -> bool:
-        """Free the room of runs for which no caller has waited for `ttl_s`: they may never end. False if none."""
+        """Stop counting runs that have had no caller for `ttl_s`, which may never finish. False if there are none."""
         oldest_allowed = self._now() - self.ttl_s
-        keys = [key for key, run in self._running.items() if run.asked_until <= oldest_allowed and run.abandoned]
+        keys = [key for key, run in self._running.items() if run.last_deadline <= oldest_allowed and run.abandoned]
         if keys and not self._overdue:
             self._overdue = WeakValueDictionary()  # only now, because it takes more memory than a dict
         for key in keys:
             self._overdue[key] = self._running.pop(key)
         return bool(keys)
 
-    def _make_room(self) -> None:
-        """Forget the run that has ended first."""
+    def _evict_oldest(self) -> None:
         run = self._ended.pop(next(iter(self._ended)))
         self._bytes -= run.size
-        self._forgotten_until = run.ended_at
+        self._evicted_until = run.ended_at
 
 
 class _Run(ReplyTo):
-    """One run, and the callers that wait for its answer."""
+    """One execution of a call, and the callers that wait for its reply."""
 
     __slots__ = (
-        "_book", "_by_pid", "_error", "_has_begun", "_headers", "_is_dropped", "_is_known", "_reply", "_waiting",
-        "asked_until", "digest", "ended_at", "key", "size",
+        "_by_pid",
+        "_cache",
+        "_error",
+        "_has_begun",
+        "_headers",
+        "_is_dropped",
+        "_is_known",
+        "_reply",
+        "_waiting",
+        "digest",
+        "ended_at",
+        "key",
+        "last_deadline",
+        "size",
     )  # fmt: skip
 
     def __init__(
-        self, book: IdempotencyCache, key: str, sender: ReplyTo, deadline: float | None, digest: Digest
+        self, cache: IdempotencyCache, key: str, sender: ReplyTo, deadline: float | None, digest: Digest
     ) -> None:
         self.key = key
         self.digest = digest
         self.size = 0
-        """Bytes of the answer, as far as it has some."""
+        """The size of an encoded or string reply, in bytes."""
         self.ended_at = 0.0
-        """0 while it is going on."""
-        self.asked_until = deadline or book.now()
-        """The last deadline of its callers."""
-        self._book = book
+        """0 while it is running."""
+        self.last_deadline = deadline or cache.now()
+        self._cache = cache
         self._waiting = [(sender, deadline)]
         self._has_begun: bool | None = None
-        """Has the meaning of `Future.has_begun`, and is passed on to all callers."""
+        """Like `Future.has_begun`. Changes are forwarded to all callers."""
         self._is_dropped = False
-        """True if a new run has replaced this one. It may still be in the mailbox, and must not begin."""
+        """True if a new run has replaced this one. It may still be in the mailbox, and must not start."""
         self._is_known = False
-        """True if the receiver remembers the key itself."""
+        """True if the receiver deduplicates the key itself."""
         self._reply: object = None
         self._headers: Headers | None = None
         self._error: DbgrainsError | None = None
         self._by_pid: Future | None = None
-        """Takes an answer that is sent to `pid()`."""
+        """Receives a reply that is sent to `pid()`."""
 
-    def move_to(self, book: IdempotencyCache, key: str) -> bool:
-        """Become a run of the next activation, if this is the run of `key` that an ended one has left waiting."""
-        if self.key != key or self.ended_at or not self._book.is_closed:
+    def move_to(self, cache: IdempotencyCache, key: str) -> bool:
+        """Move to the cache of the next activation, if the previous one left this run of `key` queued."""
+        if self.key != key or self.ended_at or not self._cache.is_closed:
             return False
-        self._book = book
+        self._cache = cache
         return True
 
     def drop_if_withdrawn(self) -> bool:
-        """End this run if it waits for its turn, and no caller does any more. Returns whether it has."""
+        """Fail this run if it is still queued and all its callers have gone. Returns whether it did."""
         if self._has_begun is not False or not self.abandoned:
             return False
         self._is_dropped = True
-        self.fail(RequestError("the call was withdrawn, and has come again", outcome=Outcome.NOT_STARTED))
+        self.fail(RequestError("the call was cancelled, and a retry has replaced it", outcome=Outcome.NOT_STARTED))
         return True
 
     def join(self, sender: ReplyTo, deadline: float | None) -> None:
         if not self.ended_at:
             self._waiting.append((sender, deadline))
-            self.asked_until = max(self.asked_until, deadline or self._book.now())
+            self.last_deadline = max(self.last_deadline, deadline or self._cache.now())
             if self._has_begun is False:
                 sender.queued()
             else:
@@ -271,20 +262,20 @@ class _Run(ReplyTo):
         elif self._error is not None:
             sender.fail(self._error.again())
         else:
-            sender.reply(self._book.copy(self._reply), self._headers)
+            sender.reply(self._cache.copy(self._reply), self._headers)
 
     def reply(self, message: object, headers: Headers | None = None) -> None:
         if not self.ended_at:
-            self._reply, self._headers, self.size = self._book.copy(message), headers, _size_of(message)
-            for sender in self._end(is_remembered=True):
-                sender.reply(self._book.copy(message), headers)
+            self._reply, self._headers, self.size = self._cache.copy(message), headers, _size_of(message)
+            for sender in self._end(is_cached=True):
+                sender.reply(self._cache.copy(message), headers)
 
     def fail(self, error: DbgrainsError) -> None:
         if not self.ended_at:
             self._error = error
-            # Only the method itself can ask for another attempt. After a lost lease it is unknown what the run did, and
-            # the router would send the call again.
-            for sender in self._end(is_remembered=not (has_changed_nothing(error) or self._is_known)):
+            # Only the method itself can allow another run. After a lost lease the effects of the run are unknown, so
+            # that error is cached: the dispatcher would otherwise retry the call and run it twice.
+            for sender in self._end(is_cached=not (has_changed_nothing(error) or self._is_known)):
                 sender.fail(error.again())
 
     def knows_key(self) -> None:
@@ -306,17 +297,17 @@ class _Run(ReplyTo):
         for sender, _ in self._waiting:
             sender.waits_again()
 
-    def forget_answer(self) -> None:
-        """Remember only that the call has run."""
+    def discard_reply(self) -> None:
+        """Free the reply, and record only that the call ran."""
         if self.size:
             self._reply, self.size = None, 0
-            self._error = NoReplyError("the call has run, and its answer was too large to be remembered")
+            self._error = NoReplyError("the call has run, but its reply was too large to be cached")
 
     def pid(self) -> PID:
         if self._by_pid is None:
-            waits_s = (self.waits_until or 0.0) - self._book.now()
-            self._by_pid = self._book.new_future()
-            self._by_pid.expire_after(max(waits_s, self._book.ttl_s))
+            waits_s = (self.waits_until or 0.0) - self._cache.now()
+            self._by_pid = self._cache.new_future()
+            self._by_pid.expire_after(max(waits_s, self._cache.ttl_s))
             self._by_pid.begins()
             self._by_pid.asyncio_future.add_done_callback(self._answered_by_pid)
             if self.ended_at:
@@ -339,7 +330,7 @@ class _Run(ReplyTo):
     def abandoned(self) -> bool:
         if self.ended_at:
             return self._is_dropped
-        now = self._book.now()
+        now = self._cache.now()
         return all(sender.abandoned or (deadline is not None and deadline <= now) for sender, deadline in self._waiting)
 
     @property
@@ -353,9 +344,9 @@ class _Run(ReplyTo):
         ends = [sender.waits_until for sender, _ in self._waiting]
         return None if None in ends else max(end for end in ends if end is not None)
 
-    def _end(self, *, is_remembered: bool) -> list[ReplyTo]:
-        self.ended_at = self._book.now() or 1e-9
-        self._book.ended(self, is_remembered=is_remembered and not self.key.startswith(WHILE_RUNNING))
+    def _end(self, *, is_cached: bool) -> list[ReplyTo]:
+        self.ended_at = self._cache.now() or 1e-9
+        self._cache.ended(self, is_cached=is_cached and not self.key.startswith(WHILE_RUNNING))
         if self._by_pid is not None:
             self._by_pid.cancel()
         waiting, self._waiting = self._waiting, []
@@ -368,10 +359,10 @@ def _differ(one: Digest, other: Digest) -> bool:
     return None not in (one, other) and one != other
 
 
-def _used_otherwise() -> GrainError:
+def _key_reused() -> GrainError:
     error = GrainError(
-        "this idempotency key belongs to a call with other arguments, or to other messages; nothing was started now, "
-        "but that call may have run. Repeat a call with exactly its arguments, and use a new key only for a new call",
+        "this idempotency key belongs to a call with other arguments, or to other messages; this call did not start, "
+        "but the other one may have run. Retry with exactly the same arguments, or use a new key for a new call",
         code="idempotency_key_reused",
     )
     error.outcome = Outcome.REJECTED
@@ -381,122 +372,6 @@ def _used_otherwise() -> GrainError:
 def _size_of(reply: Any) -> int:
     try:
         payload = getattr(reply, "payload", reply)
-    except Exception:  # noqa: BLE001  a property of a user's answer
+    except Exception:  # noqa: BLE001  a property of a custom reply class
         return 0
     return len(payload) if isinstance(payload, bytes | str) else 0
-
-
-def digest_of(messages: Sequence[Any], serializers: Serializers | None = None) -> str | None:
-    """Digest of messages, equal for equal ones in all processes. None if one of them can't be compared."""
-
-    def comparable(message: Any) -> Any:
-        unknown: list[object] = []
-        wire_type = None if serializers is None else serializers.wire_type_of(message.__class__)
-        name_of = _name_here if wire_type is None else _name_everywhere
-        content = [wire_type, _comparable(message, unknown, name_of, is_message=True)]
-        if unknown and serializers is not None and serializers.has_own_codec(message.__class__):
-            encoded = serializers.encode(message)  # only the codec knows which data these objects have
-            if encoded == serializers.encode(message):
-                return encoded
-        for value in unknown:
-            _warn_not_compared(type(value).__module__, type(value).__qualname__)
-        return content
-
-    try:
-        return sha256(_encoded(list(map(comparable, messages)))).hexdigest()
-    except Exception:  # noqa: BLE001  it contains itself, or code of its class raises
-        for cls in set(map(type, messages)):
-            _warn_not_compared(cls.__module__, cls.__qualname__)
-        return None
-
-
-def _name_here(cls: type) -> str:
-    return f"{cls.__module__}.{cls.__qualname__}"
-
-
-def _name_everywhere(cls: type) -> str:
-    """For a message that travels: a module can have another name in each process, such as `__main__`."""
-    return f"{cls.__qualname__} {cls.__struct_config__.tag}" if issubclass(cls, msgspec.Struct) else cls.__qualname__
-
-
-@lru_cache(maxsize=4096)  # once
-def _warn_not_compared(module: str, name: str) -> None:
-    log.warning(
-        "objects of this class are not compared: of two messages with one idempotency key that differ only there, the "
-        "second is taken for a repeat. Make it a dataclass of plain data that does not contain itself",
-        type=f"{module}.{name}",
-    )
-
-
-def _comparable(value: Any, unknown: list[object], name_of: Callable[[type], str], *, is_message: bool = False) -> Any:
-    """The names of the classes in `value` and their content, as lists of single values.
-
-    Of an object that is no data, such as an event or a connection in a message, only the class counts.
-    Such objects are added to `unknown`.
-    """
-    cls: Any = type(value)
-    content: Any
-    if value is None or cls in (str, int, float, bool, bytes):
-        return value
-    part = partial(_comparable, unknown=unknown, name_of=name_of)
-    if isinstance(value, list | tuple | deque | dict | set | frozenset) and _has_other_attributes(value, ()):
-        unknown.append(value)
-    if isinstance(value, complex | range | type):
-        content = repr(value)
-    elif isinstance(value, re.Pattern):
-        content = [value.pattern, value.flags]
-    elif isinstance(value, MappingProxyType):
-        content = part(dict(value))
-    elif cls in FIXED:  # msgpack writes most of these as text
-        content = value
-    elif isinstance(value, OrderedDict):
-        content = [part(item) for item in value.items()]
-    elif isinstance(value, dict | set | frozenset):
-        content = sorted(_encoded(part(item)) for item in (value.items() if isinstance(value, dict) else value))
-    elif isinstance(value, list | tuple | deque | array):
-        content = [part(item) for item in value]
-    elif isinstance(value, Enum):
-        content = part(value.value)
-    elif isinstance(value, bytearray | memoryview):
-        content = bytes(value)
-    elif hasattr(value, "SerializeToString"):
-        content = [value.DESCRIPTOR.full_name, value.SerializeToString(deterministic=True)]
-    elif not is_model(cls) and (names := field_names(cls)):
-        content = [[name, part(getattr(value, name))] for name in names]
-        if _has_other_attributes(value, names):
-            unknown.append(value)
-    else:
-        try:
-            content = part(dump(value))
-        except TypeError:
-            is_data = is_message or cls.__eq__ is not object.__eq__ or isinstance(value, BaseException)
-            state = _state_of(value) if is_data and not isinstance(value, MethodType | BuiltinMethodType) else None
-            if state is None:
-                unknown.append(value)
-            content = part(state)
-    return [name_of(cls), content]
-
-
-def _has_other_attributes(value: Any, fields: Collection[str]) -> bool:
-    """True if `value` has public attributes beside its fields. They may be caches, so they are not compared."""
-    attributes = getattr(value, "__dict__", ())
-    return attributes is not value and any(name not in fields and not name.startswith("_") for name in attributes)
-
-
-def _state_of(value: Any) -> Any:
-    """The data of an object, as `pickle` finds them. None if it finds none."""
-    try:
-        state = value.__getstate__()
-        if state is not None and not isinstance(value, BaseException):
-            return state
-        _, arguments, *rest = value.__reduce_ex__(2)  # classes that are written in C have their data here
-    except Exception:  # noqa: BLE001  each class refuses in its own way
-        return None
-    return [[one for one in arguments if one is not type(value)], rest[:1], state]
-
-
-def _encoded(plain: Any) -> bytes:
-    try:
-        return msgspec.msgpack.encode(plain)
-    except (OverflowError, UnicodeEncodeError):
-        return msgspec.msgpack.encode(exact(plain, dump))

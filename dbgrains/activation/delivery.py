@@ -25,37 +25,34 @@ if TYPE_CHECKING:
     from dbgrains.config import ClusterConfig
 
 GONE_ON_HEADER: Final = "dbgrains-gone-on"
-"""Makes an `Activate` a probe (see `store_and_forward`). It has the marks of callers that have gone on."""
+"""Makes an `Activate` a probe (see `messaging.store_and_forward`). Lists the senders that have buffered calls."""
 
 IN_LINE_HEADER: Final = "dbgrains-in-line"
-"""Stands in the answer to a probe: the number of messages that wait for room in the grain's mailbox."""
+"""In the reply to a probe: the number of messages that wait for space in the grain's mailbox."""
 
 MAX_ACTIVE_HEADER: Final = "dbgrains-max-active"
-"""Stands in the answer to an `Activate` if the kind has reached its `max_active` on the member: that limit."""
+"""In the reply to an `Activate`: the kind's `max_active`, if the member has reached it."""
 
 
 @dataclass(frozen=True, slots=True)
 class Activate:
-    """Request that only activates a grain. The answer is the PID of the activation; the grain never sees it."""
+    """A request that only activates a grain. The reply is the activation's PID; the grain never sees it."""
 
 
 def deliver(item: Queued, cell: GrainCell, config: ClusterConfig) -> None:
-    """Give a request to its activation.
-
-    An `Activate` is answered here, and so is a request whose idempotency key has run before.
-    """
+    """Post a request to its activation. `Activate` and duplicates of an idempotency key are answered here instead."""
     message, sender, headers, deadline = item
     if type(message) is Activate:
         marks = None if headers is None else headers.get(GONE_ON_HEADER)
         if marks:
             cell.accept_buffered(frozenset(marks.split()))
         if isinstance(sender, ReplyTo):
-            news = {} if marks is None else {IN_LINE_HEADER: str(cell.in_line)}
+            report = {} if marks is None else {IN_LINE_HEADER: str(cell.in_line)}
             if (limit := cell.hosted.kind.max_active) is not None and len(cell.hosted.active) >= limit:
-                news[MAX_ACTIVE_HEADER] = str(limit)
-            sender.reply(cell.self, news or None)
+                report[MAX_ACTIVE_HEADER] = str(limit)
+            sender.reply(cell.self, report or None)
         return
-    if type(sender) is OnewaySender:  # the last activation may have ended in this step, and not have answered yet
+    if type(sender) is OnewaySender:  # the previous activation may have just stopped, without acknowledging it
         sender.leave_line()
     if headers is not None and isinstance(sender, ReplyTo) and (key := headers.get(IDEMPOTENCY_HEADER)):
         caches = cell.hosted.idempotency_caches
@@ -76,15 +73,15 @@ def deliver(item: Queued, cell: GrainCell, config: ClusterConfig) -> None:
         has_lease = cell.gate is None or cell.gate.origin.is_open
         sender = cache.enter(key, sender, deadline, digest, queued_count, since, has_lease=has_lease)
         if sender is None:
-            if getattr(headers, "cell", None) is not cell:  # calls of a grain to itself don't keep it
+            if getattr(headers, "cell", None) is not cell:  # a grain's calls to itself do not reset its idle time
                 cell.note_use()
             return
-        deadline = None  # a later request with this key may wait longer
+        deadline = None  # a duplicate may have a later deadline
     cell.post_user(message, sender, headers, deadline)
 
 
 def refuse(item: Queued, error: DbgrainsError, system: ActorSystem) -> None:
-    """Answer a request with an error; a message without a waiting caller becomes a dead letter."""
+    """Fail a request. A message whose sender does not wait for a reply becomes a dead letter."""
     message, sender, headers, _ = item
     if isinstance(sender, ReplyTo) and not sender.hides_errors:
         sender.fail(error)

@@ -16,7 +16,7 @@ import inspect
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from functools import lru_cache, partial
 from importlib import import_module
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar, cast
 
 from dbgrains.activation.cancellation import limited
 from dbgrains.activation.job_attempt import OUTBOX_HEADER, run_attempt
@@ -39,6 +39,7 @@ from dbgrains.util.can_wait import Handling, cannot_wait, handling_of, may_wait
 if TYPE_CHECKING:
     from dbgrains.activation.activation import TypedCell
     from dbgrains.activation.interceptor import Around
+    from dbgrains.activation.producer import GrainProducer
     from dbgrains.grains.factory import MakeLater
     from dbgrains.grains.kind import GrainKind
     from dbgrains.grains.method import CallMessage, GrainMethod
@@ -411,7 +412,7 @@ class WaitingGrainActor(GrainActor):
         if self._make_later is not None:
             self._resources = Resources(context)  # `_end` closes them, also after a start that failed
             made = await self._make_later(self._resources)
-            self._handlers, _ = context.hosted.handlers_for(type(made))
+            self._handlers, _ = cast("GrainProducer", context.hosted.props.producer).handlers_for(type(made))
             made.context = context
             self._grain = made
         grain = self._grain

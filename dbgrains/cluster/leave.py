@@ -19,7 +19,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from dbgrains.activation.catalog import stop_serving_grain_names
-from dbgrains.activation.deactivate import drain, drop, fence
+from dbgrains.activation.drain import drain, drop, fence
 from dbgrains.cluster.phase import JoinPolicy, Phase
 from dbgrains.logger import get_logger
 from dbgrains.membership.heartbeat import MemberState
@@ -130,7 +130,7 @@ class LeaveProcedure:
             node.activator.may_be_last = partial(self._may_be_last, now + OTHERS_LEAVE_WITHIN_S)
         await drain(node.activator, "it leaves the cluster", until, successor)
         has_peers = self._is_graceful and any(member.id != node.member.id for member in node.members.members)
-        await node.activator.one_way_calls.close(until - node.clock.now() if has_peers else 0.0)
+        await node.activator.outbound.one_way_calls.close(until - node.clock.now() if has_peers else 0.0)
 
     def _may_be_last(self, known_at: float, kind: str) -> bool:
         """True if no other host of `kind` is known to stay. Before `known_at`, any of them may be leaving too."""

@@ -165,11 +165,6 @@ class ResultCodec(Protocol):
     """Encodes and decodes one value: a result, or an item of a stream."""
 
     @property
-    def reads_bare_bytes(self) -> bool:
-        """True if earlier versions answer with the bytes of the value alone."""
-        ...
-
-    @property
     def refers(self) -> bool:
         """True if the value may hold references to grains. They call in the name of the code that unpacks it."""
         ...
@@ -297,8 +292,6 @@ class GrainMethod:
         cls = reply.__class__
         if cls in self.bare_results:
             return reply
-        if cls is bytes and self.result is not None and self.result.reads_bare_bytes:
-            return self._unpacked(reply)
         if cls is self._shared_reply:
             return reply.value
         if cls is not self._bytes_reply:
@@ -306,13 +299,10 @@ class GrainMethod:
                 f"{self.full_name} was answered with {cls.__name__}: caller and grain have different contracts",
                 outcome=Outcome.RAN,
             )
-        return self._unpacked(reply.payload)
-
-    def _unpacked(self, payload: bytes) -> Any:
         if self.result is None:
             return None
         try:
-            return self.result.unpack(payload)
+            return self.result.unpack(reply.payload)
         except MessageError as error:
             error.outcome = Outcome.RAN
             raise

@@ -143,7 +143,6 @@ class _Response:
 
     __slots__ = ("_method", "_pack", "_unpack", "cls")
     refers = False
-    reads_bare_bytes = True
     decode_in_parts = None
 
     def __init__(self, method: str, cls: type[Message]) -> None:

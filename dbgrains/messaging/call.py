@@ -74,7 +74,7 @@ class ClusterCall(Future):
         self.message = message
         self.call_headers = headers
         self.has_key = headers is not None and IDEMPOTENCY_HEADER in headers
-        self.is_of_last_turn = dispatcher.activator.starts_late and _is_in_turn(dispatcher)
+        self.is_of_last_turn = dispatcher.activator.starts_during_drain and _is_in_turn(dispatcher)
         """True if a turn made the call while this member was deactivating its grains to leave."""
         self.timeout_s = timeout_s
         self.number = dispatcher.next_number()

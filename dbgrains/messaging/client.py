@@ -11,7 +11,7 @@ import asyncio
 from collections.abc import Callable, Coroutine, Mapping
 from typing import TYPE_CHECKING, Any
 
-from dbgrains.activation.deduplication import DIGEST_HEADER, digest_of
+from dbgrains.activation.deduplication import DIGEST_HEADER
 from dbgrains.activation.delivery import Activate
 from dbgrains.actor.fence import with_header
 from dbgrains.actor.future import Future
@@ -32,6 +32,7 @@ from dbgrains.grains.idempotency_key import IDEMPOTENCY_HEADER, with_key
 from dbgrains.grains.method import CallMessage
 from dbgrains.grains.streams import StreamChannel
 from dbgrains.messaging.call import ClusterCall
+from dbgrains.messaging.digest import digest_of
 from dbgrains.model.identity import check_name
 from dbgrains.util.clock import SWEEP_S
 

@@ -214,7 +214,7 @@ class Dispatcher:
 
     def has_no_caller(self, call: ClusterCall) -> bool:
         """True for a buffered one-way call. Its caller has continued, and would never see an error."""
-        return self.activator.one_way_calls.has_no_caller((call.kind, call.identity), call.call_headers or {})
+        return self.activator.outbound.one_way_calls.has_no_caller((call.kind, call.identity), call.call_headers or {})
 
     # --- results and retries ------------------------------------------------------------------------------
 

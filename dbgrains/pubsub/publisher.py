@@ -10,7 +10,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, TypeAlias
 from weakref import WeakSet
 
-from dbgrains.activation.deduplication import DIGEST_HEADER, digest_of
+from dbgrains.activation.deduplication import DIGEST_HEADER
 from dbgrains.actor.fence import with_header
 from dbgrains.actor.messages import Lifecycle, PoisonPill
 from dbgrains.config import REQUEST_TIMEOUT_S_MAX, check_positive
@@ -26,6 +26,7 @@ from dbgrains.errors import (
 )
 from dbgrains.grains.idempotency_key import with_key
 from dbgrains.logger import get_logger
+from dbgrains.messaging.digest import digest_of
 from dbgrains.model.identity import check_topic
 from dbgrains.pubsub.messages import (
     ONLY_ASKS_HEADER,

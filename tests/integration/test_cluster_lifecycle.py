@@ -164,7 +164,7 @@ class TestInEveryWorld:
             assert await caller.request("yes", "slow", Say("a")) == ["a"]
             with pytest.raises(IdentityRefusedError, match="kind 'slow' refuses identity 'no'"):
                 await caller.request("no", "slow", Say("a"))
-            with pytest.raises(ActivationFailedError, match=r"can_spawn of kind 'slow' did not answer within 0\.2 s"):
+            with pytest.raises(ActivationFailedError, match=r"can_spawn of kind 'slow' did not return within 0\.2 s"):
                 await caller.request("slow", "slow", Say("a"))
 
             assert [who for who, _ in diary.events] == ["yes", "yes"]
@@ -336,7 +336,7 @@ async def test_who_cannot_wait_as_long_as_the_lookup_says_is_told_at_once(diary)
     site = PatientSite(5.0)
     async with cluster_of(1, kinds=kinds(diary), messages=MESSAGES, site=site) as fixture:
         with pytest.raises(
-            StorageUnavailableError, match="cannot be activated before the request ends: quarantine"
+            StorageUnavailableError, match="cannot be activated before the deadline: quarantine"
         ) as info:
             await fixture.members[0].request("1", "slow", Say("a"), timeout=1.0)
 

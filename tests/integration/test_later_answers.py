@@ -22,7 +22,7 @@ from dbgrains import (
     Stopping,
     reentrant,
 )
-from dbgrains.activation import deactivate as stopping
+from dbgrains.activation import drain
 from dbgrains.actor.mailbox.batching import MessageBatch, batching
 from dbgrains.testing.cluster_fixture import ClusterFixture, MemorySite, cluster_of
 from tests.integration.worlds import LEASE
@@ -183,7 +183,7 @@ async def test_a_call_that_an_owed_answer_needs_is_run_before_its_time_is_over()
 
 
 async def test_answers_that_never_come_leave_all_grains_time_to_stop(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(stopping, "STOPPING_MAX", 2)
+    monkeypatch.setattr(drain, "STOPPING_MAX", 2)
     async with cluster_of(1, kinds=KINDS, client=True, config=replace(CONFIG, shutdown_timeout_s=2.0)) as cluster:
         owed = [asyncio.create_task(cluster.client.request(name, "clerk", "reenter", timeout=60)) for name in "123"]
         await until(lambda: Clerk.seen["reenter"] == 3)

@@ -355,7 +355,7 @@ def test_a_call_with_a_key_whose_answer_was_withheld_fails_as_soon_as_its_grain_
         await cluster.get("one", "desk")
         link.is_cut = True
         asyncio.get_running_loop().call_later(7, setattr, link, "is_cut", False)
-        with pytest.raises(RequestError, match="its answer was withheld") as caught:
+        with pytest.raises(RequestError, match="its reply was withheld") as caught:
             await cluster.request("one", "desk", "pay", 30, idempotency_key="k")
         return caught.value.outcome
 

@@ -16,7 +16,7 @@ from types import FrameType
 from typing import TYPE_CHECKING, Any, Final
 
 from dbgrains.activation.call_chain import calls_in
-from dbgrains.activation.hosted_kind import PendingPhase
+from dbgrains.activation.hosted_kind import Phase
 from dbgrains.actor.pid import PID
 from dbgrains.actor.process import ABANDONED, ReplyTo
 from dbgrains.actor.status import ENDED, PARKED, RUNNING, SCHEDULED, SUSPENDED, UNSTARTED
@@ -54,9 +54,9 @@ _PACKAGE: Final = str(Path(__file__).parents[2])
 _LIBRARIES: Final = (_PACKAGE, *(sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib")), "<")
 
 _PHASES: Final = {
-    PendingPhase.ADMITTING: "waiting for its grant",
-    PendingPhase.STARTING: "starting",
-    PendingPhase.STOPPING: "stopping",
+    Phase.CLAIMING: "waiting for its grant",
+    Phase.STARTING: "starting",
+    **dict.fromkeys((Phase.DRAINING, Phase.STOPPING, Phase.RELEASING, Phase.FENCED), "stopping"),
 }
 
 
@@ -66,7 +66,7 @@ def report_activation(hosted: HostedKind | None, identity: str, now: float, stor
     failure = None if hosted is None else hosted.recent_failure(identity, now)
     if isinstance(failure, MovedError):  # it has migrated, not failed
         failure = None
-    parked = [] if pending is None else pending.parked
+    parked = [] if pending is None else list(pending.parked)
     if cell is None:
         return ActivationReport(
             state="not here" if pending is None else _PHASES[pending.phase],

@@ -21,7 +21,7 @@ from google.protobuf.descriptor_pb2 import UninterpretedOption
 from structlog.testing import capture_logs
 
 from dbgrains.activation import deduplication as idempotency
-from dbgrains.activation.deduplication import WHILE_RUNNING, IdempotencyCache, digest_of
+from dbgrains.activation.deduplication import WHILE_RUNNING, IdempotencyCache
 from dbgrains.actor.process import ReplyTo, is_abandoned
 from dbgrains.errors import (
     ActorFailedError,
@@ -35,6 +35,7 @@ from dbgrains.errors import (
 )
 from dbgrains.grains.idempotency_key import KEY_CHARACTERS_MAX, check_key
 from dbgrains.grains.protobuf import _Request
+from dbgrains.messaging.digest import digest_of
 from dbgrains.remote.serializer import Serializers
 
 
@@ -167,7 +168,7 @@ def test_a_run_whose_outcome_is_unknown_is_not_repeated(book):
 
 
 def test_of_too_many_large_answers_the_oldest_are_only_known_to_have_run(book, monkeypatch):
-    monkeypatch.setattr(idempotency, "ANSWERS_BYTES_MAX", 10)
+    monkeypatch.setattr(idempotency, "REPLY_BYTES_MAX", 10)
     for key in "ab":
         book.enter(key, Caller()).reply(b"123456")
     first, second = Caller(), Caller()

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from dbgrains.activation.deactivate import sweep_idle
+from dbgrains.activation.collector import collect_idle
 from dbgrains.actor.context import Context
 from dbgrains.actor.pid import PID
 from dbgrains.actor.props import Props
@@ -25,7 +25,7 @@ async def swept(system: ActorSystem, pid: PID) -> AsyncIterator[list[object]]:
     gone: list[object] = []
     activator: Any = SimpleNamespace(system=system, passivate=gone.append)
     hosted: Any = SimpleNamespace(active={"a": cell_of(system, pid)}, kind=SimpleNamespace(always=()))
-    sweep = asyncio.create_task(sweep_idle(activator, hosted, 10.0))
+    sweep = asyncio.create_task(collect_idle(activator, hosted, 10.0))
     yield gone
     sweep.cancel()
 

@@ -73,14 +73,14 @@ class Scene:
 async def scene():
     scene = Scene()
     yield scene
-    await scene.activator.give_up()
+    await scene.activator.cancel_tasks()
     await scene.system.shutdown()
 
 
 async def test_it_is_asked_once_and_who_waits_is_let_in_in_order(scene):
     calls = [scene.place("1", number) for number in range(3)]
     ((identity, asker),) = scene.lookup.asked
-    assert not scene.activator.is_quiet
+    assert not scene.activator.is_empty
 
     assert asker.admitted(Granted(5, None))
 
@@ -104,7 +104,7 @@ async def test_a_refusal_and_another_owner_reach_everybody(scene):
     with pytest.raises(MovedError) as error:
         await moved
     assert error.value.member_id == "b.0"
-    assert scene.activator.is_quiet
+    assert scene.activator.is_empty
 
 
 async def test_it_is_asked_again_when_it_says_later(scene):
@@ -122,20 +122,20 @@ async def test_one_that_raises_fails_who_waits_and_leaves_nothing_behind(scene):
 
     with pytest.raises(ActivationFailedError, match="a bug"):
         await scene.place("1", 0)
-    assert scene.activator.is_quiet
+    assert scene.activator.is_empty
 
 
 async def test_who_gives_up_wants_no_grant_any_more(scene):
     call = scene.place("1", 0)
     ((_, asker),) = scene.lookup.asked
     scene.activator.close("it leaves")
-    assert not scene.activator.is_quiet
+    assert not scene.activator.is_empty
 
-    await scene.activator.give_up()
+    await scene.activator.cancel_tasks()
 
     with pytest.raises(NotHereError, match="it leaves"):
         await call
     assert not asker.admitted(Granted(5, None))
     asker.refused(StorageUnavailableError("late"))
-    assert scene.activator.is_quiet
+    assert scene.activator.is_empty
     assert scene.activator.count == 0

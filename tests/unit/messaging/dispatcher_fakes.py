@@ -97,9 +97,9 @@ class NobodyHere:
     """Activator without activations."""
 
     kinds = MappingProxyType({})
-    one_way_calls = SimpleNamespace(has_no_caller=lambda name, headers: False)
+    outbound = SimpleNamespace(one_way_calls=SimpleNamespace(has_no_caller=lambda name, headers: False))
 
-    starts_late = False
+    starts_during_drain = False
 
     def has(self, kind, identity) -> bool:
         return False

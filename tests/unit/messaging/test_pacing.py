@@ -74,7 +74,7 @@ def play(story: Callable[[Scene], Awaitable[None]], budget: ActivationBudgetConf
             await story(scene)
         finally:
             scene.activator.close("the test is over")
-            await scene.activator.give_up()
+            await scene.activator.cancel_tasks()
             await scene.system.shutdown()
 
     virtual_clock.run(run())
