@@ -95,6 +95,10 @@ class ClusterCall(Future):
         """The caller's deadline."""
 
     @property
+    def grain(self) -> tuple[str, str]:
+        return self.kind, self.identity
+
+    @property
     def host_id(self) -> str:
         """The member that the last attempt was meant for, which is not its relay. Empty if `location` is None."""
         return "" if self.location is None else self.location.host_id or self.location.member_id

@@ -184,7 +184,7 @@ class Dispatcher:
         if endpoint is None or endpoint.down is not None:
             endpoint = location.endpoint = remote.endpoint(location.address, location.member_id)
         if endpoint is not None:
-            call.request_id = endpoint.outbox.request(target, call.message, call, call.due, call.call_headers)
+            call.request_id = endpoint.send_queue.request(target, call.message, call, call.due, call.call_headers)
         else:  # connects first, or fails the call with the reason why the member is unreachable
             call.request_id = remote.post_request(
                 location.address, location.member_id, target, call.message, call, call.due, call.call_headers
@@ -294,7 +294,7 @@ class Dispatcher:
         location = call.location
         if not isinstance(location, CachedLocation) or location.endpoint is None or location.last_id <= call.request_id:
             return None
-        return cast("ClusterCall | None", location.endpoint.outbox.caller_of(location.last_id))
+        return cast("ClusterCall | None", location.endpoint.send_queue.caller_of(location.last_id))
 
     # --- timeouts and cancellation ------------------------------------------------------------------------
 
@@ -328,7 +328,7 @@ class Dispatcher:
         Without an announcement, the member may have crashed, or its link may only be slow. It then gets no new calls.
         """
         endpoint = None if self.remote is None else self.remote.endpoint(member.address, member.id)
-        if is_announced or (endpoint is not None and endpoint.outbox.calls):
+        if is_announced or (endpoint is not None and endpoint.send_queue.calls):
             self._leaves_until = self.system.clock.now() + self.config.shutdown_timeout_s
         if endpoint is not None:
             self._follow_calls(endpoint, takes_calls=is_announced)
@@ -340,9 +340,9 @@ class Dispatcher:
 
     def _follow_calls(self, endpoint: Endpoint, *, takes_calls: bool = False) -> None:
         """Open a route for each grain with calls in flight to `endpoint`, so that new calls are ordered after them."""
-        caller_of = endpoint.outbox.caller_of
+        caller_of = endpoint.send_queue.caller_of
         by_grain: dict[tuple[str, str], list[ClusterCall]] = {}
-        for call in map(caller_of, endpoint.outbox.calls):
+        for call in map(caller_of, endpoint.send_queue.calls):
             if isinstance(call, ClusterCall):
                 by_grain.setdefault((call.kind, call.identity), []).append(call)
         routes: list[Route] = []

@@ -89,8 +89,8 @@ class Hello:
     dialled: str = ""
     """The address to which this process has opened the stream. Empty in an answer, and from older releases."""
 
-    number: int = 0
-    """Larger than that of each earlier stream of this process. 0 from older releases."""
+    number: int = 1
+    """Increases with each stream of the sending process. Releases before 0.2.0 send 0."""
 
     lane: Lane = Lane.DATA
     protocol_min: int = PROTOCOL_MIN
@@ -230,6 +230,13 @@ def decide(own: Hello, peer: Hello) -> Verdict:
         return Refused(
             RefusalCode.SETTINGS,
             f"settings: {_name(own)} has '{own.settings}', {_name(peer)} has '{peer.settings}'; they must be equal",
+        )
+    # Checked last: 0.2.0 also sends no number in its probes, and needs the rejections above in response.
+    if not peer.number:
+        return Refused(
+            RefusalCode.PROTOCOL,
+            f"release: {_name(peer)} runs a dbgrains older than 0.2.0, which cannot share a cluster with {_name(own)}. "
+            "Upgrade all members and clients to 0.2.0 first, or stop them all before you start this release",
         )
     return Accepted(min(own.protocol_max, peer.protocol_max))
 
@@ -389,7 +396,7 @@ def _from_wire(wire: WireHello) -> Hello:
         expected_member_id=wire.expected_member_id,
         settings=wire.settings,
         message_bytes_max=wire.message_bytes_max,
-        traces=wire.traces or wire.joins_traces,
+        traces=wire.traces,
         joining=wire.joining,
         dialled=wire.dialled,
         number=wire.number,

@@ -12,7 +12,7 @@ the watcher is told the PID that it has watched.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from typing import TypeAlias
 
 from dbgrains.actor.messages import Terminated, TerminatedWhy, Unwatch
@@ -27,7 +27,7 @@ PeerKey: TypeAlias = tuple[str, str]
 class RemoteWatches:
     """The watches of one system that cross its border."""
 
-    __slots__ = ("_find", "_keep_connected", "_watched", "_watching", "reached")
+    __slots__ = ("_find", "_keep_connected", "_watched", "_watching", "keys_of")
 
     def __init__(self, find: Callable[[str], Process | None], keep_connected: Callable[[PeerKey], None]) -> None:
         """`find` looks up a local process by its id. `keep_connected` is called when a peer begins to watch an actor
@@ -37,8 +37,8 @@ class RemoteWatches:
         self._keep_connected = keep_connected
         self._watching: dict[PeerKey, dict[tuple[str, str], tuple[list[PID], PID]]] = defaultdict(dict)
         """By the ids of the watched actor and its watcher: the PIDs under which it is watched, and the watcher."""
-        self.reached: Mapping[PeerKey, str] = {}
-        """The member id that has answered for each peer. The `EndpointManager` keeps it."""
+        self.keys_of: Callable[[str], list[PeerKey]] = lambda _: []
+        """Returns the peers at which a member ID is connected. Set by the `EndpointManager`."""
         self._watched: dict[PeerKey, set[tuple[PID, str]]] = defaultdict(set)
 
     def watching(self, watched: PID, watcher: PID) -> None:
@@ -99,7 +99,7 @@ class RemoteWatches:
         """
         pair = who.id, watcher_id
         watched = self._forget((who.address, who.member_id), pair) or self._forget((who.address, ""), pair)
-        for key in [key for key, member_id in self.reached.items() if member_id == who.member_id]:
+        for key in self.keys_of(who.member_id):
             if key[0] != who.address:
                 watched += self._forget(key, pair)
         return watched

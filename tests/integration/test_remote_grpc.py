@@ -446,7 +446,9 @@ async def test_a_client_that_knows_a_process_by_two_names_keeps_both_streams(pee
 
     client.remote._endpoints._remove((names[0].address, names[0].member_id), "idle", None)
 
-    await until(lambda: any(one.link and one.link.peer.dialled == names[1].address for one in b.remote._data.values()))
+    await until(
+        lambda: any(one.link and one.link.peer.dialled == names[1].address for one in b.remote._endpoints.endpoints)
+    )
 
 
 async def test_a_stop_just_before_shutdown_arrives(peers: Peers):

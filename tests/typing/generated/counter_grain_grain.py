@@ -13,6 +13,7 @@ from dbgrains.api import generated as _grains
 
 from . import counter_grain_messages_pb2 as counter__grain__messages__pb2
 
+
 _COUNTER_GRAIN__INCREMENT: Final = _grains.rpc(
     "CounterGrain",
     "Increment",

@@ -21,7 +21,8 @@ from dbgrains.errors import (
     QueueTimeoutError,
     RequestTimeoutError,
 )
-from dbgrains.remote.link import _WaitForTurn
+from dbgrains.remote.deadline_timer import DeadlineTimer
+from dbgrains.remote.link import LinkReply
 from dbgrains.testing.simulation.simulation import Simulation, Stage, simulated_config, simulated_links
 
 HELD_S = 1.0
@@ -312,7 +313,8 @@ def test_a_member_keeps_nothing_of_a_request_that_has_waited_and_is_answered_wit
         member, client = await sim.add_member("member"), await sim.add_client("client")
         await client.process.run(client.cluster.get("x", "desk", 60))
         waits = [wait for bucket in member.cluster.system.pending.buckets.values() for wait in bucket]
-        return [wait for wait in waits if isinstance(wait, _WaitForTurn)]
+        owners = [getattr(wait._callback, "__self__", None) for wait in waits if isinstance(wait, DeadlineTimer)]
+        return [owner for owner in owners if isinstance(owner, LinkReply)]
 
     hooks_s.update(start=HELD_S)
 

@@ -126,14 +126,14 @@ async def test_a_probe_does_not_wait_for_the_pause_between_attempts_to_connect(p
     peers.network.cut("a", "b")
     with pytest.raises(UnreachableError):
         await probe(a, echo, "cut off").answer()
-    endpoint = a.remote._endpoints.system[b.address, b.id]
+    endpoint = a.remote._endpoints.peers[b.address, b.id].system
     for _ in range(20):  # until the next attempt by itself is far away
         with pytest.raises(UnreachableError):
             await probe(a, echo, "cut off").answer()
     peers.network.heal("a", "b")
 
     assert await probe(a, echo, "healed").answer() == "healed"
-    assert a.remote._endpoints.system[b.address, b.id] is endpoint
+    assert a.remote._endpoints.peers[b.address, b.id].system is endpoint
 
 
 async def test_a_refusal_is_one_that_happened_after_the_question(peers: Peers):

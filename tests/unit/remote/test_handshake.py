@@ -54,6 +54,9 @@ def test_a_process_may_talk_to_itself():
         (replace(PEER, expected_member_id="a.0"), RefusalCode.WRONG_INCARNATION, ["a.0", "a.1"]),
         (replace(PEER, protocol_min=2, protocol_max=4), RefusalCode.PROTOCOL, ["version 1", "versions 2 to 4"]),
         (replace(PEER, protocol_min=0, protocol_max=0), RefusalCode.PROTOCOL, ["version 1", "version 0"]),
+        (replace(PEER, number=0), RefusalCode.PROTOCOL, ["b.1", "older than 0.2.0", "to 0.2.0 first"]),
+        (replace(PEER, number=0, expected_member_id="a.0"), RefusalCode.WRONG_INCARNATION, ["a.0"]),  # a 0.2.0 probe
+        (replace(PEER, number=0, blocked={"a.1": "was dead"}), RefusalCode.BLOCKED, ["was dead"]),  # another one
         (replace(PEER, settings="ttl=9"), RefusalCode.SETTINGS, ["'ttl=5'", "'ttl=9'"]),
         (replace(PEER, blocked={"a.1": "was dead"}), RefusalCode.BLOCKED, ["a.1", "b.1", "was dead"]),
         (replace(PEER, member_id="x.9"), RefusalCode.BLOCKED, ["x.9", "too slow"]),

@@ -43,6 +43,7 @@ from dbgrains.remote.endpoint import IDLE_POLL_S
 from dbgrains.remote.events import EndpointConnected, EndpointTerminated
 from dbgrains.remote.frame import FrameEncoder
 from dbgrains.remote.handshake import Hello, Lane, greet
+from dbgrains.remote.link import WriterState
 from dbgrains.remote.remote import Remote
 from dbgrains.remote.transport.awaitable_connection import AwaitableConnection
 from dbgrains.wire.remote_pb2 import Failure, Frame
@@ -498,13 +499,13 @@ async def test_what_a_broken_stream_brings_after_the_next_one_has_opened_does_no
     recorder, messages = b.recorder()
     a.system.root.send(recorder, 1)
     await until(lambda: messages)
-    link = a.remote._endpoints.data[b.address, b.id].link
+    link = a.remote._endpoints.peers[b.address, b.id].data.link
     old = link._connection._stream
     old.is_held = True  # as in a slow proxy
     a.system.root.send(recorder, 2)
     await until(lambda: old.ends[1].unread)
     link.close("no answer")
-    await until(lambda: a.remote._endpoints.data[b.address, b.id].link is not link)
+    await until(lambda: a.remote._endpoints.peers[b.address, b.id].data.link is not link)
     a.system.root.send(recorder, 3)
     await until(lambda: 3 in messages)
 
@@ -520,7 +521,7 @@ async def test_messages_wait_in_order_for_a_peer_that_comes_later(peers: Peers):
     a = await peers.start("a", reconnect_min_s=0.01, reconnect_max_s=0.02)
     for number in range(100):
         a.system.root.send(PID("127.0.0.1:7777", "recorder"), number)
-    await until(lambda: a.remote._endpoints.data["127.0.0.1:7777", ""].down)
+    await until(lambda: a.remote._endpoints.peers["127.0.0.1:7777", ""].data.down)
 
     b = await peers.start("b", port=7777)
     _, messages = b.recorder()
@@ -614,7 +615,7 @@ async def test_a_peer_cut_off_for_long_is_given_up(peers: Peers):
     await a.ask(b.echo(), "warm").answer()
 
     peers.network.cut("a", "b")
-    await until(lambda: a.remote._endpoints.data[b.address, b.id].down)
+    await until(lambda: a.remote._endpoints.peers[b.address, b.id].data.down)
     a.system.root.send(b.pid("echo"), "lost")
 
     with pytest.raises(UnreachableError):
@@ -638,7 +639,7 @@ async def _answers(peer: Peer, pid: PID) -> bool:
 async def test_a_stream_ends_also_when_nobody_waits_for_its_end_any_more(peers: Peers):
     a, b = await peers.start("a"), await peers.start("b")
     await a.ask(b.echo(), "warm").answer()
-    link = a.remote._endpoints.data[b.address, b.id].link
+    link = a.remote._endpoints.peers[b.address, b.id].data.link
     assert link is not None
 
     resetting = asyncio.create_task(a.remote._endpoints.reset("the process joins again"))
@@ -660,7 +661,7 @@ async def test_the_outbox_refuses_the_newest_when_it_is_full_and_there_is_no_wai
 
     assert [await call.answer() for call in calls[:10]] == list(range(10))
     for call in [*calls[10:], large]:
-        with pytest.raises(OverloadedError, match=r"outbox .* is full") as caught:
+        with pytest.raises(OverloadedError, match=r"send queue .* is full") as caught:
             await call.answer()
         assert caught.value.outcome is Outcome.NOT_STARTED
 
@@ -711,7 +712,7 @@ async def test_a_dead_incarnation_is_not_here_and_not_dialled_again(peers: Peers
 
     with pytest.raises(NotHereError, match=rf"b\.of-yesterday.*{b.id}"):
         await a.ask(old, "q").answer()
-    await until(lambda: not a.remote._endpoints.data)
+    await until(lambda: not a.remote._endpoints.peers)
     refused = b.remote.statistics.handshakes_refused
     with pytest.raises(NotHereError):
         await a.ask(old, "q").answer()
@@ -807,7 +808,7 @@ async def test_a_client_that_goes_is_given_up(peers: Peers):
     await client.ask(b.echo(), "hello").answer()
     assert peers.network is not None
 
-    client.remote._endpoints.data[b.address, b.id].link.close("test")  # type: ignore[union-attr]
+    client.remote._endpoints.peers[b.address, b.id].data.link.close("test")  # type: ignore[union-attr]
     assert await client.ask(b.pid("echo"), "back").answer() == "back"
     assert await b.ask(mine, "to client").answer() == "to client"
     await client.system.shutdown()
@@ -825,7 +826,7 @@ async def test_a_stopping_peer_answers_what_it_has_and_is_not_dialled_again(peer
     await until(lambda: held.requests)
 
     stopping = asyncio.create_task(b.remote.stop("maintenance"))
-    await until(lambda: a.remote._endpoints.data[b.address, b.id].down)
+    await until(lambda: a.remote._endpoints.peers[b.address, b.id].data.down)
     late = a.ask(b.pid("held"), "late")
     held.requests[0][1].reply("done")
 
@@ -904,7 +905,7 @@ async def test_a_silent_peer_is_closed_and_opened_again_when_needed(peers: Peers
     a, b = await peers.start("a", idle_after_s=0.05), await peers.start("b")
     await a.ask(b.echo(), "warm").answer()
 
-    await until(lambda: not a.remote._endpoints.data)
+    await until(lambda: not a.remote._endpoints.peers)
 
     assert await a.ask(b.pid("echo"), "again").answer() == "again"
     assert EndpointTerminated not in [type(event) for event in a.events]
@@ -1093,14 +1094,14 @@ async def test_a_stop_that_is_sent_again_does_not_end_the_next_actor_with_that_n
     a, b = await peers.start("a"), await peers.start("b")
     target = b.echo()
     await until(lambda: a.remote.is_connected(b.address, b.id, Lane.SYSTEM))
-    endpoint = a.remote._endpoints.system[b.address, b.id]
+    endpoint = a.remote._endpoints.peers[b.address, b.id].system
     endpoint.link._connection.deliver = lambda frame: None  # the acknowledgement is lost
     a.system.root.stop(target)
     await until(lambda: b.system.registry.get(target.id) is None)
     b.echo()
 
     peers.network.break_streams("a")
-    await until(lambda: not endpoint.outbox.calls)
+    await until(lambda: not endpoint.send_queue.calls)
 
     assert await a.ask(target, "alive").answer() == "alive"
 
@@ -1232,7 +1233,7 @@ async def test_a_sender_keeps_its_stream_open_until_a_peer_that_shuts_down_has_r
     a.system.root.send(far, "last")
 
     shutdown = asyncio.create_task(b.system.shutdown())
-    await until(lambda: writing.outbox.calls)  # it waits for a receipt
+    await until(lambda: writing.send_queue.calls)  # it waits for a receipt
     a.system.root.send(far, "behind the receipt")
     assert a.system.dead_letters.count == 1
     reading._resume()
@@ -1247,15 +1248,15 @@ async def test_a_sender_waits_for_its_receipt_also_when_both_ends_shut_down(peer
     a.system.root.send(far, "first")
     await until(lambda: got)
     [writing] = a.remote._parts.links
-    writing._has_room = False  # as on a slow line: the request for a receipt waits, and the goodbye fails it
+    writing.writer = WriterState.BLOCKED  # as on a slow line: the request for a receipt waits, and the goodbye fails it
     first = asyncio.create_task(a.system.shutdown())
-    await until(lambda: writing.outbox.calls)
-    [failed] = writing.outbox.calls
+    await until(lambda: writing.send_queue.calls)
+    [failed] = writing.send_queue.calls
 
     second = asyncio.create_task(b.system.shutdown())
-    await until(lambda: failed not in writing.outbox.calls)
+    await until(lambda: failed not in writing.send_queue.calls)
 
-    assert writing.outbox.calls
+    assert writing.send_queue.calls
     writing.has_room()
     await asyncio.gather(first, second)
 
@@ -1289,7 +1290,7 @@ async def test_a_process_that_shuts_down_waits_for_what_it_has_sent_behind_its_f
     held.requests[0][1].reply("done")
     await call.answer()
 
-    await until(lambda: writing.outbox.calls or shutdown.done())
+    await until(lambda: writing.send_queue.calls or shutdown.done())
     assert not shutdown.done()
     reading._resume()
     await shutdown
@@ -1405,7 +1406,7 @@ async def test_a_sender_that_connects_only_during_its_shutdown_asks_for_a_receip
     a, b = await peers.start("a", drain_timeout_s=30), await peers.start("b")
     far, got = b.recorder()
     a.system.root.send(far, "early")
-    outbox = a.remote._endpoints.data[b.address, b.id].outbox
+    outbox = a.remote._endpoints.peers[b.address, b.id].data.send_queue
     a.remote._inbound.leaving = True  # as after a failed attempt: it leaves, and no request for a receipt waits
 
     await until(lambda: got and a.remote.statistics.messages_received)

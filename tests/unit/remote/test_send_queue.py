@@ -1,4 +1,4 @@
-"""The outbox: order, bounds, and that every request ends exactly once with what is known about it."""
+"""The send queue: order, bounds, and that every request ends exactly once with what is known about it."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from dbgrains.errors import (
     SerializationError,
     UnreachableError,
 )
-from dbgrains.remote.send_queue import FAILED_AT_ONCE, Outbox
+from dbgrains.remote.send_queue import FAILED_INLINE_MAX, SendQueue
 from dbgrains.remote.serializer import Serializers
 
 
@@ -62,29 +62,29 @@ class Lines(WaitingLines):
         pass
 
 
-def outbox(
+def send_queue(
     count_max: int = 100,
     bytes_max: int = 10_000,
     serializers: Serializers | None = None,
     lines: WaitingLines | None = None,
     slices: Slices | None = None,
-) -> Outbox:
-    return Outbox(
+) -> SendQueue:
+    return SendQueue(
         "peer",
         serializers or Serializers(),
         count_max=count_max,
         bytes_max=bytes_max,
-        on_deadline=lambda _: None,
+        set_timer=lambda _: None,
         new_id=count(1).__next__,
         lines=lines,
         slices=slices,
     )
 
 
-def answered(box: Outbox, request_id: int) -> ReplyTo | None:
+def answered(box: SendQueue, request_id: int) -> ReplyTo | None:
     """Whose answer this is, as the reader of a stream finds out."""
     delivery = box.calls.pop(request_id, None)
-    return None if delivery is None else delivery[6]
+    return None if delivery is None else delivery.call
 
 
 def test_a_request_is_encoded_once_also_when_it_has_headers():
@@ -98,7 +98,7 @@ def test_a_request_is_encoded_once_also_when_it_has_headers():
     message, serializers = Message(), Serializers()
     serializers.register(Message, encode=encode, decode=lambda _: message)
 
-    assert outbox(serializers=serializers).request("t", message, Call(), None, {"trace": "1"})
+    assert send_queue(serializers=serializers).request("t", message, Call(), None, {"trace": "1"})
 
     assert message.encoded == 1
 
@@ -116,8 +116,8 @@ async def test_thousands_of_calls_that_end_together_end_in_steps_and_in_their_or
             super().fail(error)
             ended.append(self.number)
 
-    box = outbox(count_max=10_000, bytes_max=10**9, slices=Slices(ActorSystem()))
-    calls = [Numbered(number) for number in range(3 * FAILED_AT_ONCE)]
+    box = send_queue(count_max=10_000, bytes_max=10**9, slices=Slices(ActorSystem()))
+    calls = [Numbered(number) for number in range(3 * FAILED_INLINE_MAX)]
     for call in calls:
         box.request("t", 1, call, 10.0)
     box.take(10_000, 10**9)
@@ -125,9 +125,9 @@ async def test_thousands_of_calls_that_end_together_end_in_steps_and_in_their_or
     if reason == "the connection is cut":
         box.lose_taken("cut")
     else:
-        box.sweep(10.1)
+        box.expire_due(10.1)
 
-    assert len(ended) == FAILED_AT_ONCE
+    assert len(ended) == FAILED_INLINE_MAX
     while len(ended) < len(calls):
         await asyncio.sleep(0)
     assert ended == list(range(len(calls)))
@@ -141,8 +141,8 @@ async def test_requests_that_would_overtake_one_that_is_sent_again_go_back_with_
     class Repeatable(ToGrain):
         repeatable = True
 
-    box, lost, for_another = outbox(10_000, 10**9, slices=Slices(ActorSystem())), Repeatable(), Call()
-    behind = [ToGrain() for _ in range(3 * FAILED_AT_ONCE)]
+    box, lost, for_another = send_queue(10_000, 10**9, slices=Slices(ActorSystem())), Repeatable(), Call()
+    behind = [ToGrain() for _ in range(3 * FAILED_INLINE_MAX)]
     box.request("with a key", 1, lost, 10.0)
     box.take(10, 10_000)
     for call in behind:
@@ -154,38 +154,38 @@ async def test_requests_that_would_overtake_one_that_is_sent_again_go_back_with_
     assert lost.error.outcome is Outcome.MAY_HAVE_RUN
     assert {call.error.outcome for call in behind} == {Outcome.NOT_STARTED}
     assert len(box) == 1
-    assert [delivery[6] for delivery in box.take(10, 10_000)] == [for_another]
+    assert [delivery.call for delivery in box.take(10, 10_000)] == [for_another]
 
 
 def test_requests_stay_if_too_many_would_have_to_go_back_in_one_step(monkeypatch):
     class Repeatable(Call):
         grain, repeatable = ("desk", "one"), True
 
-    monkeypatch.setattr("dbgrains.remote.send_queue.GIVEN_BACK_MAX", 2)
-    box, calls = outbox(), [Repeatable() for _ in range(3)]
+    monkeypatch.setattr("dbgrains.remote.send_queue.RETURNED_MAX", 2)
+    box, calls = send_queue(), [Repeatable() for _ in range(3)]
     for call in calls:
         box.request("t", 1, call, 10.0)
     box.take(1, 10_000)
 
     box.lose_taken("cut")
 
-    assert [delivery[6] for delivery in box.take(10, 10_000)] == calls[1:]
+    assert [delivery.call for delivery in box.take(10, 10_000)] == calls[1:]
 
 
 async def test_an_endpoint_can_wait_until_thousands_of_requests_know_that_they_have_failed():
-    box = outbox(count_max=10_000, bytes_max=10**9, slices=Slices(ActorSystem()))
-    calls = [Call() for _ in range(3 * FAILED_AT_ONCE)]
+    box = send_queue(count_max=10_000, bytes_max=10**9, slices=Slices(ActorSystem()))
+    calls = [Call() for _ in range(3 * FAILED_INLINE_MAX)]
     for call in calls:
         box.request("t", 1, call, 10.0)
     box.fail_waiting(UnreachableError)
 
-    await box.failures_told()
+    await box.wait_for_failures()
 
     assert all(call.ends for call in calls)
 
 
 def test_what_is_taken_comes_in_order_and_in_the_size_that_was_asked_for():
-    box = outbox()
+    box = send_queue()
     for number in range(10):
         box.send("t", number, None, None)
 
@@ -193,7 +193,7 @@ def test_what_is_taken_comes_in_order_and_in_the_size_that_was_asked_for():
 
 
 def test_a_frame_holds_no_more_bytes_than_it_may_but_at_least_one_message():
-    box = outbox()
+    box = send_queue()
     for _ in range(3):
         box.send("t", b"x" * 1_000, None, None)
 
@@ -203,7 +203,7 @@ def test_a_frame_holds_no_more_bytes_than_it_may_but_at_least_one_message():
 
 
 def test_full_by_count_or_bytes_refuses_the_newest_and_room_comes_back():
-    box = outbox(count_max=2, bytes_max=100)
+    box = send_queue(count_max=2, bytes_max=100)
     calls = [Call() for _ in range(4)]
 
     assert box.request("t", b"1", calls[0], None, None) > 0
@@ -224,7 +224,7 @@ def test_full_by_count_or_bytes_refuses_the_newest_and_room_comes_back():
 
 def test_requests_wait_in_line_for_room_and_leave_in_order():
     lines = Lines()
-    box = outbox(count_max=2, bytes_max=100, lines=lines)
+    box = send_queue(count_max=2, bytes_max=100, lines=lines)
     calls = [Call() for _ in range(7)]
     ids = [box.request("t", b"x" * 60, call, None, None) for call in calls]
     assert (len(box), lines.count, lines.bytes) == (2, 5, 300)
@@ -232,15 +232,15 @@ def test_requests_wait_in_line_for_room_and_leave_in_order():
 
     left = []
     while taken := box.take(1, 1_000):
-        left += [row[0] for row in taken]
+        left += [row.request_id for row in taken]
 
     assert left == [id for id in ids if id != ids[4]] == sorted(left)
     assert (lines.count, lines.bytes) == (0, 0)
     assert not any(call.ends for call in calls)
 
 
-def test_a_message_larger_than_the_outbox_leaves_all_the_same():
-    box = outbox(bytes_max=100, lines=Lines())
+def test_a_message_larger_than_the_send_queue_leaves_all_the_same():
+    box = send_queue(bytes_max=100, lines=Lines())
 
     assert box.request("t", b"x" * 500, Call(), None, None)
 
@@ -253,7 +253,7 @@ def test_messages_that_never_change_are_not_kept_twice_while_they_wait():
 
     serializers, lines = Serializers(), Lines()
     serializers.register(Message, encode=lambda _: bytes(6_000), decode=lambda _: Message())
-    box = outbox(bytes_max=6_000, serializers=serializers, lines=lines)
+    box = send_queue(bytes_max=6_000, serializers=serializers, lines=lines)
 
     for _ in range(3):
         box.request("t", Message(), Call(), None, None)
@@ -264,7 +264,7 @@ def test_messages_that_never_change_are_not_kept_twice_while_they_wait():
 
 def test_requests_in_line_end_with_their_peer():
     lines = Lines()
-    box = outbox(count_max=1, lines=lines)
+    box = send_queue(count_max=1, lines=lines)
     calls = [Call() for _ in range(3)]
     for call in calls:
         box.request("t", 1, call, 5.0, None)
@@ -278,7 +278,7 @@ def test_requests_in_line_end_with_their_peer():
 
 
 def test_an_answer_finds_its_caller_once():
-    box, call = outbox(), Call()
+    box, call = send_queue(), Call()
     request_id = box.request("t", 1, call, None, None)
 
     assert answered(box, request_id) is call
@@ -287,40 +287,41 @@ def test_an_answer_finds_its_caller_once():
 
 
 def test_a_deadline_ends_a_request_and_says_whether_it_left():
-    box, taken, waiting, later = outbox(), Call(), Call(), Call()
+    box, taken, waiting, later = send_queue(), Call(), Call(), Call()
     box.request("t", 1, taken, 5.0, None)
     box.take(10, 10_000)
     box.request("t", 2, waiting, 6.0, None)
     box.request("t", 3, later, 50.0, None)
 
-    assert box.sweep(4.9)
+    box.expire_due(4.9)
     assert not taken.ends
-    assert box.sweep(7.0)
+    box.expire_due(7.0)
 
     assert isinstance(taken.error, RequestTimeoutError) and taken.error.outcome is Outcome.MAY_HAVE_RUN
     assert isinstance(waiting.error, RequestTimeoutError) and waiting.error.outcome is Outcome.NOT_STARTED
-    assert [row[3] for row in box.take(10, 10_000)] == [b"\x03"]
-    assert not box.sweep(51.0)
+    assert [row.payload for row in box.take(10, 10_000)] == [b"\x03"]
+    box.expire_due(51.0)
     assert len(later.ends) == 1
 
 
-def test_a_sweep_is_asked_for_once_until_no_deadline_is_left():
-    asked: list[Outbox] = []
-    box = Outbox(
-        "peer", Serializers(), count_max=100, bytes_max=10_000, on_deadline=asked.append, new_id=count(1).__next__
+def test_the_timer_follows_the_earliest_deadline():
+    times: list[float] = []
+    box = SendQueue(
+        "peer", Serializers(), count_max=100, bytes_max=10_000, set_timer=times.append, new_id=count(1).__next__
     )
-    for deadline in (None, 50.0, 9.0):
+    for deadline in (None, 50.0, 9.0, 20.0):
         box.request("t", 1, Call(), deadline, None)
-    assert asked == [box]
+    assert times == [50.0, 9.0]
 
-    assert not box.sweep(60.0)
+    box.expire_due(9.0)
+    box.expire_due(60.0)
     box.request("t", 1, Call(), 70.0, None)
 
-    assert asked == [box, box]
+    assert times == [50.0, 9.0, 20.0, 70.0]
 
 
 def test_a_cancelled_request_is_told_to_the_peer_only_if_it_left():
-    box, taken, waiting = outbox(), Call(), Call()
+    box, taken, waiting = send_queue(), Call(), Call()
     first = box.request("t", 1, taken, None, None)
     box.take(10, 10_000)
     second = box.request("t", 2, waiting, None, None)
@@ -333,7 +334,7 @@ def test_a_cancelled_request_is_told_to_the_peer_only_if_it_left():
 
 
 def test_a_lost_stream_fails_what_it_had_and_keeps_what_waits():
-    box, taken, waiting = outbox(), Call(), Call()
+    box, taken, waiting = send_queue(), Call(), Call()
     box.request("t", 1, taken, None, None)
     box.take(10, 10_000)
     box.request("t", 2, waiting, None, None)
@@ -341,11 +342,11 @@ def test_a_lost_stream_fails_what_it_had_and_keeps_what_waits():
     box.lose_taken("cut")
 
     assert isinstance(taken.error, ConnectionLostError)
-    assert [row[6] for row in box.take(10, 10_000)] == [waiting]
+    assert [row.call for row in box.take(10, 10_000)] == [waiting]
 
 
 def test_system_messages_are_taken_again_in_order_until_they_are_acknowledged():
-    box, call = outbox(), Call()
+    box, call = send_queue(), Call()
     box.send_system("a", Stop())
     box.send_system("b", Stop())
     box.request("t", 1, call, None, None)
@@ -355,15 +356,15 @@ def test_system_messages_are_taken_again_in_order_until_they_are_acknowledged():
 
     box.lose_taken("cut")
 
-    assert [row[1] for row in box.take(10, 10_000)] == ["b", "c"]
+    assert [row.target for row in box.take(10, 10_000)] == ["b", "c"]
     assert isinstance(call.error, ConnectionLostError)
     box.lose_taken("cut again")
-    assert [row[1] for row in box.take(1, 10_000)] == ["b"]
-    assert [row[1] for row in box.take(1, 10_000)] == ["c"]
+    assert [row.target for row in box.take(1, 10_000)] == ["b"]
+    assert [row.target for row in box.take(1, 10_000)] == ["c"]
 
 
 def test_failing_what_waits_keeps_sends_and_system_messages():
-    box, call = outbox(), Call()
+    box, call = send_queue(), Call()
     box.send("a", 1, None, None)
     box.request("b", 2, call, None, None)
     box.send_system("c", Stop())
@@ -371,11 +372,11 @@ def test_failing_what_waits_keeps_sends_and_system_messages():
     box.fail_waiting(lambda target: UnreachableError(f"no way to {target}"))
 
     assert str(call.error) == "no way to b"
-    assert [row[1] for row in box.take(10, 10_000)] == ["a", "c"]
+    assert [row.target for row in box.take(10, 10_000)] == ["a", "c"]
 
 
 def test_a_callers_reaction_may_post_again():
-    box = outbox()
+    box = send_queue()
 
     class Again(Call):
         def fail(self, error: DbgrainsError) -> None:
@@ -386,29 +387,29 @@ def test_a_callers_reaction_may_post_again():
     box.request("t", 1, call, None, None)
     box.fail_waiting(lambda target: UnreachableError(target))
 
-    assert [row[1] for row in box.take(10, 10_000)] == ["again"]
+    assert [row.target for row in box.take(10, 10_000)] == ["again"]
 
 
 def test_what_is_drained_are_the_sends():
-    box = outbox()
+    box = send_queue()
     box.send("a", 1, PID("h:1", "me"), {"k": "v"})
     box.send_system("b", Stop())
 
-    assert [row[1] for row in box.drain()] == ["a"]
+    assert [row.target for row in box.drain()] == ["a"]
     assert len(box) == len(box.calls) == 0
 
 
 def test_a_sender_that_is_no_text_is_refused():
     with pytest.raises(SerializationError):
-        outbox().send("t", 1, PID("h:1", "\ud800"), None)
+        send_queue().send("t", 1, PID("h:1", "\ud800"), None)
 
 
-class OutboxMachine(RuleBasedStateMachine):
+class SendQueueMachine(RuleBasedStateMachine):
     """Random use against a dumb model: each call knows whether it waits, left, or ended."""
 
     def __init__(self) -> None:
         super().__init__()
-        self.box = outbox(count_max=8)
+        self.box = send_queue(count_max=8)
         self.now = 0.0
         self.calls: dict[int, Call] = {}
         self.state: dict[int, str] = {}
@@ -436,7 +437,7 @@ class OutboxMachine(RuleBasedStateMachine):
 
     @rule(count=st.integers(1, 5))
     def take(self, count: int) -> None:
-        taken = [row[0] for row in self.box.take(count, 10_000) if row[0]]
+        taken = [row.request_id for row in self.box.take(count, 10_000) if row.request_id]
         assert taken == sorted(taken)
         for request_id in taken:
             assert self.state[request_id] == "waits"
@@ -468,7 +469,7 @@ class OutboxMachine(RuleBasedStateMachine):
     @rule(step=st.floats(0.01, 3.0))
     def sweep(self, step: float) -> None:
         self.now += step
-        self.box.sweep(self.now)
+        self.box.expire_due(self.now)
         for request_id, deadline in self.deadline.items():
             if deadline <= self.now and self.state[request_id] != "ended":
                 error = self.calls[request_id].error
@@ -500,24 +501,24 @@ class OutboxMachine(RuleBasedStateMachine):
         assert len(self.box) <= 8
 
 
-class MachineWithLine(OutboxMachine):
+class MachineWithLine(SendQueueMachine):
     """The same when requests wait in line."""
 
     def __init__(self) -> None:
         super().__init__()
-        self.box = outbox(count_max=8, lines=Lines())
+        self.box = send_queue(count_max=8, lines=Lines())
 
 
-TestOutboxMachine = OutboxMachine.TestCase
-TestOutboxMachine.settings = settings(max_examples=60, stateful_step_count=40, deadline=None)
+TestSendQueueMachine = SendQueueMachine.TestCase
+TestSendQueueMachine.settings = settings(max_examples=60, stateful_step_count=40, deadline=None)
 
 TestMachineWithLine = MachineWithLine.TestCase
 TestMachineWithLine.settings = settings(max_examples=60, stateful_step_count=40, deadline=None)
 
 
-def overtaken_line() -> tuple[Outbox, int]:
-    """An outbox in which a system message has gone past a request that stands in line, and the id of that request."""
-    box = outbox(bytes_max=100, lines=Lines())
+def overtaken_line() -> tuple[SendQueue, int]:
+    """A send queue in which a system message has overtaken a request in the wait queue, and that request's ID."""
+    box = send_queue(bytes_max=100, lines=Lines())
     box.request("large", b"x" * 100, Call(), None)
     in_line = box.request("in line", 1, Call(), None)
     box.send_system("system", Stop())
@@ -543,8 +544,8 @@ def test_a_request_that_has_not_left_never_leaves_also_after_a_system_message_we
 def test_a_system_message_that_went_past_the_line_is_sent_again_after_a_lost_stream():
     box, _ = overtaken_line()
     box.take(1, 10_000)
-    assert [row[1] for row in box.take(10, 10_000)] == ["system", "in line"]
+    assert [row.target for row in box.take(10, 10_000)] == ["system", "in line"]
 
     box.lose_taken("cut")
 
-    assert [row[1] for row in box.take(10, 10_000)] == ["system"]
+    assert [row.target for row in box.take(10, 10_000)] == ["system"]

@@ -375,7 +375,7 @@ async def test_an_end_that_is_sent_again_is_not_taken_for_that_of_the_next_actor
     pid = a.spawn("watcher", watch)
     await a.system.root.request_async(pid, "watch")
     await until(lambda: watches_of(b) and b.remote.is_connected(a.address, a.id, Lane.SYSTEM))
-    endpoint = b.remote._endpoints.system[a.address, a.id]
+    endpoint = b.remote._endpoints.peers[a.address, a.id].system
     endpoint.link._connection.deliver = lambda frame: None  # the acknowledgement is lost
     await b.system.root.stop_and_wait(target)
     await until(lambda: learned)
@@ -383,7 +383,7 @@ async def test_an_end_that_is_sent_again_is_not_taken_for_that_of_the_next_actor
     await a.system.root.request_async(pid, "watch")
 
     peers.network.break_streams("b")
-    await until(lambda: not endpoint.outbox.calls)
+    await until(lambda: not endpoint.send_queue.calls)
     await a.system.root.request_async(pid, "settle")
 
     assert len(learned) == 1

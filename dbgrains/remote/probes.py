@@ -1,0 +1,75 @@
+"""Handshakes that only find out who is at an address. The connection is closed immediately afterwards."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Final
+
+from dbgrains.errors import ConnectionLostError, UnreachableError
+from dbgrains.remote.events import EndpointRefused
+from dbgrains.remote.handshake import HandshakeRefusedError, Lane, RefusalCode, greet
+from dbgrains.util.backoff import backoff_s
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from dbgrains.remote.endpoint import RemoteParts
+    from dbgrains.remote.watch import PeerKey
+
+TIMEOUT_S: Final = 1.0
+
+NO_RESPONSE: Final = (TimeoutError, UnreachableError, ConnectionLostError)
+
+
+async def probe(parts: RemoteParts, key: PeerKey) -> tuple[HandshakeRefusedError | None, Sequence[str]]:
+    """Return the handshake's rejection, if any, and the names in the peer's certificate. Raises one of NO_RESPONSE."""
+    address, member_id = key
+    async with asyncio.timeout(TIMEOUT_S):
+        connection = await parts.transport.connect(address)
+        try:
+            await greet(connection, parts.hello(Lane.SYSTEM, member_id), TIMEOUT_S)
+        except HandshakeRefusedError as error:
+            return error, connection.peer_names
+        else:
+            return None, connection.peer_names
+        finally:
+            await connection.close("it was only a probe")
+
+
+async def successor_of(parts: RemoteParts, key: PeerKey) -> str | None:
+    """The member ID under which a lost peer's process has rejoined. None if it has not, as far as can be known.
+
+    An evicted member rejoins after a delay, and its actors other than grains survive that. So its address is probed
+    before their watchers are notified:
+
+        response                                                result
+        a new incarnation that names this one as its previous   its member ID
+        another process, a refused connection, or none          None: the process has exited, or is paused
+        this incarnation                                        probe again: it is about to rejoin
+    """
+    config, system = parts.config, parts.system
+    until = system.clock.now() + config.unreachable_after_s
+    attempt = 0
+    while system.clock.now() < until:
+        try:
+            error, _ = await probe(parts, key)
+        except NO_RESPONSE:
+            return None
+        if error is not None and error.code is RefusalCode.WRONG_INCARNATION:
+            return error.peer.member_id if error.peer is not None and error.peer.was(key[1]) else None
+        first_s, max_s = config.reconnect_min_s, config.reconnect_max_s
+        await asyncio.sleep(backoff_s(attempt, first_s=first_s, max_s=max_s, jitter=0.5, random=system.random.random()))
+        attempt += 1
+    return None
+
+
+async def greet_blocked(parts: RemoteParts, key: PeerKey) -> None:
+    """Probe a blocked member and publish the rejection, so that both sides find out who has blocked whom."""
+    try:
+        error, names = await probe(parts, key)
+    except NO_RESPONSE:
+        return  # most blocked members are dead
+    if error is None or error.code is not RefusalCode.BLOCKED or error.peer is None:
+        return
+    if parts.admission is None or parts.admission.refusal(names, error.peer) is None:
+        parts.system.event_stream.publish(EndpointRefused(*key, error.code, str(error), error.peer, error.about))
