@@ -18,11 +18,13 @@ import asyncio
 from collections.abc import Awaitable, Callable, Collection
 from contextlib import AbstractContextManager, suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 from weakref import WeakSet
 
 from dbgrains.activation.call_chain import begin_call, call_name, calls_in
 from dbgrains.activation.effects import Operation, has_effects, record_effect
+from dbgrains.activation.failures import check_failed, fail_call, grain_error
+from dbgrains.activation.interleaving import start_queued_reentrant, try_interleave, try_reentrant
 from dbgrains.activation.job_attempt import OUTBOX_HEADER
 from dbgrains.activation.one_way import SENT_ON_HEADER, OnewayLine, OnewaySender, OwnLine
 from dbgrains.activation.streams import stream_message
@@ -33,7 +35,6 @@ from dbgrains.activation.turn import (
     mailbox_turn,
     method_turn,
     responsible_turns,
-    running_turn,
 )
 from dbgrains.actor.actor_cell import ActorCell
 from dbgrains.actor.fence import with_header
@@ -49,57 +50,43 @@ from dbgrains.actor.process import (
     Headers,
     ReplyTo,
     Sender,
-    is_abandoned,
     passed_on,
-    turn_not_reached,
 )
 from dbgrains.actor.propagation import queued
 from dbgrains.actor.scheduler.workers import Waiting
-from dbgrains.actor.status import APPLIED, APPLIED_IN_METHOD, BLOCKED, ENDED, MAY_WAIT, RUNNING, STOPPED, SYSTEM_TURN
+from dbgrains.actor.status import APPLIED, APPLIED_IN_METHOD, ENDED, MAY_WAIT, RUNNING, STOPPED
 from dbgrains.errors import (
     ActorFailedError,
     CallCycleError,
     ConfigError,
-    DbgrainsError,
-    FencedError,
-    GrainError,
     Outcome,
     QueueTimeoutError,
     RequestCancelledError,
     RequestError,
 )
 from dbgrains.grains.idempotency_key import IDEMPOTENCY_HEADER
-from dbgrains.grains.method import CallMessage, GrainMethod, InvalidValue
-from dbgrains.grains.reentrancy import TurnDecision, TurnMode, admit
+from dbgrains.grains.method import CallMessage
+from dbgrains.grains.reentrancy import TurnMode
 from dbgrains.grains.streams import StreamCancel, StreamNext
-from dbgrains.logger import get_logger
 from dbgrains.model.identity import ClusterIdentity, key_form
-from dbgrains.remote.failure import plain_error
-from dbgrains.serialization.web import dump_shown
 from dbgrains.util.awaitables import is_awaitable
-from dbgrains.util.failure import is_exit_by_signal, is_failure
-from dbgrains.util.failure_text import text_of, traceback_of
 
 if TYPE_CHECKING:
     from dbgrains.activation.catalog import Activator
     from dbgrains.activation.hosted_kind import HostedKind, PendingActivation
-    from dbgrains.activation.invoker import WaitingGrainActor
     from dbgrains.activation.outbound import ActivationClient
     from dbgrains.actor.context import CapturedContext
     from dbgrains.actor.fence import Gate
     from dbgrains.actor.future import Future
     from dbgrains.actor.props import Props, ReceiveMiddleware
     from dbgrains.grains.context import TypedGrain
-    from dbgrains.grains.kind import ClusterKind, GrainKind
+    from dbgrains.grains.kind import ClusterKind
     from dbgrains.interfaces.plugins import Granted
 
 G = TypeVar("G", bound="TypedGrain")
 
 _HOOKS: Final[dict[type, str]] = {Started: "on_started", Stopping: "on_stopping", Stopped: "on_stopped"}
 """Names of the turns that are no calls, for call chains."""
-
-
-log = get_logger(__name__)
 
 
 class GrainCell(ActorCell):
@@ -321,12 +308,6 @@ class GrainCell(ActorCell):
         pending = self.hosted.pending.get(self.identity)
         return pending if pending is not None and pending.cell is self else None
 
-    @property
-    def start_headers(self) -> Headers | None:
-        """The headers of the oldest call that waits for the start that runs in the current turn."""
-        step = self.transition
-        return None if step is None or step.oldest is None else step.oldest[2]
-
     def waits_for(self, headers: Headers) -> bool:
         """True if any turn of this activation awaits the call with these headers."""
         turns = self._running_turns
@@ -340,7 +321,7 @@ class GrainCell(ActorCell):
         if self._message_turn is not None and self._message_turn.waits_for(headers):
             return True
         turn = None if self._running_turns is None else self._running_turns.mailbox_turn
-        # A method call may be able to interleave with the waiting method. `_interleave` decides that.
+        # A method call may be able to interleave with the waiting method. `try_interleave` decides that.
         return turn is not None and not isinstance(message, CallMessage) and turn.waits_for(headers)
 
     def _queue(self, item: Queued) -> None:
@@ -369,7 +350,7 @@ class GrainCell(ActorCell):
         count = len(box) + len(self.hosted.pending[self.identity].parked)
         return isinstance(box, WaitingMailbox) and count >= box.capacity
 
-    def _always_waits(self, item: Queued) -> bool:
+    def _is_sender_limited(self, item: Queued) -> bool:
         """True for stored calls, accepted one-way calls and messages of topics. Their number has its own bound, and a
         refusal would lose them or change their order."""
         _, sender, headers, _ = item
@@ -378,7 +359,7 @@ class GrainCell(ActorCell):
             return True
         return headers is not None and (OUTBOX_HEADER in headers or SENT_ON_HEADER in headers)
 
-    def _would_wait_for_ever(self, item: Queued) -> bool:
+    def _reject_if_deadlock(self, item: Queued) -> bool:
         message, sender, headers, _ = item
         if headers is None or not isinstance(sender, ReplyTo) or sender.is_answered:
             return False
@@ -401,14 +382,16 @@ class GrainCell(ActorCell):
         return {name: text for name, text in headers.items() if name != IDEMPOTENCY_HEADER}
 
     @property
-    def copy_response(self) -> Callable[[object], object]:
+    def _copy_response(self) -> Callable[[object], object]:
         """The function that copies answers as if they went to another process: by their own codec, if any."""
         return self._system.copy_for_wire
 
     def _answers_later(self, sender: ReplyTo) -> None:
         super()._answers_later(sender)
         # Topics know themselves when they are busy, and `RunningTurns` knows the methods and streams that go on.
-        if self.hosted.kind.drains_itself or (self.has_methods and isinstance(self._message, CallMessage | StreamNext)):
+        if self.hosted.kind.drains_itself or (
+            self._has_methods and isinstance(self._message, CallMessage | StreamNext)
+        ):
             return
         rare = self._rare_state()
         if rare.owed is None:
@@ -473,7 +456,7 @@ class GrainCell(ActorCell):
         if self.hosted.starts_without_turn and getattr(headers, "cell", None) is not self:
             self.hosted.turn_begins(self.identity, message)
 
-    def on_cell_started(self) -> None:
+    def _on_cell_started(self) -> None:
         self._activator.starting.cell_started(self)
 
     def _failed(self, error: BaseException) -> RequestError:
@@ -488,12 +471,12 @@ class GrainCell(ActorCell):
         self._pass_on(error)
         self.stop_cell()
 
-    def on_failure(self, reason: BaseException, message: object) -> None:
+    def _on_failure(self, reason: BaseException, message: object) -> None:
         if message is STARTED:
             self._activator.starting.cell_failed(self, reason)
             self.stop_cell()
         else:
-            super().on_failure(reason, message)
+            super()._on_failure(reason, message)
 
     async def _restart(self, reason: BaseException) -> None:
         timer = self._activator.stopping.limit_restart(self)
@@ -519,13 +502,13 @@ class GrainCell(ActorCell):
             self._activator.stopping.renew_time(self)
         await super()._stop_children()
 
-    def on_cell_stopped(self) -> None:
+    def _on_cell_stopped(self) -> None:
         self._activator.stopping.cell_stopped(self)
 
-    def refuse_queued(self) -> None:
+    def _refuse_queued(self) -> None:
         if self.box is not None:
             self._activator.stopping.requeue(self, self.box.drain(), first=True)
-        super().refuse_queued()
+        super()._refuse_queued()
 
     def _refuse(self, item: Queued) -> None:
         self._activator.stopping.requeue(self, [item], first=False)
@@ -535,7 +518,7 @@ class TypedCell(GrainCell):
     """The activation of a grain with methods."""
 
     __slots__ = ()
-    has_methods = True
+    _has_methods = True
 
     # --- for the grain ------------------------------------------------------------------------------------
 
@@ -570,7 +553,7 @@ class TypedCell(GrainCell):
         return following(context)
 
     @property
-    def _turn_beside(self) -> Turn | None:
+    def _interleaved_turn(self) -> Turn | None:
         """The turn of the running code, if the message of the mailbox may be that of another caller."""
         turn = method_turn(self)
         if turn is None or turn is turn.owner.mailbox_turn:
@@ -580,13 +563,13 @@ class TypedCell(GrainCell):
 
     @property
     def sender(self) -> Sender:
-        if (turn := self._turn_beside) is not None:
+        if (turn := self._interleaved_turn) is not None:
             return self._for_user_code(turn.caller)
         return None if self._is_background_task else super().sender
 
     def respond(self, message: object, headers: Headers | None = None) -> None:
-        if (turn := self._turn_beside) is not None:
-            self._answer(turn.caller, self.copy_response(message), passed_on(headers))
+        if (turn := self._interleaved_turn) is not None:
+            self._answer(turn.caller, self._copy_response(message), passed_on(headers))
         elif (self._status & RUNNING or self._sender is not None) and not self._is_background_task:
             super().respond(message, headers)
         else:
@@ -594,7 +577,7 @@ class TypedCell(GrainCell):
             self._system.summary.warning("answer after its turn dropped", about, kind=self.kind)
 
     def forward(self, target: PID) -> None:
-        if (turn := self._turn_beside) is not None:
+        if (turn := self._interleaved_turn) is not None:
             raise ConfigError(
                 f"{turn.method} of {self.describe()} can't forward its call, because it runs beside other calls. Call "
                 "the other grain, and return its answer"
@@ -645,10 +628,11 @@ class TypedCell(GrainCell):
         except BaseException as error:  # noqa: BLE001 - whatever a callback raises is for its caller
             later = turn.later if turn is not None and turn.cell is self else None
             if later is not None and later in self.running_turns.deferred:
-                self.check_failed(error)
+                check_failed(self, error)
                 later.on_error(error)
             else:
-                self.fail_call(self._grain_error("reenter_after callback", error, is_told=self._sender is not None))
+                has_caller = self._sender is not None
+                fail_call(self, grain_error(self, "reenter_after callback", error, has_caller=has_caller))
             return None
 
     def _starts_without_a_turn(self) -> bool:
@@ -676,13 +660,13 @@ class TypedCell(GrainCell):
                 return
             turns = self._running_turns
             if method.mode is TurnMode.FREE:
-                if self._status >= MAY_WAIT and self._passes_mailbox(message, sender, headers):
+                if self._status >= MAY_WAIT and try_reentrant(self, message, sender, headers):
                     return
             elif (
                 turns is not None
                 and headers is not None
-                and turns.has_methods_under_way
-                and self._interleave(method, message, sender, headers)
+                and turns.has_running_methods
+                and try_interleave(self, message, sender, headers)
             ):
                 return
         elif isinstance(message, StreamNext | StreamCancel) and not self._is_shut():
@@ -703,114 +687,17 @@ class TypedCell(GrainCell):
         line.add(sender, headers or {}, place)
         return place
 
-    def _passes_mailbox(self, message: CallMessage, sender: Sender, headers: Headers | None) -> bool:
-        """Begin a `@reentrant` call if it would have to wait. Otherwise it keeps its order in the mailbox."""
-        if (self._status & RUNNING or self.is_full) and self._may_interleave and self._has_room_beside:
-            self._begin_queued_reentrant()
-            self._begin_beside(message, sender, headers)
-            return True
-        self.running_turns.has_queued_reentrant = True
-        return False
-
     def drain(self) -> Waiting | None:
         turns = self._running_turns
-        if turns is not None and turns.has_unstarted_method:
+        if turns is not None and turns.has_unstarted_method:  # that call arrived first, so let it start first
             turns.has_unstarted_method = False
             self.system.loop.call_soon(self.system.workers.schedule, self)
             return None
         waiting = super().drain()
         turns = self._running_turns
-        if (
-            waiting is not None
-            and turns is not None
-            and turns.has_queued_reentrant
-            and self.hosted.active.get(self.identity) is self  # after `deactivate` they are for the next activation
-            and self._may_interleave
-            and self._has_room_beside
-        ):
-            self._begin_queued_reentrant()
+        if waiting is not None and turns is not None and turns.has_queued_reentrant:
+            start_queued_reentrant(self)
         return waiting
-
-    def _begin_queued_reentrant(self) -> None:
-        """Begin the `@reentrant` calls in the mailbox, in order: they came before its turn began to wait."""
-        turns, box = self.running_turns, self.box
-        if turns.has_queued_reentrant and box is not None:
-            taken = box.drop(_is_reentrant)
-            turns.has_queued_reentrant = bool(taken)  # more of them may have got room now
-            for message, sender, headers, _ in taken:
-                self._begin_beside(cast("CallMessage", message), sender, headers)
-
-    @property
-    def _may_interleave(self) -> bool:
-        status = self._status
-        if status <= MAY_WAIT or status & (BLOCKED | SYSTEM_TURN) or self._is_shut():
-            return False
-        return self.running_turns.has_methods_under_way
-
-    @property
-    def _has_room_beside(self) -> bool:
-        limit = self.hosted.kind.mailbox_count_max or self._activator.config.mailbox_count_max
-        return len(self.running_turns.interleaved_methods) < limit
-
-    def _interleave(self, method: GrainMethod, message: CallMessage, sender: Sender, headers: Headers | None) -> bool:
-        """Run the call beside the turns that have begun, or refuse it. False when it must go to the mailbox."""
-        if not self._may_interleave:
-            return False
-        match self.admission(method, headers, others_wait=True):
-            case TurnDecision.WAIT:
-                return False
-            case TurnDecision.CYCLE:
-                if isinstance(sender, ReplyTo):
-                    sender.fail(self.method_cycle_error(method, headers))
-                return True
-        if not self._has_room_beside:
-            return False  # the mailbox takes the call, or refuses it because it is full
-        self._begin_beside(message, sender, headers)
-        return True
-
-    def _begin_beside(self, message: CallMessage, sender: Sender, headers: Headers | None) -> None:
-        turns, method = self.running_turns, message.method
-        turn = turns.begin_interleaved(method, headers, method.mode, sender)
-        turns.add_method(turn)
-        turns.has_unstarted_method |= bool(self._status & RUNNING)
-        self.system.loop.call_soon(self._start_interleaved, turn, message)
-
-    def _start_interleaved(self, turn: Turn, message: CallMessage) -> None:
-        """Start a call that has bypassed the mailbox, unless it has become pointless since it was admitted."""
-        sender = turn.caller
-        if isinstance(sender, ReplyTo):
-            sender.begins()
-        if self._status & STOPPED or self._system.workers.is_closed:
-            turn.resume(self.refusal(), None)
-        elif isinstance(sender, ReplyTo) and sender.abandoned and not sender.is_answered:
-            turn.resume(turn_not_reached(type(message).__name__, self.describe()), None)
-        elif self._is_shut():
-            turn.resume(self.not_started_fenced(), None)
-        else:
-            turn.caller = self._behind_gate(sender)
-            actor: WaitingGrainActor = self.actor
-            actor.run_interleaved(self, turn, message)
-
-    def admission(self, method: GrainMethod, headers: Headers | None, *, others_wait: bool) -> TurnDecision:
-        """Decide whether a call may run now: see `admit`."""
-        turns = self._running_turns
-        if turns is None or method.mode is TurnMode.FREE:
-            return TurnDecision.START
-        kind: GrainKind = self.hosted.kind  # type: ignore[assignment]
-        running, waiting = turns.for_admission(headers)
-        return admit(
-            method.mode,
-            running,
-            waiting,
-            chain_may_enter=kind.call_chain_reentrancy,
-            others_wait=others_wait,
-        )
-
-    def method_cycle_error(self, method: GrainMethod, headers: Headers | None) -> CallCycleError:
-        advice = (
-            f"Make {method.full_name} @readonly or @reentrant, or register the kind with call_chain_reentrancy=True"
-        )
-        return self.cycle_error(method.name, headers, advice)
 
     def name_of(self, message: object) -> str:
         if isinstance(message, CallMessage):
@@ -818,55 +705,6 @@ class TypedCell(GrainCell):
         return _HOOKS.get(type(message)) or super().name_of(message)
 
     # --- turns --------------------------------------------------------------------------------------------
-
-    @property
-    def has_applied(self) -> bool:
-        """True if the sender of this turn is that of a captured message by now."""
-        return bool(self._status & APPLIED)
-
-    def fail_call(self, error: DbgrainsError) -> None:
-        for sender in (self.kept_sender, self._behind_gate(self._take_replaced_sender())):
-            if isinstance(sender, ReplyTo):
-                sender.fail(error)
-
-    def refuse_call(self) -> None:
-        """Refuse the current call, which may not begin any more. The shut gate doesn't hold this answer back.
-
-        A one-way call was accepted before, so it goes on to the next activation.
-        """
-        message, sender = self._message, self._keep_sender()
-        if isinstance(message, CallMessage) and message.method.oneway and type(sender) is not OnewaySender:
-            self._activator.resend_oneway(self.kind, self.identity, message, self._headers)
-        elif isinstance(sender, ReplyTo):
-            sender.fail(self.not_started_fenced())
-
-    def is_abandoned(self) -> bool:
-        """True if the caller has given up, or its deadline has passed, so that the method need not begin.
-
-        The sender is told in any case: it may record which calls have run, as that of an idempotency key does.
-        """
-        if not is_abandoned(self._sender, getattr(self._sender, "deadline", None), self.system.clock.now()):
-            return False
-        self.fail_call(turn_not_reached(type(self._message).__name__, self.describe()))
-        return True
-
-    def not_started_fenced(self) -> DbgrainsError:
-        """The error for a call that was about to begin when the gate was shut."""
-        if self.gate is not None and self.gate.refusal is not None:
-            return self.gate.refusal()
-        return FencedError(f"{self.describe()} may not act; nothing was run", outcome=Outcome.NOT_STARTED)
-
-    @property
-    def refuses_waiting_calls(self) -> bool:
-        """True if calls that have not begun are refused, because it is unknown when they could begin."""
-        return self.gate is not None and self.gate.refusal is not None
-
-    def park_if_shut(self) -> bool:
-        """If the gate is shut and may open again, have waiting calls woken when it opens, and return True."""
-        if not self._is_shut() or self._status & ENDED:
-            return False
-        self._park()
-        return True
 
     def gate_opened(self) -> None:
         super().gate_opened()
@@ -882,82 +720,6 @@ class TypedCell(GrainCell):
 
     def _is_waited_for(self, sender: Sender) -> bool:
         return super()._is_waited_for(sender) and not (type(sender) is OnewaySender and sender.is_accepted)
-
-    def method_error(self, method: GrainMethod, error: BaseException, *, is_answered: bool = False) -> DbgrainsError:
-        """The error that the caller of a method gets when the method has raised `error`.
-
-        Raises `error` again if it is no failure of the method.
-        """
-        if isinstance(error, InvalidValue) and not method.oneway:
-            return error.error
-        if method.oneway and (self._is_cancelled_by_system(error) or is_exit_by_signal(error)):
-            self.warn_of_cancelled(method)
-        is_told = not (method.oneway or is_answered)
-        return self._grain_error(method.name, error, is_told=is_told, is_repeatable=method.repeatable)
-
-    def warn_of_cancelled(self, method: GrainMethod) -> None:
-        """Log that a one-way call was not finished: its caller can't be told."""
-        about = {"identity": self.identity}
-        self.system.summary.warning(
-            "one-way call cancelled while it ran", about, member=self.system.id, kind=self.kind, method=method.name
-        )
-
-    def check_failed(self, error: BaseException) -> None:
-        """Raise `error` again if it is no failure of the grain's code, because the system cancels the turn, say."""
-        if not is_failure(error) or self._is_cancelled_by_system(error):
-            raise error
-
-    def _is_cancelled_by_system(self, error: BaseException) -> bool:
-        return isinstance(error, asyncio.CancelledError) and self.system.workers.cancels(asyncio.current_task())
-
-    def message_error(self, error: BaseException) -> DbgrainsError:
-        if isinstance(error, InvalidValue):
-            return error.error
-        what = f"on_receive({type(self._message).__name__})"
-        return self._grain_error(what, error, is_told=self._sender is not None)
-
-    def _grain_error(
-        self, what: str, error: BaseException, *, is_told: bool, is_repeatable: bool = False
-    ) -> GrainError:
-        """Log `error`, and wrap it for the caller.
-
-        `is_told` says that a caller waits for it; a GrainError that a caller gets is not logged. An error that is no
-        failure of the grain's code is raised again.
-        """
-        self.check_failed(error)
-        kind: GrainKind = self.hosted.kind  # type: ignore[assignment]
-        traceback = traceback_of(error) if kind.tracebacks else None
-        caller = self._sender if (turn := self._turn_beside) is None else turn.caller
-        if isinstance(caller, PID) or (caller is not None and (caller.is_answered or caller.abandoned)):
-            is_told = False  # an actor gets no errors, and the other callers don't wait any more
-        if not isinstance(error, GrainError) or not is_told:
-            self.system.summary.warning(
-                "grain method failed",
-                {"identity": self.identity},
-                error,
-                cluster=self.system.name,
-                member=self.system.id,
-                kind=self.kind,
-                method=what,
-                type=type(error).__name__,
-            )
-        if isinstance(error, GrainError):
-            own = plain_error(error, traceback, dump_shown)
-        else:
-            type_name, text = type(error).__name__, text_of(error)
-            if isinstance(error, asyncio.CancelledError) and not text:
-                text = "a task or future that it awaited was cancelled"
-            own = GrainError(
-                f"{self.kind}/{self.identity:.80}.{what} failed: {type_name}: {text}",
-                type_name=type_name,
-                text=text,
-                traceback=traceback,
-            )
-        own.__cause__ = error
-        own.follow(error)
-        if own.retryable and not is_repeatable and has_effects(CURRENT_TURN.get() or running_turn(self)):
-            own.forbid_retry()
-        return own
 
     # --- stopping -----------------------------------------------------------------------------------------
 
@@ -988,7 +750,7 @@ class TypedCell(GrainCell):
             return False
         if not getattr(actor, "has_no_end", False):
             return False
-        actor.warn_of_unsaved_state()
+        actor.notify_deactivated()
         self._finalize()
         return True
 
@@ -1033,10 +795,6 @@ class TypedCell(GrainCell):
                 lambda: RequestCancelledError(f"{self.describe()} was cut off", outcome=Outcome.MAY_HAVE_RUN)
             )  # fmt: skip
         super()._finalize()
-
-
-def _is_reentrant(item: Queued) -> bool:
-    return isinstance(item[0], CallMessage) and item[0].method.mode is TurnMode.FREE
 
 
 def gate_for(kind: ClusterKind, gate: Gate | None) -> Gate | None:

@@ -15,22 +15,33 @@ import asyncio
 import inspect
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from functools import lru_cache, partial
-from importlib import import_module
 from typing import TYPE_CHECKING, Any, ClassVar, cast
 
 from dbgrains.activation.cancellation import limited
+from dbgrains.activation.deferred_reply import DeferredReply
+from dbgrains.activation.failures import (
+    check_failed,
+    fail_call,
+    fenced_before_start,
+    grain_error,
+    message_error,
+    method_error,
+)
+from dbgrains.activation.interleaving import cycle_error, decide
 from dbgrains.activation.job_attempt import OUTBOX_HEADER, run_attempt
+from dbgrains.activation.one_way import OnewaySender
 from dbgrains.activation.resources import Resources
 from dbgrains.activation.streams import check_stream_count, open_stream, stream_message
-from dbgrains.activation.turn import CURRENT_TURN, DeferredReply, Turn, mailbox_turn
+from dbgrains.activation.turn import CURRENT_TURN, Turn, mailbox_turn
 from dbgrains.actor.messages import Restarting, Started, Stopped, Stopping
-from dbgrains.actor.process import Headers, ReplyTo
+from dbgrains.actor.process import Headers, ReplyTo, is_abandoned, turn_not_reached
 from dbgrains.actor.scheduler.workers import WAITS
+from dbgrains.actor.status import APPLIED, ENDED
 from dbgrains.errors import ConfigError, DbgrainsError, Outcome, RequestCancelledError
 from dbgrains.grains.context import ForgetGrain, GrainBase, GrainForgotten
 from dbgrains.grains.hooks import awaitable
 from dbgrains.grains.implementation import later_form
-from dbgrains.grains.method import InvalidValue
+from dbgrains.grains.method import CallMessage, InvalidValue
 from dbgrains.grains.reentrancy import TurnDecision, TurnMode
 from dbgrains.grains.streams import StreamCancel, StreamNext
 from dbgrains.util.awaitables import is_awaitable, step_to_end
@@ -42,7 +53,7 @@ if TYPE_CHECKING:
     from dbgrains.activation.producer import GrainProducer
     from dbgrains.grains.factory import MakeLater
     from dbgrains.grains.kind import GrainKind
-    from dbgrains.grains.method import CallMessage, GrainMethod
+    from dbgrains.grains.method import GrainMethod
 
 
 class GrainActor:
@@ -66,7 +77,7 @@ class GrainActor:
         if self._grain is None:
             return False
         cls = type(self._grain)
-        return cls.on_started is GrainBase.on_started and cls.__dbgrains_states__ is None
+        return cls.on_started is GrainBase.on_started and not cls.__dbgrains_participants__
 
     @property
     def has_no_end(self) -> bool:
@@ -76,10 +87,10 @@ class GrainActor:
         cls = type(self._grain)
         return cls.on_stopping is GrainBase.on_stopping and cls.on_stopped is GrainBase.on_stopped
 
-    def warn_of_unsaved_state(self) -> None:
+    def notify_deactivated(self) -> None:
         grain = self._grain
-        if grain is not None and grain.__dbgrains_states__ is not None:
-            grain.__dbgrains_states__.deactivated(grain)
+        for participant in () if grain is None else grain.__dbgrains_participants__:
+            participant.deactivated(grain)
 
     def receive(self, context: TypedCell) -> Any:
         raise NotImplementedError
@@ -100,15 +111,15 @@ class GrainActor:
             return self._fail_call(context, method, invalid)
 
     def _fail_call(self, context: TypedCell, method: GrainMethod, error: BaseException) -> Any:
-        failed = context.method_error(method, error)
-        if method.oneway and not context.has_applied:
+        failed = method_error(context, method, error)
+        if method.oneway and not context._status & APPLIED:
             return method.accepted
-        context.fail_call(failed)
+        fail_call(context, failed)
         return None
 
     def _fail_message(self, context: TypedCell, error: BaseException) -> None:
         """Answer with the error that `on_receive` raised."""
-        context.fail_call(context.message_error(error))
+        fail_call(context, message_error(context, error))
 
     def _on_receive(self, context: TypedCell, message: Any) -> Awaitable[Any]:
         """Call the hook for messages that are no calls of methods."""
@@ -124,7 +135,9 @@ class GrainActor:
         propagation = context._system.propagation
         if propagation is None:
             return start()
-        return propagation.run(context, "on_started", context.start_headers, start)  # type: ignore[no-any-return]
+        pending = context.transition  # activation continues the trace of the oldest call that waits for it
+        headers = None if pending is None or pending.oldest is None else pending.oldest[2]
+        return propagation.run(context, "on_started", headers, start)  # type: ignore[no-any-return]
 
     def _hook(self, message: object) -> Callable[[], Awaitable[None]] | None:
         """The hook for a message about the activation's life; None when there is none."""
@@ -248,8 +261,8 @@ class WaitingGrainActor(GrainActor):
             return _accepted(context, method) if method.oneway else method.reply(value)
         except BaseException as error:  # noqa: BLE001 - the caller gets whatever the method raises
             if turn.later is None:
-                return context.method_error(method, error) if interleaved else self._fail_call(context, method, error)
-            context.check_failed(error)
+                return method_error(context, method, error) if interleaved else self._fail_call(context, method, error)
+            check_failed(context, error)
             turn.later.on_error(error)
             return None
         finally:
@@ -266,9 +279,9 @@ class WaitingGrainActor(GrainActor):
         method = handler.method
         if method.oneway:
             context.respond(method.accepted)
-        match context.admission(method, context.headers, others_wait=False):
+        match decide(context, method, context.headers, others_wait=False):
             case TurnDecision.CYCLE:
-                context.fail_call(context.method_cycle_error(method, context.headers))
+                fail_call(context, cycle_error(context, method, context.headers))
                 return None
             case TurnDecision.WAIT:
                 return self._admit_later(context, handler, message)
@@ -279,7 +292,7 @@ class WaitingGrainActor(GrainActor):
     ) -> Any:
         """Start an admitted call. Returns its reply, or an awaitable of it."""
         if handler.method.is_stream:
-            return self._open_stream(context, handler, message, context.headers, answer=context.fail_call)
+            return self._open_stream(context, handler, message, context.headers, answer=partial(fail_call, context))
         if not (handler.waits or context.running_turns.pending_commit):
             return self._run_at_once(context, handler, message)
         if holds_mailbox or handler.answers_later or context.system.workers.is_closed:
@@ -287,10 +300,10 @@ class WaitingGrainActor(GrainActor):
         return self._run_releasing_mailbox(context, handler, message)
 
     async def _admit_later(self, context: TypedCell, handler: MethodHandler, message: CallMessage) -> Any:
-        """Hold the mailbox until the turns that keep this call out have ended, then run the method.
+        """Hold the mailbox until the conflicting turns have ended, then run the call.
 
-        If the gate is shut, it also waits until that opens. A refused call would be sent again, and would then run
-        after the later calls in the mailbox.
+        Without a valid lease the call keeps waiting, too. If it were rejected, its retry would run after the calls that
+        are queued behind it.
         """
         method, turns, caller, headers = handler.method, context.running_turns, context._sender, context.headers
         if isinstance(caller, ReplyTo):
@@ -298,26 +311,29 @@ class WaitingGrainActor(GrainActor):
         turns.waiting_count += 1
         try:
             while True:
-                verdict = context.admission(method, headers, others_wait=False)
-                if context.refuses_waiting_calls and not method.oneway:
-                    break
-                if verdict is not TurnDecision.WAIT and not context.park_if_shut():
-                    break
+                decision = decide(context, method, headers, others_wait=False)
+                if context.gate is not None and context.gate.refusal is not None and not method.oneway:
+                    break  # the lease will not be renewed soon
+                if decision is not TurnDecision.WAIT:
+                    if not context._is_shut() or context._status & ENDED:
+                        break
+                    context._park()
                 await turns.wait_for_change()
         except asyncio.CancelledError:
-            context.refuse_call()  # it has not begun
+            _reject_unstarted(context)
             context._sender = None
             raise
         finally:
             turns.waiting_count -= 1
         if isinstance(caller, ReplyTo):
             caller.begins()
-        if verdict is TurnDecision.CYCLE:
-            context.fail_call(context.method_cycle_error(method, context.headers))
+        if decision is TurnDecision.CYCLE:
+            fail_call(context, cycle_error(context, method, headers))
         elif not context.may_act:
-            context.refuse_call()
-        elif not method.oneway and context.is_abandoned():  # the caller of a one-way method has its answer already
-            return None
+            _reject_unstarted(context)
+        elif not method.oneway and is_abandoned(caller, getattr(caller, "deadline", None), context.system.now()):
+            # Fail the sender although nobody waits: it may track which calls have run, as deduplication does.
+            fail_call(context, turn_not_reached(type(message).__name__, context.describe()))
         else:
             result = self._dispatch(context, handler, message, holds_mailbox=True)
             return await result if is_awaitable(result) else result
@@ -339,7 +355,7 @@ class WaitingGrainActor(GrainActor):
             return None
         turns.end_interleaved(turn)
         if isinstance(result, DbgrainsError):
-            context.fail_call(result)
+            fail_call(context, result)
             return None
         return result
 
@@ -377,7 +393,7 @@ class WaitingGrainActor(GrainActor):
         except DbgrainsError as error:
             answer(error)
         except BaseException as error:  # noqa: BLE001 - whatever a method raises is for its caller
-            answer(context.method_error(method, error))
+            answer(method_error(context, method, error))
         else:
             return open_stream(
                 context,
@@ -417,10 +433,10 @@ class WaitingGrainActor(GrainActor):
             self._grain = made
         grain = self._grain
         assert grain is not None
-        if grain.__dbgrains_states__ is not None:
-            self.is_loading = True
-            await grain.__dbgrains_states__.load(grain)
-            self.is_loading = False
+        self.is_loading = True
+        for participant in grain.__dbgrains_participants__:
+            await participant.load(grain)
+        self.is_loading = False
         await grain.on_started()
 
     async def _start_to_forget(
@@ -430,23 +446,22 @@ class WaitingGrainActor(GrainActor):
         cls = self._kind.class_with_states if self._grain is None else type(self._grain)
         if self._grain is not None:
             self._grain.__dbgrains_is_forgotten__ = True  # `on_started` does not run, so `on_stopping` must not
-        forgetting = import_module("dbgrains.state.forgetting")  # a higher layer
         try:
-            await forgetting.forget_inactive(context, cls, headers, if_unused=message.if_unused)
+            await context._activator.requests_of(context)._forget_inactive(cls, headers, if_unused=message.if_unused)
         except asyncio.CancelledError:
             sender.fail(
                 RequestCancelledError(f"forget of {context.describe()} was cancelled", outcome=Outcome.MAY_HAVE_RUN)
             )
             raise
         except Exception as error:  # noqa: BLE001  the sender gets it
-            sender.fail(context._grain_error("forget", error, is_told=True))
+            sender.fail(grain_error(context, "forget", error, has_caller=True))
         else:
             sender.reply(GrainForgotten())
         finally:
             context.deactivate()
 
     async def _end(self, message: Stopped | Restarting) -> None:
-        self.warn_of_unsaved_state()
+        self.notify_deactivated()
         hook = self._hook(message)
         try:
             if hook is not None:
@@ -541,4 +556,13 @@ def handlers_of(methods: Iterable[GrainMethod], cls: type[GrainBase]) -> Mapping
 
 def _accepted(context: TypedCell, method: GrainMethod) -> object:
     """The result of a one-way method. It is no answer for the sender of a message that the method has applied."""
-    return None if context.has_applied else method.accepted
+    return None if context._status & APPLIED else method.accepted
+
+
+def _reject_unstarted(context: TypedCell) -> None:
+    """Reject the call that holds the mailbox. An accepted one-way call is passed to the next activation instead."""
+    message, sender = context._message, context._keep_sender()  # not fenced: it is safe to report "not started"
+    if isinstance(message, CallMessage) and message.method.oneway and type(sender) is not OnewaySender:
+        context._activator.resend_oneway(context.kind, context.identity, message, context._headers)
+    elif isinstance(sender, ReplyTo):
+        sender.fail(fenced_before_start(context))

@@ -71,7 +71,6 @@ async def run_attempt(grain: Any, turn: Turn, method: Awaitable[Any]) -> Any:
     """Await the job's `method`. A suspended attempt is reported as such, whatever the method then returns or raises."""
     attempt = turn.job = JobAttempt()
     IN_STEP.set(False)  # this turn may have inherited the context of a step that called the grain
-    journal = None if grain.__dbgrains_states__ is None else grain.__dbgrains_states__.journal_of(grain)
     timeout = (turn.headers or {}).get(TIMEOUT_HEADER)
     try:
         result = await (_within(float(timeout), method) if timeout else method)
@@ -87,8 +86,8 @@ async def run_attempt(grain: Any, turn: Turn, method: Awaitable[Any]) -> Any:
             raise
     else:
         if not attempt.is_suspended:
-            if journal is not None:
-                journal.warn_of_skipped_waits(turn)
+            for participant in grain.__dbgrains_participants__:
+                participant.job_returned(grain, turn)
             return result
     raise attempt.fatal_error or GrainError("the job is suspended", code=SUSPENDED)
 

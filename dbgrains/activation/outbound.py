@@ -27,6 +27,9 @@ class ActivationClient(Protocol):
 
     def own_outbox(self) -> object: ...
 
+    async def _forget_inactive(self, cls: type | None, headers: Headers | None, *, if_unused: bool) -> None:
+        """Delete the grain's stored data without running its code."""
+
 
 class OnewayBuffer(Protocol):
     """The one-way calls that this member buffers for receivers that are unreachable or full."""

@@ -63,7 +63,7 @@ class GrainProducer:
             assert self.kind.contract is not None
             handlers = handlers_of(self.kind.contract.methods.values(), cls)
             waits = (
-                cls.__dbgrains_states__ is not None  # loading state suspends
+                bool(cls.__dbgrains_participants__)  # loading suspends
                 or any(handler.waits for handler in handlers.values())
                 or any(
                     handling_of(inspect.unwrap(getattr(cls, hook))) is not Handling.ASYNC_CANNOT_WAIT for hook in HOOKS

@@ -13,6 +13,7 @@ from contextlib import aclosing
 from typing import TYPE_CHECKING, Any, Final
 
 from dbgrains.activation.atomic_step import step_of
+from dbgrains.activation.failures import method_error
 from dbgrains.activation.turn import CURRENT_TURN, Turn
 from dbgrains.actor.process import ReplyTo, Sender
 from dbgrains.actor.reply import GatedReply
@@ -120,7 +121,7 @@ class StreamSource:
         except BaseException as error:
             if isinstance(error, asyncio.CancelledError) and self._task.cancelling():
                 raise
-            self._error = self._context.method_error(self._method, error, is_answered=self._is_closed)
+            self._error = method_error(self._context, self._method, error, is_answered=self._is_closed)
 
     def _ended(self, task: asyncio.Task[None]) -> None:
         if task.cancelled():

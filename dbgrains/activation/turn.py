@@ -36,18 +36,18 @@ from dbgrains.actor.fence import GatedHeaders
 from dbgrains.actor.process import CHAIN_HEADER, Headers, ReplyTo, Sender
 from dbgrains.actor.status import RUNNING
 from dbgrains.errors import (
-    ActorFailedError,
     DbgrainsError,
     Outcome,
     RequestCancelledError,
     RequestError,
 )
-from dbgrains.grains.method import GrainMethod, InvalidValue
+from dbgrains.grains.method import GrainMethod
 from dbgrains.grains.reentrancy import TurnMode
 from dbgrains.util.clock import SWEEP_S
 
 if TYPE_CHECKING:
-    from dbgrains.activation.activation import GrainCell, TypedCell
+    from dbgrains.activation.activation import GrainCell
+    from dbgrains.activation.deferred_reply import DeferredReply
     from dbgrains.activation.job_attempt import JobAttempt
     from dbgrains.activation.one_way import OnewayLine
     from dbgrains.activation.streams import StreamSource
@@ -125,7 +125,7 @@ class RunningTurns:
         return entries
 
     @property
-    def has_methods_under_way(self) -> bool:
+    def has_running_methods(self) -> bool:
         return bool(self.mailbox_turn or self.interleaved or self.waiting_count)
 
     @property
@@ -359,61 +359,6 @@ class Turn(msgspec.Struct, eq=False):
         """Cancel the method at its current await. The caller gets `error`."""
         self.cancel_error = error
         self.cell.system.workers.cancel_turn(self)
-
-
-class DeferredReply:
-    """The reply to a call whose method answers by `respond` or `on_error`, in its turn or any time later."""
-
-    __slots__ = ("_context", "_method", "_sender", "headers")
-
-    def __init__(self, context: TypedCell, method: GrainMethod, sender: Sender, headers: Headers | None) -> None:
-        self.headers = headers
-        self._context = context
-        self._method = method
-        self._sender = sender
-        context.running_turns.add_deferred(self)
-
-    @property
-    def sender(self) -> Sender:
-        return self._sender
-
-    @property
-    def is_oneway(self) -> bool:
-        return self._method.oneway
-
-    def respond(self, value: Any = None) -> None:
-        """Answer with `value`. Only the first answer counts."""
-        if not self._context.running_turns.take_deferred(self):
-            return
-        try:
-            reply = self._method.reply(value)
-        except InvalidValue as invalid:
-            self._send_error(invalid.error)
-        else:
-            if isinstance(self._sender, ReplyTo):
-                self._sender.reply(reply)
-
-    def on_error(self, error: BaseException | str) -> None:
-        """Answer with an error: an exception, or the text of one."""
-        if self._context.running_turns.take_deferred(self):
-            exception = error if isinstance(error, BaseException) else RuntimeError(error)
-            failed = self._context.method_error(self._method, exception)
-            if isinstance(failed, ActorFailedError):
-                failed.forbid_retry()  # the work may have gone on outside of the turn, where its effects are not seen
-            self._send_error(failed)
-        elif isinstance(error, Exception):  # it has answered, so only the log can tell
-            self._context.method_error(self._method, error, is_answered=True)
-
-    def fail(self, error: DbgrainsError) -> None:
-        """Answer with `error`, because the activation ends before the method has answered."""
-        if self._context.running_turns.take_deferred(self):
-            if self.is_oneway:
-                self._context.warn_of_cancelled(self._method)
-            self._send_error(error)
-
-    def _send_error(self, error: DbgrainsError) -> None:
-        if isinstance(self._sender, ReplyTo):
-            self._sender.fail(error)
 
 
 CURRENT_TURN: ContextVar[Turn | None] = ContextVar("dbgrains_turn", default=None)

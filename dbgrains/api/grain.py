@@ -8,6 +8,7 @@ from datetime import timedelta
 from typing import TYPE_CHECKING, Any, ClassVar, Generic, Protocol, Self, TypeVar, overload
 
 from dbgrains.activation import activation
+from dbgrains.actor.process import Headers
 from dbgrains.api.topics import TopicRequests
 from dbgrains.errors import ConfigError
 from dbgrains.grains.context import ActivationContext, GrainBase, TypedGrain
@@ -43,6 +44,9 @@ class GrainCluster(GrainRequests, TopicRequests):
         self._cell.check_gate()
         found: FoundGrains = await self._cell.system.cluster.find_entries(search)
         return found
+
+    async def _forget_inactive(self, cls: type | None, headers: Headers | None, *, if_unused: bool) -> None:
+        await forgetting.forget_inactive(self._cell, cls, headers, if_unused=if_unused)
 
     def own_outbox(self) -> object:
         return self._cell.system.cluster.reminders.outbox_of(self._cell)

@@ -47,6 +47,19 @@ class StatesSeen(NamedTuple):
     states: list[StateSeen]
 
 
+class LifecycleParticipant(Protocol):
+    """A capability that takes part in the lifecycle of a grain's activations, as declared state does."""
+
+    async def load(self, grain: Any) -> None:
+        """Called before `on_started`. If it raises, the activation fails."""
+
+    def job_returned(self, grain: Any, turn: Any) -> None:
+        """Called when a method that runs as a job has returned."""
+
+    def deactivated(self, grain: Any) -> None:
+        """Called before `on_stopped`, and before a restart."""
+
+
 class StateLoader(Protocol):
     """Loads the declared states of grains. `DeclaredStateLoader` in `dbgrains/state/declaration` does it."""
 
@@ -55,9 +68,6 @@ class StateLoader(Protocol):
 
     def check_cluster(self, cls: type, cluster: Any) -> None:
         """Raise ConfigError when a member of `cluster` has no place to keep the states of `cls`."""
-
-    async def load(self, grain: Any) -> None:
-        """Load the states of a grain that starts."""
 
     def index_versions(self, cls: type) -> str:
         """The versions of the indexes that the grains of a class keep; empty if there is none."""
@@ -85,9 +95,6 @@ class StateLoader(Protocol):
 
     def keeps_reminders(self, cluster: Any, reminders: Any) -> bool:
         """True if one write can change both the state of a grain and its reminders in this ReminderStore."""
-
-    def deactivated(self, grain: Any) -> None:
-        """Warn of state that the grain changed and never saved."""
 
     def journal_of(self, grain: Any) -> Any:
         """The `Journal` of a grain whose state is loaded."""
@@ -118,6 +125,8 @@ class GrainForgotten(msgspec.Struct, frozen=True):
 
 class GrainBase:
     """The base of every grain class. An instance is one activation."""
+
+    __dbgrains_participants__: ClassVar[tuple[LifecycleParticipant, ...]] = ()
 
     __dbgrains_states__: ClassVar[StateLoader | None] = None
     """Set by the states that a class declares."""

@@ -71,6 +71,9 @@ class GrainRequests(Requests, GrainCalls):
     def own_outbox(self) -> object:
         raise NotImplementedError
 
+    async def _forget_inactive(self, cls: type | None, headers: Headers | None, *, if_unused: bool) -> None:
+        raise NotImplementedError
+
     async def send_request(
         self,
         identity: str,

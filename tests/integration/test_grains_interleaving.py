@@ -199,7 +199,8 @@ async def test_a_call_whose_caller_has_given_up_while_it_waited_for_readers_is_n
     await until(lambda: watcher.events == ["a waits"])
     with pytest.raises(RequestTimeoutError):
         await caller.grain(Node, "n", timeout=0.1).quick()
-    await until(watcher.nodes["n"].is_abandoned)  # the other member hears of it a moment later
+    cell = watcher.nodes["n"]
+    await until(lambda: cell._sender.waits_until <= cell.system.now())  # the deadline is slightly later on that member
     watcher.door("a").set()
 
     assert await read == 0

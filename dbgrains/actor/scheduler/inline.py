@@ -128,7 +128,7 @@ def run_inline(cell: TurnCell, message: object, sender: Sender, headers: Headers
         raise cell._fenced()
     if result is None:
         raise cell._no_reply(message)
-    return result if type(result) in FIXED or cell.has_methods else cell.copy_response(result)
+    return result if type(result) in FIXED or cell._has_methods else cell._copy_response(result)
 
 
 def replaced_handler_error(cell: TurnCell) -> TypeError:
