@@ -269,7 +269,7 @@ class GrainMethod:
         if isinstance(error, ActorFailedError | CallCycleError) or called in text or text.startswith(self.full_name):
             return
         about = "the answer of " if isinstance(error, MessageError) and error.outcome is Outcome.RAN else ""
-        verb = " got" if text.startswith("no answer") else ":"
+        verb = " got" if text.startswith("no response") else ":"
         error.args = (f"{about}{called}{verb} {text}", *error.args[1:])
 
     # --- the caller's side --------------------------------------------------------------------------------

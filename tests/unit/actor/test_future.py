@@ -59,7 +59,7 @@ def test_a_future_without_an_answer_ends_soon_after_its_deadline_and_never_befor
         loop = asyncio.get_running_loop()
         began = loop.time()
         future = Future(system, PID("local", "a"), str, timeout)
-        with pytest.raises(RequestTimeoutError, match="no answer to str from local/a") as caught:
+        with pytest.raises(RequestTimeoutError, match="no response to str from local/a") as caught:
             await future
         took = loop.time() - began
 
