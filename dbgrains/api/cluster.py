@@ -79,7 +79,6 @@ class Cluster(CoreCluster, TopicRequests):
             extensions=completed, messages=messages, system=system, transport=transport,
         )  # fmt: skip
         self.own_states = MemoryStateStore()
-        """Holds the state of grains if there is no database and no other process can be a member."""
         self._attach_extensions()
         defaults.install_builtins(self)
         self.operator_service = OPERATOR.require(self)
@@ -126,7 +125,7 @@ class Extension(Protocol):
         async def detach(self) -> None
             After the cluster has left or failed to start, when no activation remains.
 
-    An extension that implements `activation.interceptor.Interceptor` runs code around each call. One that implements
+    An extension that implements `activation.interceptor.Interceptor` runs code around each call. A
     `actor.propagation.Propagator` carries context into everything that a call causes.
 
     `stop`, `drained` and `detach` are cancelled after a quarter of `ClusterConfig.shutdown_timeout_s`.

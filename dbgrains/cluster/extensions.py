@@ -41,7 +41,7 @@ class Hooks:
     """Called with each new incarnation before it starts."""
 
     services: dict[str, Process] = field(default_factory=dict)
-    """Processes that a member registers under these names from its start to its shutdown, also while it rejoins."""
+    """Processes that a member registers under these names from its start to its shutdown, even while it rejoins."""
 
     on_open: list[Callable[[], Awaitable[None]]] = field(default_factory=list)
     """Awaited on each join, after the lookup has started and before the first grain can activate. Grains may activate

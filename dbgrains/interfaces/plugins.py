@@ -216,7 +216,7 @@ class Elsewhere:
     member_id: str
     address: str
     lease_left_s: float = field(default=0.0, compare=False)
-    """The time for which no other member can be granted the identity. 0 if unknown."""
+    """The minimum time until another member can be granted the identity. 0 if unknown."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,7 +14,7 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from itertools import chain
-from typing import Any, Final, Protocol, TypeAlias, cast, runtime_checkable
+from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias, cast, runtime_checkable
 
 from dbgrains.config.durability import Durability as Durability
 from dbgrains.config.durability import check_durability, is_replicated
@@ -38,7 +38,10 @@ from dbgrains.lookups.db.storage import IdentityStorage, IndexedStorage, PagedIn
 from dbgrains.lookups.partition.lookup import PartitionIdentityLookup
 from dbgrains.lookups.single_node import SingleNodeIdentityLookup
 from dbgrains.model.identity import key_form, shard_of
-from dbgrains.state.memory import MemoryStateStore, SharesStates
+from dbgrains.state.memory import SharesStates
+
+if TYPE_CHECKING:
+    from dbgrains.cluster.cluster import CoreCluster
 
 _WITHOUT_RECORDS: Final = (PartitionIdentityLookup, ConsistentHashIdentityLookup, SingleNodeIdentityLookup)
 
@@ -48,12 +51,11 @@ SHARD_PAGE: Final = 8
 _ReadShard: TypeAlias = Callable[[int, Index, KeyRange, int], Awaitable[Sequence[bytes] | None]]
 
 
-def declared_state_store(cluster: Any) -> StateStore:
+def declared_state_store(cluster: CoreCluster) -> StateStore:
     """The store for the declared states of all grains of `cluster`. ConfigError without any."""
-    given: StateStore | None = getattr(cluster, "states", None)
-    if given is not None:
-        return given
-    storage = _storage_of(cluster)
+    if cluster.states is not None:
+        return cluster.states
+    storage = _storage_of(cluster.lookup)
     if storage is None:
         if (memory := _memory_of(cluster)) is not None:
             return memory
@@ -68,10 +70,10 @@ def declared_state_store(cluster: Any) -> StateStore:
 def store_with_records(context: FencedContext, storage: IdentityStorage | None, durability: Durability) -> StateStore:
     """The store for a RedisGrainState of `context`. `storage` replaces the database of the lookup."""
     check_durability(durability)
-    cluster = context.system.cluster
-    lookup = getattr(cluster, "lookup", None)
-    storage = storage or _storage_of(cluster)
-    if storage is None and (memory := _memory_of(cluster)) is not None:
+    cluster: CoreCluster | None = context.system.cluster
+    lookup = None if cluster is None else cluster.lookup
+    storage = storage or _storage_of(lookup)
+    if storage is None and cluster is not None and (memory := _memory_of(cluster)) is not None:
         return memory
     if isinstance(lookup, _WITHOUT_RECORDS):
         # Every write to a database would be refused: its records mean nothing to this lookup.
@@ -100,19 +102,18 @@ def _beside_records(storage: IdentityStorage, durability: Durability = "primary"
     return store(storage, durability)
 
 
-def _storage_of(cluster: Any) -> IdentityStorage | None:
-    """The database of the cluster's lookup, if that keeps records of activations there."""
-    lookup = getattr(cluster, "lookup", None)
+def _storage_of(lookup: object) -> IdentityStorage | None:
+    """The database of a lookup, if it stores activation records there."""
     return None if isinstance(lookup, _WITHOUT_RECORDS) else getattr(lookup, "storage", None)
 
 
-def _memory_of(cluster: Any) -> MemoryStateStore | None:
+def _memory_of(cluster: CoreCluster) -> StateStore | None:
     """The store in memory that all members of `cluster` share. None when they are in several processes."""
-    provider = getattr(cluster, "provider", None)
+    provider: object = cluster.provider
     if isinstance(provider, SharesStates):
         return provider.states_of(cluster.name)
     if provider is None or isinstance(cluster.lookup, SingleNodeIdentityLookup):
-        return cast("MemoryStateStore | None", getattr(cluster, "own_states", None))
+        return cluster.own_states
     return None
 
 

@@ -16,7 +16,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from copy import deepcopy
 from functools import cached_property
-from typing import Any, Final, Generic, NoReturn, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, Final, Generic, NoReturn, TypeVar, Unpack, overload
 
 from dbgrains.config import check_flag
 from dbgrains.errors import ConfigError
@@ -28,6 +28,9 @@ from dbgrains.state.reader import StateReader
 from dbgrains.state.saved_value import SavedIndex, SavedValue
 from dbgrains.state.search.index import Condition, IndexCodec, compared
 from dbgrains.state.session import StateSession
+
+if TYPE_CHECKING:
+    from dbgrains.cluster.cluster import CoreCluster
 
 T = TypeVar("T")
 V = TypeVar("V")
@@ -154,13 +157,13 @@ class State(Declaration[SavedValue[T]], Generic[T]):
         place, _ = place_of(self.name, stored, is_only=is_only)
         return stored.values.get(place)
 
-    def stored_value(self, stored: StoredValues, cluster: Any, *, is_only: bool) -> T:
+    def stored_value(self, stored: StoredValues, cluster: CoreCluster, *, is_only: bool) -> T:
         """The value that a grain has which is not active."""
         payload = self.payload_in(stored, is_only=is_only)
         value: T = self._default() if payload is None else self._codec(cluster).decode(payload)
         return value
 
-    def _codec(self, cluster: Any) -> VersionedCodec:
+    def _codec(self, cluster: CoreCluster) -> VersionedCodec:
         """The codec for a reader that is no grain."""
         return VersionedCodec(self.what, self.types[0], self.history, cluster)
 

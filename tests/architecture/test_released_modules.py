@@ -43,3 +43,18 @@ def test_an_old_name_means_the_present_module_and_a_warning_says_its_name():
 
     assert module is importlib.import_module(MODULES[old])
     assert len(warned) == 1
+
+
+@pytest.mark.parametrize(
+    ("module", "old", "new"),
+    [
+        ("dbgrains.cluster.cluster", "Cluster", "Cluster"),
+        ("dbgrains.interfaces.plugins", "Extension", "Extension"),
+        ("dbgrains.interfaces.plugins", "ClusterPart", "Extension"),
+    ],
+)
+def test_a_class_that_moved_to_the_public_api_is_still_found_in_its_old_module(module, old, new):
+    with pytest.warns(DeprecationWarning, match=rf"{old} is dbgrains\.{new} now"):
+        found = getattr(importlib.import_module(module), old)
+
+    assert found is getattr(importlib.import_module("dbgrains"), new)

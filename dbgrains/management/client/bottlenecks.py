@@ -30,7 +30,7 @@ class Bottleneck(msgspec.Struct, frozen=True):
     identity: str
     method: str = ""
     runs_for_s: float | None = None
-    """The time for which its turn has been running. None if no member reported the turn."""
+    """The duration of its turn so far. None if no member reported the turn."""
 
     waiting: int = 0
     """The number of messages queued behind its turn, or of other grains' turns that await it, whichever is larger."""

@@ -153,7 +153,7 @@ def _turns_awaited_by(view: GrainView, number: int, grains: Mapping[str, GrainVi
         if not call.kind or name not in grains:
             continue
         turns = _turns(grains[name])
-        # A call that has started waits only for its own turn. One that is still queued waits for all turns.
+        # A call that has started waits only for its own turn. A queued call waits for all turns.
         running = [
             index for index, one in enumerate(turns) if one.method == call.method and one.callers[-1:] == [caller]
         ]

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from dbgrains.management.client.survey import SharedEvent
 
 SHOWN_S: Final = 600.0
-"""The time for which a failed member is shown."""
+"""A failed member is shown for this long."""
 
 
 class LostMember(msgspec.Struct, frozen=True):

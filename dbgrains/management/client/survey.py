@@ -58,7 +58,7 @@ Answer: TypeAlias = ActivityReport | DbgrainsError
 
 
 class MemberView(msgspec.Struct, frozen=True, kw_only=True):
-    """One member, as reported by itself."""
+    """One member's report on its own status."""
 
     id: str
     address: str

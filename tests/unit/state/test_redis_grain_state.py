@@ -357,7 +357,7 @@ async def test_foreign_bytes_are_reported_with_the_type_that_was_expected(databa
 
 async def test_a_cluster_without_a_storage_is_named_as_the_reason(database: MemoryDatabase):
     context = await activation(database)
-    context.system.cluster.lookup = object()
+    context.system.cluster.lookup = context.system.cluster.provider = object()
 
     with pytest.raises(ConfigError, match="has no storage"):
         RedisGrainState(context, int)
