@@ -40,6 +40,8 @@ def reference() -> str:
     """A page with everything that `dbgrains` exports."""
     stub = (ROOT / "dbgrains" / "__init__.pyi").read_text(encoding="utf-8")
     names = re.findall(r" as (\w+)$", stub, re.MULTILINE)
-    options = {"Cluster": "    options: {inherited_members: true}\n"}  # most of its members are those of the core
+    inherited = "    options: {inherited_members: true}\n"
+    options = dict.fromkeys(("Cluster", "Grain", "GrainContext"), inherited)  # most members are those of the core
     parts = [f"::: dbgrains.{n}\n{options.get(n, '')}" for n in sorted(names, key=str.lower) if n != "__version__"]
+    parts.append(f"::: dbgrains.api.grain.GrainCluster\n{inherited}")  # the type of `context.cluster`
     return "# Reference\n\nAll names that `dbgrains` exports.\n\n" + "\n".join(parts)

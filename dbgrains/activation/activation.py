@@ -72,9 +72,8 @@ from dbgrains.model.identity import ClusterIdentity, key_form
 from dbgrains.util.awaitables import is_awaitable
 
 if TYPE_CHECKING:
-    from dbgrains.activation.catalog import Activator
     from dbgrains.activation.hosted_kind import HostedKind, PendingActivation
-    from dbgrains.activation.outbound import ActivationClient
+    from dbgrains.activation.protocols import ActivationClient, Catalog
     from dbgrains.actor.context import CapturedContext
     from dbgrains.actor.fence import Gate
     from dbgrains.actor.future import Future
@@ -96,7 +95,7 @@ class GrainCell(ActorCell):
 
     _message_turn: Turn | None  # pyright: ignore[reportIncompatibleVariableOverride]
 
-    def __init__(self, activator: Activator, hosted: HostedKind, identity: str, granted: Granted) -> None:
+    def __init__(self, activator: Catalog, hosted: HostedKind, identity: str, granted: Granted) -> None:
         # Set first: the watchdog reads `describe()` from another thread, at any moment.
         self.hosted = hosted
         self.identity = identity

@@ -1,8 +1,8 @@
 """The catalog of this member's activations. Requests for grains that are not active arrive here.
 
 Start with `Activator.post_request`. The first request for an inactive identity activates it; later ones queue behind
-that request and share its result. `hosted_kind` holds the activations and describes their phases, `activate` starts
-them and `deactivate` stops them. `serve_grain_names` connects the catalog to requests from other processes.
+that request and share its result. `hosted_kind` holds the activations and describes their phases, and `lifecycle`
+starts and stops them. `serve_grain_names` connects the catalog to requests from other processes.
 """
 
 from __future__ import annotations
@@ -11,9 +11,6 @@ from collections.abc import Callable, Coroutine, Iterable
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
-from dbgrains.activation.activate import ActivationStarter, MigrationHooks
-from dbgrains.activation.collector import collect_idle
-from dbgrains.activation.deactivate import ActivationStopper
 from dbgrains.activation.delivery import GONE_ON_HEADER, deliver, refuse
 from dbgrains.activation.hosted_kind import (
     ActivationTasks,
@@ -21,6 +18,9 @@ from dbgrains.activation.hosted_kind import (
     PendingActivation,
     Phase,
 )
+from dbgrains.activation.lifecycle.activate import ActivationStarter, MigrationHooks
+from dbgrains.activation.lifecycle.collector import collect_idle
+from dbgrains.activation.lifecycle.deactivate import ActivationStopper
 from dbgrains.activation.one_way import SENT_ON_HEADER
 from dbgrains.actor.fence import GatedHeaders
 from dbgrains.actor.process import Headers, Process, ReplyTo, Sender
@@ -39,7 +39,7 @@ from dbgrains.model.identity import ClusterIdentity, check_name, from_key_form
 
 if TYPE_CHECKING:
     from dbgrains.activation.activation import GrainCell
-    from dbgrains.activation.outbound import ActivationClient, Outbound
+    from dbgrains.activation.protocols import ActivationClient, Outbound
     from dbgrains.actor.process_registry import Finder, ProcessRegistry
     from dbgrains.actor.system import ActorSystem
     from dbgrains.config import ClusterConfig
@@ -48,11 +48,11 @@ if TYPE_CHECKING:
     from dbgrains.model.topology import Member
 
 HANDED_OVER_S: Final = 2.0
-"""How long a migrated grain is not reactivated here: long enough for its first call on the new member."""
+"""The time for which a migrated grain is not reactivated here: enough for its first call on the new member."""
 
 BACKLOG_MAX_S: Final = 5.0
-"""How long a migrating grain may run its queued one-way calls. A topic message that waits for the migration is dropped
-after about 10 s.
+"""The time for which a migrating grain may run its queued one-way calls. A topic message that waits for the migration
+is dropped after about 10 s.
 """
 
 
@@ -73,13 +73,13 @@ class Activator:
         self.count = 0
         """Activations in any phase after CLAIMING."""
         self.closed: str | None = None
-        """Why this member activates no more grains; None while it does."""
+        """The reason why this member activates no more grains; None while it does."""
         self.starts_during_drain = False
         """True while the stopping grains of a draining member may still activate the grains that they call."""
         self.reactivated: set[GrainCell] = set()
         """The grains that were activated for that reason. They stop after their callers."""
         self.may_be_last: Callable[[str], bool] = lambda _: False
-        """Whether this member is leaving, and may be the last one that can run one-way calls of a kind."""
+        """True if this member is leaving, and may be the last one that can run one-way calls of a kind."""
         self.migration: MigrationHooks | None = None
         self.outbound = outbound
         self._successor: Callable[[str, str], Member | None] | None = None
@@ -122,7 +122,7 @@ class Activator:
         return cell
 
     def has(self, kind: str, identity: str) -> bool:
-        """Whether the grain is active or pending here, so that its requests must come here."""
+        """True if the grain is active or pending here, so that its requests must come here."""
         hosted = self.kinds.get(kind)
         return hosted is not None and (identity in hosted.active or identity in hosted.pending)
 
@@ -321,7 +321,7 @@ class Activator:
 def serve_grain_names(registry: ProcessRegistry, activator: Activator) -> None:
     """Register the process names through which other processes reach this member's grains.
 
-    @grain/<kind>/<identity>    the current activation, also while it starts; a request fails if there is none
+    @grain/<kind>/<identity>    the current activation, even while it starts; a request fails if there is none
     @place/<kind>/<identity>    the identity; a request activates the grain if needed
     @enter/<kind>/<identity>    like @place, but always through `post_request`, for deduplication and probes
     """

@@ -70,7 +70,7 @@ class IdempotencyCache:
         self._ended: dict[str, _Run] = {}
         """Completed runs, oldest first."""
         self._evicted_until = -inf
-        """When the most recently evicted run had completed."""
+        """The completion time of the most recently evicted run."""
         self._bytes = 0
         self.is_closed = False
 

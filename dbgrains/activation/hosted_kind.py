@@ -78,7 +78,7 @@ class HostedKind:
         self.pending: dict[str, PendingActivation] = {}
         self.failures: dict[str, RecentFailure] = {}
         self.always_started_at: dict[str, float] = {}
-        """When each always-running grain was last activated here, in `Clock.boottime` seconds."""
+        """The time of each always-running grain's last activation here, in `Clock.boottime` seconds."""
         self.starts_without_turn: dict[str, StartsWithoutTurn] = {}
         self.idempotency_caches: dict[str, IdempotencyCache] = {}
         self.parked = QueueLimit(system, config, f"for activations of kind {kind.name!r}")
@@ -115,12 +115,12 @@ class HostedKind:
         return pending is not None and pending.phase in ACTIVATING
 
     def starts_for_requests(self, cell: GrainCell) -> bool:
-        """Whether `cell` is starting and requests are queued for it."""
+        """True if `cell` is starting and requests are queued for it."""
         pending = self.pending_of(cell)
         return pending is not None and pending.phase is Phase.STARTING and bool(pending.parked)
 
     def starts_with_leftovers(self, cell: GrainCell) -> bool:
-        """Whether `cell` is starting, and will get messages that the previous activation did not run."""
+        """True if `cell` is starting, and will get messages that the previous activation did not run."""
         return self.starts_for_requests(cell) and self.pending[cell.identity].has_leftovers
 
     # --- eviction, for kinds with `max_active` --------------------------------------------------------------
@@ -202,7 +202,7 @@ class HostedKind:
 
 @dataclass(slots=True)
 class RecentFailure:
-    """Why an identity may not be activated here, and until when."""
+    """The error that blocks activations of an identity here, and its expiry."""
 
     error: DbgrainsError
     count: int
@@ -220,7 +220,7 @@ class StartsWithoutTurn(NamedTuple):
 
 
 class Phase(Enum):
-    """What a pending identity is waiting for."""
+    """The step that a pending identity waits for."""
 
     CLAIMING = "being claimed"
     """The lookup has not yet granted the identity to this member. There is no cell."""
@@ -267,7 +267,7 @@ class PendingActivation:
         self.timer: asyncio.TimerHandle | None = None
         """The timeout of the current phase."""
         self.error: DbgrainsError | None = None
-        """Why the activation failed to start."""
+        """The error of a failed start."""
         self.was_active = cell is not None
         self.has_leftovers = False
         """True if some parked requests were sent to an earlier activation, which did not run them."""

@@ -1,8 +1,7 @@
-"""Interceptors: extensions that run code around the calls of a cluster.
+"""Interceptors: extensions that run code around calls.
 
-An extension that has the methods of `Interceptor` gets a place on both sides of each call: around the request of the
-caller, and around the method in the process of the grain. Only a cluster with such an extension has its request
-function and its handlers of methods wrapped, so no other pays for it.
+An `Interceptor` wraps both sides of a call: the caller's request, and the method on the grain's member. Nothing is
+wrapped in a cluster without interceptors, so it pays nothing.
 """
 
 from __future__ import annotations
@@ -23,42 +22,42 @@ if TYPE_CHECKING:
 
 
 class Request(Protocol):
-    """`Cluster.send_request`, or a function around it. The message can't change any more."""
+    """`Cluster.send_request`, or a wrapper around it. The message must not be mutated."""
 
     def __call__(
         self, identity: str, kind: str, message: object, timeout: float | None = None, headers: Headers | None = None
     ) -> Any:
-        """Return an awaitable that leads to the answer."""
+        """Return an awaitable for the reply."""
 
 
 Around: TypeAlias = Callable[["TypedCell", Headers], AbstractContextManager[object] | None]
-"""`around(context, headers)` returns a context manager, in which the method runs that an activation was called for.
-None: nothing is to be done when the method ends. The headers are those of the call: give them to other calls only
-through `passed_on`, or these get its idempotency key."""
+"""`around(context, headers)` returns a context manager to run the method in, or None if it needs none. Filter the
+headers with `passed_on` before giving them to other calls, which would otherwise inherit the idempotency key.
+"""
 
 
 @runtime_checkable
 class Interceptor(Protocol):
-    """An `Extension` that also runs code around calls. Of several, the first in `extensions` is the outermost.
+    """An `Extension` that also runs code around calls. The first one in `extensions` is the outermost.
 
-    If its attribute `needs_headers` is true, a method that was called without headers may run as if it were not there.
+    If its attribute `needs_headers` is true, it may be skipped for calls without headers.
     """
 
     def around_request(self, request: Request) -> Request:
-        """Return the function that calls go through; it has to call `request`. Asked once, when the cluster is made."""
+        """Return a wrapper that calls `request`. Called once, when the cluster is constructed."""
 
     def around_method(self, method: GrainMethod) -> Around:
-        """Return what to enter for each call of `method` on this member. Asked once for each method of a grain class.
+        """Return the `Around` for calls of `method` on this member. Called once per method of a grain class.
 
-        The code runs in the turn of the method, with its context variables, and must not wait. An error that it raises
-        is that of the method.
+        The `Around` runs in the method's turn, with its context variables, and must not await. If it raises, the call
+        fails.
         """
 
 
 def intercepted(
     handlers: Mapping[type, MethodHandler], interceptors: Iterable[Interceptor]
 ) -> Mapping[type, MethodHandler]:
-    """Return `handlers` of a grain class whose methods run inside those of the interceptors."""
+    """Return copies of `handlers` that run inside the interceptors."""
     methods = {handler.method: handler.method for handler in handlers.values()}
     found = dict(handlers)
     for interceptor in reversed(list(interceptors)):
@@ -71,10 +70,7 @@ def intercepted(
 
 
 def begin_around(handler: MethodHandler, around: Around) -> None:
-    """Run `around` around the calls of a method that begin from now on, until `end_around`.
-
-    Costs nothing before and after. Clusters of one process may share the handler, and each gets the calls of all.
-    """
+    """Wrap the method's future calls in `around`, until `end_around`. Costs nothing before or after."""
     handler.temporary = (*handler.temporary, around)
     handler.invoke = _wrap(handler, handler.invoke, around)
 
@@ -104,18 +100,18 @@ def _around_method(invoke: Callable[[Any, Any], Any], around: Around, is_for_all
         context = grain.context
         headers = context._headers if context._running_turns is None else context.headers
         if headers or is_for_all:
-            surroundings = around(context, headers or NO_HEADERS)
-            if surroundings is not None:
-                return _within(surroundings, invoke, grain, call)
+            manager = around(context, headers or NO_HEADERS)
+            if manager is not None:
+                return _within(manager, invoke, grain, call)
         return invoke(grain, call)
 
     return run
 
 
 async def _within(
-    surroundings: AbstractContextManager[object], invoke: Callable[[Any, Any], Any], grain: Any, call: Any
+    manager: AbstractContextManager[object], invoke: Callable[[Any, Any], Any], grain: Any, call: Any
 ) -> Any:
-    with surroundings:
+    with manager:
         return await invoke(grain, call)
 
 
@@ -130,7 +126,7 @@ def _around_stream(invoke: Callable[[Any, Any], Any], around: Around) -> Callabl
 
 
 def _around_later(invoke: Callable[[Any, Any], Any], around: Around) -> Callable[[Any, Any], Any]:
-    """Wrap a `_reenter` form. What it does after its turn, such as its answer, is outside."""
+    """Wrap a `_reenter` method. Whatever it does after its turn, such as replying, is not covered."""
 
     def bind(grain: Any, call: Any) -> Callable[..., Any]:
         begin = invoke(grain, call)

@@ -15,7 +15,7 @@ import asyncio
 import inspect
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from functools import lru_cache, partial
-from typing import TYPE_CHECKING, Any, ClassVar, cast
+from typing import TYPE_CHECKING, Any, ClassVar
 
 from dbgrains.activation.cancellation import limited
 from dbgrains.activation.deferred_reply import DeferredReply
@@ -50,7 +50,6 @@ from dbgrains.util.can_wait import Handling, cannot_wait, handling_of, may_wait
 if TYPE_CHECKING:
     from dbgrains.activation.activation import TypedCell
     from dbgrains.activation.interceptor import Around
-    from dbgrains.activation.producer import GrainProducer
     from dbgrains.grains.factory import MakeLater
     from dbgrains.grains.kind import GrainKind
     from dbgrains.grains.method import GrainMethod
@@ -201,10 +200,8 @@ class WaitingGrainActor(GrainActor):
     __slots__ = ("_make_later", "_resources", "is_loading")
     __dbgrains_handling__: ClassVar = Handling.MAY_WAIT
 
-    def __init__(
-        self, kind: GrainKind, made: GrainBase | MakeLater, handlers: Mapping[type, MethodHandler] | None = None
-    ) -> None:
-        super().__init__(kind, None if callable(made) else made, handlers or {})
+    def __init__(self, kind: GrainKind, made: GrainBase | MakeLater, handlers: Mapping[type, MethodHandler]) -> None:
+        super().__init__(kind, None if callable(made) else made, handlers)
         self._make_later: MakeLater | None = made if callable(made) else None
         self._resources: Resources | None = None
         self.is_loading = False
@@ -428,7 +425,6 @@ class WaitingGrainActor(GrainActor):
         if self._make_later is not None:
             self._resources = Resources(context)  # `_end` closes them, also after a start that failed
             made = await self._make_later(self._resources)
-            self._handlers, _ = cast("GrainProducer", context.hosted.props.producer).handlers_for(type(made))
             made.context = context
             self._grain = made
         grain = self._grain

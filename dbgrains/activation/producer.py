@@ -16,6 +16,7 @@ from dbgrains.activation.interceptor import Interceptor, intercepted
 from dbgrains.activation.invoker import GrainActor, InlineGrainActor, MethodHandler, WaitingGrainActor, handlers_of
 from dbgrains.actor.propagation import Propagation, Propagator
 from dbgrains.grains.context import GrainBase
+from dbgrains.grains.factory import MakeLater, ResourceStack
 from dbgrains.grains.hooks import HOOKS
 from dbgrains.grains.kind import ClusterKind, GrainKind
 from dbgrains.util.can_wait import Handling, handling_of
@@ -51,10 +52,21 @@ class GrainProducer:
     def __call__(self, context: TypedCell) -> GrainActor:
         made = self.kind.make(context)
         if callable(made):
-            return WaitingGrainActor(self.kind, made)
+            return self._produce_later(made)
         handlers, waits = self._handlers.get(type(made)) or self.handlers_for(type(made))
         made.context = context
         return (WaitingGrainActor if waits else InlineGrainActor)(self.kind, made, handlers)
+
+    def _produce_later(self, make: MakeLater) -> GrainActor:
+        """The actor for an asynchronous factory. It gets its handlers once the class of the grain is known."""
+        handlers: dict[type, MethodHandler] = {}
+
+        async def make_later(resources: ResourceStack) -> GrainBase:
+            grain = await make(resources)
+            handlers.update(self.handlers_for(type(grain))[0])
+            return grain
+
+        return WaitingGrainActor(self.kind, make_later, handlers)
 
     def handlers_for(self, cls: type[GrainBase]) -> tuple[Mapping[type, MethodHandler], bool]:
         """Return the handlers of `cls` by call message class, and whether any of its turns can suspend."""

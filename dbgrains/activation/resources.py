@@ -1,10 +1,10 @@
-"""Resources: the context managers that an activation enters at its start, and leaves at its end.
+"""The context managers that an activation enters when it starts, and exits when it stops.
 
-Each asynchronous one has a task of its own. A task group or a cancel scope in it belongs to the task that has entered
-it, and cancels that task. In a turn this would be a worker, which by then runs the turns of other actors.
+Each async context manager gets its own task. A task group or cancel scope inside it cancels the task that entered it.
+If that were a turn's worker task, the cancellation would hit the turns of other actors later.
 
-`asyncio.run` cancels all tasks at its end, and the member may leave after that. Such a cancellation must not close a
-resource before `on_stopping`: its task ends, and the last turn leaves the resource itself.
+`asyncio.run` cancels all tasks when it finishes, and the member may shut down only after that. This cancellation must
+not close a resource before `on_stopping`. So the task exits without closing it, and the grain's last turn closes it.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ class Resources(AsyncExitStack):
 
 
 class _InOwnTask:
-    """Enters and leaves a context manager in a new task, as a part of the turn that waits for this."""
+    """Enters and exits a context manager in a new task, which belongs to the turn that awaits it."""
 
     def __init__(self, manager: AbstractAsyncContextManager[Any], cell: GrainCell) -> None:
         loop = asyncio.get_running_loop()
@@ -42,19 +42,19 @@ class _InOwnTask:
         self._cell = cell
         self._entered: asyncio.Future[Any] = loop.create_future()
         self._leaves: asyncio.Future[BaseException | None] = loop.create_future()
-        """Future for the end of the block, with its error if there is one."""
+        """Completes when the block should exit, with the error to raise in it."""
         self._left_open: AsyncExitStack | None = None
-        """The entered manager, after its task was cancelled with all others. A turn must leave it then."""
+        """The entered manager, after its task was cancelled with all others. A turn must then exit it."""
         self._is_lost = False
-        """True if the manager has begun to end by itself."""
+        """True if the manager exits on its own, for example because its task group failed."""
         cell.current_turn()  # sets `CURRENT_TURN`, so that the task inherits it
         self._context = copy_context()
         self._task = new_task(self._hold(), name="dbgrains resource", context=self._context, loop=loop)
         self._sentinel = new_task(asyncio.wait((self._task,)), name="dbgrains resource sentinel", loop=loop)
-        """Task that is cancelled only when all tasks are."""
+        """Cancelled only when all tasks are, which distinguishes that case."""
 
     async def _hold(self) -> BaseException | None:
-        """Run the manager. Its error is returned, because a task that raises SystemExit ends the program."""
+        """Run the manager. Its error is returned, because a task that raises SystemExit would stop the event loop."""
         try:
             async with AsyncExitStack() as stack:
                 self._entered.set_result(await stack.enter_async_context(self._manager))
@@ -77,8 +77,8 @@ class _InOwnTask:
         try:
             await asyncio.wait((self._entered, self._task), return_when=asyncio.FIRST_COMPLETED)
         except asyncio.CancelledError as cancelled:
-            self._leaves.set_result(cancelled)  # if the manager goes on although it is cancelled
-            if not self._sentinel.cancelling():  # a second cancellation would cut off the manager's clean-up
+            self._leaves.set_result(cancelled)  # in case the manager suppresses the cancellation
+            if not self._sentinel.cancelling():  # a second cancellation would interrupt the manager's cleanup
                 self._task.cancel()
             await self._task
             if self._left_open is not None:
@@ -91,7 +91,7 @@ class _InOwnTask:
         return self._entered.result()
 
     def _lose(self) -> None:
-        """End the activation, before it takes more calls without its resource. The next one enters it anew."""
+        """Deactivate the grain before it runs more calls without its resource. The next activation reopens it."""
         if not self._leaves.done():
             self._is_lost = True
             self._task.add_done_callback(self._warn)

@@ -26,21 +26,22 @@ if TYPE_CHECKING:
     from dbgrains.grains.method import GrainMethod
 
 ITEMS_MAX: Final = 64
-"""Items that are ready before the generator has to wait; also the most in one answer."""
+"""Buffered items at which the generator is suspended; also the size of a batch."""
 
 BYTES_MAX: Final = 256 * 1024
-"""Bytes of ready items before the generator has to wait; also the limit of one answer, unless a single item is larger.
-"""
+"""Buffered bytes at which the generator is suspended; also the size of a batch, unless one item is larger."""
 
 STREAMS_MAX: Final = 1_000
 
 
 class StreamSource:
+    """One open stream of a grain."""
+
     def __init__(self, context: TypedCell, method: GrainMethod, generator: AsyncGenerator[Any, None], turn: Turn):
         # Random, because the next activation has the same PID: a reader must not get the items of another stream.
         self.id = context.system.random.getrandbits(62)
         self.is_over = False
-        """True if the generator has ended: no more items will come."""
+        """True once the generator has finished."""
         self._is_closed = False
         self._context = context
         self._method = method
@@ -51,8 +52,8 @@ class StreamSource:
         self._reader: ReplyTo | None = None
         self._poll: asyncio.TimerHandle | None = None
         loop = context.system.loop
-        self._room: asyncio.Future[None] = loop.create_future()
-        """Done when the generator may begin, or go on."""
+        self._resumed: asyncio.Future[None] = loop.create_future()
+        """Completes when the generator may start or resume."""
         self._idle: asyncio.TimerHandle | None = loop.call_later(READER_TIMEOUT_S, self.close)
         self._task = new_task(self._run(generator), name=f"dbgrains stream {turn.method}", loop=loop)
         self._task.add_done_callback(self._ended)
@@ -63,32 +64,32 @@ class StreamSource:
         return not self._task.done()
 
     def next(self, reader: ReplyTo, wait_s: float) -> None:
-        """Answer a reader that asks for items, at the latest after `wait_s`."""
-        self._answer([])  # who asked before has given up
+        """Reply with the next batch, or with an empty one after `wait_s`."""
+        self._answer([])  # the previous fetch has timed out
         if self._idle is not None:
             self._idle.cancel()
             self._idle = None
         self._reader = reader
         if not self._items:
-            self._make_room()
+            self._resume()
         self._serve()
         if self._reader is not None:
             self._poll = self._context.system.loop.call_later(wait_s, self._answer, [])
 
     def reader_is_there(self) -> None:
-        """Note that the reader works on the items that it has got."""
+        """Handle a keepalive."""
         if self._idle is not None:
             self._idle.cancel()
             self._idle = self._context.system.loop.call_later(READER_TIMEOUT_S, self.close)
 
     def close(self) -> None:
-        """End the generator, because its reader has gone or its grain ends."""
+        """Cancel the generator, because its reader has gone or its grain is stopping."""
         self._is_closed = True
         self._task.cancel()
         reader = self._take_reader()
         if reader is not None:
             reader.fail(_lost(self._context))
-        self._forget()
+        self._remove()
 
     async def _run(self, generator: AsyncGenerator[Any, None]) -> None:
         CURRENT_TURN.set(self.turn)
@@ -96,7 +97,7 @@ class StreamSource:
         assert result is not None
         try:
             async with aclosing(generator):
-                await self._room
+                await self._resumed
                 async for item in generator:
                     # Not `cancelling()`: before Python 3.13 a TaskGroup with a failed task leaves that set.
                     if self._is_closed:  # the generator has swallowed the cancellation
@@ -116,8 +117,8 @@ class StreamSource:
                     self._bytes += len(payload)
                     self._serve()
                     while len(self._items) >= ITEMS_MAX or self._bytes >= BYTES_MAX:
-                        self._room = self._context.system.loop.create_future()
-                        await self._room
+                        self._resumed = self._context.system.loop.create_future()
+                        await self._resumed
         except BaseException as error:
             if isinstance(error, asyncio.CancelledError) and self._task.cancelling():
                 raise
@@ -134,7 +135,7 @@ class StreamSource:
         self._serve()
 
     def _serve(self) -> None:
-        """Answer the reader, if it asks and there is something to answer."""
+        """Reply to the waiting reader, if there are items or the stream has finished."""
         if self._reader is None or not (self._items or self.is_over):
             return
         taken: list[bytes] = []
@@ -143,18 +144,18 @@ class StreamSource:
             taken.append(self._items.popleft())
             size_bytes += len(taken[-1])
         self._bytes -= size_bytes
-        self._make_room()
+        self._resume()
         if not taken and self._error is not None:
             reader = self._take_reader()
             if reader is not None:
                 reader.fail(self._error)
-            self._forget()
+            self._remove()
         else:
             self._answer(taken)
 
-    def _make_room(self) -> None:
-        if not self._room.done():
-            self._room.set_result(None)
+    def _resume(self) -> None:
+        if not self._resumed.done():
+            self._resumed.set_result(None)
 
     def _answer(self, payloads: list[bytes]) -> None:
         reader = self._take_reader()
@@ -163,7 +164,7 @@ class StreamSource:
         is_last = self.is_over and not self._items and self._error is None
         reader.reply(StreamItems(payloads, is_last))
         if is_last:
-            self._forget()
+            self._remove()
         else:
             self._idle = self._context.system.loop.call_later(READER_TIMEOUT_S, self.close)
 
@@ -174,7 +175,7 @@ class StreamSource:
             self._poll = None
         return reader
 
-    def _forget(self) -> None:
+    def _remove(self) -> None:
         if self._idle is not None:
             self._idle.cancel()
             self._idle = None
@@ -193,7 +194,7 @@ def check_stream_count(context: TypedCell) -> None:
 
 
 def stream_message(context: TypedCell, message: StreamNext | StreamCancel, sender: Sender) -> None:
-    """Handle a request for items, or the end of a reader."""
+    """Handle a fetch, a keepalive or a cancellation."""
     source = context.running_turns.streams.get(message.stream)
     if isinstance(message, StreamCancel):
         if source is not None:
@@ -212,6 +213,6 @@ def stream_message(context: TypedCell, message: StreamNext | StreamCancel, sende
 
 def _lost(context: TypedCell) -> StreamLostError:
     return StreamLostError(
-        f"{context.describe()} has closed the stream: the activation ended, the stream's task was cancelled, or no "
-        "reader asked for items for too long"
+        f"{context.describe()} has closed the stream: the grain was deactivated, its task was cancelled, or no "
+        "reader fetched items for too long"
     )

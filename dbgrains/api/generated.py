@@ -31,36 +31,36 @@ from dbgrains.model.identity import ClusterIdentity, check_name
 F = TypeVar("F", bound=Callable[..., Any])
 
 OnError: TypeAlias = Callable[[BaseException | str], None]
-"""A function that answers with an error: an exception, or its text."""
+"""Replies with an error: an exception or a message."""
 
 
 class HasCluster(Protocol):
-    """The context of an actor or of a grain."""
+    """The context of an actor or a grain."""
 
     @property
     def cluster(self) -> Any: ...
 
 
 Caller: TypeAlias = GrainCalls | HasCluster
-"""A caller: a cluster, or a context."""
+"""A cluster, or a context."""
 
 T = TypeVar("T")
 Call: TypeAlias = Coroutine[Any, Any, T]
-"""A call that begins when it is awaited."""
+"""A call that is sent when it is awaited."""
 
 
 class ServiceBase(StandardGrain, ABC):
-    """Base of the classes that users implement."""
+    """Base of the generated classes that users subclass."""
 
     _actor: ClassVar[type[ServiceActor]]
-    """The class that was generated with this one."""
+    """The actor class that was generated for the same service."""
 
     def __init_subclass__(cls, **options: Any) -> None:
         """Let a class override `NAME_reenter` in place of the abstract method `NAME`."""
         super().__init_subclass__(**options)
         for name, method in vars(cls).items():
             if "internal" in getattr(method, "__dbgrains__", ()):
-                refuse(cls, name, method, "say it in the .proto: option (dbgrains.method) = {internal: true}")
+                refuse(cls, name, method, "declare it in the .proto: option (dbgrains.method) = {internal: true}")
         for name in {name for base in cls.__bases__ for name in getattr(base, "__abstractmethods__", ())}:
             later = getattr(cls, f"{name}_reenter", None)
             is_abstract = getattr(getattr(cls, name), "__isabstractmethod__", False)
@@ -69,24 +69,24 @@ class ServiceBase(StandardGrain, ABC):
 
     @classmethod
     def cluster_kind(cls) -> ClusterKind:
-        """The kind for `kinds=`, as the generated actor makes it: `CartActor.kind(Cart)`."""
+        """The kind with default options, the same as `CartActor.kind(Cart)`."""
         return cls._actor.kind(cls)
 
 
 def not_overridden(method: F) -> F:
-    """Mark a `_reenter` method that the generator has written, so that an overridden one can be told from it."""
+    """Mark a generated `_reenter` method, to distinguish it from a user's override."""
     method.__dbgrains_default__ = True  # type: ignore[attr-defined]
     return method
 
 
 class ServiceActor:
-    """Base of the classes that host implementations. Only the class is used; no instance is made."""
+    """Base of the generated classes that turn an implementation into a kind. They are never instantiated."""
 
     KIND: ClassVar[str]
     BASE: ClassVar[type[ServiceBase]]
     CONTRACT: ClassVar[GrainContract]
     OPTIONS: ClassVar[dict[str, Any]] = {}
-    """Options of the kind in the .proto."""
+    """The kind's options from the .proto file."""
 
     def __init_subclass__(cls, **options: Any) -> None:
         super().__init_subclass__(**options)
@@ -102,10 +102,10 @@ class ServiceActor:
         tracebacks: bool = False,
         **options: Any,
     ) -> ClusterKind:
-        """The kind for `kinds=`.
+        """Return a kind for `Cluster(kinds=[...])`. `factory` is the implementing class, or a function that constructs
+        it.
 
-        `factory` is the class, whose constructor's parameters `provider` fills by their annotations, or a function of
-        (context, identity). Everything is as in `Grain.kind`; options that the .proto sets may be overridden.
+        The options are those of `Grain.kind`, and override the ones in the .proto file.
         """
         check_factory(cls.CONTRACT, factory, cls.BASE)
         return GrainKind(
@@ -119,20 +119,20 @@ class ServiceActor:
 
 
 class ServiceClient(GrainReference):
-    """Base of the classes that callers use."""
+    """Base of the generated references."""
 
     __slots__ = ("_identity", "_request", "_requests", "_timeout_s")
     CONTRACT: ClassVar[GrainContract]
 
     def __init__(self, caller: Caller, identity: str, *, timeout: float | None = None) -> None:
-        """`timeout`, in seconds, is for calls that set none; None: the timeout of the method, or the configured one."""
+        """`timeout` is the default for calls, in seconds. None uses the method's timeout, then the cluster's."""
         calls = caller if isinstance(caller, GrainCalls) else getattr(caller, "cluster", None)
         if not isinstance(calls, GrainCalls):
             raise ConfigError(f"{type(self).__name__}: got {described(caller)}; expected a cluster, or a context")
         if calls.use_contract(self.CONTRACT):
             raise ConfigError(
-                f"kind {self.CONTRACT.kind!r} means two things in one process: {self.CONTRACT.owner} is one of two "
-                "services with this kind; use one of them for both, or give one another kind"
+                f"kind {self.CONTRACT.kind!r} is defined twice in this process: {self.CONTRACT.owner} is one of two "
+                "services with this kind. Use only one of them, or give one a different kind"
             )
         self._requests = cast(RequestSender, calls)
         self._request: Callable[..., Awaitable[Any]] = self._requests.send_request
@@ -141,14 +141,14 @@ class ServiceClient(GrainReference):
 
     @property
     def cluster_identity(self) -> ClusterIdentity:
-        """Kind and identity, for example to subscribe the grain to a topic."""
+        """The grain's kind and ID, for example to subscribe it to a topic."""
         return ClusterIdentity(self.CONTRACT.kind, self._identity)
 
     def _call(self, method: GrainMethod, args: tuple[Message, ...], timeout: float | None) -> Call[Any]:
-        """Call a method with the request as it is now: the call may begin later, in a task."""
+        """Serialize the request now, because the caller may mutate it before the call is awaited."""
         try:
             call: Any = self._value(method, method.call(args), self._time_for(method, timeout))
-        except Exception as error:  # noqa: BLE001  whoever awaits the call gets it
+        except Exception as error:  # noqa: BLE001  raised when the call is awaited
             return refused(error)
         call.__qualname__ = method.full_name  # for warnings about a forgotten `await`
         return cast(Call[Any], call)
@@ -157,7 +157,7 @@ class ServiceClient(GrainReference):
         return method.value(await self._request(self._identity, method.kind, message, timeout_s))
 
     def _send(self, method: GrainMethod, args: tuple[Message, ...], timeout: float | None) -> Awaitable[Any]:
-        """Call a method from code that an earlier version has generated. The answer is for `method.value`."""
+        """Like `_call`, for code that earlier releases generated. That code decodes the reply with `method.value`."""
         return self._request(self._identity, method.kind, method.call(args), self._time_for(method, timeout))
 
     def _time_for(self, method: GrainMethod, timeout: float | None) -> float | None:

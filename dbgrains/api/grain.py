@@ -69,7 +69,7 @@ class GrainContext(ActivationContext, Protocol):
 
     @property
     def outbox(self) -> GrainOutbox:
-        """The same as `self.outbox`, for a grain class that uses that name for something else."""
+        """An alias of `self.outbox`, for a grain class that uses that name for something else."""
 
 
 if TYPE_CHECKING:
@@ -148,13 +148,30 @@ class StandardGrain(GrainBase):
 
 
 class Grain(StandardGrain, TypedGrain):
-    """Base of typed grains. `class Cart(Grain, kind="cart")` sets the kind; default: the name in snake case."""
+    """Base class of grains: objects whose async methods can be called from anywhere in the cluster.
+
+        class Cart(Grain):
+            items = State(dict[str, int], default={})
+
+            async def add(self, sku: str, count: int = 1) -> None:
+                await self.items.save({**self.items.value, sku: count})
+
+        async with Cluster("shop", kinds=[Cart]) as cluster:
+            await cluster.grain(Cart, "user-42").add("tea", count=2)
+
+    A grain is activated by its first call, and runs one call at a time. Every public method must be `async def`, with
+    annotations on its parameters and result. Methods whose names start with an underscore cannot be called remotely. A
+    class that breaks these rules raises `ConfigError` when it is defined.
+
+    The kind name defaults to the class name in snake case; `class Cart(Grain, kind="basket")` overrides it. With
+    `listed=True`, `cluster.find(Cart)` lists every grain that has saved state.
+    """
 
     __reader: ClassVar[ContractReader]
     __dbgrains_grain__ = True
 
     def __init__(self, context: GrainContext | None = None) -> None:
-        """A subclass may take any parameters: see `kind`."""
+        """A subclass may take any parameters. `kind` describes how they are supplied."""
         if context is not None:
             super().__init__(context)
 
@@ -165,14 +182,14 @@ class Grain(StandardGrain, TypedGrain):
 
     @classmethod
     def __get_pydantic_core_schema__(cls, source: Any, handler: Any) -> Any:
-        """Let fields of pydantic models hold references to grains of this class."""
+        """Allow references to grains of this class in fields of pydantic models."""
         return reference_in_model(cls)
 
     @classmethod
     def contract(cls) -> GrainContract:
-        """The contract of the class. ConfigError when an annotation is unknown, or its values cannot be encoded."""
+        """The kind and method signatures. Raises `ConfigError` if an annotation is undefined or not serializable."""
         if cls is Grain:
-            raise ConfigError("Grain is the base of grains and no kind itself: make a subclass")
+            raise ConfigError("Grain is the base class of grains, not a kind: use a subclass")
         return cls.__reader.contract
 
     @classmethod
@@ -188,17 +205,20 @@ class Grain(StandardGrain, TypedGrain):
         jobs_max: int | None = None,
         **options: Any,
     ) -> ClusterKind:
-        """This class as a kind, for `kinds=`, when it needs more than its name there.
+        """Return this class as a kind with options, to pass in `Cluster(kinds=[...])` instead of the class.
 
-        * `factory` makes the grains: a function of (context, identity), of (context) or of nothing; it may be async, or
-          return a context manager, which is left when the activation has ended. Default: the class.
-        * `provider` fills the constructor's parameters by their annotations: an object with `get(type)`, or a function.
-        * `tracebacks`: errors of methods carry their traceback to the caller.
-        * `call_chain_reentrancy`: calls that a turn of this grain causes, through others, run within that turn.
-        * `turn_timeout_s`: a method that takes longer is cancelled where it waits, and so is `on_receive`.
-        * `forget_after`: a grain that was not used for so long is forgotten, with all that it has saved.
-        * `jobs_max`: at most this many outbox jobs run concurrently in the grains of this kind on one member.
-        * everything else: as `ClusterKind`.
+        * `factory` constructs the grains; the default is the class. It takes `(context, identity)`, `(context)` or no
+          arguments. It may be async, or return a context manager that is exited when the grain is deactivated.
+        * `provider` injects the constructor's parameters by their annotations. It is an object with `get(type)`, such
+          as a dependency container, or a function of the type.
+        * `tracebacks` sends the traceback of a method's error to the caller.
+        * `call_chain_reentrancy` lets a call that comes back to this grain (A calls B calls A) run inside the turn that
+          waits for it. Otherwise that call raises `CallCycleError`.
+        * `turn_timeout_s` cancels a method or `on_receive` that runs longer, at its current `await`.
+        * `forget_after` deletes a grain's stored data after it has been unused for that long.
+        * `jobs_max` limits the outbox jobs that run concurrently in the grains of this kind on one member.
+
+        All other options are those of `ClusterKind`, such as `idle_timeout_s` and `max_active`.
         """
         return GrainKind(
             cls.contract(),
@@ -215,5 +235,5 @@ class Grain(StandardGrain, TypedGrain):
 
     @classmethod
     def cluster_kind(cls) -> ClusterKind:
-        """The kind for `kinds=`: `kind()`."""
+        """The kind with default options. `Cluster` calls this when the class itself is in `kinds=`."""
         return cls.kind()

@@ -19,7 +19,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from dbgrains.activation.catalog import stop_serving_grain_names
-from dbgrains.activation.drain import drain, drop, fence
+from dbgrains.activation.lifecycle.drain import drain, drop, fence
 from dbgrains.cluster.phase import JoinPolicy, Phase
 from dbgrains.logger import get_logger
 from dbgrains.membership.heartbeat import MemberState

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from dbgrains.activation.activation import GrainCell
 from dbgrains.activation.catalog import Activator
-from dbgrains.activation.drain import fence
+from dbgrains.activation.lifecycle.drain import fence
 from dbgrains.actor.cell import Cell
 from dbgrains.actor.fence import Gate
 from dbgrains.actor.future import Future

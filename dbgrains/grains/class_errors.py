@@ -1,4 +1,4 @@
-"""Errors and warnings about grain classes: each names the attribute, and the line that defines it if that is known."""
+"""Errors and warnings about grain classes. Each names the attribute and, if known, the line that defines it."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from dbgrains.errors import ConfigError
 
 
 def refuse(cls: type, name: str, defined: Any, why: str) -> NoReturn:
-    """Raise a ConfigError about the attribute `name` of `cls`, which is `defined`."""
+    """Raise a ConfigError about the attribute `name` of `cls`, whose value is `defined`."""
     raise ConfigError(f"{place_of(defined) or place_of(cls)}: {cls.__qualname__}.{name}: {why}")
 
 
@@ -27,7 +27,7 @@ def warn(cls: type, name: str, defined: Any, why: str) -> None:
 
 
 def place_of(defined: Any) -> str:
-    """File and line of a function, or the module of a class; empty when they are unknown."""
+    """The file and line of a function, or the module of a class. Empty if unknown."""
     code = _code_of(defined)
     if code is not None:
         return f"{Path(code.co_filename).name}:{code.co_firstlineno}"

@@ -1,7 +1,7 @@
-"""The base of every grain class, and the context through which a grain sees its own activation.
+"""The base of every grain class, and the context through which a grain sees its activation.
 
-`GrainBase` has the hooks that are called when an activation starts and ends. `GrainContext` is the interface for users,
-as `Context` is for actors; the object behind it is a `TypedCell` (in `cell`).
+`dbgrains.api.grain` extends both with reminders, the outbox and topics. The object behind the context is an
+`activation.activation.TypedCell`.
 """
 
 from __future__ import annotations
@@ -31,19 +31,19 @@ G = TypeVar("G", bound="TypedGrain")
 
 
 class StateSeen(NamedTuple):
-    """A declared state, or the first part of a large one, as an operator sees it."""
+    """One state field, or the first part of a large one, for display to an operator."""
 
     name: str
     value: Any = None
     note: str = ""
-    """Words about the value: which part of it this is, or the reason why it is missing."""
+    """A remark on which part of the value this is, or why it is missing."""
 
 
 class StatesSeen(NamedTuple):
-    """The declared states of one grain."""
+    """The state of one grain, for display to an operator."""
 
     are_in_memory: bool
-    """True if they are those of the activation, and False if they are what is stored."""
+    """True if it was read from the activation, False if from the store."""
     states: list[StateSeen]
 
 
@@ -61,40 +61,37 @@ class LifecycleParticipant(Protocol):
 
 
 class StateLoader(Protocol):
-    """Loads the declared states of grains. `DeclaredStateLoader` in `dbgrains/state/declaration` does it."""
+    """Loads and inspects the declared state of grains. Implemented in `dbgrains.state.declaration`."""
 
     def check_class(self, cls: type) -> None:
-        """Check a class that was just defined. Raises ConfigError."""
+        """Validate a class that was just defined. Raises ConfigError."""
 
     def check_cluster(self, cls: type, cluster: Any) -> None:
-        """Raise ConfigError when a member of `cluster` has no place to keep the states of `cls`."""
+        """Raise ConfigError if `cluster` has no store for the state of `cls`."""
 
     def index_versions(self, cls: type) -> str:
-        """The versions of the indexes that the grains of a class keep; empty if there is none."""
+        """The versions of the class's indexes; empty if it has none."""
 
     def search_for(self, cls: type, kind: str, conditions: Sequence[Any]) -> FindGrains:
-        """The search for the grains of a class that fulfil all conditions. TypeError when no index can answer it."""
+        """The query for the grains that match all conditions. Raises TypeError if no index supports it."""
 
     async def find(self, cls: type, cluster: Any, search: FindGrains) -> FoundGrains:
-        """The first entries of a search among the grains of a class that this member hosts."""
+        """Run one page of a query for a class that this member hosts."""
 
     def typed_search(self, cls: type, kind: str, conditions: Sequence[str]) -> FindGrains:
-        """The search for the grains that fulfil conditions which a person has typed, such as `status=open`."""
+        """Parse conditions from the command line, such as `status=open`, into a query."""
 
     def add_to_indexes(self, cls: type, cluster: Any, kind: str, *, begins: bool) -> IndexProgress:
-        """Add all stored grains of a class to its indexes, unless that is under way. Returns at once how far it is.
-
-        `begins=False` only asks for that.
-        """
+        """Return the progress of backfilling the class's indexes. `begins` starts it if it is not running."""
 
     async def note_topic(self, grain: Any, topic: str, *, is_subscribed: bool) -> None:
-        """Note that a grain has subscribed itself to a topic, or ended that."""
+        """Record that a grain has subscribed itself to a topic, or unsubscribed."""
 
     async def settle_reminder(self, grain: Any, name: str) -> None:
-        """Find out what became of a step that may have changed a reminder, before it is changed outside of steps."""
+        """Resolve an uncertain transaction that may have changed a reminder, before a direct change to it."""
 
     def keeps_reminders(self, cluster: Any, reminders: Any) -> bool:
-        """True if one write can change both the state of a grain and its reminders in this ReminderStore."""
+        """True if a grain's state and its reminders in this ReminderStore can be written atomically."""
 
     def journal_of(self, grain: Any) -> Any:
         """The `Journal` of a grain whose state is loaded."""
@@ -106,40 +103,38 @@ class StateLoader(Protocol):
         """Read the ids of such jobs from a grain's stored journal, without activating the grain."""
 
     async def look(self, cls: type, grain: Any, identity: ClusterIdentity, system: ActorSystem) -> StatesSeen:
-        """Read the states of a grain for an operator, and change nothing. `grain` is None when it is not active."""
+        """Read a grain's state for an operator, without side effects. `grain` is None if it is not active."""
 
 
 class ForgetGrain(msgspec.Struct, frozen=True):
-    """Have a grain forgotten: see `Grain.forget`. For operators; the answer is a GrainForgotten."""
+    """Asks a grain to delete itself, as `Grain.forget` does. Sent by operators; the reply is `GrainForgotten`."""
 
     kind: str
     identity: str
     asked_by: str = ""
     if_unused: bool = False
-    """True if the retention reminder sends it. An active grain then ignores it."""
+    """True if sent because `forget_after` has expired. An active grain then ignores it."""
 
 
 class GrainForgotten(msgspec.Struct, frozen=True):
-    """Answer to ForgetGrain: all that was stored for the grain is gone."""
+    """The reply to `ForgetGrain`: everything stored for the grain was deleted."""
 
 
 class GrainBase:
-    """The base of every grain class. An instance is one activation."""
+    """The lifecycle hooks of every grain class. One instance is one activation."""
 
     __dbgrains_participants__: ClassVar[tuple[LifecycleParticipant, ...]] = ()
 
     __dbgrains_states__: ClassVar[StateLoader | None] = None
-    """Set by the states that a class declares."""
+    """Set when the class declares state."""
 
     __dbgrains_is_forgotten__: bool = False
     """True after `forget`."""
 
     __dbgrains_listed__: ClassVar[bool] = False
-    """True if `cluster.find(cls)` finds all grains of the class that have saved something."""
+    """True if `cluster.find(cls)` without conditions lists every grain that has saved state."""
 
     context: ActivationContext
-    """This activation: `cluster_identity`, `cluster`, `grain(...)`, `token`, `timers`, `deactivate()`. There from
-    `on_started` on, and in the constructor of a class that takes it as a parameter and passes it on."""
 
     def __init_subclass__(cls, *, listed: bool | None = None, **options: Any) -> None:
         super().__init_subclass__(**options)
@@ -159,27 +154,37 @@ class GrainBase:
 
     @property
     def cluster_identity(self) -> ClusterIdentity:
-        """Kind and identity; references to a grain have it as well."""
+        """The grain's kind and ID. References to the grain have this attribute too."""
         return self.context.cluster_identity
 
     async def on_started(self) -> None:
-        """Called before the first call. When it raises, the activation ends; callers get ActivationFailedError."""
+        """Called after the grain's state is loaded, before its first call.
+
+        If it raises or calls `context.deactivate()`, the activation fails and the waiting callers get
+        `ActivationFailedError`.
+        """
 
     async def on_stopping(self) -> None:
-        """Called when the activation ends and may still act: save here. Not called when it has lost its lease."""
+        """Called when the grain is deactivated gracefully. This is the last chance to save state.
+
+        It is skipped if the grain has lost its lease, and after `forget`.
+        """
 
     async def on_stopped(self) -> None:
-        """Called last, always: close here what the grain has opened, and write nothing."""
+        """Called last, even if the lease was lost. Close connections and files here; do not write state."""
 
     async def on_receive(self, message: Any) -> object | None:
-        """Handle a message that is no call of a method, and return the answer; `context` has sender and headers."""
+        """Handle a message that is not a method call, such as a topic message or `ReceiveTimeout`.
+
+        The return value is the reply. The sender and headers are in `self.context`.
+        """
         if isinstance(message, Lifecycle | Terminated):
             return None
         if isinstance(message, CallMessage):
             raise InvalidValue(
                 UnknownMessageTypeError(
-                    f"{self.cluster_identity} has no method {message.method.name!r}: its class was changed after its "
-                    "cluster was made. Make a new Cluster with the new class"
+                    f"{self.cluster_identity} has no method {message.method.name!r}: its class was changed after the "
+                    "cluster was created. Create a new Cluster with the new class"
                 )
             )
         raise GrainError(
@@ -224,7 +229,7 @@ class ActivationContext(Context, Protocol):
 
     @property
     def fence_deadline(self) -> float:
-        """When the lease expires, in `clock.boottime` seconds. Infinite if there is no lease.
+        """The expiry time of the lease, in `clock.boottime` seconds. Infinite if there is no lease.
 
         Each renewal extends the deadline, so read it again before each side effect.
         """

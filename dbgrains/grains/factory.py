@@ -1,10 +1,9 @@
-"""Make the object of an activation: by its class, by a user's function, or with values from a container.
+"""Construction of grain objects: by their class, by a factory function, or with dependency injection. Start with
+`maker`.
 
-`maker` turns what the user gave into one function that makes a grain. Start reading there.
-
-A user's function takes (context, identity), (context), or nothing. It returns the grain, or an awaitable that leads to
-it, or a context manager that is entered for it and left when the activation has ended. The same holds for the values of
-a provider. Most grains are made at once, and cost nothing of this.
+A factory takes `(context, identity)`, `(context)` or no arguments. It returns the grain, an awaitable, or a context
+manager that is exited when the grain is deactivated. A dependency provider may return the same three things. Grains
+that need none of this are constructed synchronously.
 """
 
 from __future__ import annotations
@@ -33,26 +32,26 @@ class ResourceStack(Protocol):
 
 
 MakeLater: TypeAlias = Callable[[ResourceStack], Awaitable[GrainBase]]
-"""Makes a grain that must be waited for. What is to be closed with the activation is put into the resources."""
+"""Constructs a grain asynchronously, and enters its context managers on the given stack."""
 
 Make: TypeAlias = Callable[[ActivationContext], GrainBase | MakeLater]
 
 _EMPTY: Final = inspect.Parameter.empty
 
 _DEFAULT: Final = object()
-"""Stands for a value that the provider doesn't have: the parameter's own default applies."""
+"""The provider has no value, so the parameter's default applies."""
 
 
 def maker(kind: str, factory: Callable[..., Any], base: type[GrainBase], provider: Any) -> Make:
-    """The function that makes the grain of an activation. ConfigError when it could never work.
+    """Return the function that constructs the grain of an activation. Raises ConfigError if that could never work.
 
-    `factory` is the user's class or function, `base` the class whose instances it must return.
+    `factory` is the user's class or function, and must return instances of `base`.
     """
     if not callable(factory):
         raise ConfigError(f"kind {kind!r}: got {factory!r:.80} as its factory; expected a class or a function")
     if isinstance(factory, type):
         if not issubclass(factory, base):
-            raise ConfigError(f"kind {kind!r}: {factory.__qualname__} is no {base.__qualname__}; make it a subclass")
+            raise ConfigError(f"kind {kind!r}: {factory.__qualname__} is not a {base.__qualname__}; make it a subclass")
         if missing := sorted(getattr(factory, "__abstractmethods__", ())):
             raise ConfigError(f"kind {kind!r}: {factory.__qualname__} does not implement {', '.join(missing)}")
         return _maker_by_class(kind, factory, provider)
@@ -86,7 +85,7 @@ def _maker_by_class(kind: str, cls: type[GrainBase], provider: Any) -> Make:
         return lambda _: new()
     if sources.keys() == parameters.keys() == {"context"}:
         return lambda context: new(context=context)
-    if len(sources) == len(parameters):  # the activation has all values, as for nearly every class
+    if len(sources) == len(parameters):  # the common case: all values come from the context
         return lambda context: cls(**{name: source(context) for name, source in sources.items()})
 
     def make(context: ActivationContext) -> GrainBase | MakeLater:
@@ -118,7 +117,7 @@ class _ConstructorParameter:
         self.has_default = has_default
         self.expected = annotation if isinstance(annotation, type) else object
         self.source: Callable[[ActivationContext], Any] | None = None
-        """Reads the value from the activation; None when the provider has it."""
+        """Reads the value from the context; None if the provider supplies it."""
         if annotation is ClusterIdentity:
             self.source = lambda context: context.cluster_identity
         elif name == "context" or _is_context(annotation):
@@ -141,7 +140,7 @@ class _ConstructorParameter:
         return _DEFAULT if value is None else value
 
     def is_ready(self, value: Any) -> bool:
-        """True if `value` can be passed as it is."""
+        """True if `value` can be passed without awaiting or entering it."""
         if self.source is not None:
             return True
         if self.expected is not object:
@@ -189,7 +188,7 @@ def _provider_function(kind: str, provider: Any) -> Callable[[Any], Any]:
     if isinstance(provider, type) and not isinstance(
         inspect.getattr_static(provider, "get", None), classmethod | staticmethod | None
     ):
-        raise ConfigError(f"kind {kind!r}: got {described(provider)} as its provider; expected an object of it")
+        raise ConfigError(f"kind {kind!r}: got {described(provider)} as its provider; expected an instance of it")
     get = getattr(provider, "get", provider)
     if not callable(get):
         raise ConfigError(f"kind {kind!r}: got {provider!r:.80} as its provider; expected get(type), or a function")

@@ -1,8 +1,7 @@
-"""Hooks: the methods of a grain class that its activation calls, beside those for callers.
+"""Validation of lifecycle hooks, when a grain class is defined.
 
-`read_hooks` checks them when a class is defined. A hook may be a plain `def`: it is made awaitable here, so that the
-activation need not tell them apart. A method whose name is nearly that of a hook gets a warning, because nothing would
-ever call it.
+A hook may be a plain `def`; it is wrapped here, so that the activation can await every hook. A method whose name
+resembles a hook gets a warning, because it would never be called.
 """
 
 from __future__ import annotations
@@ -29,11 +28,11 @@ _ELSEWHERE: Final[Mapping[str, str]] = {
 """Hook names of other frameworks that the similarity check would miss."""
 
 _SIMILAR: Final = 0.85
-"""Above this, difflib's ratio tells a misspelt hook from another word: `on_start` has 0.89, `on_stored` 0.84."""
+"""The difflib ratio above which a name is taken for a misspelled hook: `on_start` has 0.89, `on_stored` 0.84."""
 
 
 def read_hooks(cls: type) -> None:
-    """Check the hooks that `cls` itself defines, and make plain ones awaitable. ConfigError when one cannot work."""
+    """Validate the hooks that `cls` itself defines, and make plain ones awaitable. Raises ConfigError."""
     for name, defined in list(vars(cls).items()):
         if name in HOOKS:
             _check_hook(cls, name, defined)
@@ -44,13 +43,13 @@ def read_hooks(cls: type) -> None:
             if meant is not None and _fits(meant, defined):
                 warn(
                     cls, name, defined,
-                    f"dbgrains does not call this method by itself; did you mean `{meant}`? "
-                    "A later version will refuse the name",
+                    f"dbgrains never calls this method; did you mean `{meant}`? "
+                    "A later version will reject the name",
                 )  # fmt: skip
 
 
 def awaitable(function: Callable[..., Any]) -> Callable[..., Any]:
-    """`function` as an `async def`. It may return its result, or an awaitable that leads to it."""
+    """Wrap `function`, which returns a value or an awaitable, in an `async def`."""
 
     @functools.wraps(function)
     async def call(*args: Any, **kwargs: Any) -> Any:
@@ -77,11 +76,11 @@ def _check_hook(cls: type, name: str, defined: Any) -> None:
         )
         if name == "on_started":  # such a grain never starts; the others only fail later
             refuse(cls, name, defined, why)
-        warn(cls, name, defined, f"{why}. A later version will refuse it")
+        warn(cls, name, defined, f"{why}. A later version will reject it")
 
 
 def _fits(hook: str, function: Callable[..., Any]) -> bool:
-    """True if `function` can be called as that hook is."""
+    """True if `function` accepts the arguments of that hook."""
     arguments = ("self", "message") if hook == "on_receive" else ("self",)
     try:
         signature(function).bind(*arguments)
@@ -91,5 +90,5 @@ def _fits(hook: str, function: Callable[..., Any]) -> bool:
 
 
 def _is_declared(cls: type, name: str, defined: Any) -> bool:
-    """True if a .proto or a base class has a method of that name: then callers know it."""
+    """True if a .proto file or a base class declares the method, so that its name is intentional."""
     return getattr(defined, "__isabstractmethod__", False) or any(name in vars(base) for base in cls.__mro__[1:])

@@ -1,7 +1,4 @@
-"""The idempotency key of a call, which is one of its headers.
-
-`cluster.idempotency` has what an activation does with it.
-"""
+"""The idempotency key header of a call. `activation.deduplication` acts on it."""
 
 from __future__ import annotations
 
@@ -19,24 +16,23 @@ from dbgrains.errors import ConfigError
 IDEMPOTENCY_HEADER: Final = "dbgrains-idempotency-key"
 
 UNSURE_HEADER: Final = "dbgrains-may-have-run"
-"""Marks a call with a key that may have run, and is sent again. It has the timeout of the call, in seconds."""
+"""Marks the retry of a keyed call that may already have run. The value is the call's timeout in seconds."""
 
 TRAVEL_TIME_MAX_S: Final = 5.0
-"""Longest time that a call takes to get here. Its deadline seems later by that time, so the call seems newer."""
+"""The assumed maximum network delay. It makes a call's deadline seem later, and so the call more recent."""
 
 KEY_CHARACTERS_MAX: Final = 256
 
 
 def with_key(headers: Headers | None, key: str | None) -> Headers | None:
-    """Return the headers for a call with this key; None: it has no key."""
+    """Return `headers` with the idempotency key added, if there is one."""
     return headers if key is None else with_header(headers, IDEMPOTENCY_HEADER, check_key(key))
 
 
 def key_of_caller(names: Sequence[str], method: str, key: str) -> str:
-    """The key for a call of a method, by a caller with these names. ConfigError if `key` is no valid one.
+    """Scope `key` to a method and to the authenticated names of its caller. Raises ConfigError for an invalid key.
 
-    One key belongs to one caller: another one that chooses the same must not get its answer. Callers without a name
-    can't be told apart.
+    A caller that chooses another caller's key must not get that caller's reply. Anonymous callers share one scope.
     """
     check_key(key)
     if not names and len(plain := f"{method}:{key}") <= KEY_CHARACTERS_MAX:
@@ -46,7 +42,7 @@ def key_of_caller(names: Sequence[str], method: str, key: str) -> str:
 
 
 def unsure_since(headers: Headers, deadline: float | None) -> float:
-    """The time at which a call was made that may have run before; infinite for other calls."""
+    """The time when a call that may already have run was first sent. Infinite for other calls."""
     if deadline is not None and UNSURE_HEADER in headers:
         with suppress(ValueError):
             return deadline - float(headers[UNSURE_HEADER]) - TRAVEL_TIME_MAX_S

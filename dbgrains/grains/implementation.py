@@ -1,7 +1,6 @@
-"""Check the classes that implement a .proto service, before a member hosts them.
+"""Validation of the classes that implement a .proto service, before a member hosts them.
 
-`check_factory` looks at what makes the grains: the class itself, or a function and the classes that it names. Python
-alone would notice a missing method at the first activation, and wrong parameters at the first call.
+Without it, a missing method would only fail at the first activation, and wrong parameters at the first call.
 """
 
 from __future__ import annotations
@@ -25,7 +24,7 @@ if TYPE_CHECKING:
 
 
 def check_factory(contract: GrainContract, factory: Any, base: type[GrainBase]) -> None:
-    """Raise ConfigError when `factory` makes grains that lack a method of `contract`, or cannot be called by it."""
+    """Raise ConfigError if `factory` constructs grains that lack a method of `contract`, or have a wrong signature."""
     for cls in _classes_of(factory, base):
         _check_names(contract, cls)
         for method in contract.methods.values():
@@ -37,7 +36,7 @@ def check_factory(contract: GrainContract, factory: Any, base: type[GrainBase]) 
 
 
 def later_form(method: GrainMethod, cls: type[GrainBase]) -> Callable[..., Any] | None:
-    """The `_reenter` form of a method, which answers later: if a generated base offers it and `cls` overrides it."""
+    """The `NAME_reenter` variant of a method, which replies later, if `cls` overrides the generated one."""
     name = f"{method.attribute}_reenter"
     for owner in cls.__mro__:
         form: Callable[..., Any] | None = vars(owner).get(name)
@@ -58,7 +57,7 @@ def _check_names(contract: GrainContract, cls: type[GrainBase]) -> None:
 
 
 def _wrong_form(method: GrainMethod, function: Callable[..., Any], *, answers_later: bool) -> str:
-    """The reason why `function` cannot be called as `method`; empty when it can."""
+    """The reason why `function` cannot be called as `method`; empty if it can."""
     arguments = ["self", *["request"] * method.arguments.required_count]
     callbacks = ["respond", "on_error"] if answers_later else []
     try:
@@ -68,19 +67,19 @@ def _wrong_form(method: GrainMethod, function: Callable[..., Any], *, answers_la
     try:
         declared.bind(*arguments, **dict.fromkeys(callbacks))
     except TypeError:
-        return f"takes {declared}, and by its .proto it gets ({', '.join(arguments + callbacks)})"
+        return f"takes {declared}, but its .proto passes ({', '.join(arguments + callbacks)})"
     plain = inspect.unwrap(function)
     if method.is_stream and inspect.iscoroutinefunction(plain):
-        return "answers once, and by its .proto it returns a stream; write `yield` for each message"
+        return "returns once, but its .proto declares a stream; write `yield` for each message"
     if not method.is_stream and (inspect.isasyncgenfunction(plain) or inspect.isgeneratorfunction(plain)):
-        return "contains `yield`, and by its .proto it answers once; write `return`"
+        return "contains `yield`, but its .proto declares a single response; write `return`"
     return ""
 
 
 def _classes_of(factory: Any, base: type[GrainBase]) -> Iterator[type[GrainBase]]:
-    """The class that `factory` is, or those of its service that a function names.
+    """The class that `factory` is, or the implementations that a factory function refers to.
 
-    One with subclasses may be named for another reason than to make an object of it.
+    Classes with subclasses are skipped: the function may refer to them without instantiating them.
     """
     while isinstance(factory, partial):
         factory = factory.func
@@ -96,13 +95,13 @@ def _classes_of(factory: Any, base: type[GrainBase]) -> Iterator[type[GrainBase]
 
 
 def _named_by(function: Callable[..., Any]) -> list[Any]:
-    """The objects that a function names: global ones, those of functions around it, and `name` of `module.name`."""
+    """The objects that a function refers to: globals, closure variables, and attributes of modules."""
     plain = inspect.unwrap(function)
     if not isinstance(plain, FunctionType):
         return []
     try:
         names = inspect.getclosurevars(plain)
-    except ValueError:  # a variable of the function around it has no value yet
+    except ValueError:  # a closure variable is not assigned yet
         return []
     found = [*names.nonlocals.values(), *names.globals.values()]
     modules = [one for one in found if isinstance(one, ModuleType)]

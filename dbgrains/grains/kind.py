@@ -1,7 +1,7 @@
-"""Kinds: what a member registers so that it can host grains.
+"""Kinds: what a member registers in order to host grains.
 
-`ClusterKind` is a name with the actor behind it, and the rules for its activations. `GrainKind` is a ClusterKind for
-classes with methods: `Grain.kind` and generated code make it.
+A `ClusterKind` is a name, an actor and the options of its activations. A `GrainKind` is one for a grain class;
+`Grain.kind` and generated code create it. `activation.producer` prepares kinds for hosting.
 """
 
 from __future__ import annotations
@@ -30,42 +30,46 @@ if TYPE_CHECKING:
     from dbgrains.grains.contract import GrainContract
 
 Guarantee: TypeAlias = Literal["strict", "available"]
-"""Activations of an identity while its owner is unknown. strict: never two, perhaps none. available: the present one
-goes on, so perhaps two."""
+"""The behavior of an activation while its lease cannot be confirmed. `"strict"` suspends it, so an identity never has
+two activations. `"available"` keeps it running, so there may be two.
+"""
 
 SpawnPredicate: TypeAlias = Callable[[str], bool | Awaitable[bool]]
-"""A function of an identity; False refuses it. Called before anything is claimed or constructed."""
+"""Returns False for an identity that must not exist. Called before the identity is claimed."""
 
 
 class ClusterKind:
-    """A name, the actor that runs each identity under this name, and the rules for its activations.
+    """A kind of grain: a name, the actor that runs each identity, and the options of its activations.
 
-    * `can_spawn` refuses identities that must not exist; a refusal is an IdentityRefusedError, not retried.
-    * `member_strategy` places new activations; default: the same identity on the same member.
-    * `local_affinity` places an activation with the member that first calls it, when that hosts the kind.
-    * `idle_timeout_s` ends an activation that had no message from others for that long.
-    * `max_active` bounds the activations on one member: beyond it the least recently used one is stopped.
-    * `guarantee` says what an activation does while it cannot know whether its lease runs, because the database doesn't
-      answer: `"strict"` (default) pauses, so that there are never two; `"available"` goes on for at most
-      `LeaseConfig.available_s`, although another member may own the identity. The partition and the consistent-hash
-      lookup know strict kinds only, and refuse others. In a single process there is no difference.
-    * `always` names identities that run without being called: readers of a log, pollers. Members spread them, and start
-      them elsewhere when their member is lost. `idle_timeout_s` and `max_active` don't end them. During a deployment
-      the list of the newest member counts. They may be handed over whatever they remember.
-    * `stays=True` keeps an activation on its member until it ends for another reason. False: it may be handed over to a
-      member that has fewer, while it is idle. None (default): it may if it forgets nothing by that, because its class
-      declares states or has `on_stopping`, or because the object has no attributes.
-    * `mailbox_count_max` bounds the messages that wait for one activation (None: the cluster's setting).
+    For a `Grain` subclass, pass these options to its `kind()` method.
+
+    * `can_spawn` validates an identity before it is activated. If it returns False, callers get `IdentityRefusedError`,
+      which is not retried.
+    * `member_strategy` chooses the member for a new activation. The default is rendezvous hashing of the identity.
+    * `local_affinity` activates a grain on the member that first calls it, if that member hosts the kind.
+    * `idle_timeout_s` deactivates a grain that has received no message from others for that long.
+    * `max_active` limits the activations per member. Beyond it, the least recently used grain is deactivated.
+    * `mailbox_count_max` limits the queued messages of one activation. None uses the cluster's setting.
+    * `guarantee` applies while the database is unreachable and the lease cannot be confirmed. `"strict"` (default)
+      suspends the grain, so it never has two activations. `"available"` keeps it running for up to
+      `LeaseConfig.available_s`, although another member may own it by then. The partition and consistent-hash lookups
+      support only `"strict"`. In a single process there is no difference.
+    * `always` lists identities that run without being called, such as pollers. They are spread over the members, and
+      reactivated elsewhere after a crash. `idle_timeout_s` and `max_active` do not apply to them, and rebalancing may
+      migrate them even if they hold data only in memory. During a rolling upgrade, the newest member's list applies.
+    * `stays` controls rebalancing. True never migrates an activation, and False migrates it while it is idle. None
+      (default) migrates it only if that loses nothing: its class declares state or `on_stopping`, or the object has no
+      attributes.
     """
 
     copies_messages: ClassVar[bool] = True
-    """Whether a local activation gets a copy of a message that may be retried, because it might mutate the message."""
+    """True if a local activation gets a copy of a message that may be retried, because it might mutate the message."""
 
     drains_itself: ClassVar[bool] = False
-    """Whether the actor tracks its own pending replies, and finishes or fails them while it stops."""
+    """True if the actor tracks its own pending replies, and finishes or fails them while it stops."""
 
     propagates_context: ClassVar[bool] = True
-    """Whether the handlers run in the trace and request context of their messages."""
+    """True if the handlers run in the trace and request context of their messages."""
 
     def __init__(
         self,
@@ -85,7 +89,7 @@ class ClusterKind:
         self.name = check_name("kind", name)
         if not isinstance(props, Props):
             raise ConfigError(
-                f"kind {name!r}: got {props!r:.80}; expected Props, which say how its actors are made: "
+                f"kind {name!r}: got {props!r:.80}; expected Props, which describe how its actors are created: "
                 "Props.from_producer(...) takes their class"
             )
         if guarantee not in ("strict", "available"):
@@ -101,12 +105,12 @@ class ClusterKind:
         self.stays = stays
         self.props = props
         self.contract: GrainContract | None = None
-        """The methods that can be called; None for kinds made from Props alone."""
+        """The callable methods; None for a kind that is a plain actor."""
         self.can_spawn = can_spawn
         self.local_affinity = local_affinity
         identities = check_list(f"kind {name!r}: always", always, '"0", "1"')
         self.always = dict.fromkeys(check_name(f"kind {name!r}: always: an identity", one) for one in identities)
-        """Identities in their order, to be found quickly."""
+        """An ordered set."""
         strategy = member_strategy or (LeastActivationsStrategy() if self.always else RendezvousStrategy())
         self.member_strategy: MemberStrategy = LocalAffinityStrategy(strategy) if local_affinity else strategy
         self.idle_timeout_s = (
@@ -118,23 +122,23 @@ class ClusterKind:
         )
 
     def cluster_kind(self) -> ClusterKind:
-        """The kind for `kinds=`: this object."""
+        """Return this object, which implements `HasClusterKind`."""
         return self
 
     def check_states(self, cluster: Any) -> None:
-        """Raise ConfigError when a member of `cluster` has no place to keep what the grains declare to keep."""
+        """Raise ConfigError if `cluster` has no store for what the grains persist."""
 
     @property
     def index_versions(self) -> str:
-        """The versions of the indexes that its grains keep, see `interfaces/state_index`; empty if there is none."""
+        """The versions of the kind's state indexes; empty if it has none."""
         return ""
 
     def may_move(self, grain: object) -> bool:
-        """Whether rebalancing may migrate an idle activation, given its grain object if it has one. See `stays`."""
+        """True if rebalancing may migrate an idle activation, given its grain object if it has one. See `stays`."""
         return self.stays is False
 
     def deduplicates(self, actor: Any) -> bool:
-        """Whether `actor` persists idempotency keys itself, so that a retry is safe after the cache evicted its key."""
+        """True if `actor` persists idempotency keys itself, so that a retry is safe after the cache evicted its key."""
         return False
 
     def __repr__(self) -> str:
@@ -150,7 +154,7 @@ class SystemKind(ClusterKind):
 
 
 class GrainKind(ClusterKind):
-    """A kind whose grains have methods. Made by `Grain.kind`, and by the `kind` of generated actors."""
+    """The kind of a grain class. Created by `Grain.kind` and by the `kind` of generated actor classes."""
 
     def __init__(
         self,
@@ -166,7 +170,7 @@ class GrainKind(ClusterKind):
         jobs_max: int | None = None,
         **options: Any,
     ) -> None:
-        """`base` is the class whose instances `factory` returns; `options` are ClusterKind's."""
+        """`factory` must return instances of `base`. `options` are those of `ClusterKind`."""
         try:
             super().__init__(contract.kind, Props.from_producer(_unhosted), **options)
         except TypeError as error:
@@ -184,7 +188,7 @@ class GrainKind(ClusterKind):
         given: Any = forget_after
         if given is not None and not (isinstance(given, timedelta) and given > timedelta(0)):
             raise ConfigError(
-                f"kind {contract.kind!r}: forget_after is {forget_after!r:.80}; expected a time such as "
+                f"kind {contract.kind!r}: forget_after is {forget_after!r:.80}; expected a duration such as "
                 "timedelta(days=30)"
             )
         self.forget_after = forget_after
@@ -195,7 +199,6 @@ class GrainKind(ClusterKind):
         """The grain classes seen so far. A factory function reveals its classes only when it returns instances."""
 
     def check_states(self, cluster: Any) -> None:
-        """Raise ConfigError when a member of `cluster` has no place to keep the states that the class declares."""
         if self._base.__dbgrains_states__ is not None:
             self._base.__dbgrains_states__.check_cluster(self._base, cluster)
         if self.forget_after is not None and cluster.reminders.store is None:  # ConfigError without any
@@ -218,7 +221,7 @@ class GrainKind(ClusterKind):
 
     @property
     def class_with_states(self) -> type[GrainBase] | None:
-        """The class of the grains, if it declares states. Where a function makes them, it is known from the first."""
+        """The grain class, if it declares state. With a factory function, it is known after the first activation."""
         return next((cls for cls in (self._base, *self.classes) if cls.__dbgrains_states__ is not None), None)
 
 
@@ -229,13 +232,13 @@ def _unhosted() -> NoReturn:
 
 @runtime_checkable
 class HasClusterKind(Protocol):
-    """Object that can be registered: a ClusterKind, or an object that describes one, such as a grain class."""
+    """An item of `Cluster(kinds=[...])`: a grain class, a `ClusterKind`, or an object that returns one."""
 
     def cluster_kind(self) -> ClusterKind: ...
 
 
 def kinds_by_name(kinds: Iterable[HasClusterKind]) -> dict[str, ClusterKind]:
-    """The kinds by name. ConfigError when two have one name, or when an object is no kind."""
+    """Index kinds by name. Raises ConfigError for a duplicate name, or for an object that is not a kind."""
     found: dict[str, ClusterKind] = {}
     for given in check_list("kinds", kinds, "Cart"):
         kind = _kind_of(given)
@@ -249,16 +252,16 @@ def kinds_by_name(kinds: Iterable[HasClusterKind]) -> dict[str, ClusterKind]:
 
 
 def _kind_of(given: Any) -> ClusterKind:
-    """The kind that `given` describes. ConfigError when it describes none, with what to write instead."""
+    """The kind that `given` describes. Raises a ConfigError that says what to pass instead."""
     if isinstance(given, GrainBase):
         cls = type(given)
         if signature(cls).parameters.keys() - {"context"}:
             raise ConfigError(
-                f"kinds: got an object of {cls.__qualname__}; expected the class, because each grain is a new "
+                f"kinds: got an instance of {cls.__qualname__}; expected the class, because each grain is a new "
                 "object: attributes set on this one are lost. For arguments of its constructor: "
                 f"{cls.__qualname__}.kind(lambda: {cls.__qualname__}(...))"
             )
-        text = f"kinds: got an object of {cls.__qualname__}, which a later version will refuse; pass the class"
+        text = f"kinds: got an instance of {cls.__qualname__}, which a later version will reject; pass the class"
         warnings.warn(text, stacklevel=5)  # the call of Cluster(...)
         given = cls
     kind = given.cluster_kind() if isinstance(given, HasClusterKind) and given is not ClusterKind else None
@@ -281,7 +284,7 @@ def _what_was_meant(given: Any) -> str:
 
 
 def _source(kind: ClusterKind) -> str:
-    """The class or service behind the kind, or the function that makes its actors."""
+    """The name of the kind's class, service or actor producer."""
     if kind.contract is not None:
         return kind.contract.owner
     producer = kind.props.producer

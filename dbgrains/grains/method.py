@@ -1,18 +1,13 @@
-"""GrainMethod: one method of a contract, as both sides of a call know it.
+"""One method of a contract, with the messages that carry its calls and replies.
 
-Everything that depends on types is worked out once, when the method is compiled; a call only uses it. Each method has
-small message classes of its own, for calls and for answers. So the link's table of type names carries the method, and a
-call on the wire is nothing but its arguments.
+Everything that depends on types is computed once, in the constructor of `GrainMethod`. Each method has its own message
+classes, so the link's table of type names identifies the method, and a call on the wire is only its arguments.
 
-How a call holds its arguments depends on what caller and grain may do with them:
+* `SharedCall` holds immutable values, which a local caller and its grain share (`codec` decides which).
+* `BytesCall` holds encoded arguments, which are decoded in the grain's turn.
+* `DecodedCall` holds large arguments that were decoded incrementally beforehand, to keep the event loop responsive.
 
-* `SharedCall`: values that neither side can change (`codec` says which). Both sides use the same objects.
-* `BytesCall`: encoded values, because the caller may change them, or is in another process. They are decoded in the
-  grain's turn.
-* `DecodedCall`: large ones, which were decoded in parts before it, so that other tasks could run meanwhile.
-
-Answers work the same way in the other direction. The most common ones, single immutable values, need no message around
-them.
+Replies work the same way. The most common ones, single immutable values, are sent without a wrapping message.
 """
 
 from __future__ import annotations
@@ -34,37 +29,39 @@ if TYPE_CHECKING:
 S = TypeVar("S", bound=msgspec.Struct)
 
 DECODED_AHEAD_MAX: Final = 4
-"""Large calls of one method that wait for their turn with decoded arguments. These take some ten times the memory of
-their bytes, so further calls wait as bytes."""
+"""Queued large calls per method whose arguments are already decoded. Those take about ten times the memory of their
+bytes, so further calls stay encoded.
+"""
 
 
 class CallMessage:
-    """A call of one method. Each method has subclasses of its own, of each of the three classes below.
+    """A call of one method. Each method has its own subclass of each of the three classes below.
 
-    Calls and answers are msgspec Structs, because no other object is made as fast.
+    Calls and replies are msgspec Structs, because they are the fastest objects to construct.
     """
 
     __slots__ = ()
     method: GrainMethod
 
     def digest(self, as_sent: str | None = None) -> tuple[bytes, bytes | str] | None:
-        """Digests of the arguments, to tell calls with one idempotency key apart. None if they can't be encoded.
+        """Two digests of the arguments, to detect a reused idempotency key. None if the arguments cannot be encoded.
 
-        One is of their values. The other is of what the caller has sent: reading that may draw a new id each time.
+        The first is of the decoded values. The second is of the bytes as sent, because decoding may generate a new
+        default, such as a random ID, each time.
         """
         arguments = self.method.arguments
         try:
             payload = self.method.payload_of(self)
             return sha256(arguments.in_order(payload)).digest(), as_sent or sha256(payload).digest()
         except MessageError:
-            return None  # the caller is told by the turn
+            return None  # the turn reports the error
 
 
 class SharedCall(CallMessage, msgspec.Struct, frozen=True, eq=False):
-    """A call whose arguments both sides share. They are the fields of a subclass, one per number of arguments."""
+    """A call with shared arguments. They are the fields of a subclass, of which there is one per argument count."""
 
     never_changes: ClassVar[bool] = True
-    """True if the message may be encoded at any time later."""
+    """The message is immutable, so it may be encoded later."""
 
     def __repr__(self) -> str:
         return f"{self.method.full_name}({', '.join(map(repr, msgspec.structs.astuple(self)))})"
@@ -77,7 +74,7 @@ class BytesCall(CallMessage, msgspec.Struct, frozen=True, eq=False):
 
     @classmethod
     async def decode_in_parts(cls, payload: bytes) -> CallMessage:
-        """The call that `cls(payload)` is, with large arguments decoded already."""
+        """Like `cls(payload)`, but decodes large arguments incrementally."""
         return await cls.method.decoded(payload) or cls(payload)
 
     def __repr__(self) -> str:
@@ -85,25 +82,25 @@ class BytesCall(CallMessage, msgspec.Struct, frozen=True, eq=False):
 
 
 class DecodedCall(CallMessage, msgspec.Struct, eq=False, weakref=True):
-    """A call whose arguments were large and decoded before its turn."""
+    """A call whose large arguments were decoded before its turn."""
 
     payload: bytes
     arguments: tuple[Any, ...] | None
-    """None once the grain has got them: it may change them."""
+    """None once the grain has received them, because it may mutate them."""
 
     def __repr__(self) -> str:
         return f"{self.method.full_name}({len(self.payload)} bytes)"
 
 
 class ReplyMessage:
-    """The answer to a call of one method, unless the answer is a bare value."""
+    """The reply of one method, unless it is a bare value."""
 
     __slots__ = ()
     method: GrainMethod
 
 
 class SharedReply(ReplyMessage, msgspec.Struct, frozen=True, eq=False):
-    """An answer that both sides share."""
+    """A reply whose immutable value the grain and a local caller share."""
 
     value: Any
 
@@ -112,13 +109,13 @@ class SharedReply(ReplyMessage, msgspec.Struct, frozen=True, eq=False):
 
 
 class BytesReply(ReplyMessage, msgspec.Struct, frozen=True, eq=False):
-    """An encoded answer. Empty when the method returns nothing."""
+    """An encoded reply. Empty if the method returns nothing."""
 
     payload: bytes
 
     @classmethod
     async def decode_in_parts(cls, payload: bytes) -> ReplyMessage:
-        """The answer that `cls(payload)` is, with a large value decoded already."""
+        """Like `cls(payload)`, but decodes a large value incrementally."""
         return await cls.method.decoded_reply(payload) or cls(payload)
 
     def __repr__(self) -> str:
@@ -137,26 +134,25 @@ class ArgumentCodec(Protocol):
 
     @property
     def decode_in_parts(self) -> Callable[[bytes], Awaitable[tuple[Any, ...]]] | None:
-        """Decodes large arguments with rounds of the event loop in between. It may raise anything for values that the
-        `invoker` decodes. None when that is never needed."""
+        """Decodes large arguments incrementally; None if never needed. On an error, `invoker` is the fallback."""
         ...
 
     def check(self, payload: bytes) -> None:
-        """SerializationError when these bytes, which `pack` has made, are no arguments of the method."""
+        """Raise SerializationError if the payload is not valid arguments of the method."""
         ...
 
     def in_order(self, payload: bytes) -> bytes:
-        """Return the same bytes for equal arguments, whatever order their sets and dicts had."""
+        """Normalize a payload, so that the order within sets and dicts does not matter."""
         ...
 
     def by_position(self, function: Callable[..., Any]) -> Callable[..., Any]:
-        """`function`, changed to take its keyword-only parameters by position."""
+        """Wrap `function`, so that it takes its keyword-only parameters by position."""
         ...
 
     def invoker(self, function: Callable[..., Any]) -> Callable[[object, BytesCall], Any]:
-        """A function `invoke(grain, call)` that decodes a `BytesCall` and calls `function(grain, *arguments)`.
+        """Return `invoke(grain, call)`, which decodes a `BytesCall` and calls `function(grain, *arguments)`.
 
-        InvalidValue when the bytes are no arguments of the method.
+        `invoke` raises InvalidValue for invalid arguments.
         """
         ...
 
@@ -166,12 +162,12 @@ class ResultCodec(Protocol):
 
     @property
     def refers(self) -> bool:
-        """True if the value may hold references to grains. They call in the name of the code that unpacks it."""
+        """True if the value may contain grain references. They call on behalf of the code that unpacks it."""
         ...
 
     @property
     def decode_in_parts(self) -> Callable[[bytes], Awaitable[Any]] | None:
-        """Decodes a large value in parts, so that the event loop does other work in between."""
+        """Decodes a large value incrementally, yielding to the event loop."""
         ...
 
     def pack(self, value: Any) -> bytes: ...
@@ -180,7 +176,7 @@ class ResultCodec(Protocol):
 
 
 class InvalidValue(Exception):
-    """Raised for wrong arguments and results of a method. The caller gets `error` itself, not a GrainError."""
+    """Invalid arguments or an invalid result. The caller gets `error` itself, not a GrainError."""
 
     def __init__(self, error: DbgrainsError) -> None:
         super().__init__(str(error))
@@ -188,7 +184,7 @@ class InvalidValue(Exception):
 
 
 class GrainMethod:
-    """A compiled method of a kind. `name` is its name between processes, `attribute` in Python."""
+    """One method of a kind. `name` is its name on the wire, and `attribute` its name in Python."""
 
     def __init__(
         self,
@@ -217,54 +213,48 @@ class GrainMethod:
         self.result = result
         """None when the method returns nothing."""
         self.is_internal = is_internal
-        """True if only code of the cluster may call it, and no web client."""
+        """True if the HTTP gateway hides it."""
         self.shape = shape
         self.mode = mode
         self.oneway = oneway
         self.is_stream = is_stream
         self.repeatable = repeatable
-        """True if running the method twice does no harm. Then a call is sent again even when it may have run."""
+        """True if a call may be retried although it may already have run."""
         self.timeout_s = timeout_s
-        """Timeout of calls that set none; None: the configured one."""
+        """The default timeout of calls; None uses the cluster's."""
         self.bare_results: Final = bare_results
-        """Classes whose values are the answer, with no message around them."""
+        """The result types that are sent without a wrapping message."""
         self._may_be_shared = may_be_shared
-        """Tells whether caller and grain may share a result; None: never."""
+        """True if a local caller may share a result; None if it never may."""
         self.shared_calls: Final[Mapping[int, type[SharedCall]]] = {
             count: self._own(SharedCall, count) for count in shared_counts
         }
-        """The classes of calls with shared arguments, by their number. The fields are `a0`, `a1` and so on."""
+        """The classes of calls with shared arguments, by argument count. The fields are `a0`, `a1` and so on."""
         self.bytes_call: Final = self._own(BytesCall)
         self.decoded_call: Final = None if arguments.decode_in_parts is None else self._own(DecodedCall)
-        """The class of calls whose large arguments were decoded in parts; None when the method has none."""
+        """None if the method's arguments are never decoded incrementally."""
         self.decoded_ahead: Final = WeakSet[DecodedCall]()
-        """Such calls, while they wait for their turn."""
+        """The queued instances of `decoded_call`."""
         self._shared_reply: Final = self._own(SharedReply)
         self._bytes_reply: Final = self._own(BytesReply)
         self.accepted: Final = self._bytes_reply(b"")
-        """The answer without a value: the method returns nothing, or a one-way call was accepted."""
+        """The empty reply: the method returns nothing, or a one-way call was accepted."""
         self.no_arguments: Final = self.shared_calls[0]() if 0 in self.shared_calls else None
         """The call without arguments; None when the method needs some."""
 
     def _own(self, base: type[S], fields_count: int = 0) -> type[S]:
-        """Make a message class for this method alone, with `fields_count` more fields.
-
-        It is named as the method, because errors and logs name messages by their class.
-        """
+        """Create a message class for this method. It has the method's name, which then appears in errors and logs."""
         fields = [(f"a{number}", Any) for number in range(fields_count)]
         return msgspec.defstruct(  # type: ignore[return-value]
             self.attribute, fields, bases=(base,), namespace={"method": self}, module=self.kind
         )
 
     def of(self, identity: str) -> str:
-        """The method of one grain, as errors name it: `cart/'ada'.add`."""
+        """The method of one grain, as errors name it: `cart/ada.add`."""
         return f"{self.kind}/{identity:.80}.{self.attribute}"
 
     def name_in(self, error: DbgrainsError, identity: str) -> None:
-        """Begin the text of an error of a call with the method that was called, unless the text names it already.
-
-        An error that a method has raised keeps its own text.
-        """
+        """Prefix the message of a call's error with the method, unless it is there already or the method raised it."""
         text, called = str(error), self.of(identity)
         if isinstance(error, ActorFailedError | CallCycleError) or called in text or text.startswith(self.full_name):
             return
@@ -275,18 +265,18 @@ class GrainMethod:
     # --- the caller's side --------------------------------------------------------------------------------
 
     def call(self, args: tuple[Any, ...]) -> CallMessage:
-        """A call with `args` encoded. SerializationError when they are no arguments of the method."""
+        """Encode a call. Raises SerializationError for invalid arguments."""
         if not args and self.no_arguments is not None:
             return self.no_arguments
         return self._call_with(self.arguments.pack(args))
 
     def _call_with(self, payload: bytes) -> CallMessage:
-        if self.oneway:  # the caller is told nothing later
+        if self.oneway:  # the caller would not get a later error
             self.arguments.check(payload)
         return self.bytes_call(payload)
 
     def value(self, reply: Any) -> Any:
-        """Read from an answer what the method returned."""
+        """Decode the return value from a reply."""
         if reply is self.accepted:
             return None
         cls = reply.__class__
@@ -308,14 +298,14 @@ class GrainMethod:
             raise
 
     def call_of(self, other: CallMessage) -> CallMessage:
-        """`other`, a call of the same method by another class for this kind, as a call of this one."""
+        """Convert a call that another class of the same kind has encoded."""
         return self._call_with(other.method.payload_of(other))
 
     def payload_of(self, call: CallMessage) -> bytes:
         return self._pack_shared_call(call) if isinstance(call, SharedCall) else call.payload  # type: ignore[attr-defined]
 
     def reply_of(self, known: GrainMethod, reply: Any) -> Any:
-        """The answer of `known`, the same method of another class for this kind, as an answer of this one."""
+        """Convert the reply of `known`, the same method in another class of the same kind."""
         if reply is known.accepted or self.result is None:
             return self.accepted
         cls = reply.__class__
@@ -326,7 +316,7 @@ class GrainMethod:
         return self._bytes_reply(self.result.pack(reply.value if cls is known._shared_reply else reply))
 
     def reads(self, call: CallMessage) -> bool:
-        """True if the arguments of a call of this method are valid for the class that this process knows."""
+        """True if the call's arguments are valid for this process's version of the class."""
         try:
             self.arguments.check(self.payload_of(call))
         except MessageError:
@@ -336,18 +326,18 @@ class GrainMethod:
     # --- the grain's side ---------------------------------------------------------------------------------
 
     def refusal(self, call: CallMessage) -> MessageError | None:
-        """The error for a call whose bytes are no arguments of the method; None for any other."""
+        """The error for a call with invalid arguments, or None."""
         try:
             if isinstance(call, BytesCall):
                 self.arguments.check(call.payload)
-        except Exception as error:  # noqa: BLE001  what else a user's class raises is a failure of the turn
+        except Exception as error:  # noqa: BLE001  the turn reports other errors of a user's class
             return error if isinstance(error, MessageError) else None
         return None
 
     def invokers(self, function: Callable[..., Any]) -> Iterator[tuple[type[CallMessage], Callable[[Any, Any], Any]]]:
-        """Yield for each call class an `invoke(grain, call)`, which calls `function(grain, ...)` with the arguments.
+        """Yield each call class with its `invoke(grain, call)`, which calls `function(grain, *arguments)`.
 
-        InvalidValue when they are no arguments of the method.
+        `invoke` raises InvalidValue for invalid arguments.
         """
         function = self.arguments.by_position(function)
         invoke_with_bytes = self.arguments.invoker(function)
@@ -356,7 +346,7 @@ class GrainMethod:
             yield self.decoded_call, self._invoker_of_decoded(function, invoke_with_bytes)
         for count, shared_call in self.shared_calls.items():
             args = "".join(f", call.a{number}" for number in range(count))
-            # Written out, because a `*` takes the interpreter longer.
+            # Generated, because argument unpacking with `*` is slower.
             yield shared_call, eval(f"lambda grain, call: function(grain{args})", {"function": function})
 
     def _invoker_of_decoded(
@@ -370,9 +360,9 @@ class GrainMethod:
         return invoke
 
     def reply(self, value: Any) -> Any:
-        """Make the answer for a returned `value`. InvalidValue when it is no result of this method."""
+        """Encode a return value. Raises InvalidValue if it does not match the method's annotation."""
         cls = value.__class__
-        if cls in self.bare_results and (cls is not int or value.bit_length() < 64):  # a larger one can't travel bare
+        if cls in self.bare_results and (cls is not int or value.bit_length() < 64):  # msgpack has no larger integers
             return value
         result = self.result
         if result is None:
@@ -380,7 +370,7 @@ class GrainMethod:
                 return self.accepted
             raise InvalidValue(
                 SerializationError(
-                    f"{self.full_name} returned {type(value).__qualname__}, and its annotation says None",
+                    f"{self.full_name} returned {type(value).__qualname__}, but is annotated to return None",
                     outcome=Outcome.RAN,
                 )
             )
@@ -395,7 +385,7 @@ class GrainMethod:
     # --- the wire -----------------------------------------------------------------------------------------
 
     def register(self, serializers: Serializers) -> None:
-        """Register the messages of the method, so that calls and answers can be sent to other processes."""
+        """Register the method's messages, so that they can be sent to other processes."""
         name = f"{self.kind}/{self.name}"
         calls: dict[type, Callable[[Any], bytes]] = {
             self.bytes_call: _payload_of,
@@ -411,26 +401,26 @@ class GrainMethod:
             serializers.register_call(f"{name}:reply", replies, self._bytes_reply)
 
     async def decoded(self, payload: bytes) -> DecodedCall | None:
-        """Decode the arguments of a large call in parts. None when the grain's turn has to decode them."""
+        """Decode a large call incrementally. None leaves the decoding to the grain's turn."""
         decode = self.arguments.decode_in_parts
         if decode is None or self.decoded_call is None or len(self.decoded_ahead) >= DECODED_AHEAD_MAX:
             return None
         try:
             arguments = await decode(payload)
-        except Exception:  # noqa: BLE001  decoded again in the turn, for an error that says what is wrong
+        except Exception:  # noqa: BLE001  the turn decodes it again, for a better error
             return None
         call = self.decoded_call(payload, arguments)
         self.decoded_ahead.add(call)
         return call
 
     async def decoded_reply(self, payload: bytes) -> SharedReply | None:
-        """Decode a large answer in parts. None when the caller has to decode it."""
+        """Decode a large reply incrementally. None leaves the decoding to the caller."""
         decode = None if self.result is None else self.result.decode_in_parts
         if decode is None:
             return None
         try:
             return self._shared_reply(await decode(payload))
-        except Exception:  # noqa: BLE001  decoded again by the caller, likewise
+        except Exception:  # noqa: BLE001  the caller decodes it again, for a better error
             return None
 
     def _pack_shared_call(self, message: SharedCall) -> bytes:
@@ -439,9 +429,6 @@ class GrainMethod:
     def _pack_shared_reply(self, reply: SharedReply) -> bytes:
         assert self.result is not None
         return self.result.pack(reply.value)
-
-    def __repr__(self) -> str:
-        return f"GrainMethod({self.full_name})"
 
 
 def _payload_of(message: BytesCall | DecodedCall | BytesReply) -> bytes:

@@ -1,8 +1,8 @@
-"""PageReader: the items of a search or a topic, which come in pages.
+"""A cancellation-safe iterator over paged results, for searches and topics.
 
-Its readers may give up waiting, and go on later. Python closes an async generator when its reader is cancelled, as
-`asyncio.wait_for(anext(items), 1)` does: the next `anext` says that this was all, and whatever follows is lost. So a
-task gets each page here, which goes on without its reader.
+Cancelling `anext` of an async generator, as `asyncio.wait_for(anext(items), 1)` does, closes the generator: the next
+`anext` reports the end, and the remaining items are silently lost. So each page is fetched in a task that outlives a
+cancelled reader.
 """
 
 from __future__ import annotations
@@ -20,8 +20,7 @@ T = TypeVar("T")
 
 
 class PageReader(AsyncIterator[T]):
-    """Iterator over the items of all pages. After an error each further `anext` raises StreamLostError: items may be
-    missing, so it must not look like the end."""
+    """Iterates over the items of all pages. After an error, every `anext` raises StreamLostError."""
 
     def __init__(self, what: str, pages: AsyncGenerator[Sequence[T], None]) -> None:
         """`what` names the items in errors."""
@@ -35,12 +34,12 @@ class PageReader(AsyncIterator[T]):
     async def __anext__(self) -> T:
         while not self._items:
             if self._error is not None:
-                await asyncio.sleep(0)  # the event loop first, because a reader may try again and again
+                await asyncio.sleep(0)  # yield first, because the reader may retry in a tight loop
                 raise StreamLostError(f"{self._what}: reading has failed before") from self._error
             self._loop = self._loop or asyncio.get_running_loop()
-            # An event loop that ends closes `_pages`. That would look like the last page.
+            # A closing event loop also closes `_pages`, which would look like the last page.
             if self._loop is not asyncio.get_running_loop():
-                raise StreamLostError(f"{self._what}: reading has begun on another event loop, and can't go on here")
+                raise StreamLostError(f"{self._what}: reading started on another event loop, and cannot continue here")
             if self._coming is None:
                 self._coming = new_task(_next(self._pages), name=f"dbgrains {self._what}", loop=self._loop)
                 self._coming.add_done_callback(lambda ended: ended.cancelled() or ended.exception())
@@ -63,7 +62,7 @@ class PageReader(AsyncIterator[T]):
             raise
 
     async def aclose(self) -> None:
-        """End the reading: `anext` gives nothing more."""
+        """Stop reading. `anext` then returns no more items."""
         self._items.clear()
         coming, self._coming = self._coming, None
         if coming is not None:
@@ -73,10 +72,10 @@ class PageReader(AsyncIterator[T]):
 
     def __del__(self) -> None:
         if self._coming is not None:
-            with suppress(RuntimeError):  # the event loop has ended
+            with suppress(RuntimeError):  # the event loop is closed
                 self._coming.get_loop().call_soon_threadsafe(self._coming.cancel)
 
 
 async def _next(pages: AsyncGenerator[Sequence[T], None]) -> Sequence[T]:
-    """The next page. A function, so that its task doesn't keep a reader that was dropped."""
+    """Fetch the next page. Not a method, so that its task does not keep a dropped reader alive."""
     return await anext(pages)

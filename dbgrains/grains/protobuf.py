@@ -39,7 +39,7 @@ def rpc(
     internal: bool = False,
     timeout_s: float | None = None,
 ) -> GrainMethod:
-    """Describe one method of a service. `request` and `response` are None where the .proto says Empty."""
+    """Describe one method of a service. `request` and `response` are None for `google.protobuf.Empty`."""
     full_name = f"{kind}.{name}"
 
     def shape() -> MethodShape:
@@ -66,14 +66,14 @@ def rpc(
 
 
 def request_class(method: GrainMethod) -> type[Message] | None:
-    """The class of a method's request; None where the .proto says Empty."""
+    """The class of a method's request; None for `Empty`."""
     arguments = method.arguments
     assert isinstance(arguments, _Request)
     return arguments.cls
 
 
 def response_class(method: GrainMethod) -> type[Message] | None:
-    """The class of a method's response, or of the items of its stream; None where the .proto says Empty."""
+    """The class of a method's response or stream items; None for `Empty`."""
     return method.result.cls if isinstance(method.result, _Response) else None
 
 
@@ -87,7 +87,7 @@ class _Request:
         self._method = method
         self.cls = cls
         self.required_count = 0 if cls is None else 1
-        if cls is not None:  # looked up once: protobuf's messages take long to find their own methods
+        if cls is not None:  # cached: attribute lookup on protobuf messages is slow
             self._pack: Callable[[Message], bytes] = cls.SerializeToString
             self._unpack: Callable[[bytes], Message] = cls.FromString
 
@@ -104,7 +104,7 @@ class _Request:
             raise _not_encoded(self._method, cls, error) from error
 
     def check(self, payload: bytes) -> None:
-        """Protobuf writes messages that are nested more deeply than it reads."""
+        """Parse the payload, because protobuf can serialize messages that are nested too deeply to parse."""
         if self.cls is not None:
             try:
                 self._unpack(payload)
@@ -112,7 +112,7 @@ class _Request:
                 raise self._not_read(error) from error
 
     def _not_read(self, error: Exception) -> SerializationError:
-        return SerializationError(f"{self._method}: its request is no {_name_of(self.cls)}: {error}")
+        return SerializationError(f"{self._method}: its request is not a valid {_name_of(self.cls)}: {error}")
 
     def in_order(self, payload: bytes) -> bytes:
         try:
@@ -154,7 +154,7 @@ class _Response:
     def pack(self, value: Any) -> bytes:
         if type(value) is not self.cls:
             raise SerializationError(
-                f"{self._method} returned {_described(value)}; its .proto says {_name_of(self.cls)}"
+                f"{self._method} returned {_described(value)}; its .proto declares {_name_of(self.cls)}"
             )
         try:
             return self._pack(value)
@@ -165,11 +165,13 @@ class _Response:
         try:
             return self._unpack(payload)
         except PARSE_ERRORS as error:
-            raise SerializationError(f"{self._method}: its response is no {_name_of(self.cls)}: {error}") from error
+            raise SerializationError(
+                f"{self._method}: its response is not a valid {_name_of(self.cls)}: {error}"
+            ) from error
 
 
 def _not_encoded(method: str, cls: type[Message], error: Exception) -> SerializationError:
-    """The error for a message that protobuf cannot encode. Which exception it raises depends on its implementation."""
+    """Wrap a serialization error, whose type depends on the protobuf implementation."""
     return SerializationError(f"{method}: a {_name_of(cls)} cannot be encoded: {summary_of(error)}")
 
 
@@ -182,9 +184,9 @@ def _described(value: object) -> str:
 
 
 def message_shape(cls: type[Message]) -> Shape:
-    """The shape of a message and of all messages in it: a JSON schema with the numbers of the fields as names.
+    """A JSON schema of a message and its nested messages, with field numbers as property names.
 
-    No field is required: a message without a field has that field's default.
+    No field is required, because a missing field has its default value.
     """
     definitions: dict[str, Any] = {}
     _define(cls.DESCRIPTOR, definitions)
@@ -206,6 +208,6 @@ def _define(message: Any, definitions: dict[str, Any]) -> None:
 
 
 def is_repeated(field: Any) -> bool:
-    """Protobuf before 6.31 says it in another way, which later ones lack."""
+    """Protobuf 6.31 added `is_repeated`, and later versions removed `label`."""
     repeated: bool = field.is_repeated if hasattr(field, "is_repeated") else field.label == field.LABEL_REPEATED
     return repeated

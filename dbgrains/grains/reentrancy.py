@@ -1,16 +1,16 @@
-"""Decide whether a call may run beside the turns of its grain that have begun and not ended.
+"""The rules that decide whether a call may run interleaved with the running turns of its grain.
 
-A method is exclusive (the default: alone), shared (`@readonly`: beside other shared ones) or free (`@reentrant`: beside
-everything). A call also brings its chain: the turns that wait for it, here and in other grains. When a turn of *this*
-grain is in the chain, the call would wait for a turn that waits for the call. So either the kind lets such calls in, or
-they fail at once. A free turn in the chain doesn't count: it keeps no call out, so its calls wait as all others do.
+A method is exclusive (the default), shared (`@readonly`: interleaves with other shared methods) or free (`@reentrant`:
+interleaves with everything). Each call carries its call chain: the turns that wait for it, in any grain. If a turn of
+this grain is in the chain, queueing the call would deadlock. So the call is either admitted or fails immediately. A
+free turn in the chain is ignored: it blocks no call, so its calls queue like any others.
 
-    free                                                     starts
-    a turn of this grain waits for it, and the kind allows   starts
-    no turn blocks it, and no earlier call waits             starts
-    no turn blocks it, and a turn of this grain waits for it starts, before earlier calls
-    a turn that waits for it also blocks it                  cycle
-    anything else                                            waits
+    the method is free                                              start
+    a turn of this grain waits for it, with call_chain_reentrancy   start
+    no turn blocks it, and no earlier call is queued                start
+    no turn blocks it, and a turn of this grain waits for it        start, ahead of earlier calls
+    a turn that waits for it also blocks it                         cycle
+    otherwise                                                       wait
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from enum import Enum
 
 
 class TurnMode(Enum):
-    """The turns that a method may run beside."""
+    """The turns that a method may interleave with."""
 
     EXCLUSIVE = "exclusive"
     SHARED = "shared"
@@ -28,8 +28,6 @@ class TurnMode(Enum):
 
 
 class TurnDecision(Enum):
-    """Decision about a call."""
-
     START = "start"
     WAIT = "wait"
     CYCLE = "cycle"
@@ -43,10 +41,10 @@ def admit(
     chain_may_enter: bool,
     others_wait: bool,
 ) -> TurnDecision:
-    """Decide about a call of `mode` while the turns `running` (by number) have not ended.
+    """Decide whether a call of `mode` may start while the turns in `running`, keyed by number, are unfinished.
 
-    `chain` holds the turns of this grain that wait for the call; those that have ended do not count. `others_wait` says
-    that earlier calls have not begun.
+    `chain` has the numbers of this grain's turns that wait for the call. `others_wait` is true if earlier calls are
+    queued.
     """
     if mode is TurnMode.FREE:
         return TurnDecision.START
@@ -62,7 +60,7 @@ def admit(
 
 
 def blocks(mode: TurnMode, other: TurnMode) -> bool:
-    """True if a running turn of mode `other` keeps a call of `mode` out."""
+    """True if a running turn of mode `other` blocks a call of `mode`."""
     if TurnMode.FREE in (mode, other):
         return False
     return TurnMode.EXCLUSIVE in (mode, other)

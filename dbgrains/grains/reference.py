@@ -1,8 +1,8 @@
-"""References to grains: `cluster.grain(Cart, "user-42")`.
+"""References to grains, as `cluster.grain(Cart, "user-42")` returns them.
 
-A reference has the methods of the grain's class and a `cluster_identity`, nothing else; to type checkers it is the
-class itself. Its class is made for the first reference: each method becomes a function that packs the arguments into a
-call message (`method`) and sends it with `cluster.request`. Start reading with `GrainCalls.grain`, then `_CALL`.
+A reference has the methods of the grain class and `cluster_identity`; type checkers see it as the class itself. Its
+class is generated on first use: each method packs its arguments into a call message and sends it. Start with
+`GrainCalls.grain`, then `_CALL`.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 G = TypeVar("G", bound="TypedGrain")
 
 GENERATED_FILE: Final = "<calls of "
-"""Begins the name of the file in which tracebacks find a method of a reference. There is no such file."""
+"""Prefix of the pseudo file name that tracebacks show for the methods of a reference."""
 
 _CALL: Final = """
 def {name}(self, {parameters}):
@@ -48,36 +48,40 @@ async def dbgrains_sent(self, message):
     reply = await self._request(self._identity, {kind!r}, message, self._timeout_s)
     return reply if reply.__class__ in dbgrains_bare else {value}
 """
-"""Source of a method of a reference. It makes the message now, and not when the coroutine runs first: the caller may
-change the arguments. Names that begin with `dbgrains_` are no parameters."""
+"""The source of a reference's method. It builds the message before the first `await`, because the caller may mutate the
+arguments afterwards. The `dbgrains_` prefix avoids clashes with parameter names.
+"""
 
 _STREAM: Final = """
 def {name}(self, {parameters}):
     return dbgrains_read(self._requests, dbgrains_method, self._identity, {message}, self._limit_s)
 """
-"""Source of a method whose answer is a stream."""
+"""The source of a method that returns a stream."""
 
 
 class GrainCalls:
-    """The part of a cluster that makes references to grains. `context.cluster` of an activation has it as well."""
+    """The methods that return grain references. Both `Cluster` and `context.cluster` have them."""
 
     __slots__ = ()
 
     def use_contract(self, contract: GrainContract) -> Mapping[GrainMethod, GrainMethod]:
-        """Register the messages of a contract, so that its calls can be sent to other processes. May be repeated.
+        """Register the messages of a contract, so that its calls can be sent to other processes. Idempotent.
 
-        Returns the methods that this process knows already from another class for the same kind, each with the method
-        to call in its place; nearly always none. ConfigError when the two classes don't fit.
+        If another class has already registered the same kind, returns the methods to call instead; usually the result
+        is empty. Raises ConfigError if the two classes are incompatible.
         """
         raise NotImplementedError
 
     def grain(
         self, cls: type[G], identity: str, *, timeout: float | None = None, idempotency_key: str | None = None
     ) -> G:
-        """The grain `identity` of a class, to call its methods. Nothing is sent, or activated, before that.
+        """Return a reference to the grain of class `cls` with the ID `identity`. Nothing is activated until it is
+        called.
 
-        `timeout` is for each call, in seconds; None: the configured one. With an `idempotency_key` a call may be sent
-        again when it may have run, and runs once: see `request`. Streams take no notice of the key.
+        `timeout` applies to each call, in seconds; None uses `ClusterConfig.request_timeout_s`.
+
+        With an `idempotency_key`, a call is retried even if it may already have run, and the activation deduplicates
+        it: see `request`. Streams ignore the key.
         """
         contract = contract_of(cls)
         known = self.use_contract(contract)
@@ -116,7 +120,7 @@ class GrainCalls:
 
 
 def contract_of(cls: Any) -> GrainContract:
-    """The contract of a grain class; ConfigError for anything else."""
+    """The contract of a grain class. Raises ConfigError for anything else."""
     if not isinstance(cls, type) or not callable(getattr(cls, "contract", None)):
         raise ConfigError(f"grain(...): got {cls!r:.80}; expected a subclass of Grain")
     typed: Any = cls
@@ -139,10 +143,10 @@ def attribute_of(cls: type, method: Any, contract: GrainContract) -> str:
 
 
 class CallsOfAnotherClass:
-    """Sends the calls of a grain class whose kind this process knows from another class.
+    """Sends the calls of a grain class whose kind is already registered by another class.
 
-    The other one is the same class before it was defined again, or the implementation of this interface. Arguments and
-    results pass as bytes, as they do between two processes.
+    The other class is an earlier definition of the same class, or the implementation of this interface. Arguments and
+    results are converted through their encoding, as between two processes.
     """
 
     __slots__ = ("_known", "_requests")
@@ -177,13 +181,13 @@ class CallsOfAnotherClass:
 
 
 class GrainReference:
-    """A reference to one grain, equal to each other reference to it. It can be an argument or a result."""
+    """A reference to one grain. References to the same grain are equal, and can be passed as arguments and results."""
 
     __slots__ = ()
 
     @property
     def cluster_identity(self) -> ClusterIdentity:
-        """Kind and identity, for example to subscribe the grain to a topic."""
+        """The grain's kind and ID, for example to subscribe it to a topic."""
         raise NotImplementedError
 
     def __eq__(self, other: object) -> bool:
@@ -206,7 +210,7 @@ class GrainReference:
 
 
 class GrainClient(GrainReference):
-    """A reference to a grain with typed methods. Each contract has a subclass with its methods."""
+    """A reference to a `Grain`. Each contract has a subclass with its methods."""
 
     __slots__ = ("_identity", "_request", "_requests", "_timeout_s")
     _contract: GrainContract
@@ -223,7 +227,7 @@ class GrainClient(GrainReference):
 
     @property
     def cluster_identity(self) -> ClusterIdentity:
-        """Kind and identity, for example to subscribe the grain to a topic."""
+        """The grain's kind and ID, for example to subscribe it to a topic."""
         return ClusterIdentity(self._contract.kind, self._identity)
 
     @property
@@ -240,11 +244,11 @@ class GrainClient(GrainReference):
 
 
 def _with_idempotency_key(requests: Any, key: object) -> Callable[..., Awaitable[Any]]:
-    """`requests.send_request` with an idempotency key, which each method completes with its own name."""
-    # A number or a UUID is taken as its text. All of pydantic's secrets have the same text, and an address in memory is
-    # used again for another object.
+    """Wrap `requests.send_request` to add an idempotency key, scoped to each method."""
+    # A number or a UUID is converted to a string. That would make keys collide for pydantic secrets, which all print
+    # alike, and for objects that print their memory address, which is reused.
     text = f"{key}"
-    is_secret = hasattr(key, "get_secret_value") or "'**********'" in f"{text}{key!r}"  # also in another object
+    is_secret = hasattr(key, "get_secret_value") or "'**********'" in f"{text}{key!r}"  # also nested
     if isinstance(key, bool) or callable(key) or is_secret or " at 0x" in text:
         check_key(key)
     check_key(text)
@@ -258,7 +262,7 @@ def _with_idempotency_key(requests: Any, key: object) -> Callable[..., Awaitable
 
 
 class _Recorded(Exception):
-    """Raised in the place of sending a call."""
+    """Raised instead of sending a call."""
 
     def __init__(self, message: CallMessage) -> None:
         super().__init__()
@@ -266,17 +270,17 @@ class _Recorded(Exception):
 
 
 def recorded_call(method: Any, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> CallMessage | None:
-    """The call that `method(*args, **kwargs)`, a method of a reference, would send. None for a stream."""
+    """The message that the reference's bound `method` would send for these arguments. None for a stream."""
 
     def record(identity: str, kind: str, message: CallMessage, timeout: float | None = None) -> NoReturn:
         raise _Recorded(message)
 
     reference: Any = method.__self__
-    twin = object.__new__(type(reference))
-    twin._identity, twin._requests, twin._timeout_s = reference._identity, reference._requests, None
-    twin._request = record
+    recorder = object.__new__(type(reference))
+    recorder._identity, recorder._requests, recorder._timeout_s = reference._identity, reference._requests, None
+    recorder._request = record
     try:
-        call = method.__func__(twin, *args, **kwargs)
+        call = method.__func__(recorder, *args, **kwargs)
         if isinstance(call, Coroutine):
             call.send(None)
     except _Recorded as recorded:
@@ -285,7 +289,7 @@ def recorded_call(method: Any, args: tuple[Any, ...], kwargs: Mapping[str, Any])
 
 
 def own_reference(grain: Any) -> Any:
-    """A reference to the grain whose object this is, with the methods of its kind."""
+    """A reference to the grain of this instance."""
     context = grain.context
     contract: GrainContract = context.hosted.kind.contract
     made = contract.client or _client_class(contract, type(grain))
@@ -299,16 +303,15 @@ def _client_class(contract: GrainContract, cls: type) -> type:
         function = names[attribute] = _compiled(method)
         function.__qualname__ = f"{contract.owner.rpartition('.')[2]}.{attribute}"
         function.__module__ = contract.owner.rpartition(".")[0]
-    # No `__getattr__` with a better error: with one, reading any attribute takes twice as long.
+    # A `__getattr__` could give a better error, but would double the cost of every attribute access.
     contract.client = type(f"grain {contract.owner.rpartition('.')[2]}", (GrainClient,), names)
     return contract.client
 
 
 def _compiled(method: GrainMethod) -> Callable[..., Any]:
-    """A function with the same parameters as the method, so that Python itself binds the arguments.
+    """Generate a function with the method's parameters, so that Python itself binds the arguments.
 
-    Written as source and compiled, as dataclasses do it: a function that takes any arguments and then sorts them takes
-    a microsecond longer.
+    It is compiled from source, as dataclasses do it. Binding `*args` and `**kwargs` by hand costs a microsecond more.
     """
     arguments = method.arguments
     assert isinstance(arguments, TypedArguments)
@@ -347,12 +350,12 @@ def _compiled(method: GrainMethod) -> Callable[..., Any]:
 
 
 async def refused(error: Exception) -> NoReturn:
-    """Raise the error for arguments that are none of the method, when the call is awaited."""
+    """Raise an error about invalid arguments when the call is awaited."""
     raise error
 
 
 def _message(method: GrainMethod, arguments: TypedArguments, scope: dict[str, Any]) -> str:
-    """The expression that makes the call message, with all arguments up to the last one that was given."""
+    """The expression that builds the call message from all arguments up to the last one given."""
     names = [parameter.name for parameter in arguments.parameters]
     tests = [sharing_test(parameter.annotation, parameter.name, scope) for parameter in arguments.parameters]
     message = ""

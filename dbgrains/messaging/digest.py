@@ -121,7 +121,7 @@ def _comparable(value: Any, unknown: list[object], name_of: Callable[[type], str
 
 
 def _has_other_attributes(value: Any, fields: Collection[str]) -> bool:
-    """Whether `value` has public attributes other than its fields. They may be caches, so they are not compared."""
+    """True if `value` has public attributes other than its fields. They may be caches, so they are not compared."""
     attributes = getattr(value, "__dict__", ())
     return attributes is not value and any(name not in fields and not name.startswith("_") for name in attributes)
 

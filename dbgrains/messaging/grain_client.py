@@ -1,10 +1,7 @@
-"""GrainRequests: the cluster as a grain sees it (`context.cluster`).
+"""Calls that grains make: the core of `context.cluster`, which `dbgrains.api.grain` extends with topics and search.
 
-An activation that has lost its lease must not act through others either. So each call first checks the gate of the
-activation, and its headers let the link check again before the call leaves.
-
-`TopicRequests` are the methods for topics, which `Cluster` has as well. They hand the work to an extension: this
-package only knows the protocol `interfaces.PubSub`.
+An activation without a valid lease must not act through other grains either. So each call checks the activation's fence
+first, and carries headers that let the link check it again just before sending.
 """
 
 from __future__ import annotations
@@ -29,7 +26,7 @@ from dbgrains.messaging.store_and_forward import OnewayCall, StoreAndForward, ma
 
 if TYPE_CHECKING:
     from dbgrains.activation.activation import GrainCell
-    from dbgrains.activation.catalog import Activator
+    from dbgrains.activation.protocols import Catalog
     from dbgrains.actor.system import ActorSystem
     from dbgrains.config import ClusterConfig
     from dbgrains.grains.contract import GrainContract
@@ -41,12 +38,12 @@ _POLL_MIN_S: Final = 0.02
 
 
 class GrainRequests(Requests, GrainCalls):
-    """`context.cluster` inside a grain. Raises FencedError while the activation may not act."""
+    """Sends requests on behalf of one activation. Raises FencedError while it has no valid lease."""
 
     __slots__ = ("_activator", "_cell", "_cluster", "_one_way_calls")
 
     def __init__(
-        self, cell: GrainCell, cluster: RequestPath, activator: Activator, one_way_calls: StoreAndForward
+        self, cell: GrainCell, cluster: RequestPath, activator: Catalog, one_way_calls: StoreAndForward
     ) -> None:
         self._one_way_calls = one_way_calls
         self._cell = cell
@@ -84,9 +81,9 @@ class GrainRequests(Requests, GrainCalls):
         *,
         has_own_time: bool = False,
     ) -> Any:
-        """Send a request in the name of the activation. A one-way call doesn't wait for a receiver that is away.
+        """Send a request. It joins the call chain of the current turn, and inherits its deadline unless `has_own_time`.
 
-        `has_own_time`: it doesn't end when the caller of the turn gives up.
+        A one-way call does not wait for an unreachable receiver.
         """
         if isinstance(message, CallMessage) and message.method.oneway:
             answer = await self.tell(identity, kind, message, timeout, headers)
@@ -115,9 +112,9 @@ class GrainRequests(Requests, GrainCalls):
     async def tell(
         self, identity: str, kind: str, message: object, timeout: float | None = None, headers: Headers | None = None
     ) -> Any | None:
-        """Send a request whose answer only says that it was accepted; it has its own time, and belongs to no chain.
+        """Send a request whose reply is only an acknowledgement. It has its own deadline, and joins no call chain.
 
-        None: the receiver is away or full, and the request goes on by itself (see `store_and_forward`).
+        Returns None if the receiver is unreachable or full, and the request was buffered (see `store_and_forward`).
         """
         own = self._headers_apart(headers)
         with Operation(responsible_turns(self._cell)):
@@ -133,7 +130,7 @@ class GrainRequests(Requests, GrainCalls):
     def request_apart(
         self, identity: str, kind: str, message: object, timeout: float | None = None, headers: Headers | None = None
     ) -> Coroutine[Any, Any, Any]:
-        """Send a request that belongs to no turn: it has its own time, also when the caller of a turn has given up."""
+        """Send a request that belongs to no turn, so it continues after the turn's caller has timed out."""
         return self._cluster.send_request(identity, kind, message, timeout, self._headers_apart(headers))
 
     def _headers_apart(self, headers: Headers | None) -> GatedHeaders:
@@ -145,7 +142,7 @@ class GrainRequests(Requests, GrainCalls):
     async def get(
         self, identity: str, kind: str, timeout: float | None = None, *, headers: Headers | None = None
     ) -> PID:
-        """Start a grain, as `Cluster.get` does."""
+        """Activate a grain and return its PID, as `Cluster.get` does."""
         self._cell.check_gate()
         turn = self._cell.current_turn()
         if turn is None:
@@ -157,7 +154,7 @@ class GrainRequests(Requests, GrainCalls):
 
 
 class GrainMessaging:
-    """Sends the calls of one incarnation's grains. Implements `activation.outbound.Outbound`."""
+    """Sends the calls of one incarnation's grains. Implements `activation.protocols.Outbound`."""
 
     def __init__(
         self,
@@ -170,7 +167,7 @@ class GrainMessaging:
         self._client = client
         self.one_way_calls = StoreAndForward(system, requests, config.mailbox_count_max)
 
-    def client_of(self, cell: GrainCell, activator: Activator) -> GrainRequests:
+    def client_of(self, cell: GrainCell, activator: Catalog) -> GrainRequests:
         return self._client(cell, self._requests, activator, self.one_way_calls)
 
     def resend(self, kind: str, identity: str, message: object, headers: Headers) -> None:
@@ -210,10 +207,10 @@ class _TurnStreamChannel(StreamChannel):
 
 
 def _accepts_at_once(receiver: GrainCell, message: object, headers: Headers) -> bool:
-    """True if `receiver`, a grain of this member, accepts the message without a wait.
+    """True if a local grain accepts the message without waiting.
 
-    A one-way call is accepted in the mailbox. A publish needs a turn, and in the mailbox it may have to wait for the
-    end of its topic. One with a key always passes through the mailbox.
+    A one-way call is accepted once it is in the mailbox. A publish needs a turn, and could be stuck in the mailbox of a
+    stopping topic. A publish with an idempotency key always goes through the mailbox.
     """
     if isinstance(message, CallMessage):
         return not receiver.is_full

@@ -145,5 +145,5 @@ def check_topic(topic: object) -> str:
 
 
 def is_system_kind(name: str) -> bool:
-    """Whether dbgrains itself registers the kind. For lists of other members' kinds, which carry only names."""
+    """True if dbgrains itself registers the kind. For lists of other members' kinds, which carry only names."""
     return name.startswith("dbgrains.")

@@ -14,10 +14,10 @@ import asyncio
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
-from dbgrains.activation.activate import moved
 from dbgrains.activation.call_chain import call_name, calls_in
 from dbgrains.activation.delivery import refuse
 from dbgrains.activation.hosted_kind import RecentFailure
+from dbgrains.activation.lifecycle.activate import moved
 from dbgrains.errors import ActivationFailedError, MessageError, MovedError, RequestError
 from dbgrains.interfaces.plugins import Admission, Elsewhere, Later
 from dbgrains.logger import get_logger

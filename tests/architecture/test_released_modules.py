@@ -8,6 +8,7 @@ import warnings
 
 import pytest
 
+import dbgrains
 from dbgrains.renamed import MODULES
 from tests.released.packages import VERSIONS, modules_of
 
@@ -58,3 +59,11 @@ def test_a_class_that_moved_to_the_public_api_is_still_found_in_its_old_module(m
         found = getattr(importlib.import_module(module), old)
 
     assert found is getattr(importlib.import_module("dbgrains"), new)
+
+
+@pytest.mark.parametrize(("module", "name"), [("grains.grain", "Grain"), ("grains.context", "GrainContext")])
+def test_a_grain_class_that_moved_to_the_facade_is_still_in_its_released_module(module, name):
+    with pytest.warns(DeprecationWarning, match=rf"dbgrains\.{name} now"):
+        found = getattr(importlib.import_module(f"dbgrains.{module}"), name)
+
+    assert found is getattr(dbgrains, name)

@@ -232,7 +232,7 @@ async def test_a_message_may_take_no_longer_than_the_limit_of_its_kind(fixture: 
 
 
 def test_a_method_for_which_nobody_waits_cannot_be_cancellable():
-    with pytest.raises(ConfigError, match="leave out @cancellable"):
+    with pytest.raises(ConfigError, match="remove @cancellable"):
 
         class Wrong(Grain):
             @cancellable

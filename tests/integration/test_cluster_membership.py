@@ -38,7 +38,7 @@ from dbgrains import (
     SingleNodeIdentityLookup,
     TopologyChanged,
 )
-from dbgrains.activation.drain import STOPS_PER_STEP
+from dbgrains.activation.lifecycle.drain import STOPS_PER_STEP
 from dbgrains.backends.memory.identity import MemoryIdentityStorage
 from dbgrains.backends.redis.membership import RedisProvider
 from dbgrains.errors import NotHereError, UnreachableError

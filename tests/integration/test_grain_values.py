@@ -275,7 +275,9 @@ async def test_a_class_that_is_defined_again_can_be_called(world: str):
         assert await cluster.grain(first, "a").ring(5) == 5
         for cls in (again, other):
             assert await cluster.grain(cls, "a").tell(cls.Time(7)) == cls.Time(8)  # type: ignore[attr-defined]
-        with pytest.raises(ConfigError, match=r"argument 'times' is string here and integer there.*make a new Cluster"):
+        with pytest.raises(
+            ConfigError, match=r"argument 'times' is string here and integer there.*create a new Cluster"
+        ):
             cluster.grain(wrong, "a")
 
 

@@ -176,7 +176,7 @@ async def test_a_method_has_its_own_timeout_unless_the_call_says_another(caller:
     stall = protos.market.get_stall(caller, "s")
     slow = protos.goods.Good.Origin(country="slow")
 
-    with pytest.raises(RequestTimeoutError):  # its .proto says 0.25 s
+    with pytest.raises(RequestTimeoutError):  # its .proto declares 0.25 s
         await stall.import_(slow)
 
     assert (await stall.import_(slow, timeout=5.0)).name == "imported"
@@ -208,7 +208,7 @@ async def test_messages_of_the_wrong_type_are_named(caller: Cluster, protos: Sim
     with pytest.raises(SerializationError, match=r"stall.Offer: got str; expected shop.market.Offer"):
         await stall.offer("tea")
     with pytest.raises(
-        SerializationError, match=r"stall.Import returned shop.Good.Origin; its .proto says shop.Good"
+        SerializationError, match=r"stall.Import returned shop.Good.Origin; its .proto declares shop.Good"
     ) as ran:
         await stall.import_(protos.goods.Good.Origin(country="wrong"))
     assert ran.value.outcome is Outcome.RAN
@@ -301,7 +301,7 @@ def test_a_class_that_lacks_a_method_is_refused(protos: SimpleNamespace):
 
     with pytest.raises(ConfigError, match=r"kind .CounterGrain.: .*Half does not implement get_current_value"):
         protos.counter.CounterGrainActor.kind(Half)
-    with pytest.raises(ConfigError, match="object is no CounterGrainBase; make it a subclass"):
+    with pytest.raises(ConfigError, match="object is not a CounterGrainBase; make it a subclass"):
         protos.counter.CounterGrainActor.kind(object)
     with pytest.raises(ConfigError, match="expected a cluster, or a context"):
         protos.counter.get_counter_grain(SimpleNamespace(cluster=5), "c")
@@ -401,5 +401,7 @@ def test_a_one_way_request_that_is_nested_too_deeply_to_be_read_is_refused():
     for _ in range(150):
         branch = branch.nested_type.add()
 
-    with pytest.raises(SerializationError, match=r"garden.Plant: its request is no google.protobuf.DescriptorProto"):
+    with pytest.raises(
+        SerializationError, match=r"garden.Plant: its request is not a valid google.protobuf.DescriptorProto"
+    ):
         plant.call((tree,))

@@ -25,8 +25,8 @@ from dbgrains import (
     readonly,
     reentrant,
 )
-from dbgrains.activation import deactivate as stopping
 from dbgrains.activation.activation import GrainCell
+from dbgrains.activation.lifecycle import deactivate as stopping
 from dbgrains.actor.fence import Gate
 from dbgrains.actor.status import PARKED
 from dbgrains.api.cluster import Extension

@@ -177,7 +177,7 @@ async def test_a_result_of_the_wrong_type_is_named_and_has_run(caller: Cluster):
 
     for call, text in (
         (grain.wrong_result, "everything.wrong_result: its result: Expected `int`, got `str`"),
-        (grain.wrong_nothing, "everything.wrong_nothing returned int, and its annotation says None"),
+        (grain.wrong_nothing, "everything.wrong_nothing returned int, but is annotated to return None"),
         (grain.unsendable, "everything.unsendable: its result cannot be encoded: TypeError"),
     ):
         with pytest.raises(SerializationError, match=text.replace(".", r"\.")) as caught:

@@ -243,7 +243,7 @@ async def test_internal_methods_are_only_for_the_cluster(served, kitchen):
 
 
 def test_a_mark_that_belongs_into_the_proto_is_refused(kitchen):
-    with pytest.raises(ConfigError, match=r"test_grpc_server.*Pantry.open: say it in the .proto"):
+    with pytest.raises(ConfigError, match=r"test_grpc_server.*Pantry.open: declare it in the .proto"):
 
         class Pantry(kitchen.Cellar):
             @internal

@@ -22,7 +22,7 @@ from dbgrains import (
     Stopping,
     reentrant,
 )
-from dbgrains.activation import drain
+from dbgrains.activation.lifecycle import drain
 from dbgrains.actor.mailbox.batching import MessageBatch, batching
 from dbgrains.testing.cluster_fixture import ClusterFixture, MemorySite, cluster_of
 from tests.integration.worlds import LEASE

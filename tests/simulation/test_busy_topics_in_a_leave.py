@@ -59,7 +59,7 @@ def dead_letters_of_a_leave(seed, topics, *, start_s=0.0):
 
 
 def test_more_topics_than_may_stop_together_wait_for_their_subscribers_side_by_side(seed, monkeypatch, caplog):
-    monkeypatch.setattr("dbgrains.activation.drain.STOPPING_MAX", 2)
+    monkeypatch.setattr("dbgrains.activation.lifecycle.drain.STOPPING_MAX", 2)
     topics = [f"t{number:02}" for number in range(20)]
 
     assert dead_letters_of_a_leave(seed, topics) == topics
@@ -68,10 +68,10 @@ def test_more_topics_than_may_stop_together_wait_for_their_subscribers_side_by_s
 
 def test_topics_that_are_cut_off_leave_dead_letters(seed, monkeypatch, caplog):
     # No topic begins to stop, and the time is over when the first one has been cut off.
-    monkeypatch.setattr("dbgrains.activation.deactivate.ActivationStopper.working_count", 1_000)
-    monkeypatch.setattr("dbgrains.activation.drain.CUT_OFF_SHARE", 0)
-    monkeypatch.setattr("dbgrains.activation.drain.CUT_OFF_MIN_S", -0.001)
-    monkeypatch.setattr("dbgrains.activation.drain.STOPS_PER_STEP", 1)
+    monkeypatch.setattr("dbgrains.activation.lifecycle.deactivate.ActivationStopper.working_count", 1_000)
+    monkeypatch.setattr("dbgrains.activation.lifecycle.drain.CUT_OFF_SHARE", 0)
+    monkeypatch.setattr("dbgrains.activation.lifecycle.drain.CUT_OFF_MIN_S", -0.001)
+    monkeypatch.setattr("dbgrains.activation.lifecycle.drain.STOPS_PER_STEP", 1)
 
     assert dead_letters_of_a_leave(seed, ["t0", "t1", "t2"]) == ["t0", "t1", "t2"]
     assert "grains did not stop" in caplog.text

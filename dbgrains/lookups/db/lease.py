@@ -7,7 +7,7 @@ moment at which it ends is kept in a gate (`actor/fence.py`), and this is what h
       that is running goes on, but its reply and its messages are refused with FencedError, and its fenced writes with
       StateFencedError. With `hard_fence="kill"` one that blocks the event loop ends its process (docs/fencing.md).
     * When the database answers again, the rules below decide for each activation. It resumes, or it is dropped: a turn
-      that is at an `await` is cancelled, `on_stopping` is left out, and `on_stopped` runs (`activation/deactivate.py`).
+      that is at an `await` is cancelled, `on_stopping` is left out, and `on_stopped` runs.
     * Activations of kinds with `guarantee="available"` go on meanwhile, for at most `LeaseConfig.available_s`.
 
 The partition and the consistent-hash lookup have no such leases: there the registration of the member with the provider

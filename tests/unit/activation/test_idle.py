@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from dbgrains.activation.collector import collect_idle
+from dbgrains.activation.lifecycle.collector import collect_idle
 from dbgrains.actor.context import Context
 from dbgrains.actor.pid import PID
 from dbgrains.actor.props import Props

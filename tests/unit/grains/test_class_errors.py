@@ -91,17 +91,17 @@ MISTAKES: list[tuple[str, str]] = [
     ("    async def add(self) -> Grain: ...\n", "Cart.add: the result: Grain cannot be encoded"),
     (
         "    async def add(self, count: int = None) -> int: ...\n",
-        "parameter 'count': its default None does not fit its annotation",
+        "parameter 'count': its default None does not match its annotation",
     ),
     (
         "    async def kind(self) -> int: ...\n",
-        "Cart.kind: every grain has something of that name already; give it another one",
+        "Cart.kind: Grain already has an attribute of that name; rename it",
     ),
-    ("    async def context(self) -> int: ...\n", "Cart.context: every grain has something of that name already"),
+    ("    async def context(self) -> int: ...\n", "Cart.context: Grain already has an attribute of that name"),
     ("    on_started = 5\n", "Cart.on_started: this is the name of a hook; expected `async def on_started(self, ...)`"),
     (
         "    @oneway\n    async def add(self) -> int: ...\n",
-        "Cart.add: a @oneway method answers nothing: annotate it `-> None`",
+        "Cart.add: a @oneway method returns nothing: annotate it `-> None`",
     ),
     (
         "    @readonly\n    @reentrant\n    async def add(self) -> int: ...\n",
@@ -109,7 +109,7 @@ MISTAKES: list[tuple[str, str]] = [
     ),
     (
         "    @idempotent\n    async def all(self) -> AsyncIterator[int]:\n        yield 1\n",
-        "Cart.all: it is a stream, of which nothing is read twice: leave out @idempotent",
+        "Cart.all: a stream is never retried: remove @idempotent",
     ),
     (
         "    async def add(self) -> int:\n        yield 1\n",
@@ -126,7 +126,7 @@ MISTAKES: list[tuple[str, str]] = [
     *(
         (
             f"    @{mark}\n    {kind}def add(self) -> int: ...\n",
-            "Cart.add: only `async def` methods can be called; begin",
+            "Cart.add: only `async def` methods can be called; start",
         )
         for mark in ("property", "classmethod", "staticmethod", "cache", "cached_property")
         for kind in ("", "async ")
@@ -328,7 +328,7 @@ def test_a_wrapped_method_is_read_through_its_wrapper():
 
 def test_a_default_that_breaks_its_constraint_is_a_warning_about_the_method():
     text = r"^Cart.add: parameter 'count': its default 0 breaks its constraint \(Input should be greater than 0\)"
-    with pytest.warns(UserWarning, match=rf"{text}.* This will be refused one day$"):
+    with pytest.warns(UserWarning, match=rf"{text}.* A later version will reject this$"):
         cart = define(
             "    async def add(self, count: PositiveInt = 0) -> None: ...\n", PositiveInt=pydantic.PositiveInt
         )

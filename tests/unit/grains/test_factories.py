@@ -198,7 +198,7 @@ def test_what_can_never_be_made_is_refused_when_it_is_registered():
         Plain.kind(lambda a, b, c: Plain())
     with pytest.raises(ConfigError, match="expected a class or a function"):
         Plain.kind(Plain())  # type: ignore[arg-type]
-    with pytest.raises(ConfigError, match="Repository is no Plain; make it a subclass"):
+    with pytest.raises(ConfigError, match="Repository is not a Plain; make it a subclass"):
         Plain.kind(Repository)
     with pytest.raises(ConfigError, match="this factory is a function"):
         Plain.kind(lambda: Plain(), provider=Container())

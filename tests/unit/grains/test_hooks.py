@@ -29,7 +29,7 @@ def test_a_name_that_is_nearly_that_of_a_hook_gets_a_warning(name: str, meant: s
     async def hook(self: Any) -> None: ...
 
     with pytest.warns(
-        UserWarning, match=rf"Cart\.{name}: dbgrains does not call this method by itself; did you mean `{meant}`\?"
+        UserWarning, match=rf"Cart\.{name}: dbgrains never calls this method; did you mean `{meant}`\?"
     ) as warned:
         type("Cart", (base,), {name: hook, "__module__": __name__})
 
@@ -55,7 +55,7 @@ def test_a_hook_with_other_parameters_is_refused_if_the_grain_could_never_start(
         class Cart(Grain):
             async def on_started(self, context: object) -> None: ...
 
-    with pytest.warns(UserWarning, match=r"Basket\.on_stopping: .* with no arguments.*later version will refuse"):
+    with pytest.warns(UserWarning, match=r"Basket\.on_stopping: .* with no arguments.*later version will reject"):
 
         class Basket(ServiceBase):
             async def on_stopping(self, context: object) -> None: ...

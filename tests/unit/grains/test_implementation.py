@@ -92,14 +92,14 @@ class NeedlessStream(Good):
 
 MISTAKES = [
     (Misspelt, "Misspelt does not implement set_time; rename set_tme to set_time"),
-    (WithoutRequest, r"\.py:\d+: WithoutRequest.set_time takes \(self\) .*by its .proto it gets \(self, request\)"),
-    (WithRequest, r"WithRequest.reset takes \(self, request: .*by its .proto it gets \(self\)"),
+    (WithoutRequest, r"\.py:\d+: WithoutRequest.set_time takes \(self\) .*but its .proto passes \(self, request\)"),
+    (WithRequest, r"WithRequest.reset takes \(self, request: .*but its .proto passes \(self\)"),
     (
         LaterWithoutRequest,
-        r"LaterWithoutRequest.set_time_reenter takes .*it gets \(self, request, respond, on_error\)",
+        r"LaterWithoutRequest.set_time_reenter takes .*its .proto passes \(self, request, respond, on_error\)",
     ),
-    (NoStream, "NoStream.ticks answers once, and by its .proto it returns a stream; write `yield`"),
-    (NeedlessStream, "NeedlessStream.reset contains `yield`, and by its .proto it answers once"),
+    (NoStream, "NoStream.ticks returns once, but its .proto declares a stream; write `yield`"),
+    (NeedlessStream, "NeedlessStream.reset contains `yield`, but its .proto declares a single response"),
 ]
 
 grains = types.SimpleNamespace()

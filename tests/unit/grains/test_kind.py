@@ -39,7 +39,7 @@ class Counter(Grain):
 @pytest.mark.parametrize(
     ("wrong", "text"),
     [
-        (Greeter("Hi"), r"an object of Greeter; expected the class, .*Greeter\.kind\(lambda: Greeter\(\.\.\.\)\)"),
+        (Greeter("Hi"), r"an instance of Greeter; expected the class, .*Greeter\.kind\(lambda: Greeter\(\.\.\.\)\)"),
         (Cart, r'the class Cart; expected ClusterKind\("cart", Props\.from_producer\(Cart\)\)'),
         (Greeter.kind, r"the function Grain\.kind; expected Greeter\.kind\(\), with parentheses"),
         (Props.from_producer(Cart), r'.*; expected a kind with a name, ClusterKind\("cart", props\)'),
@@ -55,7 +55,7 @@ def test_what_is_no_kind_is_refused_with_what_was_meant(wrong: Any, text: str) -
 
 
 async def test_an_object_that_is_like_any_other_of_its_class_stands_for_it_with_a_warning() -> None:
-    with pytest.warns(UserWarning, match="got an object of Counter, which a later version will refuse") as warned:
+    with pytest.warns(UserWarning, match="got an instance of Counter, which a later version will reject") as warned:
         cluster = Cluster(name="shop", lookup=SingleNodeIdentityLookup(), kinds=[Counter()])  # type: ignore[list-item]
 
     assert warned[0].filename == __file__

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from dbgrains.activation.deactivate import ActivationStopper
+from dbgrains.activation.lifecycle.deactivate import ActivationStopper
 from dbgrains.errors import RequestError
 from dbgrains.lookups.batching import ACTIVATIONS_PER_STEP
 from dbgrains.lookups.consistent_hash import ConsistentHashIdentityLookup

@@ -321,7 +321,7 @@ async def test_a_reminder_to_forget_that_arrives_late_forgets_no_grain_that_was_
 
 
 async def test_a_time_that_makes_no_sense_is_refused():
-    with pytest.raises(ConfigError, match=r"forget_after is 30; expected a time such as timedelta\(days=30\)"):
+    with pytest.raises(ConfigError, match=r"forget_after is 30; expected a duration such as timedelta\(days=30\)"):
         Session.kind(forget_after=30)
 
 

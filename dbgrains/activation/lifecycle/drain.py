@@ -19,7 +19,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
-from dbgrains.activation.collector import CELLS_PER_STEP
+from dbgrains.activation.lifecycle.collector import CELLS_PER_STEP
 from dbgrains.actor.fence import Gate
 from dbgrains.actor.messages import Stopped, Stopping
 from dbgrains.errors import Outcome, RequestCancelledError

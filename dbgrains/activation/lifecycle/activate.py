@@ -53,7 +53,7 @@ if TYPE_CHECKING:
     from dbgrains.util.rate_limit import TokenBucket
 
 INTERVAL_S: Final = 0.02
-"""How often `Pacing` checks whether delayed activations may start."""
+"""The interval at which `Pacing` checks whether delayed activations may start."""
 
 log = get_logger(__name__)
 

@@ -44,7 +44,7 @@ DRAIN_POLL_MAX_S: Final = 0.1
 """The interval between checks of a draining activation doubles up to this."""
 
 CUT_OFF_AFTER_S: Final = 1.0
-"""How long the next activation waits for a fenced one to clean up."""
+"""The longest time that the next activation waits for a fenced one to clean up."""
 
 LEASE_POLL_S: Final = 0.05
 
@@ -66,7 +66,7 @@ class ActivationStopper:
         """Spreads the timeouts of thousands of activations, which expire together, over event-loop iterations."""
         self._hooks_logged: set[str] = set()
         self._lease_doubt = -inf, -inf
-        """When `wait_for_lease` first and last saw the lease in doubt."""
+        """The times at which `wait_for_lease` first and last saw the lease in doubt."""
         self.follow_ups_until = -inf
         """Until when the grains of a leaving member still run their messages to themselves."""
         self.count = 0
