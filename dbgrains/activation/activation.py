@@ -1,15 +1,15 @@
-"""GrainCell: one activation of a grain. It is also the `context` that the grain's code sees.
+"""The cell of one activation. It is also the `context` that the grain's code sees.
 
-`GrainCell` is an actor's cell that knows its identity, its fencing token and the activator that started it. Kinds that
-are made from `Props` use it as it is. It differs from a plain actor at three points: it tells the activator when it has
-started, begins to stop and has stopped; a failed start ends it instead of being retried, because the callers that wait
-for it must hear of the failure; and messages that still wait when it stops go to the next activation instead of being
-refused. Its id is computed, not stored: a member may hold a million activations.
+`GrainCell` is an actor cell with an identity and a fencing token. Kinds built from `Props` use it directly. It differs
+from a plain actor in three ways:
 
-`TypedCell` is the activation of a grain with methods, written by hand or generated. Start reading at `post_user`, where
-each call arrives. Most calls go on to the mailbox, and from there to the grain's actor (`actor`). When another turn
-already runs and may wait, a call is looked at before it would queue behind that turn: `interleaving` decides whether it
-may run beside it.
+- It reports its start and stop to the catalog.
+- A failed start is not retried. The activation stops, and the waiting callers get the error.
+- Messages that are still queued when it stops go to the next activation.
+
+`TypedCell` is the activation of a grain with methods. Start at its `post_user`, where every call arrives. Most calls
+then take the path of any actor message (`actor/turns.py`) to `invoker.py`. Calls that may run concurrently with the
+current turn are diverted to `interleaving.py`.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ from dbgrains.activation.turn import (
 from dbgrains.actor.actor_cell import ActorCell
 from dbgrains.actor.fence import with_header
 from dbgrains.actor.mailbox import NO_HEADERS, Mailbox, Queued, WaitingMailbox
-from dbgrains.actor.mailbox.backpressure import Place
+from dbgrains.actor.mailbox.backpressure import WaitEntry
 from dbgrains.actor.mailbox.batching import BatchReply
 from dbgrains.actor.messages import STARTED, Lifecycle, Started, Stopped, Stopping
 from dbgrains.actor.pid import PID
@@ -85,11 +85,11 @@ if TYPE_CHECKING:
 G = TypeVar("G", bound="TypedGrain")
 
 _HOOKS: Final[dict[type, str]] = {Started: "on_started", Stopping: "on_stopping", Stopped: "on_stopped"}
-"""Names of the turns that are no calls, for call chains."""
+"""The names of lifecycle turns in call chains."""
 
 
 class GrainCell(ActorCell):
-    """An activation. Its grain knows it as `context`."""
+    """One activation of a grain."""
 
     __slots__ = ("_activator", "_running_turns", "created_at", "hosted", "identity", "token")
 
@@ -101,43 +101,43 @@ class GrainCell(ActorCell):
         self.identity = identity
         self._activator = activator
         self._running_turns: RunningTurns | None = None
-        """Turns of a `TypedCell`. Kept here because a constructor more would take a good part of a start."""
+        """Created on first use: see `running_turns`."""
         self.token = granted.token
-        """The fencing token of this activation: larger than that of every earlier activation of the identity.
-        Write it beside your own data, and refuse writes with a smaller one."""
+        """The fencing token: larger than that of every earlier activation of the grain."""
         gate = granted.gate
         super().__init__(activator.system, hosted.props, gate=None if gate is None else gate_for(hosted.kind, gate))
         self.created_at = self.last_used
-        """Time on the system's coarse clock."""
+        """On the system's coarse clock."""
         if identity in hosted.starts_without_turn:
-            self._rare_state()  # so that `_note_message` is called before each turn
+            self._rare_state()  # so that `_track_activity` is called before each turn
 
-    # --- for the grain -----------------------------------------------------------------------
+    # --- the grain's context --------------------------------------------------------------------------------
 
     @property
     def id(self) -> str:
+        """Computed, not stored, because a member may hold a million activations."""
         return f"@grain/{key_form(self.hosted.name, self.identity)}"
 
     @property
     def kind(self) -> str:
-        """Name of the grain's kind."""
+        """The name of the grain's kind."""
         return self.hosted.name
 
     @property
     def cluster_identity(self) -> ClusterIdentity:
-        """Kind and identity."""
+        """The grain's kind and ID."""
         return ClusterIdentity(self.hosted.name, self.identity)
 
     @property
     def is_loading(self) -> bool:
-        """True while the states of the grain are loaded, so that its own code has not begun."""
+        """True while the grain's state is being loaded, before `on_started`."""
         return getattr(self._actor, "is_loading", False)
 
     @property
     def fence_deadline(self) -> float:
-        """Time until which this activation may act, in `clock.boottime` seconds; infinite without a lease.
+        """When the lease expires, in `clock.boottime` seconds. Infinite if there is no lease.
 
-        It moves forward with each renewal, so read it again before each effect.
+        Each renewal extends the deadline, so read it again before each side effect.
         """
         return float("inf") if self.gate is None else self.gate.valid_until
 
@@ -148,30 +148,30 @@ class GrainCell(ActorCell):
 
     @property
     def cluster(self) -> ActivationClient:
-        """The cluster, for requests in this activation's name: refused once it may not act any more."""
-        self.current_turn()  # marks the turn, for tasks that are started with this cluster
+        """The cluster, for calls from this activation. They are rejected while it has no valid lease."""
+        self.current_turn()  # record the turn, so that tasks which use this client inherit it
         return self._activator.requests_of(self)
 
     def grain(
         self, cls: type[G], identity: str, *, timeout: float | None = None, idempotency_key: str | None = None
     ) -> G:
-        """Another grain, to be called in this activation's name. See `Cluster.grain`."""
+        """Return a reference to another grain, as `Cluster.grain` does. Calls through it are fenced."""
         return self.cluster.grain(cls, identity, timeout=timeout, idempotency_key=idempotency_key)
 
     def change_gate(self, gate: Gate | None) -> None:
-        """Change to the gate of another lease era, as strictly as the kind wants it."""
+        """Move to another lease, using its strict or lenient gate according to the kind's guarantee."""
         super().change_gate(gate_for(self.hosted.kind, gate))
 
     def deactivate(self) -> None:
-        """End this activation after the current turn. What waits goes to the next activation.
+        """Deactivate the grain after the current turn. Queued calls go to its next activation.
 
-        In the Started turn that is a failed start: callers get ActivationFailedError.
+        In the Started turn this fails the activation, and callers get `ActivationFailedError`.
         """
         self._activator.starting.cell_ends_itself(self)
         self._activator.passivate(self)
 
     def only_waiting(self) -> AbstractContextManager[None]:
-        """See `ActivationStopper.only_waiting`. For the kinds that come with the package."""
+        """See `ActivationStopper.only_waiting`. For built-in kinds."""
         return self._activator.stopping.only_waiting()
 
     def reenter_after(self, awaitable: Awaitable[Any], callback: Callable[[asyncio.Future[Any]], Any]) -> None:
@@ -220,7 +220,7 @@ class GrainCell(ActorCell):
         return headers
 
     def _spawn(self, props: Props, name: str) -> PID:
-        record_effect(responsible_turns(self))  # what the child does is not seen
+        record_effect(responsible_turns(self))  # the child's effects cannot be tracked
         return super()._spawn(props, name)
 
     def _timer_started(self) -> None:
@@ -252,18 +252,18 @@ class GrainCell(ActorCell):
         callback: Callable[[Awaitable[Any]], Any],
         timeout: float | None = None,
     ) -> None:
-        """Ask another grain, and handle its answer in a later turn: `callback` gets the finished request.
+        """Send a request to another grain, and keep handling messages until it replies.
 
-        Other messages are handled meanwhile. Await the argument (or call its `result()`) for the answer; an
-        error is raised there.
+        `callback` then runs in a turn of its own. Await its argument, or call its `result()`, to get the reply or
+        error.
         """
         self.reenter_after(self.cluster.request(identity, kind, message, timeout), callback)
 
-    # --- calls that would wait for themselves ---------------------------------------------------------------
+    # --- turns and deadlock detection -----------------------------------------------------------------------
 
     @property
     def running_turns(self) -> RunningTurns:
-        """The turns that have begun and not ended; made when first asked for."""
+        """The activation's unfinished turns. Created on first use, so that idle grains stay small."""
         turns = self._running_turns
         if turns is None:
             turns = self._running_turns = RunningTurns(self)
@@ -301,7 +301,7 @@ class GrainCell(ActorCell):
 
     @property
     def transition(self) -> PendingActivation | None:
-        """The start or stop that runs in the current turn, with the calls that wait for it; None in other turns."""
+        """The activation or deactivation that the current turn performs, with its waiting calls, or None."""
         if not isinstance(self._message, Lifecycle):
             return None
         pending = self.hosted.pending.get(self.identity)
@@ -324,23 +324,25 @@ class GrainCell(ActorCell):
         return turn is not None and not isinstance(message, CallMessage) and turn.waits_for(headers)
 
     def _queue(self, item: Queued) -> None:
-        if self.hosted.pending and self._follows_leftovers(item[2]):
+        if self.hosted.pending and self._follows_requeued(item[2]):
             self._activator.post_request(self.kind, self.identity, *item)
         else:
             super()._queue(item)
 
-    def _follows_leftovers(self, headers: Headers | None) -> bool:
-        """True if a new message must wait behind those that the last activation has left, and not in the mailbox."""
+    def _follows_requeued(self, headers: Headers | None) -> bool:
+        """True if a new message must queue behind those that the previous activation has passed on."""
         return self.hosted.starts_with_leftovers(self) and getattr(headers, "cell", None) is not self
 
     async def post_user_waiting(
         self, message: object, sender: Sender = None, headers: Headers | None = None, deadline: float | None = None
     ) -> None:
-        """Post a message when there is room. Messages that wait for the start count as if they were in the mailbox."""
-        while self._follows_leftovers(headers) and self._will_be_full():
+        """Post with backpressure. Messages that wait for the activation to start count against the mailbox capacity."""
+        while self._follows_requeued(headers) and self._will_be_full():
             left_s = None if deadline is None else deadline - self._system.now()
             if left_s is not None and left_s <= 0:
-                raise QueueTimeoutError(f"{self.describe()} had no room while it was starting; nothing was sent")
+                raise QueueTimeoutError(
+                    f"{self.describe()} had a full mailbox while it was activating; nothing was sent"
+                )
             await asyncio.wait((self.hosted.pending[self.identity].on_room(),), timeout=left_s)
         await super().post_user_waiting(message, sender, headers, deadline)
 
@@ -350,8 +352,7 @@ class GrainCell(ActorCell):
         return isinstance(box, WaitingMailbox) and count >= box.capacity
 
     def _is_sender_limited(self, item: Queued) -> bool:
-        """True for stored calls, accepted one-way calls and messages of topics. Their number has its own bound, and a
-        refusal would lose them or change their order."""
+        """True for jobs, accepted one-way calls and topic messages. Rejecting them would lose or reorder them."""
         _, sender, headers, _ = item
         is_accepted = type(sender) is OnewaySender and sender.is_accepted
         if is_accepted or (isinstance(sender, ReplyTo) and sender.keeps_order):
@@ -364,17 +365,17 @@ class GrainCell(ActorCell):
             return False
         if not self.mailbox_waits_for(headers, message):
             return False
-        advice = "Let it go on with other messages meanwhile: context.cluster_request_reenter"
+        advice = "To handle other messages during the call, use context.cluster_request_reenter"
         return sender.refuse_cycle(lambda: self.cycle_error(self.name_of(message), headers, advice))
 
     def cycle_error(self, call: str, headers: Headers | None, advice: str) -> CallCycleError:
-        """The error for a call that would wait for itself."""
+        """The error for a call that would deadlock."""
         chain = (*calls_in(headers), call_name(self.kind, self.identity, call))
         what = f"{' -> '.join(chain)}: {self.describe()} is in a turn that waits for this call. "
         return CallCycleError(what + advice, chain=chain)
 
     def _forwarded_headers(self) -> Headers | None:
-        # An idempotency key belongs to this grain. The next one may get other requests with it, from other grains.
+        # An idempotency key is scoped to this grain. The next receiver may get unrelated requests with the same key.
         headers = self._headers
         if headers is None or IDEMPOTENCY_HEADER not in headers:
             return headers
@@ -382,22 +383,22 @@ class GrainCell(ActorCell):
 
     @property
     def _copy_response(self) -> Callable[[object], object]:
-        """The function that copies answers as if they went to another process: by their own codec, if any."""
+        """Copy responses as if they were sent to another process, with their custom codec if they have one."""
         return self._system.copy_for_wire
 
-    def _answers_later(self, sender: ReplyTo) -> None:
-        super()._answers_later(sender)
-        # Topics know themselves when they are busy, and `RunningTurns` knows the methods and streams that go on.
+    def _on_response_deferred(self, sender: ReplyTo) -> None:
+        super()._on_response_deferred(sender)
+        # Kinds that drain themselves track their own replies, and `RunningTurns` tracks methods and streams.
         if self.hosted.kind.drains_itself or (
             self._has_methods and isinstance(self._message, CallMessage | StreamNext)
         ):
             return
         rare = self._rare_state()
-        if rare.owed is None:
-            rare.owed = WeakSet()
-        rare.owed.update(sender.callers if isinstance(sender, BatchReply) else (sender,))
+        if rare.deferred_senders is None:
+            rare.deferred_senders = WeakSet()
+        rare.deferred_senders.update(sender.callers if isinstance(sender, BatchReply) else (sender,))
 
-    # --- calls that wait for this grain -------------------------------------------------------------------
+    # --- backpressure ---------------------------------------------------------------------------------------
 
     @property
     def is_full(self) -> bool:
@@ -405,17 +406,17 @@ class GrainCell(ActorCell):
 
     @property
     def in_line(self) -> int:
-        """Messages that wait for room in the mailbox."""
+        """The number of messages in the wait queue of the mailbox."""
         return 0 if self.box is None else len(self.box.line or ())
 
     def accept_buffered(self, marks: Collection[str] | None) -> None:
-        """Accept the one-way calls that wait for room, of the grains with these marks. None: of all grains."""
+        """Accept the waiting one-way calls from the grains with these marks, or from all grains if `marks` is None."""
         if self._running_turns is not None and (line := self._running_turns.one_way_line) is not None:
             line.accept_buffered(marks)
         if marks is not None and (own_line := self.get(OwnLine)) is not None:
             own_line.accept_buffered(marks)
 
-    # --- the activator is told ----------------------------------------------------------------------
+    # --- lifecycle ------------------------------------------------------------------------------------------
 
     @property
     def has_pending_replies(self) -> bool:
@@ -425,33 +426,33 @@ class GrainCell(ActorCell):
 
     @property
     def has_follow_ups(self) -> bool:
-        """True if the mailbox has a message that is marked as `FOLLOW_UP`."""
+        """True if a message marked `FOLLOW_UP` is queued."""
         return any((item[2] or NO_HEADERS).get(OWN_MESSAGE_HEADER) == FOLLOW_UP for item in self.box or ())
 
     @property
     def has_oneway_calls(self) -> bool:
-        """True if one-way calls wait in the mailbox. Their callers have gone on."""
+        """True if accepted one-way calls are queued."""
         return any(type(item[1]) is OnewaySender for item in self.box or ())
 
     @property
     def has_interleaved_methods(self) -> bool:
-        """True if `@reentrant` or `@readonly` methods run. Grains that they call may call this one back."""
+        """True if `@reentrant` or `@readonly` methods are running. The grains that they call may call back."""
         return False
 
     @property
     def is_draining_methods(self) -> bool:
-        """True if the activation stops as soon as those methods have ended."""
+        """True if deactivation is only waiting for interleaved methods to finish."""
         return False
 
     def stop_inline(self) -> bool:
-        """End an idle activation in this step, if no code of its class has to run for that. Returns whether it has."""
+        """Stop an idle activation synchronously if that needs no user code. Returns whether it has stopped."""
         return False
 
     def describe(self) -> str:
         return f"grain {self.hosted.name}/{self.identity:.80}"
 
-    def _note_message(self, message: object, headers: Headers | None) -> None:
-        super()._note_message(message, headers)
+    def _track_activity(self, message: object, headers: Headers | None) -> None:
+        super()._track_activity(message, headers)
         if self.hosted.starts_without_turn and getattr(headers, "cell", None) is not self:
             self.hosted.turn_begins(self.identity, message)
 
@@ -466,8 +467,8 @@ class GrainCell(ActorCell):
         return failed
 
     def stop_after(self, error: BaseException) -> None:
-        """Stop the activation, as after any turn that ended with an error that is not for its caller."""
-        self._pass_on(error)
+        """Stop the activation after an interleaved turn was interrupted by an exception such as KeyboardInterrupt."""
+        self._reraise_exit(error)
         self.stop_cell()
 
     def _on_failure(self, reason: BaseException, message: object) -> None:
@@ -483,16 +484,16 @@ class GrainCell(ActorCell):
             await super()._restart(reason)
         finally:
             timer.cancel()
-            self._activator.stopping.renew_time(self)  # if it was late, its end has the full time
+            self._activator.stopping.renew_time(self)  # a slow restart must not shorten a later deactivation
 
-    def _stops_later(self) -> bool:
+    def _defers_stop(self) -> bool:
         return self._activator.stopping.keeps_draining(self)
 
     async def _stop(self) -> None:
         stopping = self._activator.stopping
         stopping.cell_stopping(self)
         if not self.may_act:
-            with suppress(asyncio.CancelledError):  # the lease is lost, or the time for stopping is over
+            with suppress(asyncio.CancelledError):  # the lease is lost, or deactivation has timed out
                 await stopping.wait_for_lease(self)
         await super()._stop()
 
@@ -519,11 +520,11 @@ class TypedCell(GrainCell):
     __slots__ = ()
     _has_methods = True
 
-    # --- for the grain ------------------------------------------------------------------------------------
+    # --- the grain's context --------------------------------------------------------------------------------
 
     @property
     def headers(self) -> Headers:
-        """The headers of the call whose method runs now, also beside the mailbox; else those of the current message."""
+        """The headers of the running code's call, or else of the current message. Empty in a background task."""
         turn = method_turn(self)
         headers = self._headers if turn is None else turn.headers
         return NO_HEADERS if headers is None or (turn is None and self._is_background_task) else headers
@@ -553,7 +554,7 @@ class TypedCell(GrainCell):
 
     @property
     def _interleaved_turn(self) -> Turn | None:
-        """The turn of the running code, if the message of the mailbox may be that of another caller."""
+        """The running code's turn, if it is interleaved so that the cell's current message may be another caller's."""
         turn = method_turn(self)
         if turn is None or turn is turn.owner.mailbox_turn:
             return None
@@ -568,22 +569,22 @@ class TypedCell(GrainCell):
 
     def respond(self, message: object, headers: Headers | None = None) -> None:
         if (turn := self._interleaved_turn) is not None:
-            self._answer(turn.caller, self._copy_response(message), passed_on(headers))
+            self._send_response(turn.caller, self._copy_response(message), passed_on(headers))
         elif (self._status & RUNNING or self._sender is not None) and not self._is_background_task:
             super().respond(message, headers)
         else:
             about = {"identity": self.identity, "advice": "keep context.sender in the turn, and reply to that"}
-            self._system.summary.warning("answer after its turn dropped", about, kind=self.kind)
+            self._system.summary.warning("response dropped because its turn has ended", about, kind=self.kind)
 
     def forward(self, target: PID) -> None:
         if (turn := self._interleaved_turn) is not None:
             raise ConfigError(
-                f"{turn.method} of {self.describe()} can't forward its call, because it runs beside other calls. Call "
-                "the other grain, and return its answer"
+                f"{turn.method} of {self.describe()} can't forward its call, because it is interleaved. Call "
+                "the other grain, and return its result"
             )
         if self._is_background_task:
             raise ConfigError(
-                f"a task of {self.describe()} can't forward a message after its turn: the current one is that of "
+                f"a task of {self.describe()} can't forward a message after its turn: the current one belongs to "
                 "another caller. Keep context.message and context.sender in the turn"
             )
         super().forward(target)
@@ -596,7 +597,7 @@ class TypedCell(GrainCell):
             )
         if (turn := method_turn(self)) is not None and turn is not turn.owner.mailbox_turn:
             raise ConfigError(
-                f"{turn.method} of {self.describe()} can't apply a context, because it runs beside other calls. Reply "
+                f"{turn.method} of {self.describe()} can't apply a context, because it is interleaved. Reply "
                 "to the sender of the captured context"
             )
         if isinstance(self._message, CallMessage):
@@ -619,7 +620,7 @@ class TypedCell(GrainCell):
             self._sender, self._headers = sender, headers
 
     async def _run_callback(self, turn: Turn | None, callback: Callable[[Any], Any], done: object) -> Any:
-        """Run a callback that `turn` gave to `reenter_after`. If it raises, it fails its call and not its grain."""
+        """Run a `reenter_after` callback of `turn`. An exception fails the call, not the grain."""
         CURRENT_TURN.set(mailbox_turn(self))
         try:
             result = callback(done)
@@ -635,9 +636,9 @@ class TypedCell(GrainCell):
             return None
 
     def _starts_without_a_turn(self) -> bool:
-        return getattr(self._actor, "has_no_start", False)  # middleware has an actor of its own
+        return getattr(self._actor, "has_no_start", False)  # False for a middleware wrapper
 
-    # --- what arrives -------------------------------------------------------------------------------------
+    # --- incoming calls -------------------------------------------------------------------------------------
 
     def post_user(
         self,
@@ -649,7 +650,7 @@ class TypedCell(GrainCell):
         if isinstance(message, CallMessage):
             method = message.method
             if method.oneway and isinstance(sender, ReplyTo) and type(sender) is not OnewaySender:
-                if (refusal := method.refusal(message)) is not None:  # the caller may know a newer class
+                if (refusal := method.refusal(message)) is not None:  # the caller may have a newer version of the class
                     sender.fail(refusal)
                     return
                 send_on = partial(self._activator.resend_oneway, self.kind, self.identity, message, headers)
@@ -675,16 +676,18 @@ class TypedCell(GrainCell):
             headers = queued(headers)
         super().post_user(message, sender, headers, deadline)
 
-    def _wait_for_room(self, item: Queued, box: Mailbox, admitted: asyncio.Future[None] | None = None) -> Place[Queued]:
+    def _wait_for_capacity(
+        self, item: Queued, box: Mailbox, admitted: asyncio.Future[None] | None = None
+    ) -> WaitEntry[Queued]:
         _, sender, headers, _ = item
         if type(sender) is not OnewaySender:
-            return super()._wait_for_room(item, box, admitted)
+            return super()._wait_for_capacity(item, box, admitted)
         turns = self.running_turns
         line = turns.one_way_line = turns.one_way_line or OnewayLine(box)
         sender.is_in_line = not sender.is_accepted and SENT_ON_HEADER not in (headers or ())
-        place = super()._wait_for_room(item, box, self._system.loop.create_future())
-        line.add(sender, headers or {}, place)
-        return place
+        entry = super()._wait_for_capacity(item, box, self._system.loop.create_future())
+        line.add(sender, headers or {}, entry)
+        return entry
 
     def drain(self) -> Waiting | None:
         turns = self._running_turns
@@ -703,7 +706,7 @@ class TypedCell(GrainCell):
             return message.method.name
         return _HOOKS.get(type(message)) or super().name_of(message)
 
-    # --- turns --------------------------------------------------------------------------------------------
+    # --- fencing --------------------------------------------------------------------------------------------
 
     def gate_opened(self) -> None:
         super().gate_opened()
@@ -711,7 +714,7 @@ class TypedCell(GrainCell):
 
     def refuse_requests(self) -> None:
         super().refuse_requests()
-        self._wake_waiting_calls()  # calls that wait for other turns have not begun either
+        self._wake_waiting_calls()  # calls that wait for other turns have not started either
 
     def _wake_waiting_calls(self) -> None:
         if self._running_turns is not None and self._running_turns.waiting_count:
@@ -720,7 +723,7 @@ class TypedCell(GrainCell):
     def _is_waited_for(self, sender: Sender) -> bool:
         return super()._is_waited_for(sender) and not (type(sender) is OnewaySender and sender.is_accepted)
 
-    # --- stopping -----------------------------------------------------------------------------------------
+    # --- deactivation ---------------------------------------------------------------------------------------
 
     @property
     def is_idle(self) -> bool:
@@ -730,9 +733,9 @@ class TypedCell(GrainCell):
     def has_pending_replies(self) -> bool:
         turns = self._running_turns
         if self.box and self._activator.may_be_last(self.kind) and self.has_oneway_calls:
-            return True  # it runs these calls first, because perhaps no other activation follows
+            return True  # run them first: no other member may be left to take them
         if turns is not None and any(later.is_oneway for later in turns.deferred):
-            return True  # a one-way call has not ended, and its caller has gone on
+            return True  # an accepted one-way call has not finished
         return super().has_pending_replies or (turns is not None and self._any_waits(turns.callers))
 
     @property
@@ -744,7 +747,7 @@ class TypedCell(GrainCell):
         return self.has_interleaved_methods and self.running_turns.is_finishing
 
     def stop_inline(self) -> bool:
-        actor = self._actor  # a `GrainActor`, unless middleware stands around it
+        actor = self._actor  # a `GrainActor`, unless middleware wraps it
         if self._rare is not None or self.box is not None or not self.is_idle or self.has_pending_replies:
             return False
         if not getattr(actor, "has_no_end", False):
@@ -756,7 +759,7 @@ class TypedCell(GrainCell):
     async def _stop(self) -> None:
         turns = self._running_turns
         if turns is not None and not self._status & ENDED and turns.is_busy:
-            self._activator.stopping.cell_stopping(self)  # the time for stopping starts now
+            self._activator.stopping.cell_stopping(self)  # starts the deactivation timeout
             turns.is_finishing = True
             for stream in list(turns.streams.values()):
                 stream.close()
@@ -766,7 +769,7 @@ class TypedCell(GrainCell):
             for later in list(turns.deferred):
                 later.fail(
                     RequestCancelledError(
-                        f"{self.describe()} ended before it had answered", outcome=Outcome.MAY_HAVE_RUN
+                        f"{self.describe()} stopped before it responded", outcome=Outcome.MAY_HAVE_RUN
                     )
                 )  # fmt: skip
         await super()._stop()
@@ -774,15 +777,15 @@ class TypedCell(GrainCell):
     async def _restart(self, reason: BaseException) -> None:
         if self._running_turns is not None and not self._status & ENDED:
             for stream in [stream for stream in self._running_turns.streams.values() if stream.is_running]:
-                stream.close()  # it would wait for items of an object that gets no calls any more
+                stream.close()  # its generator belongs to the instance that is being replaced
         await super()._restart(reason)
 
     def cancel_turn(self, error: RequestError) -> bool:
         turns = self._running_turns
         if turns is not None and turns.cancel_methods(error) and turns.is_finishing:
-            return True  # stopping goes on when they have ended
+            return True  # deactivation continues when they have finished
         if turns is not None and turns.is_finishing and turns.interleaved:
-            for turn in list(turns.interleaved):  # streams that were closed, and don't end
+            for turn in list(turns.interleaved):  # closed streams that ignore cancellation
                 turns.end_interleaved(turn)
             return True
         return super().cancel_turn(error)
@@ -797,7 +800,9 @@ class TypedCell(GrainCell):
 
 
 def gate_for(kind: ClusterKind, gate: Gate | None) -> Gate | None:
-    """The gate for an activation of `kind`: the lease's own, or its lenient one when the kind prefers availability."""
+    """The gate for an activation of `kind`: the lease's strict gate, or its lenient one if the kind prefers
+    availability.
+    """
     if gate is None or kind.guarantee == "strict" or gate.lenient is None:
         return gate
     return gate.lenient

@@ -1,6 +1,7 @@
-"""AtomicStep: the `transaction` or `atomic` block that the running code is in. Reminders are written with it, too.
+"""The `transaction` or `atomic` block that the running code is in.
 
-`dbgrains/state/block` has the block itself. Reminders, which know nothing of declared states, find it here.
+`state/block.py` implements it. This interface lets reminders, topics and streams find the block without importing
+state.
 """
 
 from __future__ import annotations
@@ -13,40 +14,40 @@ from dbgrains.interfaces.state_store import ReminderWrite, StateTransaction
 
 
 class AtomicStep(Protocol):
-    """A block whose writes take effect together when it ends."""
+    """A block whose writes are committed together when it ends."""
 
     is_isolated: ClassVar[bool]
     """True for a transaction."""
 
     acknowledges: bool
-    """True if the block notes that the call of a reminder or an outbox is done."""
+    """True if the block also records the completion of the reminder or job that is running."""
 
     @property
     def reminders(self) -> Mapping[str, ReminderWrite]:
-        """The changes of reminders so far."""
+        """The block's reminder changes so far."""
 
     @property
     def unanswered_reminders(self) -> Collection[str]:
-        """The reminders that an earlier write has changed, or not: it had no answer."""
+        """The reminders that were changed by an earlier write with an unknown outcome."""
 
     @property
     def transaction(self) -> StateTransaction | None:
-        """The transaction that the block has begun for the application's own data; None before."""
+        """The database transaction for the application's own tables, once the block has started one."""
 
     def belongs_to(self, context: Any) -> bool:
-        """True if the block takes the writes of the activation with this context. One that has raised refuses them."""
+        """True if the block collects the writes of this activation. A block that has failed rejects them."""
 
     def keeps(self, reminders: Any) -> bool:
-        """True if the reminders in this ReminderStore can be written with the states."""
+        """True if the reminders in this `ReminderStore` can be written atomically with the state."""
 
     def change_reminder(self, name: str, change: ReminderWrite, saved: Callable[[], None]) -> None:
-        """Write a reminder with the step. `saved` is called when it has taken effect."""
+        """Add a reminder change to the block. `saved` is called after the commit."""
 
 
 ATOMIC_STEP: Final[ContextVar[AtomicStep | None]] = ContextVar("dbgrains_atomic", default=None)
 
 
 def step_of(context: Any) -> AtomicStep | None:
-    """The atomic step of this activation that the running code is in."""
+    """The block of this activation that the running code is in, if any."""
     step = ATOMIC_STEP.get()
     return step if step is not None and step.belongs_to(context) else None

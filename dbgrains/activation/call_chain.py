@@ -1,4 +1,18 @@
-"""Call chains."""
+"""Deadlock detection and deadline propagation for calls that a turn makes.
+
+**Deadlocks.** If A calls B and B calls A, the second call would queue behind the turn that awaits it. To detect this,
+every outgoing call carries a *call chain* header, which lists all calls that wait for it, oldest first:
+
+    kind/identity.method <tab> chain ID of the calling activation : call number
+
+A turn keeps the numbers of its calls in `Turn.calls` while it awaits them. An incoming call closes a cycle if its chain
+contains such a number under this activation's chain ID. Matching the activation alone would not be enough: a call that
+has already timed out, or whose turn has ended, blocks nothing. A chain holds only the last `CALLS_MAX` calls, so a
+longer cycle ends with a timeout instead.
+
+**Deadlines.** An outgoing call gets at most the time that the turn's own caller has left. During activation, that is
+the latest deadline of the waiting calls. After the deadline, the turn gets one grace period: see `grace_deadline`.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +31,7 @@ if TYPE_CHECKING:
     from dbgrains.activation.turn import Turn
 
 CALLS_MAX: Final = 32
-"""Calls that a chain carries: a line each, begun by `chain_entries`."""
+"""Most entries in a call chain."""
 
 
 _NAME_CHARACTERS_MAX: Final = 40
@@ -30,35 +44,32 @@ _NO_CALLS: Final[frozenset[int]] = frozenset()
 
 
 class AwaitedCall(msgspec.Struct, eq=False):
-    """A call that a turn makes and waits for: `with begin_call(...) as call`.
+    """An outgoing call that a turn awaits: `with begin_call(...) as call`.
 
-    The call gets the headers with which others find a cycle, and at most the time that the turn's caller has left. If
-    `is_late`, the turn's grace period has expired too: raise `refusal` instead of making the call.
+    Send it with this object's `headers` and `timeout`. If `is_late`, the grace period has expired: raise `refusal`
+    instead.
     """
 
     turn: Turn
     number: int
     headers: GatedHeaders
     timeout: float | None
-    has_less: bool
-    """The call has less time than it would have had without the turn's caller."""
+    is_shortened: bool
+    """True if the caller's deadline has shortened the timeout."""
     is_late: bool
     until: float | None
-    """Time at which the turn's caller gives up, as it was known when the call began."""
+    """The deadline of the turn's caller when this call started."""
     is_repeatable: bool
     stream: object = None
-    """The stream that has answered the call: the turn waits for its items until `end_reading`."""
+    """The stream that the call has opened. The turn counts as waiting for it until `end_reading`."""
 
     async def refusal(self, target: str) -> RequestTimeoutError:
-        """Return the error for a call to `target` that is too late.
-
-        The event loop runs first, because a turn may try again and again.
-        """
+        """Return the error for a call that is too late. Yields first, in case the turn retries in a loop."""
         await asyncio.sleep(0)
-        self.has_less = False
-        self._ran_short()
+        self.is_shortened = False
+        self._record_missed_deadline()
         return RequestTimeoutError(
-            f"the call to {target:.160} was not made: the caller of {self.turn.cell.describe()} has given up, and the "
+            f"the call to {target:.160} was not sent: the caller of {self.turn.cell.describe()} has gone, and the "
             "grace period of request_timeout_s has expired. Use a one-way method or the outbox for longer work",
             outcome=Outcome.NOT_STARTED,
         )
@@ -67,10 +78,10 @@ class AwaitedCall(msgspec.Struct, eq=False):
         return self
 
     def __exit__(self, _: object, error: BaseException | None, __: object) -> None:
-        """Note that the turn does not wait for the call any more, unless a stream has answered it."""
-        if self.has_less and isinstance(error, RequestTimeoutError):
-            self._ran_short()
-            error.add_note(f"It had the time that was left to the caller of {self.turn.cell.describe()}.")
+        """Record that the turn no longer awaits the call, unless it has opened a stream."""
+        if self.is_shortened and isinstance(error, RequestTimeoutError):
+            self._record_missed_deadline()
+            error.add_note(f"Its timeout was limited by the deadline of the caller of {self.turn.cell.describe()}.")
         if error is not None:
             record_failure(self.turn, error, was_counted=not self.is_repeatable)
         calls = self.turn.calls
@@ -79,8 +90,8 @@ class AwaitedCall(msgspec.Struct, eq=False):
         if self.stream is not None:
             calls[self.number] = (*receiver, self.stream)
 
-    def _ran_short(self) -> None:
-        """Note that the turn lacks an answer because of its caller's time. A grain must not start without it."""
+    def _record_missed_deadline(self) -> None:
+        """Record that the caller's deadline cut this call short. If this is `on_started`, the activation must fail."""
         if not self.turn.is_over and (step := self.turn.cell.transition) is not None:
             step.missed_deadline = self.until
 
@@ -94,11 +105,11 @@ def begin_call(
     is_repeatable: bool = False,
     has_own_time: bool = False,
 ) -> AwaitedCall:
-    """Let `turn` wait for a call that it makes now. `timeout` is the call's own; it gets all of it if `has_own_time`.
+    """Register an outgoing call of `turn`. With `has_own_time`, the caller's deadline does not shorten `timeout`.
 
-    `receiver` is kept for operators who ask whom the turn waits for: a PID, or kind, identity and message.
+    `receiver` is shown to operators who inspect the turn: a PID, or a tuple of kind, identity and message.
     """
-    has_less = is_late = False
+    is_shortened = is_late = False
     until = None if has_own_time else turn.waits_until
     if until is not None:
         system = turn.cell._system
@@ -107,8 +118,8 @@ def begin_call(
             left_s = grace_deadline(turn) - system.now()
             is_late = left_s <= 0
         own_s = system.cluster.config.request_timeout_s if timeout is None else timeout
-        if isinstance(own_s, _NUMBERS) and left_s < own_s:  # anything else is refused by the request itself
-            has_less = True
+        if isinstance(own_s, _NUMBERS) and left_s < own_s:  # the request itself rejects other types
+            is_shortened = True
             timeout = left_s
     number = turn.next_number()
     if turn.calls is None:
@@ -117,15 +128,15 @@ def begin_call(
         turn.calls[number] = receiver
     turn.effects += not is_repeatable
     return AwaitedCall(
-        turn, number, with_chain(headers, turn, number), timeout, has_less, is_late, until, is_repeatable
+        turn, number, with_chain(headers, turn, number), timeout, is_shortened, is_late, until, is_repeatable
     )
 
 
 def grace_deadline(turn: Turn) -> float:
-    """The deadline for the calls of a turn whose caller has given up: `request_timeout_s` after the first of them.
+    """The deadline for the calls of a turn whose caller has gone: `request_timeout_s` after the first such call.
 
-    Without a grace period, a `finally` block could not release what the turn has acquired from another grain. Without
-    its limit, a turn that polls another grain for a caller that has gone would block its mailbox forever.
+    Without a grace period, a `finally` block could not release what the turn has acquired from another grain. Without a
+    limit, a turn that polls another grain would block its mailbox forever.
     """
     if turn.grace_until is None:
         system = turn.cell._system
@@ -134,14 +145,14 @@ def grace_deadline(turn: Turn) -> float:
 
 
 def end_reading(turn: Turn, stream: object) -> None:
-    """Note that `turn` does not wait for the items of a stream any more."""
+    """Record that `turn` no longer waits for a stream's items."""
     calls: dict[int, Any] = turn.calls or {}
     for number in [number for number, receiver in calls.items() if type(receiver) is tuple and receiver[-1] is stream]:
         del calls[number]
 
 
 def with_chain(headers: Headers | None, turn: Turn, number: int) -> GatedHeaders:
-    """`headers` for call `number` of `turn`, with the call chain: all calls that wait for its end, itself included."""
+    """Return `headers` with the call chain for call `number` of `turn`."""
     chain = turn.entry(number)
     caused_by = turn.cause
     if caused_by is not None:
@@ -157,7 +168,7 @@ def waits_for_any(turn: Turn, calls: Collection[int]) -> bool:
 
 
 def calls_made_by(chain_id: str, headers: Headers | None) -> Collection[int]:
-    """The numbers of the calls in a chain that the activation or turn `chain_id` has made."""
+    """The numbers of the calls in a chain that the activation `chain_id` has made."""
     chain = None if headers is None else headers.get(CHAIN_HEADER)
     if chain is None or chain_id not in chain:
         return _NO_CALLS
@@ -170,26 +181,23 @@ def calls_made_by(chain_id: str, headers: Headers | None) -> Collection[int]:
 
 
 def calls_in(headers: Headers | None) -> tuple[str, ...]:
+    """The readable names of the calls in a chain."""
     chain = None if headers is None else headers.get(CHAIN_HEADER)
     return () if chain is None else tuple(entry.partition("\t")[0] for entry in chain.split("\n"))
 
 
 def chain_entries(activation: str, method: str, chain_id: str) -> str:
-    """The beginning of the lines of a call chain for the calls of one method; the number of the call follows.
-
-    A line has the method's name for error texts, and says which call it is, for `calls_made_by`. `activation` is its
-    `short_name`.
-    """
+    """A call chain entry without its call number. `activation` is a `short_name`."""
     return f"{activation}.{method[:_NAME_CHARACTERS_MAX]}\t{chain_id}:"
 
 
 def call_name(kind: str, identity: str, method: str) -> str:
-    """`kind/identity.method`, as call chains name a call."""
+    """`kind/identity.method`, as it appears in call chains."""
     return f"{short_name(kind, identity)}.{method[:_NAME_CHARACTERS_MAX]}"
 
 
 def short_name(kind: str, identity: str) -> str:
-    """`kind/identity`, shortened so that a whole chain fits into a header."""
+    """`kind/identity`, truncated so that a whole chain fits into a header."""
     short = [
         text if len(text) <= _NAME_CHARACTERS_MAX else text[:_NAME_CHARACTERS_MAX] + "…" for text in (kind, identity)
     ]

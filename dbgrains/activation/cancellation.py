@@ -1,10 +1,8 @@
-"""Methods that end before they are done: where they wait, they get `asyncio.CancelledError`.
+"""Cancels a running method: after its kind's `turn_timeout_s`, or when the caller of a `@cancellable` method has gone.
 
-There are two reasons. A `@cancellable` method ends when its caller doesn't wait any more: it was cancelled, its time is
-over, or its connection is lost. And a turn ends when it takes longer than the `turn_timeout_s` of its kind.
-
-Both are the work of one `asyncio.timeout` around the method. A caller can go in many ways, and other senders may stand
-for it, so nothing waits for that: `_CallerWatch` looks from time to time, and lets the timeout expire.
+Both cases use one `asyncio.timeout` around the method, which gets a CancelledError at its current await. A caller can
+be cancelled, time out or disconnect, and its retries can join the same run, so there is no single event to wait for.
+`_CallerWatch` polls instead, and expires the timeout.
 """
 
 from __future__ import annotations
@@ -20,33 +18,33 @@ from dbgrains.errors import CallAbandonedError, GrainError
 if TYPE_CHECKING:
     from dbgrains.activation.invoker import MethodHandler
 
-LOOK_S_MIN: Final = 0.05
-LOOK_S_MAX: Final = 0.5
-LOOK_SHARE: Final = 0.1
-"""A method that has run for a second looks again after a tenth of one: thousands of long ones cost little."""
+POLL_S_MIN: Final = 0.05
+POLL_S_MAX: Final = 0.5
+POLL_FRACTION: Final = 0.1
+"""The poll interval as a fraction of the time that the method has run, so that long methods cost little."""
 
 
 def end_early(handlers: Mapping[type, MethodHandler], turn_timeout_s: float | None) -> None:
-    """Let the methods behind `handlers` end early: all of them after `turn_timeout_s`, and those that are marked so."""
+    """Wrap the handlers that need cancellation: `@cancellable` methods, and all methods if there is a turn timeout."""
     for handler in handlers.values():
         is_one_turn = not (handler.answers_later or handler.method.is_stream)
         if handler.waits and is_one_turn and (handler.is_cancellable or turn_timeout_s is not None):
-            handler.invoke = handler.own_invoke = _ending_early(handler, turn_timeout_s)
+            handler.invoke = handler.own_invoke = _cancellable(handler, turn_timeout_s)
 
 
 async def limited(work: Awaitable[Any], turn_timeout_s: float | None) -> Any:
-    """Await `work`, for `turn_timeout_s` at most."""
+    """Await `work` for at most `turn_timeout_s`."""
     limit = asyncio.timeout(turn_timeout_s)
     try:
         async with limit:
             return await work
     except TimeoutError:
         if limit.expired():
-            raise _took_too_long(turn_timeout_s) from None
+            raise _turn_timed_out(turn_timeout_s) from None
         raise
 
 
-def _ending_early(handler: MethodHandler, turn_timeout_s: float | None) -> Callable[[Any, Any], Awaitable[Any]]:
+def _cancellable(handler: MethodHandler, turn_timeout_s: float | None) -> Callable[[Any, Any], Awaitable[Any]]:
     invoke, name = handler.invoke, handler.method.full_name
     if not handler.is_cancellable:
         return lambda grain, call: limited(invoke(grain, call), turn_timeout_s)
@@ -62,9 +60,9 @@ def _ending_early(handler: MethodHandler, turn_timeout_s: float | None) -> Calla
         except TimeoutError as cause:
             if watch.has_gone:
                 error = GrainError if has_effects(turn) else CallAbandonedError
-                raise error(f"{name} was cancelled: its caller doesn't wait any more") from cause
+                raise error(f"{name} was cancelled: its caller no longer waits") from cause
             if limit.expired():
-                raise _took_too_long(turn_timeout_s) from None
+                raise _turn_timed_out(turn_timeout_s) from None
             raise
         finally:
             watch.stop()
@@ -72,12 +70,12 @@ def _ending_early(handler: MethodHandler, turn_timeout_s: float | None) -> Calla
     return run
 
 
-def _took_too_long(turn_timeout_s: float | None) -> TimeoutError:
-    return TimeoutError(f"the turn was ended after {turn_timeout_s:g} s, the turn_timeout_s of its kind")
+def _turn_timed_out(turn_timeout_s: float | None) -> TimeoutError:
+    return TimeoutError(f"the turn was cancelled after {turn_timeout_s:g} s, the turn_timeout_s of its kind")
 
 
 class _CallerWatch:
-    """Lets `limit` expire when the caller of `turn` has gone, but never within an atomic step."""
+    """Expires `limit` when the caller of `turn` has gone, but never inside a transaction."""
 
     __slots__ = ("_began_at", "_handle", "_limit", "_loop", "_turn", "has_gone")
 
@@ -87,18 +85,18 @@ class _CallerWatch:
         self._limit = limit
         self._loop = asyncio.get_running_loop()
         self._began_at = self._loop.time()
-        self._handle = self._loop.call_later(LOOK_S_MIN, self._look)
+        self._handle = self._loop.call_later(POLL_S_MIN, self._poll)
 
-    def _look(self) -> None:
+    def _poll(self) -> None:
         now = self._loop.time()
-        if self._limit.expired():  # by `turn_timeout_s`, and the method takes time to end
+        if self._limit.expired():  # `turn_timeout_s` has already cancelled the method
             return
         if self._turn.has_lost_caller and not self._turn.cancel_shields:
             self.has_gone = True
             self._limit.reschedule(now)
         else:
-            wait_s = min(max((now - self._began_at) * LOOK_SHARE, LOOK_S_MIN), LOOK_S_MAX)
-            self._handle = self._loop.call_later(wait_s, self._look)
+            wait_s = min(max((now - self._began_at) * POLL_FRACTION, POLL_S_MIN), POLL_S_MAX)
+            self._handle = self._loop.call_later(wait_s, self._poll)
 
     def stop(self) -> None:
         self._handle.cancel()

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 
 class DeferredReply:
-    """The reply to a call whose method answers by `respond` or `on_error`, in its turn or any time later."""
+    """A pending reply, which `respond` or `on_error` completes during the turn or at any later time."""
 
     __slots__ = ("_context", "_method", "headers", "sender")
 
@@ -30,7 +30,7 @@ class DeferredReply:
         return self._method.oneway
 
     def respond(self, value: Any = None) -> None:
-        """Answer with `value`. Only the first answer counts."""
+        """Reply with `value`. The first response wins."""
         if not self._context.running_turns.take_deferred(self):
             return
         try:
@@ -42,18 +42,18 @@ class DeferredReply:
                 self.sender.reply(reply)
 
     def on_error(self, error: BaseException | str) -> None:
-        """Answer with an error: an exception, or the text of one."""
+        """Fail the call with an exception or an error message."""
         if self._context.running_turns.take_deferred(self):
             exception = error if isinstance(error, BaseException) else RuntimeError(error)
             failed = method_error(self._context, self._method, exception)
             if isinstance(failed, ActorFailedError):
-                failed.forbid_retry()  # the work may have gone on outside of the turn, where its effects are not seen
+                failed.forbid_retry()  # effects outside the turn cannot be tracked
             self._send_error(failed)
-        elif isinstance(error, Exception):  # it has answered, so only the log can tell
+        elif isinstance(error, Exception):  # already replied, so just log it
             method_error(self._context, self._method, error, is_answered=True)
 
     def fail(self, error: DbgrainsError) -> None:
-        """Answer with `error`, because the activation ends before the method has answered."""
+        """Fail the call, because the activation is stopping before the method has replied."""
         if self._context.running_turns.take_deferred(self):
             if self.is_oneway:
                 warn_of_cancelled(self._context, self._method)

@@ -1,11 +1,12 @@
-"""Effects of a turn: what a second run of its call would do again, such as saves, messages and calls of other grains.
+"""Tracks a turn's side effects, such as saves, messages and calls, to decide whether its call may be retried.
 
-The error of a turn is `retryable` only if the turn has no effects, or its method is `@readonly` or `@idempotent`.
-docs/errors.md lists the effects for users.
+An error is `retryable` only if the turn had no effects, or its method is `@readonly` or `@idempotent`. docs/errors.md
+lists the effects for users. Two rules cover turns that run several tasks:
 
-An effect counts from its beginning, because the turn may fail meanwhile in another task. It is taken back if it fails
-without a change. A failure in a task other than the turn's own counts too: the other tasks of an `asyncio.gather` go on
-after an error, and may have effects when the caller has been answered.
+- An effect counts from its start, because another task may fail the turn while it is in flight. It is uncounted only if
+  it fails without having changed anything.
+- A failure in any task but the turn's own counts as an effect. After one branch of an `asyncio.gather` has failed, the
+  others keep running, and may have effects after the caller has been told that a retry is safe.
 """
 
 from __future__ import annotations
@@ -24,24 +25,26 @@ class CountsEffects(Protocol):
     effects: int
     job: JobAttempt | None
     failed_in: object
-    """The task in which the last operation of the turn has failed; None before."""
+    """The task in which the turn's last failed operation ran, or None."""
 
     @property
     def shares_effects(self) -> bool:
-        """True if the `SharedEffects` of its activation have grown since the turn began."""
+        """True if the activation's `SharedEffects` have grown since the turn started."""
         ...
 
 
 class SharedEffects:
-    """Counts the effects and failures of an activation's tasks that belong to no turn. Each turn that runs beside the
-    mailbox may wait for such a task. The count only grows, so such a turn just notes it at its beginning."""
+    """Counts the effects and failures of an activation's background tasks, which any interleaved turn may await.
+
+    The count only grows, so an interleaved turn just records it at its start.
+    """
 
     effects = 0
     job: JobAttempt | None = None
 
 
 def has_effects(turn: CountsEffects | None) -> bool:
-    """True if a second run may do something twice. Call it in the task of the turn, not in one that it has started."""
+    """True if a retry might repeat an effect. Call this in the turn's own task."""
     return turn is not None and (turn.effects > 0 or turn.shares_effects or _has_failed_elsewhere(turn))
 
 
@@ -51,7 +54,7 @@ def record_effect(turns: Collection[CountsEffects | SharedEffects]) -> None:
 
 
 def record_failure(turn: CountsEffects | SharedEffects, error: BaseException, *, was_counted: bool) -> None:
-    """Note that an operation of the turn has failed. `was_counted`: it began as an effect, and was no read."""
+    """Record that an operation has failed. `was_counted` is True if it was counted as an effect when it started."""
     if isinstance(error, asyncio.CancelledError):
         return
     if isinstance(turn, SharedEffects):
@@ -69,7 +72,7 @@ def _has_failed_elsewhere(turn: CountsEffects) -> bool:
 
 
 class Operation:
-    """Counts the body of a `with` as an effect of `turns`, unless it `is_repeatable`, and notes its failure."""
+    """A context manager that counts its body as an effect of `turns`, unless `is_repeatable`, and records a failure."""
 
     __slots__ = ("_is_repeatable", "_turns")
 

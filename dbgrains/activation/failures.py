@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 def fail_call(cell: TypedCell, error: DbgrainsError) -> None:
     """Fail the call that holds the mailbox, and the one that `apply` has replaced in this turn, if any."""
-    for sender in (cell.kept_sender, cell._behind_gate(cell._take_replaced_sender())):
+    for sender in (cell.kept_sender, cell._fenced_sender(cell._take_replaced_sender())):
         if isinstance(sender, ReplyTo):
             sender.fail(error)
 
@@ -36,7 +36,9 @@ def fenced_before_start(cell: TypedCell) -> DbgrainsError:
     """The error for a call that could not start because the activation has no valid lease."""
     if cell.gate is not None and cell.gate.refusal is not None:
         return cell.gate.refusal()
-    return FencedError(f"{cell.describe()} may not act; nothing was run", outcome=Outcome.NOT_STARTED)
+    return FencedError(
+        f"{cell.describe()} is fenced: it has no valid lease; nothing was run", outcome=Outcome.NOT_STARTED
+    )
 
 
 def method_error(

@@ -125,6 +125,6 @@ def _start(cell: TypedCell, turn: Turn, message: CallMessage) -> None:
     elif cell._is_shut():
         turn.resume(fenced_before_start(cell), None)
     else:
-        turn.caller = cell._behind_gate(sender)
+        turn.caller = cell._fenced_sender(sender)
         actor: WaitingGrainActor = cell.actor
         actor.run_interleaved(cell, turn, message)

@@ -1,12 +1,15 @@
-"""GrainActor: the actor around a grain's object. Turns messages into calls of methods and hooks.
+"""The actor that wraps a grain object, and turns messages into calls of its methods and hooks.
 
-The cell hands each message to `receive`. The class of a call message leads to a `MethodHandler`, which calls the method
-with the message's arguments; what the method returns becomes the answer. A method that raises fails its call, not its
-grain: the caller gets a GrainError, and the object goes on as it is.
+The cell passes each message to `receive`. The class of a call message selects a `MethodHandler`, and the method's
+return value becomes the reply. An exception fails the call but not the grain (`failures.py`).
 
-There are two actors, because a class that never waits need not pay for waiting. When no method and no hook of a class
-contains an await that can wait, `InlineGrainActor` runs the turns in their callers' steps, one after the other, and no
-rule of interleaving concerns them. All other classes get a `WaitingGrainActor`.
+If no method or hook of a class can wait, `InlineGrainActor` runs its turns inline, and they never interleave. All other
+classes use `WaitingGrainActor`, where a call takes these steps. A plain call to an otherwise idle grain skips to the
+last one:
+
+    _admit, _admit_later    apply the reentrancy rules, and wait for conflicting turns
+    _dispatch               open a stream, or choose whether the method holds the mailbox
+    _run, _run_at_once      call the method
 """
 
 from __future__ import annotations
@@ -56,7 +59,7 @@ if TYPE_CHECKING:
 
 
 class GrainActor:
-    """The parts that both actors share."""
+    """The base class of both grain actors."""
 
     __slots__ = ("_grain", "_handlers", "_kind")
 
@@ -67,12 +70,12 @@ class GrainActor:
 
     @property
     def grain(self) -> GrainBase | None:
-        """The object of the user's class; None before it was made."""
+        """The user's grain object, or None until it is created."""
         return self._grain
 
     @property
     def has_no_start(self) -> bool:
-        """True if the grain is there, and its class does nothing when it starts."""
+        """True if the grain exists and has nothing to do at activation."""
         if self._grain is None:
             return False
         cls = type(self._grain)
@@ -80,7 +83,7 @@ class GrainActor:
 
     @property
     def has_no_end(self) -> bool:
-        """True if the class does nothing when the activation ends, and nothing is to be closed."""
+        """True if the grain has nothing to do or close at deactivation."""
         if self._grain is None:
             return False
         cls = type(self._grain)
@@ -95,12 +98,12 @@ class GrainActor:
         raise NotImplementedError
 
     async def _run_at_once(self, context: TypedCell, handler: MethodHandler, message: CallMessage) -> Any:
-        """Run a method that cannot wait, so this cannot wait either."""
+        """Run a method that cannot wait. It needs no `Turn`, because nothing can interleave with it."""
         method = handler.method
         try:
             value = await handler.invoke(self._grain, message)
             return _accepted(context, method) if method.oneway else method.reply(value)
-        except BaseException as error:  # noqa: BLE001 - whatever a method raises is for its caller
+        except BaseException as error:  # noqa: BLE001 - the caller gets whatever the method raises
             return self._fail_call(context, method, error)
 
     def _reply(self, context: TypedCell, method: GrainMethod, value: Any) -> Any:
@@ -117,11 +120,10 @@ class GrainActor:
         return None
 
     def _fail_message(self, context: TypedCell, error: BaseException) -> None:
-        """Answer with the error that `on_receive` raised."""
         fail_call(context, message_error(context, error))
 
     def _on_receive(self, context: TypedCell, message: Any) -> Awaitable[Any]:
-        """Call the hook for messages that are no calls of methods."""
+        """Call the grain's `on_receive` in the message's trace context."""
         grain = self._grain
         assert grain is not None
         propagation = context._system.propagation
@@ -139,13 +141,13 @@ class GrainActor:
         return propagation.run(context, "on_started", headers, start)  # type: ignore[no-any-return]
 
     def _hook(self, message: object) -> Callable[[], Awaitable[None]] | None:
-        """The hook for a message about the activation's life; None when there is none."""
+        """The grain's hook for a lifecycle message, or None."""
         grain = self._grain
         if grain is None:
             return None
         if isinstance(message, Started):
             return None if self.has_no_start else grain.on_started
-        if isinstance(message, Stopping):  # nothing may be saved after a grain was forgotten
+        if isinstance(message, Stopping):  # a deleted grain must not save anything
             return None if grain.__dbgrains_is_forgotten__ else grain.on_stopping
         if isinstance(message, Stopped):
             return grain.on_stopped
@@ -166,10 +168,10 @@ class InlineGrainActor(GrainActor):
             return self._receive_other(context, message)
         if handler.oneway:
             return await self._run_at_once(context, handler, message)
-        # The most common turn: only what it needs.
+        # The hottest path: `_run_at_once`, inlined.
         try:
             value = await handler.invoke(self._grain, message)
-        except BaseException as error:  # noqa: BLE001 - whatever a method raises is for its caller
+        except BaseException as error:  # noqa: BLE001 - the caller gets whatever the method raises
             return self._fail_call(context, handler.method, error)
         if value.__class__ in handler.bare_results and (value.__class__ is not int or value.bit_length() < 64):
             return value
@@ -180,7 +182,7 @@ class InlineGrainActor(GrainActor):
             stream_message(context, message, context.kept_sender)
             return None
         if isinstance(message, ForgetGrain):
-            context.deactivate()  # saving waits, so the class has nothing saved
+            context.deactivate()  # a class that cannot wait has no stored state
             return GrainForgotten()
         if isinstance(message, Started | Stopping | Stopped | Restarting):
             hook = self._hook(message)
@@ -189,13 +191,13 @@ class InlineGrainActor(GrainActor):
             return None
         try:
             return context.system.copy_for_wire(step_to_end(self._on_receive(context, message)))
-        except BaseException as error:  # noqa: BLE001 - whatever `on_receive` raises is for the sender
+        except BaseException as error:  # noqa: BLE001 - the sender gets whatever `on_receive` raises
             self._fail_message(context, error)
             return None
 
 
 class WaitingGrainActor(GrainActor):
-    """Runs a class with a method or hook that may wait, or whose objects take time to make."""
+    """Runs a class that has a method, hook or factory that can wait."""
 
     __slots__ = ("_make_later", "_resources", "is_loading")
     __dbgrains_handling__: ClassVar = Handling.MAY_WAIT
@@ -382,14 +384,14 @@ class WaitingGrainActor(GrainActor):
         *,
         answer: Callable[[DbgrainsError], None],
     ) -> Any:
-        """Open a stream, and return what its caller is answered. None when `answer` got an error instead."""
+        """Open a stream, and return its caller's reply. On failure, pass the error to `answer` and return None."""
         method = handler.method
         try:
             check_stream_count(context)
             generator = handler.invoke(self._grain, message)
         except DbgrainsError as error:
             answer(error)
-        except BaseException as error:  # noqa: BLE001 - whatever a method raises is for its caller
+        except BaseException as error:  # noqa: BLE001 - the caller gets whatever the method raises
             answer(method_error(context, method, error))
         else:
             return open_stream(
@@ -423,7 +425,7 @@ class WaitingGrainActor(GrainActor):
             await self._start_to_forget(context, *request)
             return
         if self._make_later is not None:
-            self._resources = Resources(context)  # `_end` closes them, also after a start that failed
+            self._resources = Resources(context)  # `_end` closes them, even if the start fails
             made = await self._make_later(self._resources)
             made.context = context
             self._grain = made
@@ -438,7 +440,7 @@ class WaitingGrainActor(GrainActor):
     async def _start_to_forget(
         self, context: TypedCell, message: ForgetGrain, sender: ReplyTo, headers: Headers | None
     ) -> None:
-        """Delete the grain instead of starting it, so that this also works for a grain that cannot start."""
+        """Delete the grain instead of starting it. This also works for a grain whose activation always fails."""
         cls = self._kind.class_with_states if self._grain is None else type(self._grain)
         if self._grain is not None:
             self._grain.__dbgrains_is_forgotten__ = True  # `on_started` does not run, so `on_stopping` must not
@@ -479,25 +481,25 @@ class WaitingGrainActor(GrainActor):
 
     async def _on_message(self, context: TypedCell, message: Any) -> Any:
         if self._grain is not None and _may_wait(type(self._grain).on_receive):
-            CURRENT_TURN.set(mailbox_turn(context))  # tells the tasks of this turn from those of earlier ones
+            CURRENT_TURN.set(mailbox_turn(context))  # tells this turn's tasks from background tasks
         try:
             work = self._on_receive(context, message)
             limit_s = self._kind.turn_timeout_s
             answer = await (work if limit_s is None else limited(work, limit_s))
             return context.system.copy_for_wire(answer)
-        except BaseException as error:  # noqa: BLE001 - whatever `on_receive` raises is for the sender
+        except BaseException as error:  # noqa: BLE001 - the sender gets whatever `on_receive` raises
             self._fail_message(context, error)
             return None
 
 
 @lru_cache(maxsize=1024)
 def _may_wait(on_receive: Callable[..., Any]) -> bool:
-    """True if other tasks may run during its turns. Only these turns are marked, because that takes time."""
+    """True if other tasks can run during this `on_receive`. Only then is its turn recorded up front."""
     return handling_of(on_receive) is not Handling.ASYNC_CANNOT_WAIT
 
 
 class MethodHandler:
-    """Way in which one grain class handles one method, for one class of call messages."""
+    """How one grain class handles one class of call messages."""
 
     def __init__(
         self,
@@ -511,24 +513,24 @@ class MethodHandler:
         self.method = method
         self.oneway = method.oneway
         self.answers_later = later
-        """The method takes `respond` and `on_error` and answers with them; what it returns is no answer."""
+        """True if the method replies through `respond` and `on_error` instead of its return value."""
         self.waits = waits
         self.is_cancellable = is_cancellable
         self.is_simple = (
             method.mode is TurnMode.EXCLUSIVE and not method.is_stream and not method.oneway and not self.answers_later
         )
-        """The method runs alone, answers by what it returns, and needs nothing else."""
+        """True for a plain exclusive method that replies with its return value."""
         self.invoke = invoke
-        """`invoke(grain, call)` calls the method with the call's arguments. InvalidValue when they don't fit."""
+        """`invoke(grain, call)` calls the method. It raises `InvalidValue` for invalid arguments."""
         self.own_invoke = invoke
-        """`invoke` without what `interceptor.begin_around` has put around it."""
+        """`invoke` without the wrappers from `interceptor.begin_around`."""
         self.temporary: tuple[Around, ...] = ()
-        """The code that `begin_around` has put around it."""
+        """The wrappers from `begin_around`."""
         self.bare_results = method.bare_results
 
 
 def handlers_of(methods: Iterable[GrainMethod], cls: type[GrainBase]) -> Mapping[type, MethodHandler]:
-    """The handlers of a grain class, by the class of the call message. ConfigError when `cls` lacks a method."""
+    """The handlers of a grain class, by call message class. Raises `ConfigError` if `cls` lacks a method."""
     handlers: dict[type, MethodHandler] = {}
     for method in methods:
         function = getattr(cls, method.attribute, None)
@@ -551,7 +553,7 @@ def handlers_of(methods: Iterable[GrainMethod], cls: type[GrainBase]) -> Mapping
 
 
 def _accepted(context: TypedCell, method: GrainMethod) -> object:
-    """The result of a one-way method. It is no answer for the sender of a message that the method has applied."""
+    """The reply of a one-way method. None after `apply`, because the applied message's sender must not get it."""
     return None if context._status & APPLIED else method.accepted
 
 

@@ -39,10 +39,10 @@ class JobAttempt:
         self.unrecorded_effect = ""
         """An effect outside a step, which a replay would repeat."""
         self.replay: Any = None
-        """The attempt's `state.replay.Replay`, from its first step or wait on."""
+        """The attempt's `state.workflows.replay.Replay`, from its first step or wait on."""
 
     def check_not_suspended(self) -> None:
-        """Keep `finally` blocks from compensating a job that only waits. A step that is running may finish."""
+        """Block effects in a suspended job, so that `finally` blocks cannot compensate. A running step may finish."""
         turn = CURRENT_TURN.get() if self.is_suspended and not IN_STEP.get() else None
         if turn is not None and turn.job is self and not turn.is_over:
             raise JobSuspended

@@ -1,7 +1,8 @@
-"""One-way calls at their receiver: a call is answered when it is accepted, which is long before it runs.
+"""The receiving side of one-way calls, which are acknowledged when they are accepted, before they run.
 
-A call is accepted when it is in the mailbox. One whose caller has gone on (see `cluster.store_and_forward`) is accepted
-while it still stands in the waiting line, and then has no deadline any more.
+Normally a call is accepted when it enters the mailbox, so a full mailbox applies backpressure to the caller. If the
+sender has buffered the call and moved on (`messaging/store_and_forward.py`), the call is accepted while it is still in
+the wait queue, and loses its deadline.
 """
 
 from __future__ import annotations
@@ -13,22 +14,21 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 
 from dbgrains.actor.mailbox import Mailbox
-from dbgrains.actor.mailbox.backpressure import Place
+from dbgrains.actor.mailbox.backpressure import WaitEntry
 from dbgrains.actor.process import ABANDONED, Headers, ReplyTo
 from dbgrains.errors import DbgrainsError, Outcome
 
 SENT_ON_HEADER: Final = "dbgrains-sent-on"
-"""Marks a one-way call that an activation had accepted before it ended. The next one accepts it also without room."""
+"""Marks a one-way call that a previous activation had accepted. The next one accepts it even if its mailbox is full."""
 
 TOLD_BY_HEADER: Final = "dbgrains-told-by"
-"""The mark of the grain that has made a one-way call, and may go on before it is accepted: see `store_and_forward`."""
+"""Identifies the grain that has made a one-way call, and that may continue before the call is accepted."""
 
 
 class OnewaySender(ReplyTo):
-    """The sender of a one-way call: gets its answer when the call is accepted, and nothing that comes later.
+    """The sender of a one-way call. It acknowledges the call on acceptance, and ignores the result.
 
-    `send_on` is called when the activation ends before it has begun a call that it has accepted, and the next one
-    doesn't take it.
+    `send_on` resends the call if the activation stops before running it, and cannot hand it to a local successor.
     """
 
     __slots__ = ("_reply", "_send_on", "_sender", "is_accepted", "is_in_line")
@@ -39,13 +39,12 @@ class OnewaySender(ReplyTo):
         self._reply = reply
         self._send_on = send_on
         self.is_accepted = False
-        """True if the caller has its answer already, so that the call must not get lost."""
+        """True once the caller has its acknowledgement. From then on the call must not be lost."""
         self.is_in_line = False
-        """True while the call waits for room in the mailbox. Its caller waits as long, so that it sends no faster than
-        the grain takes the calls."""
+        """True while the call is in the wait queue and its caller is still blocked."""
 
     def accept(self) -> None:
-        """Answer: the call is in the mailbox, or has begun. Does nothing if it was refused or cancelled before."""
+        """Acknowledge the call, unless it is still in the wait queue, or was rejected or cancelled."""
         if self.is_in_line or (self._sender is not None and self._sender.waits_until == ABANDONED):
             return
         sender, self._sender = self._sender, None
@@ -54,12 +53,12 @@ class OnewaySender(ReplyTo):
             sender.reply(self._reply)
 
     def leave_line(self) -> None:
-        """Accept the call, also if its caller waits for room."""
+        """Acknowledge the call even if it is still in the wait queue."""
         self.is_in_line = False
         self.accept()
 
     def begins(self) -> None:
-        self.leave_line()  # it may have got room in this step, and its turn must not have the caller's deadline
+        self.leave_line()  # its turn must not inherit the caller's deadline
 
     @property
     def abandoned(self) -> bool:
@@ -85,44 +84,45 @@ class OnewaySender(ReplyTo):
 
 
 class OnewayLine:
-    """The one-way calls that wait for room in one mailbox, and are not accepted yet."""
+    """The unacknowledged one-way calls in the wait queue of one mailbox."""
 
     __slots__ = ("_box", "_passed", "_waiting")
 
     def __init__(self, box: Mailbox) -> None:
         self._box = box
-        self._waiting: OrderedDict[OnewaySender, tuple[str | None, Place[Any]]] = OrderedDict()
-        """With the marks of the grains that have made them, oldest first."""
+        self._waiting: OrderedDict[OnewaySender, tuple[str | None, WaitEntry[Any]]] = OrderedDict()
+        """Oldest first, each with the mark of its calling grain."""
         self._passed = 0
-        """Accepted calls that have left the line for the mailbox, since the last caller went on for that."""
+        """How many accepted calls have entered the mailbox since a blocked caller was last released early."""
 
-    def add(self, sender: OnewaySender, headers: Headers, place: Place[Any]) -> None:
-        """Note a call that was added to the waiting line at `place`, or was refused there."""
-        assert place.admitted is not None
-        place.admitted.add_done_callback(partial(self._left, sender))
-        if sender.is_in_line or place.line is None:
+    def add(self, sender: OnewaySender, headers: Headers, entry: WaitEntry[Any]) -> None:
+        """Track a call that has entered the wait queue, or was rejected by it."""
+        assert entry.admitted is not None
+        entry.admitted.add_done_callback(partial(self._left, sender))
+        if sender.is_in_line or entry.line is None:
             sender.is_in_line = True
-            self._waiting[sender] = headers.get(TOLD_BY_HEADER), place
+            self._waiting[sender] = headers.get(TOLD_BY_HEADER), entry
 
     def accept_buffered(self, marks: Collection[str] | None) -> None:
-        """Accept the calls of the grains with these marks. None: of all grains."""
+        """Accept the calls from the grains with these marks, or from all grains if `marks` is None."""
         for sender, (mark, _) in list(self._waiting.items()):
             if mark is not None and (marks is None or mark in marks):
                 self._accept(sender)
 
     def _accept(self, sender: OnewaySender) -> None:
-        _, place = self._waiting[sender]
-        if place.line is not None:  # otherwise `_left` is about to be called
+        _, entry = self._waiting[sender]
+        if entry.line is not None:  # otherwise `_left` is about to be called
             del self._waiting[sender]
-            place.end_deadline()
+            entry.end_deadline()
             sender.leave_line()
 
     def _left(self, sender: OnewaySender, admitted: asyncio.Future[None]) -> None:
-        """Answer a call that has got room in the mailbox, or the error that says why not.
+        """Acknowledge a call that has entered the mailbox, or fail it if it was rejected.
 
-        Callers that wait behind very many accepted calls would run out of time. So one of them goes on for every two of
-        those. In a circle of grains its call may cause more than two others. So in a line that would fill n mailboxes,
-        one goes on for every n calls, and the line stops growing.
+        A caller that is blocked behind very many accepted calls would time out. So one blocked caller is released for
+        every two accepted calls that move on. In a cycle of grains, each released call may cause more than two new
+        ones. If the wait queue would fill n mailboxes, the ratio is therefore one in n, which stops the queue from
+        growing.
         """
         if self._waiting.pop(sender, None) is None:
             self._passed += 1
@@ -139,6 +139,6 @@ class OnewayLine:
 
 
 class OwnLine(NamedTuple):
-    """Stored in the context of a grain that lets calls wait outside its mailbox, as a topic does."""
+    """Stored in the context of a grain that has a wait queue outside its mailbox, as a topic does."""
 
     accept_buffered: Callable[[Collection[str]], None]

@@ -1,23 +1,15 @@
-"""The turns of one activation that have begun and not ended, and the chain of calls that each of them belongs to.
+"""Turn: the record of one running turn. RunningTurns: the unfinished turns of one activation.
 
-Most turns are taken from the mailbox, one after the other. An *interleaved* turn runs beside them: a method that may
-interleave (`interleaving` has the rules), a stream, or a call that the activation itself waits for. `RunningTurns`
-knows them all; start reading there. An activation gets this object when it first needs it, so that idle grains don't
-pay for it.
+`actor/turns.py` schedules turns. This module tracks what grains need on top of that: outgoing calls for deadlock
+detection and deadlines (`call_chain.py`), and side effects for retry safety (`effects.py`). The same record serves
+three kinds of turn:
 
-The caller of a method usually gets what the method returns, when it has ended. Two kinds of calls differ: a one-way
-call is answered when it is accepted (`one_way`), and a method with a `_reenter` form answers at any time
-(`DeferredReply`).
+    method that holds the mailbox    `RunningTurns.mailbox_turn`    created by `invoker.py` if the method can wait
+    interleaved method or stream     `RunningTurns.interleaved`     runs concurrently with the mailbox's turns
+    any other message or hook        `GrainCell._message_turn`      created on first use, and closed by the cell
 
-A *call chain* tells which turns wait for a call. `CURRENT_TURN` names the turn that runs; tasks that it starts inherit
-that. When the turn calls another grain, the call carries in a header all calls that wait for it, oldest first: those
-that the turn's own call came with, and itself. A grain that finds there a call which one of its own turns has made, and
-which has not ended, knows that the new call would wait for itself. Only the latest `CALLS_MAX` calls are carried: a
-cycle through more grains than that ends at its deadline.
-
-A turn also knows until when its caller waits (`waits_until`): the calls that it makes get no more time than that. The
-turn in which a grain starts has the callers that wait for the start. After its caller has given up, a turn gets one
-grace period to finish or clean up (`grace_deadline`).
+`CURRENT_TURN` is the turn of the running code. Tasks inherit it, and may outlive their turn, so always check `is_over`.
+A task whose turn is over is a *background task*.
 """
 
 from __future__ import annotations
@@ -55,11 +47,11 @@ if TYPE_CHECKING:
 
 _EMPTY: Final[Any] = frozenset()
 _NO_STREAMS: Final[Any] = MappingProxyType({})
-"""Shared by all activations, most of which never have a member of either; the first member makes a set of its own."""
+"""Shared empty collections. Most activations never need their own, so those are allocated on first use."""
 
 
 class RunningTurns:
-    """The running turns of one activation, its open streams, and the replies that it still owes."""
+    """The unfinished turns, open streams and deferred replies of one activation."""
 
     __slots__ = (
         "_chain_id",
@@ -87,37 +79,37 @@ class RunningTurns:
         self._chain_id = ""
         self._entries = ("", "")
         self.mailbox_turn: Turn | None = None
-        """The method that runs in a turn of the mailbox, if it may wait."""
+        """The method that holds the mailbox, if it can wait."""
         self.interleaved: set[Turn] = _EMPTY
-        """The turns beside the mailbox: of methods and of streams."""
+        """The methods and streams that run concurrently with the mailbox."""
         self.interleaved_methods: set[Turn] = _EMPTY
         self.shared_effects: SharedEffects | None = None
-        """Made when a task of no turn first does something beside an interleaved turn."""
+        """Created when a background task first has an effect during an interleaved turn."""
         self.waiting_count = 0
-        """Calls that were taken from the mailbox and wait until other turns have ended."""
+        """The number of calls that have left the mailbox and wait for conflicting turns to end."""
         self.has_unstarted_method = False
-        """True if a call was let in beside the last turn of the mailbox. The next turn lets it begin first."""
+        """True if an interleaved call was admitted during the last mailbox turn, and must start before the next."""
         self.has_queued_reentrant = False
-        """True if a `@reentrant` call may lie in the mailbox."""
+        """True if the mailbox may contain a `@reentrant` call."""
         self.one_way_line: OnewayLine | None = None
         self.pending_commit: Callable[[Headers | None], Awaitable[None]] | None = None
-        """Awaited before a method starts, while the outcome of a write that stores calls is unknown."""
+        """If set, it is awaited before a method starts. State sets it while a write with outbox calls is in doubt."""
         self.streams: dict[int, StreamSource] = _NO_STREAMS
         self.deferred: set[DeferredReply] = _EMPTY
         self.changed: asyncio.Future[None] | None = None
-        """Done when a turn ends. None while nothing waits for that: see `wait_for_change`."""
+        """Completes when a turn ends. None while nobody is in `wait_for_change`."""
         self.is_finishing = False
-        """The activation stops as soon as its interleaved turns have ended."""
+        """True while deactivation waits for the interleaved turns."""
 
     @property
     def chain_id(self) -> str:
-        """Random name of this activation in call chains."""
+        """The random ID of this activation in call chains."""
         if not self._chain_id:
             self._chain_id = f"{self.context.system.random.getrandbits(64):x}"
         return self._chain_id
 
     def entries_of(self, method: str) -> str:
-        """The beginning of the entries in call chains for the calls that `method` makes; kept for the next ones."""
+        """The prefix of the call chain entries for calls from `method`. The last result is cached."""
         known, entries = self._entries
         if known is not method:
             entries = chain_entries(short_name(self.context.kind, self.context.identity), method, self.chain_id)
@@ -130,26 +122,26 @@ class RunningTurns:
 
     @property
     def is_busy(self) -> bool:
-        """True if anything goes on beside the mailbox."""
+        """True if anything is in progress outside the mailbox."""
         return bool(self.interleaved or self.interleaved_methods or self.streams or self.deferred)
 
     @property
     def callers(self) -> Iterator[Sender]:
-        """The callers of the methods that run beside the mailbox, or answer after their turns."""
+        """The callers of interleaved methods and of deferred replies."""
         yield from (turn.caller for turn in self.interleaved_methods)
         yield from (later.sender for later in self.deferred)
 
     def next_number(self) -> int:
-        """Number a call or a stream: unique within the activation."""
+        """Allocate a number for a call or stream, unique within the activation."""
         self._number += 1
         return self._number
 
-    # --- turns begin and end ------------------------------------------------------------------------------
+    # --- starting and ending turns --------------------------------------------------------------------------
 
     def begin_interleaved(
         self, method: GrainMethod, headers: Headers | None, mode: TurnMode, caller: Sender = None
     ) -> Turn:
-        """Begin a turn beside the mailbox; `end_interleaved` ends it. `caller` waits for its end."""
+        """Record the start of an interleaved turn. Call `end_interleaved` when it ends."""
         turn = Turn(self, self.context, method.name, mode, headers, caller)
         turn.shared_before = 0 if self.shared_effects is None else self.shared_effects.effects
         turn.began_at = self.context.system.coarse.now
@@ -188,7 +180,7 @@ class RunningTurns:
         self.deferred.add(reply)
 
     def take_deferred(self, reply: DeferredReply) -> bool:
-        """Forget a reply that is given now. False when it was given before."""
+        """Unregister a reply that is being sent. Returns False if it was already sent."""
         if reply not in self.deferred:
             return False
         self.deferred.discard(reply)
@@ -198,17 +190,14 @@ class RunningTurns:
     # --- waiting for turns to end ---------------------------------------------------------------------------
 
     def for_admission(self, headers: Headers | None) -> tuple[dict[int, TurnMode], list[int]]:
-        """The running turns as `admit` wants them: their modes by number, and which wait for a call with `headers`."""
+        """The input for `admit`: the modes of the running turns, and which of them await the call with `headers`."""
         turns = list(self.interleaved) if self.mailbox_turn is None else [*self.interleaved, self.mailbox_turn]
         calls = calls_made_by(self.chain_id, headers)
         waiting = [number for number, turn in enumerate(turns) if waits_for_any(turn, calls)] if calls else []
         return {number: turn.mode for number, turn in enumerate(turns) if turn.mode is not None}, waiting
 
     def notify(self, *, is_use: bool = False) -> None:
-        """Note that a turn has ended, so that calls that wait look again.
-
-        `is_use`: a caller has used the activation until now, beside its mailbox.
-        """
+        """Wake the calls that wait for a turn to end. With `is_use`, also reset the activation's idle time."""
         if is_use:
             self.context.note_use()
         changed, self.changed = self.changed, None
@@ -220,16 +209,16 @@ class RunningTurns:
             self.changed = asyncio.get_running_loop().create_future()
         await asyncio.wait((self.changed,))
 
-    # --- the activation ends ----------------------------------------------------------------------------------
+    # --- deactivation ---------------------------------------------------------------------------------------
 
     def cancel_methods(self, error: RequestError) -> bool:
-        """Cancel the interleaved methods; their callers get `error`. False when there are none."""
+        """Cancel the interleaved methods, whose callers get `error`. Returns False if there are none."""
         for turn in list(self.interleaved_methods):
             turn.cancel(error)
         return bool(self.interleaved_methods)
 
     def abandon(self, error: Callable[[], RequestError]) -> None:
-        """Give up everything at once: each caller that still waits gets an error of its own."""
+        """Cancel everything, and fail all waiting callers without waiting for their methods to end."""
         for turn in list(self.interleaved_methods):
             turn.cancel(error())
             turn.respond(error())
@@ -365,27 +354,27 @@ CURRENT_TURN: ContextVar[Turn | None] = ContextVar("dbgrains_turn", default=None
 
 
 def deadline_of(sender: Sender) -> float | None:
-    """Time at which the caller of a turn gives up: see `ReplyTo.waits_until`."""
+    """The caller's deadline, as in `ReplyTo.waits_until`."""
     return sender.waits_until if isinstance(sender, ReplyTo) else None
 
 
 def running_turn(context: Any) -> Turn | None:
-    """The turn that is responsible for the effects of the running code. In a task of no turn it is the mailbox's."""
+    """The turn of the running code. For a background task, the turn that holds the mailbox."""
     turn = CURRENT_TURN.get()
     return turn if turn is not None and not turn.is_over else mailbox_turn(context) or turn
 
 
 def responsible_turns(context: Any) -> Collection[Turn | SharedEffects]:
-    """The turns for which the effects of the running code count.
+    """The turns that the running code's side effects count against.
 
-    A task that belongs to no turn, such as a worker of the grain, may work for any of them. Its effects count for the
-    turn of the mailbox, and through `SharedEffects` for all interleaved turns.
+    A background task may be working for any turn. Its effects count against the turn that holds the mailbox, and
+    through `SharedEffects` against all interleaved turns.
     """
     turn, turns = running_turn(context), getattr(context, "_running_turns", None)
     found = () if turn is None else (turn,)
     if turns is None or not turns.interleaved or (turn is not None and turn is CURRENT_TURN.get() and not turn.is_over):
         return found
-    if context._status & RUNNING and not context._is_background_task:  # in a turn of the mailbox that has no record
+    if context._status & RUNNING and not context._is_background_task:  # the running code is the mailbox's own turn
         return found
     turns.shared_effects = turns.shared_effects or SharedEffects()
     return (*found, turns.shared_effects)

@@ -1,7 +1,7 @@
-"""Behavior: the function that handles an actor's messages now, when that function changes over time.
+"""Behavior: a message handler that changes over time.
 
-An actor with states (locked and unlocked, empty and full) reads best as one handler per state. A Behavior holds the
-current handler, and a stack of earlier ones to return to.
+An actor with states, such as locked and unlocked, reads best with one handler per state. A `Behavior` holds the current
+handler, and a stack of earlier handlers to return to.
 
     class Door:
         def __init__(self) -> None:
@@ -10,9 +10,9 @@ current handler, and a stack of earlier ones to return to.
         def receive(self, context: Context) -> object:
             return self.behavior(context)
 
-Call it as above when all handlers are plain functions: such an actor never waits. When some are `async def`, use
-`async def receive(...): return await self.behavior.receive(context)`. If the handlers need no actor around them, a
-Behavior is an actor itself: `Props.from_producer(lambda: Behavior(shut))`.
+Call it as above if all handlers are plain functions. If some are `async def`, write `async def receive(...): return
+await self.behavior.receive(context)`. A `Behavior` can also be the actor itself: `Props.from_producer(lambda:
+Behavior(shut))`.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ Handler: TypeAlias = Callable[["Context"], object]
 
 
 class Behavior:
-    """Stack of handlers. The topmost one receives; a change applies from the next message on."""
+    """A stack of handlers. The top one receives messages, and a change applies from the next message."""
 
     __slots__ = ("_covered", "_current")
 
@@ -49,22 +49,22 @@ class Behavior:
         return await result if result is not None and isawaitable(result) else result
 
     def become(self, handler: Handler) -> None:
-        """Replace the current handler, and forget the handlers below it."""
+        """Replace the whole stack with `handler`."""
         self._current = handler
         self._covered = None
 
     def become_stacked(self, handler: Handler) -> None:
-        """Put `handler` on top until `unbecome_stacked`."""
+        """Push `handler`, which receives messages until `unbecome_stacked`."""
         if self._covered is None:
             self._covered = []
         self._covered.append(self._current)
         self._current = handler
 
     def unbecome_stacked(self) -> None:
-        """Return to the handler below the current one."""
+        """Pop the current handler, and return to the previous one."""
         if not self._covered:
             raise RuntimeError(
-                f"unbecome_stacked: {_name(self._current)} covers no other handler; "
+                f"unbecome_stacked: {_name(self._current)} has no previous handler; "
                 "each unbecome_stacked needs a become_stacked since the last become"
             )
         self._current = self._covered.pop()

@@ -1,7 +1,7 @@
-"""Callback: a function of the user that is called for events, written as `def` or as `async def`.
+"""Calls a user's event handler, which may be a `def` or an `async def`.
 
-A `def` is called in the step of the event. The coroutines of an `async def` run one after the other, in a task that
-exists only while there are any. Errors are logged, and never reach the code that tells of the event.
+A `def` runs synchronously. The coroutines of an `async def` run sequentially, in a task that exists only while some are
+queued. Exceptions are logged, and never reach the publisher.
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ _log = get_logger(__name__)
 E = TypeVar("E")
 
 QUEUE_MAX: Final = 1_000
-"""Events that may wait for one async function. More are dropped and counted; the 1st, 2nd, 4th, 8th, ... is logged."""
+"""Most events that may be queued for one async handler. Further events are dropped, and logged at powers of two."""
 
 
 class Callback(Generic[E]):
-    """Calls one function, event by event. `tasks` holds the task while it runs."""
+    """Delivers events to one handler, in order. `tasks` owns the task of an async handler."""
 
     __slots__ = ("_function", "_queue", "_queue_max", "_task", "_tasks", "dropped")
 
@@ -36,10 +36,10 @@ class Callback(Generic[E]):
         self._queue_max = queue_max
         self._task: asyncio.Task[None] | None = None
         self.dropped = 0
-        """Events that were dropped because the function was too slow."""
+        """The number of events that were dropped because the handler was too slow."""
 
     def __call__(self, event: E) -> None:
-        """Tell of an event. Never raises, never waits."""
+        """Deliver an event. Never raises or blocks."""
         try:
             result = self._function(event)
         except BaseException as error:
@@ -55,7 +55,7 @@ class Callback(Generic[E]):
             self._queue.popleft().close()
 
     def give_up(self) -> None:
-        """Drop the events that wait, with a warning."""
+        """Drop the queued events, with a warning."""
         if self._queue:
             handler = repr_of(self._function)
             _log.warning("event handler cancelled: events dropped", handler=handler, count=len(self._queue))

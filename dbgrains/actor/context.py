@@ -1,8 +1,6 @@
-"""Context: everything that an actor can see and do in a turn.
+"""Context: the API that an actor uses during a turn. `ActorCell` implements it.
 
-`Context` is the interface for users; the object behind it is an `ActorCell` (see `actor_cell`). Use a context only in
-the actor to which it belongs, and the properties of the current message (`message`, `sender`, `headers`) only during
-the turn.
+Use a context only in its own actor. Use `message`, `sender` and `headers` only during the turn.
 """
 
 from __future__ import annotations
@@ -25,7 +23,7 @@ T = TypeVar("T")
 
 
 class CapturedContext:
-    """Message with its sender and headers, kept for later: `context.capture()`, `context.apply(captured)`."""
+    """A message with its sender and headers, saved by `context.capture()` for a later `context.apply()`."""
 
     __slots__ = ("headers", "message", "request", "sender")
 
@@ -42,38 +40,38 @@ class CapturedContext:
 
 
 class Context(Protocol):
-    """Argument of an actor's `receive`."""
+    """The argument of an actor's `receive`."""
 
     # --- this actor
 
     @property
     def self(self) -> PID:
-        """PID of this actor."""
+        """The PID of this actor."""
 
     @property
     def parent(self) -> PID | None:
-        """Actor that spawned this one; None for actors spawned by the root, and for grains."""
+        """The actor that spawned this one. None for top-level actors and for grains."""
 
     @property
     def children(self) -> Sequence[PID]:
-        """Actors that this one has spawned and that have not stopped, oldest first."""
+        """The running actors that this actor has spawned, oldest first."""
 
     @property
     def actor(self) -> Any:
-        """Object whose `receive` is called."""
+        """The object whose `receive` is called."""
 
     @property
     def system(self) -> ActorSystem: ...
 
     @property
     def cluster(self) -> Any:
-        """Cluster of the system; raises ClusterNotRunningError if there is none."""
+        """The system's cluster. Raises `ClusterNotRunningError` if there is none."""
 
     @property
     def may_act(self) -> bool:
-        """True if this actor may send, answer and write now.
+        """True if this actor may send, respond and write now.
 
-        False for a grain and its children while its lease is over or in doubt, and after the grain has stopped.
+        For a grain and its children, this is False while the lease is expired or in doubt, and after deactivation.
         """
 
     # --- the current message
@@ -83,27 +81,26 @@ class Context(Protocol):
 
     @property
     def headers(self) -> Headers:
-        """Headers of the message; empty if there are none. Another message may be sent with them."""
+        """The headers of the current message, or an empty mapping. You can pass them on with another message."""
 
     @property
     def sender(self) -> Sender:
-        """Sender of the message: a PID (send the answer to it), a ReplyTo (call `reply` once), or None.
+        """The sender of the current message: a PID (send it the response), a `ReplyTo` (call `reply` once), or None.
 
-        A turn that has read this property may end without a response, and answer later. So read it only if you will
-        answer.
+        A turn that reads this property may end without a response and reply later. Read it only if you will reply.
         """
 
     def respond(self, message: object, headers: Headers | None = None) -> None:
-        """Answer the current message. Only the first answer counts. Without a sender nothing happens."""
+        """Respond to the current message. The first response wins. Does nothing if there is no sender."""
 
     def forward(self, target: PID) -> None:
-        """Send the current message to `target`, which answers the original sender.
+        """Send the current message to `target`, which responds to the original sender.
 
-        Does nothing for `Started`, `Stopping`, `Stopped` and `Restarting`: `target` would take them for its own.
+        Does nothing for `Started`, `Stopping`, `Stopped` and `Restarting`, which `target` would mistake for its own.
         """
 
     def capture(self) -> CapturedContext:
-        """Keep message, sender and headers for a later turn."""
+        """Save the current message, sender and headers for a later turn."""
 
     def apply(self, captured: CapturedContext) -> None:
         """Make a captured message the current one for the rest of this turn."""
@@ -114,48 +111,46 @@ class Context(Protocol):
         """Spawn a child with a generated name."""
 
     def spawn_named(self, props: Props, name: str) -> PID:
-        """Spawn a child with this name. Raises NameTakenError while another actor has it."""
+        """Spawn a child with this name. Raises `NameTakenError` if another actor has it."""
 
     def spawn_prefix(self, props: Props, prefix: str) -> PID:
-        """Spawn a child whose generated name begins with `prefix`."""
+        """Spawn a child whose generated name starts with `prefix`."""
 
     def send(self, target: PID | ReplyTo, message: object, headers: Headers | None = None) -> None:
-        """Send a message. Does not wait, and asks for no answer."""
+        """Send a message without waiting for a response."""
 
     def send_wait(self, target: PID, message: object, *, timeout: float | None = None) -> Coroutine[Any, Any, None]:
-        """Send a message. If the mailbox is full and lets senders wait, wait for room."""
+        """Send a message. If the mailbox is full and has `Overflow.WAIT`, wait until it has capacity."""
 
     def request(self, target: PID, message: object, headers: Headers | None = None) -> None:
-        """Send a message with this actor as the sender: the answer comes as a message.
+        """Send a message with this actor as the sender. The response arrives as a message.
 
-        No answer comes if the handler fails or the answer cannot be sent. `request_async` raises an error then.
+        No response arrives if the handler fails or its response cannot be sent. Use `request_async` to get an error.
         """
 
     def request_future(
         self, target: PID, message: object, timeout: float | None = None, *, headers: Headers | None = None
     ) -> Future:
-        """Send a request; await the future when the answer is needed."""
+        """Send a request now, and return a future of its response."""
 
     def request_async(
         self, target: PID, message: object, timeout: float | None = None, *, headers: Headers | None = None
     ) -> Coroutine[Any, Any, Any]:
-        """Send a request and wait for the answer. This turn does not end meanwhile: see `reenter_after`."""
+        """Send a request and await the response. The actor handles no other message until then: see `reenter_after`."""
 
     def reenter_after(self, awaitable: Awaitable[Any], callback: Callable[[asyncio.Future[Any]], Any]) -> None:
-        """Run `callback` in a later turn, when `awaitable` is done.
+        """Run `callback` in a later turn, when `awaitable` is done. The actor handles other messages until then.
 
-        The current turn ends meanwhile, and other messages are handled.
-
-        `callback` gets the finished future. In its turn message, sender and headers are those of the current turn, and
-        its return value is the response, unless there was one before. It is not called if the actor stops or restarts
-        first. A coroutine is run in a Task, which is cancelled then.
+        `callback` gets the finished future, and sees the message, sender and headers of the current turn. Its return
+        value is the response, unless one was already sent. If the actor stops or restarts first, `callback` is not
+        called, and a coroutine that was passed as `awaitable` is cancelled.
         """
 
     def stop(self, target: PID) -> None:
-        """Stop an actor after its current turn, before the messages that wait for it."""
+        """Stop an actor after its current turn, ahead of its queued messages."""
 
     def poison(self, target: PID) -> None:
-        """Stop an actor after the messages that wait for it now."""
+        """Stop an actor after the messages that are already queued."""
 
     async def stop_and_wait(self, target: PID, timeout: float | None = None) -> None:
         """Stop an actor, and wait until it has stopped."""
@@ -164,28 +159,28 @@ class Context(Protocol):
         """Poison an actor, and wait until it has stopped."""
 
     def watch(self, target: PID) -> None:
-        """Receive `Terminated` when that actor is gone. If it is gone already, `Terminated` comes at once."""
+        """Receive `Terminated` when `target` stops, or immediately if it does not exist."""
 
     def unwatch(self, target: PID) -> None:
-        """Don't receive `Terminated` for that actor any more."""
+        """Undo `watch`."""
 
     # --- time and state
 
     def set_receive_timeout(self, seconds: float) -> None:
-        """Receive `ReceiveTimeout` each time when no message has come for so long, until the timeout is cancelled.
+        """Receive `ReceiveTimeout` after every `seconds` without a message, until the timeout is cancelled.
 
-        Messages that are NotInfluenceReceiveTimeout don't count.
+        Messages that subclass `NotInfluenceReceiveTimeout` do not reset it.
         """
 
     def cancel_receive_timeout(self) -> None: ...
 
     @property
     def timers(self) -> Timers:
-        """Timers that send messages later. They end when this incarnation of the actor ends."""
+        """Timers for delayed messages. They are cancelled when the actor stops or restarts."""
 
     @property
     def cancellation(self) -> asyncio.Event:
-        """Event that is set when this incarnation of the actor ends: for work that runs outside of turns."""
+        """An event that is set when the actor stops or restarts. Use it to end background work."""
 
     def get(self, key: type[T]) -> T | None:
         """Return the value stored under this type with `set`, or None. A restart removes all values."""

@@ -1,7 +1,7 @@
-"""Dead letters: messages that no actor can take.
+"""Dead letters: messages that cannot be delivered.
 
-A dead letter is counted, published as a `DeadLetter` on the event stream, and logged (a few per interval only). If its
-sender waits for an answer, it gets one: a request fails with NotHereError, an actor gets a `DeadLetterResponse`.
+A dead letter is counted, published as a `DeadLetter` event, and logged with a rate limit. A request fails with
+`NotHereError`, and an actor that sent the message gets a `DeadLetterResponse`.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _log = get_logger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class DeadLetter:
-    """Event: `message` could not be delivered to `target`."""
+    """An event: `message` could not be delivered to `target`."""
 
     target: PID
     message: object
@@ -35,7 +35,7 @@ class DeadLetter:
 
 @dataclass(frozen=True, slots=True)
 class DeadLetterResponse:
-    """Answer to an actor whose message could not be delivered."""
+    """The response to an actor whose message could not be delivered."""
 
     target: PID
 
@@ -50,7 +50,7 @@ class DeadLetters:
         self._throttle = LogThrottle(config.dead_letter_log_count_max, config.dead_letter_log_interval_s)
 
     def process_for(self, pid: PID) -> Process:
-        """Return a process that takes messages for the missing `pid`."""
+        """Return a stand-in process for a PID that does not exist."""
         return DeadLetterProcess(self, pid)
 
     def add(
@@ -61,13 +61,13 @@ class DeadLetters:
         headers: Headers | None = None,
         error: DbgrainsError | None = None,
     ) -> None:
-        """Handle one dead letter. A waiting sender gets `error`, or NotHereError if it is None."""
+        """Handle one dead letter. A waiting caller gets `error`, which defaults to `NotHereError`."""
         self.count += 1
         self._log(target, message, error)
         if OWN_MESSAGE_HEADER in (headers or ()) and not isinstance(sender, ReplyTo):
             about = {"target": str(target), "help": "a one-way call to itself would reach its next activation"}
-            self._system.summary.warning("message of a grain to itself is lost", about, type=type(message).__name__)
-        if not isinstance(message, DeadLetter):  # a dead letter about a dead letter would never end
+            self._system.summary.warning("message from a grain to itself was lost", about, type=type(message).__name__)
+        if not isinstance(message, DeadLetter):  # avoid infinite recursion
             self._system.event_stream.publish(DeadLetter(target, copied(message), sender, headers))
         if isinstance(sender, ReplyTo):
             sender.fail(error if error is not None else NotHereError(f"no actor {target}; nothing was run"))
@@ -85,7 +85,7 @@ class DeadLetters:
 
 
 class DeadLetterProcess(Process):
-    """Process of an actor that does not exist: its messages become dead letters."""
+    """The stand-in for an actor that does not exist. Its messages become dead letters."""
 
     __slots__ = ("_dead_letters", "_pid")
 
@@ -110,7 +110,7 @@ class DeadLetterProcess(Process):
 
 
 def no_actor(target: PID, *, is_passed_on: bool) -> NotHereError:
-    """The error for a `DeadLetterResponse`. `is_passed_on`: a turn has run, so the request must not be sent again."""
+    """The error for a `DeadLetterResponse`. If `is_passed_on`, a turn has run, so the request must not be retried."""
     if not is_passed_on:
         return NotHereError(f"no actor {target}; nothing was run")
     error = NotHereError(f"the request has run, and was passed on to {target}, where no actor is", outcome=Outcome.RAN)

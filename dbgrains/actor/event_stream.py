@@ -1,8 +1,8 @@
-"""EventStream: publishes events of a system (dead letters, changes of the topology, ...) to subscribed handlers.
+"""Publishes a system's events, such as dead letters and topology changes, to in-process subscribers.
 
-Handlers are called in the step of the publisher, in the order of subscription. An exception of a handler is logged, and
-does not reach the publisher. An async handler gets its events one by one from its own bounded queue: see `callback`.
-Each handler and actor gets a copy: also a plain function may keep an event, or return a coroutine that sees it later.
+Handlers are called synchronously, in subscription order. Their exceptions are logged, and do not reach the publisher.
+An async handler has its own bounded queue (`callback.py`). Every subscriber gets a copy of the event, because even a
+plain function may keep it.
 """
 
 from __future__ import annotations
@@ -30,11 +30,11 @@ _log = get_logger(__name__)
 E = TypeVar("E")
 
 CLOSE_GRACE_S: Final = 0.5
-"""Time for the events that wait at the end, and then for cancelled handlers to end."""
+"""How long shutdown waits for queued events, and then again for cancelled handlers."""
 
 
 class Subscription(Generic[E]):
-    """Subscription of one handler. `unsubscribe` ends it."""
+    """The subscription of one handler."""
 
     __slots__ = ("_callback", "_cell", "_events", "_handler", "_stream", "_where")
 
@@ -59,11 +59,11 @@ class Subscription(Generic[E]):
 
     @property
     def dropped(self) -> int:
-        """Events that were dropped because the async handler was too slow."""
+        """The number of events that were dropped because the async handler was too slow."""
         return 0 if self._callback is None else self._callback.dropped
 
     def unsubscribe(self) -> None:
-        """End the subscription, and drop the events that wait for an async handler. A second call does nothing."""
+        """End the subscription, and drop the events that are queued for an async handler. Idempotent."""
         self._stream._forget(self)
         if self._callback is not None:
             self._callback.forget_waiting()
@@ -97,7 +97,7 @@ class Subscription(Generic[E]):
 
 
 def _depends_only_on_class(events: Any) -> bool:
-    """False if `isinstance` looks at each event, as for a Protocol: one event of a class may fit, and the next not."""
+    """False if `isinstance` can differ between instances of one class, as it can for a Protocol."""
     if parts := events if isinstance(events, tuple) else get_args(events):
         return all(map(_depends_only_on_class, parts))
     check: Any = type(events).__instancecheck__
@@ -121,10 +121,9 @@ class EventStream:
         where: Callable[[E], bool] | None = None,
         queue_max: int = QUEUE_MAX,
     ) -> Subscription[E]:
-        """Call `handler` (a `def`, an `async def`, or an actor's PID) for events of these types and their subclasses.
+        """Deliver events of these types and their subclasses to `handler`: a `def`, an `async def` or an actor's PID.
 
-        `where(event)` returns False for events that the handler must not get. `queue_max` bounds what waits for an
-        async handler.
+        `where` filters the events. `queue_max` limits the queue of an async handler.
         """
         try:
             isinstance(None, events)
@@ -150,11 +149,11 @@ class EventStream:
         if takers is None:
             takers = self._by_type[kind] = tuple(s for s in self._subscriptions if s._takes(event))
         for subscription in takers:
-            if subscription in self._subscriptions:  # an earlier handler may have ended it
+            if subscription in self._subscriptions:  # an earlier handler may have unsubscribed it
                 subscription._publish(event)
 
     async def close(self) -> None:
-        """Remove all subscriptions. Async handlers get a short time for their last events, and are cancelled then."""
+        """Remove all subscriptions. Async handlers get a short grace period, and are then cancelled."""
         callbacks = [one._callback for one in self._subscriptions if one._callback is not None]
         self._subscriptions.clear()
         self._by_type.clear()

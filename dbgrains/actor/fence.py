@@ -1,14 +1,14 @@
-"""Gate: the permission of an activation to act, which it has while its lease is valid.
+"""Gate: the fence that stops an activation's effects when its lease expires.
 
-The permission is one number. A turn starts, a reply leaves and a fenced write is sent only while `clock.boottime() <
-gate.valid_until`. The owner of the lease sets the number: to a later time with each renewal, to `NEVER` when the lease
-is lost. An actor without a gate needs no lease, and may always act.
+The gate is *open* while `clock.boottime() < gate.valid_until`, and *shut* otherwise. A turn starts, a reply leaves and
+a fenced write is sent only while it is open. The lease holder advances `valid_until` with each renewal, and sets it to
+`NEVER` when the lease is lost. An actor without a gate needs no lease.
 
-The clock is read for each comparison. So if a process was stopped for a minute, it finds the gate shut at the first
-instruction after that, before any timer can run.
+Every check reads the clock. A timer would not be enough: a process that was paused for a minute could run a turn before
+the timer fired, while another member already hosts the grain.
 
-Messages wait while the gate is shut, because it usually opens soon. When that is not known, `refuse_requests` has
-requests refused instead, so that their callers can go to another member.
+Messages stay queued while the gate is shut, because a renewal usually follows soon. When that is in doubt,
+`refuse_requests` rejects requests instead, so that their callers can retry on another member.
 """
 
 from __future__ import annotations
@@ -27,20 +27,20 @@ NEVER: Final = float("-inf")
 
 
 class Parked(Protocol):
-    """Cell that waits until the gate opens."""
+    """A cell that waits for the gate to open."""
 
     def gate_opened(self) -> None:
-        """Schedule the work that waited. Called when the gate opens."""
+        """Resume the waiting work."""
 
     def refuse_requests(self) -> None:
-        """Refuse the requests that wait. Called when the gate will not open soon."""
+        """Reject the queued requests, because the gate will not open soon."""
 
 
 class Gate:
-    """Gate that is open until `valid_until`, in `Clock.boottime` seconds.
+    """A lease fence. It is open until `valid_until`, in `Clock.boottime` seconds.
 
-    A lease may have a second, `lenient` gate, for actors that go on for a while when it is not known whether the lease
-    is valid. `origin` is the strict gate of both: it tells on which lease an actor depends.
+    A lease may also have a `lenient` gate, for kinds that prefer availability and keep running for a while when the
+    lease is in doubt. For both gates, `origin` is the strict one, which identifies the lease.
     """
 
     __slots__ = ("_parked", "boottime", "lenient", "opened_at", "origin", "refusal", "valid_until")
@@ -51,11 +51,11 @@ class Gate:
         self.boottime = boottime
         self.valid_until = valid_until
         self.opened_at = NEVER
-        """The last time at which `extend` opened the gate after it had been shut."""
+        """When `extend` last reopened the gate."""
         self.origin: Gate = self if origin is None else origin
         self.lenient: Gate | None = None
         self.refusal: Callable[[], DbgrainsError] | None = None
-        """Error for requests that arrive while the gate is shut; None: requests wait."""
+        """Creates the error for requests that arrive while the gate is shut. If None, they are queued."""
         self._parked: dict[int, Parked] = {}
 
     @property
@@ -63,7 +63,7 @@ class Gate:
         return self.boottime() < self.valid_until
 
     def extend(self, valid_until: float) -> None:
-        """Set a new end. If that opens the gate, the cells that wait go on."""
+        """Set a new expiry time. If that opens the gate, parked cells resume."""
         if self.valid_until <= (now := self.boottime()) < valid_until:
             self.opened_at = now
         self.valid_until = valid_until
@@ -75,13 +75,13 @@ class Gate:
                 cell.gate_opened()
 
     def refuse_requests(self, refusal: Callable[[], DbgrainsError]) -> None:
-        """Refuse requests with this error, until the gate opens or `queue_requests` is called."""
+        """Reject requests with this error until the gate opens or `queue_requests` is called."""
         self.refusal = refusal
         for cell in list(self._parked.values()):
             cell.refuse_requests()
 
     def queue_requests(self) -> None:
-        """Let requests wait again, because it will soon be known whether the gate opens."""
+        """Queue requests again, because the fate of the lease will be known soon."""
         self.refusal = None
 
     def shut(self) -> None:
@@ -89,11 +89,11 @@ class Gate:
         self.valid_until = NEVER
 
     def park(self, cell: Parked) -> None:
-        """Call `cell.gate_opened` when the gate opens next. A second call for the same cell does nothing."""
+        """Call `cell.gate_opened` when the gate next opens. Idempotent."""
         self._parked[id(cell)] = cell
 
     def forget(self, cell: Parked) -> None:
-        """Stop waiting with `cell`, because it has stopped or has another gate."""
+        """Undo `park`, because the cell has stopped or has another gate."""
         self._parked.pop(id(cell), None)
 
     def __repr__(self) -> str:
@@ -101,10 +101,10 @@ class Gate:
 
 
 class GatedHeaders(dict[str, str]):
-    """Headers, often none, of a message that leaves the process and whose sender has a gate.
+    """Headers that also reference the sending cell, so that its lease can be checked again.
 
-    The gate is checked when the message is sent. But the message may have to wait after that: until its grain is found,
-    or for a connection. So the gate is checked again when the message leaves, with `refusal`.
+    A message may wait for a location lookup or a connection after `send` has checked the lease. `refusal` repeats the
+    check just before the message leaves the process.
     """
 
     __slots__ = ("cell",)
@@ -112,7 +112,6 @@ class GatedHeaders(dict[str, str]):
 
     @classmethod
     def of(cls, cell: Cell, headers: Headers | None) -> GatedHeaders:
-        """Return `headers` for a message from `cell`."""
         made = cls(headers) if headers else cls()
         made.cell = cell
         return made
@@ -123,17 +122,17 @@ def with_header(headers: Headers | None, name: str, value: str) -> Headers:
 
 
 def with_headers(headers: Headers | None, added: Headers) -> Headers:
-    """Return `headers` with more of them. The result has the gate that `headers` has, even when they are empty."""
+    """Return `headers` plus `added`. `GatedHeaders` keep their cell, even when they are empty."""
     return with_gate_of(headers, {**(headers or {}), **added})
 
 
 def with_gate_of(old: Headers | None, new: Headers) -> Headers:
-    """Return `new`, with the gate of `old` if that has one."""
+    """Return `new`, fenced by the same cell as `old` if `old` is fenced."""
     return GatedHeaders.of(old.cell, new) if type(old) is GatedHeaders else new
 
 
 def refusal(headers: Headers | None) -> FencedError | None:
-    """Return the error for a message that may not leave any more; None: it may leave."""
+    """Return an error if the sender of a message with these headers no longer has a valid lease."""
     if type(headers) is GatedHeaders:
         try:
             headers.cell.check_gate()

@@ -1,11 +1,11 @@
-"""Messages that the system sends to actors, and messages that control actors.
+"""Lifecycle messages, and the system messages that control actors.
 
 Lifecycle messages arrive in `receive` like any other message:
 
 - Started comes first.
-- Stopping comes when a stop begins, if the actor may still act. Its children still run.
-- Stopped comes last.
 - Restarting comes before a failed actor is replaced.
+- Stopping comes when a stop starts, if the lease is valid. The children are still running.
+- Stopped comes last.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from dbgrains.actor.pid import PID
 
 
 class Lifecycle:
-    """Base class of messages about the actor's own lifecycle."""
+    """The base class of messages about the actor's own lifecycle."""
 
     __slots__ = ()
 
@@ -26,34 +26,34 @@ class Lifecycle:
 
 
 class Started(Lifecycle):
-    """First message of an actor, and of each new instance after a restart."""
+    """The first message of an actor, and of each new instance after a restart."""
 
     __slots__ = ()
 
 
 class Stopping(Lifecycle):
-    """Sent when a stop begins: the last turn in which the actor may act. Its children still run.
+    """The last turn in which the actor may send and write. Its children are still running.
 
-    An actor whose grain has lost its lease does not get this message: see `Context.may_act`.
+    This message is skipped if the actor's grain has lost its lease: see `Context.may_act`.
     """
 
     __slots__ = ()
 
 
 class Stopped(Lifecycle):
-    """Last message, for cleaning up. The children have stopped, and the PID can't be reached any more."""
+    """The last message, for cleanup. The children have stopped, and the PID is no longer reachable."""
 
     __slots__ = ()
 
 
 class Restarting(Lifecycle):
-    """Last message to an instance that failed and will be replaced."""
+    """The last message to a failed instance that will be replaced."""
 
     __slots__ = ()
 
 
 class ReceiveTimeout(Lifecycle):
-    """Sent when no message that counts has arrived for the time set with `context.set_receive_timeout`."""
+    """Sent when the actor has been idle for the time set with `context.set_receive_timeout`."""
 
     __slots__ = ()
 
@@ -62,13 +62,13 @@ STARTS_AND_ENDS = (Started, Stopping, Stopped, Restarting)
 
 
 class NotInfluenceReceiveTimeout:
-    """Base class or mixin for messages that do not restart the receive timeout."""
+    """A base class or mixin for messages that do not reset the receive timeout."""
 
     __slots__ = ()
 
 
 class PoisonPill:
-    """User message that stops the actor after all messages that were queued before it."""
+    """A user message that stops the actor after all messages that were queued before it."""
 
     __slots__ = ()
 
@@ -77,7 +77,7 @@ class PoisonPill:
 
 
 class TerminatedWhy(Enum):
-    """Reason why a watched actor is gone."""
+    """Why a watched actor has terminated."""
 
     STOPPED = "stopped"
     """The actor stopped."""
@@ -86,12 +86,12 @@ class TerminatedWhy(Enum):
     """The actor did not exist when the watch arrived."""
 
     ADDRESS_TERMINATED = "address_terminated"
-    """The member of the actor left, died or became unreachable. The actor may still run there."""
+    """The actor's member left, crashed or became unreachable. The actor may still be running there."""
 
 
 @dataclass(frozen=True, slots=True)
 class Terminated:
-    """Sent to watchers when a watched actor is gone."""
+    """Sent to the watchers of an actor that has terminated."""
 
     who: PID
     why: TerminatedWhy = TerminatedWhy.STOPPED
@@ -107,18 +107,18 @@ POISON_PILL = PoisonPill()
 
 @dataclass(frozen=True, slots=True)
 class Stop:
-    """System message: stop now, before the user messages that still wait (they become dead letters)."""
+    """System message: stop after the current turn. Queued user messages become dead letters."""
 
 
 @dataclass(frozen=True, slots=True)
 class Watch:
-    """System message: send `Terminated` to `watcher` when the receiver is gone."""
+    """System message: send `Terminated` to `watcher` when the receiver stops."""
 
     watcher: PID
 
 
 @dataclass(frozen=True, slots=True)
 class Unwatch:
-    """System message: do not send `Terminated` to `watcher` any more."""
+    """System message: undo a `Watch`."""
 
     watcher: PID

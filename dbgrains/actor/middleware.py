@@ -1,6 +1,6 @@
-"""Middleware: functions around receiving, sending and spawning.
+"""Builds the middleware chains around receiving, sending and spawning. An actor without middleware has no chain.
 
-A middleware gets the operation and `next`, which carries it out:
+A middleware gets the operation's arguments and `next`, which performs the operation:
 
     def count(context, next):                       async def timed(context, next):
         received.inc()                                  with histogram.time():
@@ -8,14 +8,12 @@ A middleware gets the operation and `next`, which carries it out:
 
 Receive middleware is a plain `def` or an `async def`:
 
-- An `async def` always gets an awaitable `next`.
-- A plain `def` gets what the actor returns: the response if the actor cannot wait, otherwise an awaitable that the
+- In an `async def`, `next` always returns an awaitable.
+- In a plain `def`, `next` returns the response if the actor cannot wait. Otherwise it returns an awaitable, which the
   middleware must return.
 
-So an actor that cannot wait stays fast with plain middleware, but not with an `async def` that awaits. Middleware of
-sending and spawning is always plain, because these never wait.
-
-This module builds the chains. An actor without middleware has no chain.
+Plain middleware therefore keeps an actor on the inline fast path, and an `async def` that awaits does not. Sender and
+spawn middleware is always plain, because those operations never wait.
 """
 
 from __future__ import annotations
@@ -47,9 +45,9 @@ T = TypeVar("T")
 def compose_receive(
     middleware: Sequence[ReceiveMiddleware], receive: Receive, handling: Handling
 ) -> tuple[Receive, Handling]:
-    """Return `receive` inside all of `middleware`, the first outermost, and how turns of the result are run.
+    """Wrap `receive` in `middleware`, the first outermost. Returns the chain and its handler type.
 
-    With middleware that is either PLAIN (a call returns the response) or MAY_WAIT.
+    If there is any middleware, the type is PLAIN or MAY_WAIT.
     """
     if not middleware:
         return receive, handling
@@ -79,9 +77,9 @@ def _wrap(layer: ReceiveMiddleware, inner: Receive, handling: Handling) -> tuple
 
 
 def _checked(layer: ReceiveMiddleware, inner: Receive) -> Receive:
-    """Return `inner` inside `layer`. A message fails if the layer calls `next` and drops the result.
+    """Wrap `inner` in `layer`, and fail the message if the layer calls `next` but drops the result.
 
-    The function is a plain `def`, so that an outer plain layer gets the errors and answers of this one directly.
+    The wrapper is a plain `def`, so that an outer plain layer gets this layer's responses and exceptions directly.
     """
 
     def checked(context: Context) -> object:
@@ -95,7 +93,7 @@ def _checked(layer: ReceiveMiddleware, inner: Receive) -> Receive:
         result = layer(context, following)
         if iscoroutine(result) and turns == [result]:  # the layer has returned what `next` gave it
             return result
-        if not iscoroutine(result) and not turns:  # it has answered by itself
+        if not iscoroutine(result) and not turns:  # the layer has responded itself
             return result
         return _await_and_check(context, layer, result, turns)
 
@@ -105,7 +103,7 @@ def _checked(layer: ReceiveMiddleware, inner: Receive) -> Receive:
 async def _await_and_check(
     context: Context, layer: ReceiveMiddleware, result: Any, turns: list[Coroutine[Any, Any, object]]
 ) -> object:
-    """Await what a layer has returned. Raises TypeError if it has dropped one of the `turns` that `next` gave it."""
+    """Await a layer's result. Raises TypeError if the layer has dropped one of the coroutines from `next`."""
     try:
         if isawaitable(result):
             result = await result
@@ -117,7 +115,7 @@ async def _await_and_check(
         raise
     for turn in turns:
         if getcoroutinestate(turn) == CORO_CREATED:
-            await asyncio.sleep(0)  # the layer may have made a task of it
+            await asyncio.sleep(0)  # the layer may have wrapped it in a task
         if getcoroutinestate(turn) == CORO_CREATED:
             turn.close()
             raise TypeError(f"receive middleware {layer!r} must return or await what `next` returns")
@@ -158,10 +156,7 @@ def _finished(receive: Receive) -> Receive:
 
 
 def compose(middleware: Sequence[Callable[..., T]], innermost: Callable[..., T]) -> Callable[..., T]:
-    """Return `innermost` inside all of `middleware`, the first outermost. Each gets the next one as its last argument.
-
-    Used for sending and spawning, which never wait. Without middleware the result is `innermost` itself.
-    """
+    """Wrap `innermost` in sender or spawn middleware, the first outermost. Each gets `next` as its last argument."""
     return reduce(_around, reversed(middleware), innermost)
 
 
@@ -170,7 +165,7 @@ def _around(inner: Callable[..., T], layer: Callable[..., T]) -> Callable[..., T
 
 
 def compose_decorators(decorators: Sequence[ContextDecorator]) -> ContextDecorator | None:
-    """Return all of `decorators` as one, the first outermost; None if there are none."""
+    """Combine `decorators` into one, the first outermost. Returns None if there are none."""
     if not decorators:
         return None
     if len(decorators) == 1:

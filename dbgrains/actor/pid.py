@@ -6,16 +6,16 @@ from dataclasses import dataclass
 from typing import Final
 
 LOCAL_ADDRESS: Final = "local"
-"""Address in the PIDs of a system without remoting. A remote replaces it when a PID leaves the process."""
+"""The address in the PIDs of a system without remoting. It is replaced when a PID is sent to another process."""
 
 
 @dataclass(frozen=True, slots=True)
 class PID:
-    """Address of one actor: a process, and the id of the actor in it.
+    """The address of one actor: a process, and the actor's ID in that process.
 
-    `address` is host:port, `client:<id>` for a process without an inbound port, or `LOCAL_ADDRESS`. `member_id` names
-    the incarnation of that process, if it is known. A new process on the same port refuses messages for an earlier
-    incarnation. A PID written by hand has no member id.
+    `address` is host:port, `client:<id>` for a process without an inbound port, or `LOCAL_ADDRESS`. `member_id`
+    identifies the incarnation of the process, so that a new process on the same port rejects messages for its
+    predecessor. It is empty in a PID that you construct yourself.
     """
 
     address: str

@@ -1,8 +1,8 @@
-"""Base classes of everything that takes messages, and of everything that takes answers.
+"""The interfaces for receiving messages and receiving responses.
 
-A `Process` takes messages: the cell of an actor, a future, a router, a proxy for a remote actor. A `ReplyTo` takes the
-answer to one request: a local future, or a request that came from another process. A sender is a PID (the answer is
-sent as a message), a ReplyTo (the answer is given directly), or None.
+A `Process` receives messages: an actor's cell, a future, a router, or a proxy for a remote actor. A `ReplyTo` receives
+the response to one request. The sender of a message is a PID (the response is sent as a message), a `ReplyTo` (the
+response is handed over directly), or None.
 """
 
 from __future__ import annotations
@@ -18,129 +18,131 @@ from dbgrains.errors import ActorFailedError, DbgrainsError, Outcome, RequestTim
 Headers: TypeAlias = Mapping[str, str]
 
 CHAIN_HEADER: Final = "dbgrains-chain"
-"""The header with the call chain, by which `grains.turns` finds cycles."""
+"""Carries the call chain for deadlock detection. See `activation/call_chain.py`."""
 
 
 OWN_MESSAGE_HEADER: Final = "dbgrains-own-message"
-"""Marks a message that a grain has sent to itself, with one of the next two values. Timers don't set it."""
+"""Marks a message from a grain to itself, as `FOLLOW_UP` or `SELF_LOOP`. Timers do not set it."""
 
 FOLLOW_UP: Final = "first"
-"""The grain sent it while it handled a call or message of another sender."""
+"""Sent while the grain was handling another sender's message."""
 
 SELF_LOOP: Final = "later"
-"""The grain sent it while it handled one of its own, as a loop does."""
+"""Sent while the grain was handling a message from itself."""
 
 ABANDONED: Final = float("-inf")
-"""`waits_until` of a caller that does not wait any more."""
+"""The `waits_until` of a caller that was cancelled or has timed out."""
 
 
 class Keeper(Protocol):
-    """An actor that has kept a sender."""
+    """An actor that has kept a sender in order to reply later."""
 
     @property
     def cancellation(self) -> asyncio.Event:
-        """Event that is set when the actor stops or restarts."""
+        """Set when the actor stops or restarts."""
         ...
 
 
 class ReplyTo:
-    """Takes the answer to one request. The first `reply` or `fail` counts, later ones are ignored.
+    """Receives the response to one request. The first `reply` or `fail` wins, and later ones are ignored.
 
-    Both never raise: they are called at the end of a turn, which must not fail because of its caller.
+    Neither method raises: a turn must not fail because of its caller.
     """
 
     __slots__ = ("__weakref__",)
 
     def reply(self, message: object, headers: Headers | None = None) -> None:
-        """Answer with `message`."""
+        """Complete the request with `message`."""
         raise NotImplementedError
 
     def fail(self, error: DbgrainsError) -> None:
-        """Answer with an error."""
+        """Complete the request with an error."""
         raise NotImplementedError
 
     def no_reply(self, error: Callable[[], DbgrainsError]) -> None:
-        """Called when the turn has ended well without an answer, and none will come.
+        """Called when the turn has succeeded without a response, and none will follow.
 
-        Fails with `error()`, unless the caller waits only for the end of the turn.
+        Fails the request with `error()`, unless the caller only waits for the turn to finish.
         """
         self.fail(error())
 
     def queued(self) -> None:
-        """Called when the request begins to wait for its turn. Nothing of it runs before `begins`."""
+        """Called when the request is queued. None of it runs before `begins`."""
 
     def begins(self) -> None:
-        """Called when the turn begins."""
+        """Called when the turn starts."""
 
     def waits_again(self) -> None:
-        """Called when the turn has to wait for others before anything of the request runs. `begins` comes again."""
+        """Called when the request must wait for other turns after all. None of it has run, and `begins` will follow."""
 
     def kept(self, by: Keeper | None) -> None:
-        """Called when the turn has ended well, and its handler has kept this sender: the answer may come later.
+        """Called after a successful turn whose handler has kept this sender to reply later.
 
-        `by` is None for an actor of another process.
+        `by` is None for a remote actor.
         """
 
     def for_next_receiver(self) -> ReplyTo:
-        """Return the sender for an actor to which the request is forwarded.
+        """Return the sender for a forwarded copy of the request.
 
-        That is this one if the first answer counts, and a new one if the caller waits for each receiver.
+        This is the same object if the first response wins, and a new one if the caller waits for every receiver.
         """
         return self
 
     def knows_key(self) -> None:
-        """Called when the receiver remembers the idempotency key itself: after an error the request may come again."""
+        """Called when the receiver deduplicates by idempotency key itself, so the request may be retried after an
+        error.
+        """
 
     def pid(self) -> PID:
-        """Return a PID to which other actors can send the answer."""
+        """Return a PID to which any actor can send the response."""
         raise NotImplementedError
 
     @property
     def repeatable(self) -> bool:
-        """True if the request is sent again even if it may have run."""
+        """True if the request is retried even when it may have run."""
         return False
 
     @property
     def grain(self) -> tuple[str, str] | None:
-        """Kind and identity, if a router has sent the request and can send it again; otherwise None."""
+        """The target's kind and identity if the cluster's dispatcher has sent the request and can retry it."""
         return None
 
     @property
     def abandoned(self) -> bool:
-        """True if the caller has given up: a turn for it need not start."""
+        """True if the caller no longer waits, so the turn can be skipped."""
         return False
 
     @property
     def is_answered(self) -> bool:
-        """True if an actor has run the request, and the caller has its answer or its error.
+        """True if an actor has run the request, and the caller has its result or error.
 
-        Other actors that got the same request still run it.
+        Other actors that received the same request still run it.
         """
         return False
 
     @property
     def hides_errors(self) -> bool:
-        """True if the caller may never hear of a `fail`, because the answer of another receiver counts."""
+        """True if a `fail` may never reach the caller, because another receiver's response wins."""
         return self.is_answered
 
     @property
     def keeps_order(self) -> bool:
-        """True if the request should fail rather than run after later ones of its caller."""
+        """True if the request should fail rather than run after later requests from the same caller."""
         return False
 
     def refuse_cycle(self, error: Callable[[], DbgrainsError]) -> bool:
-        """Called when the receiver is in a turn that waits for this request. Returns whether the request is refused.
+        """Called when the receiver's current turn is waiting for this request. Returns True if the request is rejected.
 
-        Fails with `error()`, unless the request can wait until the receiver has stopped waiting for it.
+        Fails with `error()`, unless the request can stay queued until that turn stops waiting.
         """
         self.fail(error())
         return True
 
     @property
     def waits_until(self) -> float | None:
-        """Time at which the caller gives up, in `Clock.now` time; `ABANDONED` if it has.
+        """The caller's deadline in `Clock.now` time, or `ABANDONED` if it no longer waits.
 
-        None: it waits without a limit, or has its answer.
+        None if the caller has no deadline or already has its response.
         """
         return None
 
@@ -149,8 +151,10 @@ Sender: TypeAlias = PID | ReplyTo | None
 
 
 def is_abandoned(sender: Sender, deadline: float | None, now: float) -> bool:
-    """True if a request need not begin: its caller doesn't wait any more. A plain message has no caller that could give
-    up; its deadline was for the wait for room."""
+    """True if a request can be skipped because its caller was cancelled or has timed out.
+
+    This is never true for a plain message, whose deadline only limits the wait for mailbox capacity.
+    """
     return (
         isinstance(sender, ReplyTo)
         and (sender.abandoned or (deadline is not None and deadline <= now))
@@ -159,31 +163,31 @@ def is_abandoned(sender: Sender, deadline: float | None, now: float) -> bool:
 
 
 def has_changed_nothing(error: BaseException) -> bool:
-    """True if the request that ended with `error` did not start, or its method asks for another attempt."""
+    """True if the request that failed with `error` did not start, or its method has asked for a retry."""
     if not isinstance(error, DbgrainsError):
         return False
     return error.outcome is Outcome.NOT_STARTED or (error.outcome is Outcome.RAN and error.retryable)
 
 
 def comes_from_a_turn(error: BaseException) -> bool:
-    """True if `error` is the result of a turn that has run, and so counts as the answer to its request."""
+    """True if `error` is the result of a turn that ran, and therefore counts as the response."""
     return isinstance(error, ActorFailedError) or (isinstance(error, DbgrainsError) and error.outcome is Outcome.RAN)
 
 
 def turn_not_reached(request: str, receiver: str) -> RequestTimeoutError:
-    """The error for a request whose deadline has passed while it waited for its turn. Caller and receiver use it."""
+    """The error for a request that timed out in the queue. The caller or the receiver may notice that first."""
     return RequestTimeoutError(
         f"{request} waited for its turn at {receiver} until its deadline; it did not start", outcome=Outcome.NOT_STARTED
     )
 
 
 class Process:
-    """Takes messages. Posting never waits."""
+    """A receiver of messages. Posting never blocks."""
 
     __slots__ = ()
 
     takes_encoded = False
-    """True if requests of other processes are posted to it as they were received, because it only passes them on."""
+    """True if remote requests are posted without being decoded, because this process only relays them."""
 
     def post_user(
         self,
@@ -192,31 +196,32 @@ class Process:
         headers: Headers | None = None,
         deadline: float | None = None,
     ) -> None:
-        """Take a user message. `deadline` is in `Clock.now` time: after it the turn need not start.
+        """Accept a user message. After `deadline`, in `Clock.now` time, its turn may be skipped.
 
-        If the message cannot be taken, `sender` gets an error (OverloadedError, NotHereError) if it is a ReplyTo;
-        otherwise the message becomes a dead letter. Never raises because of the receiver.
+        If the message is rejected, a `ReplyTo` sender gets an error such as `OverloadedError` or `NotHereError`. Any
+        other message becomes a dead letter. A failure of the receiver is never raised here.
         """
         raise NotImplementedError
 
     def right_for(self, message: object) -> Right | None:
-        """The right that a client of the cluster needs to send `message` here; None if it needs none.
+        """The permission that a cluster client needs to send `message` here, or None if it needs none.
 
-        Asked only where there is an `AccessPolicy`. Services that answer all clients, or have commands, override it.
+        Only used with an `AccessPolicy`. Services that are open to all clients, or that have commands, override it.
         """
         return Right(Action.CALL, EVERY_KIND)
 
     def post_system(self, message: object) -> None:
-        """Take a system message (stop, watch, failure, ...). It runs before user messages, and always fits."""
+        """Accept a system message such as Stop or Watch. It runs before user messages, and is never rejected."""
         raise NotImplementedError
 
 
 def passed_on(headers: Headers | None) -> Headers | None:
-    """Return what a new message may have of these headers, which may be those of the message that its sender handles.
+    """Copy user-supplied headers for a new message, without the internal ones.
 
-    The headers of dbgrains are about that one message: it has come by a topic, say, or must run once. A receiver would
-    take each message that has them for the same one. Only the chain of calls goes on. The result is a copy, because
-    the owner may change them for the next message. Only `GatedHeaders`, which dbgrains has made, stay the same object.
+    Users may pass on `context.headers`. Internal headers, such as a topic position or an idempotency key, identify one
+    message, so the receiver would treat the new message as a duplicate. Only the call chain is kept.
+
+    The result is a copy, because the user may mutate the original. `GatedHeaders` are internal, and need no copy.
     """
     if headers is None or (hasattr(type(headers), "cell") and all(map(goes_on, headers))):
         return headers

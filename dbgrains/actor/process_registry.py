@@ -1,7 +1,7 @@
-"""Registry: finds the process for a PID.
+"""Resolves a PID to its process.
 
-The system generates ids (`$1`, `$2`, ...), or the user chooses them. A namespace such as `@grain` lets another layer
-find the processes for all ids below it, without a registry entry for each.
+IDs are generated (`$1`, `$2`, ...) or chosen by the user. A namespace such as `@grain` lets another layer resolve all
+IDs under it, without a registry entry for each.
 """
 
 from __future__ import annotations
@@ -19,14 +19,14 @@ if TYPE_CHECKING:
     from dbgrains.actor.dead_letter import DeadLetters
 
 Finder: TypeAlias = Callable[[], Process | None]
-"""Returns the process of one id. Each call may return another process, or None."""
+"""Looks up the process for one ID. The result can change from call to call."""
 
 FinderOf: TypeAlias = Callable[[str], Finder | None]
-"""Returns a finder for the rest of an id; None if the id does not belong to the namespace (an actor's child)."""
+"""Returns a finder for the rest of an ID, or None if the namespace does not own it, as with a grain's child actor."""
 
 
 class ProcessRegistry:
-    """Processes of one system that can be reached by a PID."""
+    """The addressable processes of one system."""
 
     def __init__(self, dead_letters: DeadLetters) -> None:
         self._dead_letters = dead_letters
@@ -34,13 +34,13 @@ class ProcessRegistry:
         self._namespaces: dict[str, FinderOf] = {}
         self._last_id = 0
         self.address = LOCAL_ADDRESS
-        """Address of this system. PIDs with it, or with LOCAL_ADDRESS, are local."""
+        """This system's address. PIDs with this address or LOCAL_ADDRESS are local."""
         self.member_id = ""
-        """Member id in local PIDs; empty while there is no address."""
+        """The member ID in local PIDs. Empty while the system has no address."""
         self.member_ids: set[str] = set()
-        """Member ids that this process has had so far. A local PID may contain an earlier one."""
+        """Every member ID that this process has had. A local PID may contain an earlier one."""
         self.remote: Callable[[PID], Process] | None = None
-        """Returns the process for a PID of another process. Set by the remote layer."""
+        """Resolves a remote PID. The remote layer sets it."""
 
     def next_id(self) -> str:
         self._last_id += 1
@@ -53,20 +53,22 @@ class ProcessRegistry:
         return process
 
     def finder(self, id: str) -> Finder:
-        """Return a function that does `get(id)`, for frequent use. Valid until its namespace is removed."""
+        """Return a faster equivalent of `get(id)`. It is valid until its namespace is removed."""
         return self._finder_in_namespace(id) or partial(self.get if id.startswith("@") else self._processes.get, id)
 
     def add(self, id: str, process: Process) -> None:
         """Register `process`. Raises NameTakenError if the id is taken."""
         if id in self._processes:
-            raise NameTakenError(f"actor name {id!r} is taken by {self._processes[id]!r}; it is free once that stopped")
+            raise NameTakenError(
+                f"actor name {id!r} is taken by {self._processes[id]!r}; it is free once that actor has stopped"
+            )
         self._processes[id] = process
 
     def remove(self, id: str) -> None:
         self._processes.pop(id, None)
 
     def add_namespace(self, namespace: str, finder_of: FinderOf) -> None:
-        """Find ids `<namespace>/<rest>` with `finder_of(rest)()`. `namespace` begins with @."""
+        """Resolve IDs of the form `<namespace>/<rest>` with `finder_of(rest)()`. `namespace` starts with @."""
         if not namespace.startswith("@") or "/" in namespace:
             raise InvalidIdentityError(f"namespace: got {namespace!r}; expected a name that begins with @, without /")
         self._namespaces[namespace] = finder_of
@@ -82,14 +84,14 @@ class ProcessRegistry:
         return finder_of(rest) if finder_of is not None else None
 
     def is_local(self, pid: PID) -> bool:
-        """True if `pid` belongs to this process, in any of its spellings."""
+        """True if `pid` belongs to this process, under any of its addresses and member IDs."""
         address = pid.address
         return address == LOCAL_ADDRESS or (
             address == self.address and (not pid.member_id or pid.member_id in self.member_ids)
         )
 
     def resolve(self, pid: PID) -> Process:
-        """Return the process that takes messages for `pid`. If there is none, they become dead letters."""
+        """Return the process for `pid`, or a dead letter process if there is none."""
         process: Process | None
         if pid.address == LOCAL_ADDRESS and (process := self._processes.get(pid.id)) is not None:
             return process
@@ -109,7 +111,7 @@ class ProcessRegistry:
 
 
 def check_actor_name(name: object) -> str:
-    """Return `name` if a user may give it to an actor: the rules of identities, and no $ or @ at the beginning."""
+    """Validate a user's actor name. It follows the rules for identities, and must not start with $ or @."""
     checked = check_name("actor name", name)
     if checked[0] in "$@":
         raise InvalidIdentityError(

@@ -1,13 +1,13 @@
-"""Context propagation: a message brings the context of its sender, and whatever follows from it has that context too.
+"""Context propagation: carries the trace and the application's request context from a sender to the work that it
+causes.
 
-The context is a set of headers: the trace, and values of the application. Calls carry it to the methods of grains (see
-`activation.interceptor`). This module is for everything else that code leads to: messages that are no calls, those of
-topics and timers, callbacks, reminders, and the start of a grain.
+The context is a set of headers. Method calls carry it through `activation/interceptor.py`. This module covers
+everything else: plain messages, topic messages, timers, callbacks, reminders and activation.
 
-    carried    asks the propagators for the headers of the running code
-    run        runs a function with the context that a message came with
+    carried    collects the headers of the running code from the propagators
+    run        runs a function in the context that a message has brought
 
-An actor system without propagators has no `Propagation`, and pays nothing.
+A system without propagators has no `Propagation` object, and no overhead.
 """
 
 from __future__ import annotations
@@ -30,44 +30,47 @@ if TYPE_CHECKING:
 TRACE_NAMES: Final = frozenset({"traceparent", "tracestate"})
 
 W3C_NAMES: Final = TRACE_NAMES | {"baggage"}
-"""Values that are headers under their own names, because tools of other makers write and read them."""
+"""Standard headers, which keep their names so that third-party tools can read and write them."""
 
 PREFIX: Final = "context-"
-"""Begins the names of all other headers with values."""
+"""The prefix of all other context headers."""
 
 QUEUED_HEADER: Final = "dbgrains-queued"
-"""Time at which a message began to wait for its turn, in nanoseconds since 1970; only in traces that are recorded."""
+"""When the message was queued, in nanoseconds since the epoch. Only set in sampled traces."""
 
 
 SAMPLED_FLAGS: Final = frozenset("13579bdf")
-"""Last digits of a `traceparent` whose trace is recorded."""
+"""The possible last digits of a sampled `traceparent`."""
 
 CAUSE_HEADER: Final = "dbgrains-cause"
-"""The `traceparent` of the code that has asked for a call which comes much later, as that of a reminder does."""
+"""The `traceparent` of the code that has scheduled a much later call, such as a reminder."""
 
 UNTRACED_HEADER: Final = "dbgrains-untraced"
-"""Header that this process adds to a request whose sender does not trace: a trace may begin here. A sender that traces
-names each trace that is recorded. So without a name and without this header, the trace of a request is not recorded."""
+"""Added to a request whose sender has no tracing, so that a trace may start here.
+
+A sender with tracing sends a `traceparent` for every sampled trace. A request with neither header is therefore not
+sampled.
+"""
 
 UNTRACED: Final[Headers] = {UNTRACED_HEADER: "1"}
 
 
 def carried_headers(headers: Headers | None) -> Headers | None:
-    """Return the part of a message's headers that goes on to what follows from it; None when there is none."""
+    """Return the context headers among a message's headers, or None if there are none."""
     if not headers:
         return None
     return {name: text for name, text in headers.items() if name in W3C_NAMES or name.startswith(PREFIX)} or None
 
 
 def without_trace(headers: Headers | None) -> Headers | None:
-    """Return the part of carried headers for what happens again and again: it would make a trace without an end."""
+    """Return context headers without the trace, for recurring work, whose trace would never end."""
     if not headers:
         return None
     return {name: text for name, text in headers.items() if name not in TRACE_NAMES} or None
 
 
 def headers_for_later(headers: Headers | None) -> dict[str, str]:
-    """Return carried headers for a call that comes much later. It begins a trace of its own, linked to this one."""
+    """Return context headers for a much later call. It starts its own trace, with a link to the current one."""
     later = dict(without_trace(headers) or {})
     if headers and "traceparent" in headers:
         later[CAUSE_HEADER] = headers["traceparent"]
@@ -75,7 +78,7 @@ def headers_for_later(headers: Headers | None) -> dict[str, str]:
 
 
 def queued(headers: Headers) -> Headers:
-    """Return the headers of a message that begins to wait, with the time if its trace is recorded."""
+    """Add the current time to the headers of a message that is being queued, if its trace is sampled."""
     trace = headers.get("traceparent")
     if trace is None or trace[-1:] not in SAMPLED_FLAGS or QUEUED_HEADER in headers:
         return headers
@@ -84,45 +87,48 @@ def queued(headers: Headers) -> Headers:
 
 @runtime_checkable
 class Propagator(Protocol):
-    """Source and reader of some of these headers."""
+    """Injects and extracts one kind of context, such as a trace."""
 
     def carry(self, headers: Headers) -> Headers:
-        """Return `headers` with those of the running code."""
+        """Return `headers` plus the context of the running code."""
 
     def around_message(self, context: Any, method: str, headers: Headers) -> AbstractContextManager[object]:
-        """Return what to enter while code runs for a message that came with `headers`.
+        """Return a context manager to enter while a message with `headers` is handled.
 
-        `context` is that of the actor. `method` names the code: a hook or function, or else the message's type.
+        `context` is the actor's context. `method` is the name of the hook or function, or else the message type.
         """
 
     def around_step(self, context: Any, step: str) -> AbstractContextManager[object]:
-        """Return what to enter while dbgrains itself works for the running code, as in `save state`."""
+        """Return a context manager to enter during an internal operation, such as `save state`."""
 
 
 class Propagation:
-    """The propagators of one actor system. The first one is the outermost."""
+    """The propagators of one actor system. The first one is outermost."""
 
     def __init__(self, propagators: Sequence[Propagator]) -> None:
         self._propagators = tuple(propagators)
         self.traces = any(getattr(propagator, "traces", False) for propagator in propagators)
-        """True if a propagator lets requests name their trace."""
+        """True if a propagator adds trace headers to requests."""
 
     def carried(self) -> Headers | None:
-        """Return the headers for what follows from the running code."""
+        """Return the context headers of the running code."""
         headers: Headers = {}
         for propagator in self._propagators:
             headers = propagator.carry(headers)
         return headers or None
 
     def carried_recurring(self, context: Any) -> Headers | None:
-        """Return the headers for what happens again and again after the running code of `context`.
+        """Return the context headers for recurring work that the running code starts.
 
-        A trace would have no end. What a grain sets up when it starts belongs to no caller: it is for all who call.
+        The trace is omitted, as it would never end. Work that is started during activation gets no context at all,
+        because it serves every caller.
         """
         return None if getattr(context, "message", None) is STARTED else without_trace(self.carried())
 
     def run(self, context: Any, method: str, headers: Headers | None, function: Callable[[], Any]) -> Any:
-        """Return what `function` returns. If that is awaitable, the context lasts until it was awaited."""
+        """Call `function` in the context of `headers`. If it returns an awaitable, the context lasts until that is
+        done.
+        """
         with ExitStack() as stack:
             for propagator in self._propagators:
                 stack.enter_context(propagator.around_message(context, method, headers or {}))
@@ -133,19 +139,19 @@ class Propagation:
 
     @contextmanager
     def step(self, context: Any, step: str) -> Iterator[None]:
-        """Surround work that dbgrains itself does for the running code."""
+        """Wrap an internal operation."""
         with ExitStack() as stack:
             for propagator in self._propagators:
                 stack.enter_context(propagator.around_step(context, step))
             yield
 
     def resumed(self, context: Any, method: str, callback: Callable[[Any], Any]) -> Callable[[Any], Any]:
-        """Return `callback` with the context that the running code has now."""
+        """Bind `callback` to the current context."""
         headers = self.carried()
         return lambda argument: self.run(context, method, headers, lambda: callback(argument))
 
     def middleware(self, name: str = "") -> ReceiveMiddleware:
-        """Return receive middleware for actors that are no grains with methods. `name` is that of their function."""
+        """Return receive middleware that restores the context for plain actors. `name` overrides the message type."""
 
         def receive(context: Any, following: Callable[[Any], Any]) -> Any:
             message = context.message
@@ -157,7 +163,7 @@ class Propagation:
 
 
 def around_step(context: Any, step: str) -> AbstractContextManager[object]:
-    """Return what to enter while dbgrains itself works for an actor."""
+    """Return a context manager to enter during an internal operation of an actor."""
     propagation: Propagation | None = getattr(context.system, "propagation", None)
     return nullcontext() if propagation is None else propagation.step(context, step)
 

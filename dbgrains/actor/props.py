@@ -1,7 +1,7 @@
-"""Props: how an actor is created, and all its settings.
+"""Props: the recipe for an actor, with all its settings.
 
-Props are immutable. Each `with_...` method returns a changed copy, so a million actors can share one Props object.
-Whether the handler can wait (see `can_wait`) is found out once, and remembered here for all of them.
+Props are immutable, so any number of actors can share one object. Each `with_...` method returns a modified copy. Props
+also cache whether the handler can wait (`util/can_wait.py`).
 """
 
 from __future__ import annotations
@@ -30,35 +30,35 @@ if TYPE_CHECKING:
 
 @runtime_checkable
 class Actor(Protocol):
-    """Object with a method `receive`, which is a `def` or an `async def`. Its return value is the response."""
+    """An object with a `receive` method, either `def` or `async def`. Its return value is the response."""
 
     def receive(self, context: Any, /) -> Any: ...
 
 
 Receive: TypeAlias = Callable[["Context"], Any]
-"""Function that handles the current message of a context."""
+"""A function that handles the current message of a context."""
 
 ReceiveNext: TypeAlias = Callable[["Context"], Any]
 ReceiveMiddleware: TypeAlias = Callable[["Context", ReceiveNext], Any]
-"""Called for each message; `next(context)` runs the rest. `middleware` says when that must be awaited."""
+"""Called for each message. `next(context)` runs the rest of the chain; `middleware.py` explains when to await it."""
 
 SenderNext: TypeAlias = Callable[["SenderContext", "PID | ReplyTo", "Envelope"], None]
 SenderMiddleware: TypeAlias = Callable[["SenderContext", "PID | ReplyTo", "Envelope", SenderNext], None]
-"""Called for each message that a context sends; `next(context, target, envelope)` sends it. Never waits."""
+"""Called for each outgoing message. `next(context, target, envelope)` sends it. Must not be async."""
 
 SpawnNext: TypeAlias = Callable[["SpawnCall"], "PID"]
 SpawnMiddleware: TypeAlias = Callable[["SpawnCall", SpawnNext], "PID"]
-"""Called for each spawn; returns the PID. `next(spawn_call)` spawns, also with a changed `spawn_call`."""
+"""Called for each spawn, and returns the PID. `next(spawn_call)` spawns the actor, and accepts a modified call."""
 
 Spawner: TypeAlias = Callable[["SpawnCall"], "PID"]
-"""Function that spawns the actor. Routers use their own."""
+"""A function that spawns an actor. Routers have their own."""
 
 ContextDecorator: TypeAlias = Callable[["Context"], "Context"]
-"""Function that wraps the context which the actor gets. Called once per incarnation."""
+"""A function that wraps the actor's context. Called at each start and restart."""
 
 
 class SenderContext(Protocol):
-    """Sending side, as sender middleware sees it: an actor's context, or the root's."""
+    """The sending context that sender middleware gets: an actor's context or the root context."""
 
     @property
     def system(self) -> ActorSystem: ...
@@ -66,7 +66,7 @@ class SenderContext(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class SpawnCall:
-    """Arguments of one spawn: system, props, id and parent."""
+    """The arguments of one spawn."""
 
     system: ActorSystem
     props: Props
@@ -76,7 +76,7 @@ class SpawnCall:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Props:
-    """Settings of an actor. Create them with `from_producer` or `from_function`."""
+    """The settings of an actor. Create them with `from_producer` or `from_function`."""
 
     producer: Callable[..., Any]
     takes_context: bool = False
@@ -91,23 +91,22 @@ class Props:
     context_decorators: tuple[ContextDecorator, ...] = ()
     spawner: Spawner | None = None
     _always_resumes: bool = False
-    """The actor goes on after each failure, and no supervisor is asked. For actors that dbgrains makes itself."""
+    """Resume after every failure, without a supervisor. For internal actors."""
     _handlings: dict[CodeType, Handling] = field(default_factory=dict, repr=False)
 
     @classmethod
     def from_producer(cls, producer: Callable[..., Any]) -> Props:
-        """Return Props for actors that `producer` creates: a class, or a function that returns an actor.
+        """Return Props for actors created by `producer`: a class, or a function that returns an actor.
 
-        `producer` is called for each start and restart: without arguments, or with the context if it needs one
-        argument.
+        `producer` is called at each start and restart, with the context if it requires an argument.
         """
         return cls(producer, takes_context=_takes_context(producer))
 
     @classmethod
     def from_function(cls, function: Receive, *, messages_only: bool = False) -> Props:
-        """Return Props for an actor without state: `function` handles each message.
+        """Return Props for a stateless actor whose messages `function` handles.
 
-        `messages_only`: the function gets no lifecycle messages (Started, Stopping, Stopped, Restarting).
+        With `messages_only`, the function does not get Started, Stopping, Stopped and Restarting.
         """
         check_function("Props.from_function", function, "the context")
         if isinstance(function, type) and callable(getattr(function, "receive", None)):
@@ -122,38 +121,38 @@ class Props:
         return replace(self, producer=producer, takes_context=_takes_context(producer), _handlings={})
 
     def with_mailbox(self, factory: MailboxFactory, *, always: bool = False) -> Props:
-        """Choose the mailbox. `always`: every message passes through it, also while the actor is idle."""
+        """Set the mailbox. With `always`, every message goes through it, even while the actor is idle."""
         if not callable(factory):
             raise ConfigError(
-                f"Props.with_mailbox: got {factory!r:.80}; expected what makes a mailbox for each actor: a function "
+                f"Props.with_mailbox: got {factory!r:.80}; expected a mailbox factory: a function "
                 "without arguments, such as bounded(100)"
             )
         return replace(self, mailbox=factory, mailbox_always=always or isinstance(factory, SeesAll))
 
     def with_supervisor(self, strategy: SupervisorStrategy) -> Props:
-        """Choose the strategy for failures of the children of this actor."""
+        """Set the strategy for failures of this actor's children."""
         check_part("Props.with_supervisor", strategy, "handle_failure", "OneForOne()")
         return replace(self, supervisor=strategy)
 
     def with_guardian_supervisor(self, strategy: SupervisorStrategy) -> Props:
-        """Choose the strategy for failures of this actor if it has no parent."""
+        """Set the strategy for failures of this actor if it has no parent."""
         check_part("Props.with_guardian_supervisor", strategy, "handle_failure", "OneForOne()")
         return replace(self, guardian=strategy)
 
     def with_receive_middleware(self, *middleware: ReceiveMiddleware) -> Props:
-        """Adds; the first one is outermost."""
+        """Add middleware around `receive`. The first one is outermost."""
         for one in middleware:
             check_function("Props.with_receive_middleware", one, "(context, next)")
         return replace(self, receive_middleware=self.receive_middleware + middleware)
 
     def with_sender_middleware(self, *middleware: SenderMiddleware) -> Props:
-        """Adds; the first one is outermost."""
+        """Add middleware around outgoing messages. The first one is outermost."""
         for one in middleware:
             check_function("Props.with_sender_middleware", one, "(context, target, envelope, next)", may_wait=False)
         return replace(self, sender_middleware=self.sender_middleware + middleware)
 
     def with_spawn_middleware(self, *middleware: SpawnMiddleware) -> Props:
-        """Add middleware for the spawning of actors with these props. The first is outermost."""
+        """Add middleware around spawning actors with these props. The first one is outermost."""
         for one in middleware:
             check_function("Props.with_spawn_middleware", one, "(spawn_call, next)", may_wait=False)
         return replace(self, spawn_middleware=self.spawn_middleware + middleware)
@@ -165,15 +164,14 @@ class Props:
         return replace(self, context_decorators=self.context_decorators + decorators)
 
     def with_spawner(self, spawner: Spawner) -> Props:
-        """Have `spawner` spawn actors with these props. Routers use this."""
+        """Spawn actors with a custom function, as routers do."""
         return replace(self, spawner=spawner)
 
     def produce(self, context: Context) -> tuple[Any, Handling]:
-        """Create an actor, and say how its turns are run. TypeError if the producer returns an object that cannot
-        receive."""
+        """Create an actor, and return it with its handler type. Raises TypeError if it has no `receive` method."""
         actor = self.producer(context) if self.takes_context else self.producer()
         handling: Handling | None = getattr(type(actor), "__dbgrains_handling__", None)
-        if handling is not None:  # a class of dbgrains knows it
+        if handling is not None:  # internal actors declare it
             return actor, handling
         if not callable(getattr(actor, "receive", None)):
             raise TypeError(
@@ -183,11 +181,11 @@ class Props:
         return actor, self._handling_of(actor)
 
     def _handling_of(self, actor: Any) -> Handling:
-        """Find out how turns of `actor` are run, once per function."""
+        """Determine the handler type of `actor`, with a cache per function."""
         receive = actor.receive
         function = getattr(receive, "__func__", receive)
         if type(function) is not FunctionType or (function.__dict__ and not function.__dict__.keys() <= MARKS):
-            return handling_of(function)  # not only the code decides
+            return handling_of(function)  # its attributes matter too, so it cannot be cached by code
         # The key is the code: all closures of one `def` share it, so the dictionary stays small.
         code = function.__code__
         handling = self._handlings.get(code)
@@ -197,7 +195,7 @@ class Props:
 
 
 class FunctionActor:
-    """Actor that `Props.from_function` creates."""
+    """The actor that `Props.from_function` creates."""
 
     __slots__ = ("receive",)
 
@@ -206,7 +204,7 @@ class FunctionActor:
 
 
 def _takes_context(producer: Callable[..., Any]) -> bool:
-    """True if `producer` needs one argument. Raises ConfigError if it needs more, or cannot be called."""
+    """True if `producer` requires one argument. Raises `ConfigError` if it requires more, or is not callable."""
     if not callable(producer):
         raise ConfigError(f"Props.from_producer: got {producer!r:.80}; expected a class or a function")
     try:
@@ -225,7 +223,7 @@ def _takes_context(producer: Callable[..., Any]) -> bool:
 
 
 def _check_actor_class(cls: type) -> None:
-    """Raise ConfigError for a class whose objects could handle nothing. They may get their `receive` when made."""
+    """Catch common mistakes in an actor class. A missing `receive` is allowed, as the constructor may set it."""
     receive = getattr(cls, "receive", None)
     if receive is None:
         if hasattr(cls, "cluster_kind"):

@@ -1,14 +1,4 @@
-"""Parts that all turns share: the bits of a cell's `_status`, and helpers for coroutines.
-
-The state of a cell is one number, so that one comparison is enough for the common cases:
-
-    status <= ASYNC       idle. A turn can run in the step that posts the message
-    status <= MAY_WAIT    idle, but turns need a worker
-    larger                the actor runs or is scheduled, or waits for its start, its supervisor or its gate. The
-                          message is only queued
-
-`turns` contains the turns themselves.
-"""
+"""Wrappers around a `ReplyTo`, for requests whose response is not simply the result of one local turn."""
 
 from __future__ import annotations
 
@@ -26,37 +16,37 @@ if TYPE_CHECKING:
 
 
 class SharedRequest:
-    """State of a request that several turns handle, by `reenter_after` or `capture`. Together they give one answer."""
+    """A request that several turns handle, through `reenter_after` or `capture`. They give one response in total."""
 
     __slots__ = ("continuations", "is_answered", "is_kept")
 
     def __init__(self, *, is_answered: bool) -> None:
         self.is_answered = is_answered
         self.is_kept = False
-        """True if one of the turns has taken the sender, so that the answer may come after the last of them."""
+        """True if one of the turns has taken the sender, so the response may come after the last turn."""
         self.continuations = 0
-        """Turns that `reenter_after` has asked for, and that have not begun."""
+        """The number of `reenter_after` callbacks that have not started."""
 
 
 class GatedCell(Protocol):
-    """Part of a cell that `GatedReply` needs."""
+    """The part of a cell that `GatedReply` needs."""
 
     @property
     def may_act(self) -> bool:
-        """True if messages and replies may leave the actor now."""
+        """True if the actor may send messages and replies now."""
 
     def _fenced(self) -> DbgrainsError: ...
 
 
 class _WrappedReply(ReplyTo):
-    """Wraps another sender. A subclass may change the answer before it passes it on."""
+    """Delegates to another sender. Subclasses intercept the response."""
 
     __slots__ = ("sender",)
 
     sender: ReplyTo
 
     def __eq__(self, other: object) -> bool:
-        """Each `context.sender` is a new wrapper, and a program may look for it in a list or a dict."""
+        """Each read of `context.sender` creates a new wrapper, and users may look it up in a list or dict."""
         return type(other) is type(self) and other.sender == self.sender
 
     def __hash__(self) -> int:
@@ -69,7 +59,7 @@ class _WrappedReply(ReplyTo):
         self.sender.knows_key()
 
     def pid(self) -> PID:
-        self.sender.begins()  # so a dead letter that comes back by this PID doesn't say "not started"
+        self.sender.begins()  # a dead letter response to this PID must not say "not started"
         return self.sender.pid()
 
     @property
@@ -90,7 +80,7 @@ class _WrappedReply(ReplyTo):
 
 
 class GatedReply(_WrappedReply):
-    """Sender that a handler of a leased activation keeps to answer later. The gate is checked for the answer, too."""
+    """A sender that an activation has kept to reply later. The lease is checked again when it replies."""
 
     __slots__ = ("_cell",)
 
@@ -113,10 +103,10 @@ class GatedReply(_WrappedReply):
 
 
 class PassedOnReply(_WrappedReply):
-    """Sender of a request that an actor has forwarded, or taken from its context.
+    """The sender of a request that an actor has forwarded, or has read from its context.
 
-    A turn has run for it, and perhaps one of another receiver. So no error that it gets may say "not started", or ask
-    for another attempt: the call would be sent again.
+    At least one turn has run for this request. Errors that say "not started" or ask for a retry are therefore
+    rewritten, because the caller would retry and run that turn twice.
     """
 
     __slots__ = ("_actor", "_copy")
@@ -128,11 +118,11 @@ class PassedOnReply(_WrappedReply):
 
     @classmethod
     def of(cls, actor: str, sender: ReplyTo, copy: Callable[[object], object] = copied) -> PassedOnReply:
-        """Wrap `sender` only once: a request may be forwarded more often than Python can nest calls."""
+        """Wrap `sender` at most once. A long chain of forwards would otherwise exceed the recursion limit."""
         return sender if isinstance(sender, PassedOnReply) else cls(actor, sender, copy)
 
     def reply(self, message: object, headers: Headers | None = None) -> None:
-        self.sender.reply(self._copy(message), passed_on(headers))  # perhaps after the turn
+        self.sender.reply(self._copy(message), passed_on(headers))  # the handler may mutate it later
 
     def fail(self, error: DbgrainsError) -> None:
         self.sender.fail(self._after_turn(error.again() if isinstance(error, GrainError) else error))  # copies details
@@ -156,10 +146,10 @@ class PassedOnReply(_WrappedReply):
 
 
 class RemoteReply(_WrappedReply):
-    """Sender of a request to an actor of another process.
+    """The sender of a request to a remote actor.
 
-    That process can't know whether the caller will hear of a refusal. If it may not, the message is a dead letter here.
-    If it is not known whether it has run, that is a warning.
+    The remote process cannot know whether a rejection will reach the caller. If it might not, the message becomes a
+    dead letter here, or a warning is logged if its outcome is unknown.
     """
 
     __slots__ = ("_headers", "_message", "_system", "_target")
@@ -188,7 +178,7 @@ class RemoteReply(_WrappedReply):
 
 
 def actor_failed(what: str, error: BaseException) -> ActorFailedError:
-    """Return the error for the requester of a failed turn. Its cause is the original error."""
+    """The error for the caller of a failed turn, with the original exception as its cause."""
     type_name = type(error).__name__
     text = text_of(error)
     failed = ActorFailedError(f"{what} failed: {type_name}: {text}", type_name=type_name, text=text)

@@ -1,20 +1,18 @@
-"""Supervision: decides what happens to an actor that failed.
+"""Supervision: decides what happens to a failed actor. `lifecycle.py` carries out the decision.
 
-The failed actor is suspended: its messages wait. A strategy decides to
+A failed actor is suspended, and its messages stay queued. A strategy then chooses to:
 
-- resume it: go on with the next message,
+- resume it with the next message,
 - restart it with a new instance,
 - stop it, or
-- escalate: its parent counts as failed instead.
+- escalate, which fails its parent instead.
 
-The strategy comes from the parent. An actor without a parent has a guardian, which uses the strategy in the actor's
-Props or the default.
+The strategy comes from the parent's Props. A top-level actor has a guardian, which uses the actor's own guardian
+strategy or the default.
 
-An actor with a method `handle_failure` is the strategy for its own children. It decides between its turns. So a turn
-that has seen a child fail must not send it another request and wait: the child stays suspended until that turn has
-ended. Strategies in Props decide at once.
-
-`lifecycle` carries the decisions out.
+An actor with a `handle_failure` method is the strategy for its children. Strategies in Props decide immediately, but
+such an actor decides between its turns. A turn that has seen a child fail must therefore not await another request to
+that child, which stays suspended until the turn ends.
 """
 
 from __future__ import annotations
@@ -45,42 +43,42 @@ _log = get_logger(__name__)
 
 
 class Directive(Enum):
-    """Decision about an actor that failed."""
+    """A decision about a failed actor."""
 
     RESUME = "resume"
-    """Go on with the next message. The actor keeps its state."""
+    """Continue with the next message. The actor keeps its state."""
 
     RESTART = "restart"
-    """Replace the actor by a new instance. Its queue is kept; the message that failed is not run again."""
+    """Replace the actor with a new instance. Queued messages are kept, and the failed message is not retried."""
 
     STOP = "stop"
 
     ESCALATE = "escalate"
-    """Let the supervisor fail itself, so that its own supervisor decides."""
+    """Fail the supervisor, so that its own supervisor decides."""
 
 
 Decider: TypeAlias = Callable[[BaseException], Directive]
 
 
 def always_restart(reason: BaseException) -> Directive:
-    """Restart after every error: the default decider."""
+    """The default decider: restart after any error."""
     return Directive.RESTART
 
 
 @dataclass(slots=True)
 class ChildStats:
-    """Earlier failures of one actor. A strategy may change this object."""
+    """The failure history of one actor. Strategies may modify it."""
 
     failures: Failures = field(default_factory=Failures)
     attempts: int = 0
-    """Restarts in a row, for strategies with growing pauses."""
+    """Consecutive restarts, for strategies with backoff."""
     failed_starts: int = 0
     runs_since: float | None = None
-    """Time at which the last restart was due, in `Clock.now` time, for strategies that pause before a restart."""
+    """When the last restart was due, in `Clock.now` time, for strategies with backoff."""
 
 
 class Supervisor(Protocol):
-    """Operations for a strategy: on the children of an actor, or on the actors of a guardian."""
+    """The operations that a strategy can apply to an actor's children, or to a guardian's actors."""
 
     @property
     def children(self) -> Sequence[PID]: ...
@@ -93,7 +91,7 @@ class Supervisor(Protocol):
     def resume_children(self, *children: PID) -> None: ...
 
     def restart_children(self, reason: BaseException, *children: PID, after_s: float = 0.0) -> None:
-        """Restart children, at once or after a pause. Their messages wait meanwhile."""
+        """Restart children after `after_s` seconds. Their messages stay queued."""
 
     def stop_children(self, *children: PID) -> None: ...
 
@@ -101,7 +99,7 @@ class Supervisor(Protocol):
 
 
 class SupervisorStrategy(Protocol):
-    """Decides about a child that failed on `message`."""
+    """Decides what happens to a child that has failed on `message`."""
 
     def handle_failure(
         self, supervisor: Supervisor, child: PID, stats: ChildStats, reason: BaseException, message: object
@@ -109,7 +107,7 @@ class SupervisorStrategy(Protocol):
 
 
 class OneForOne:
-    """Apply the decider's directive to the child that failed. Too many restarts within the window stop it."""
+    """Apply the decider's directive to the failed child. More than `retries_max` restarts in `window_s` stop it."""
 
     def __init__(
         self,
@@ -154,14 +152,14 @@ class OneForOne:
 
 
 class AllForOne(OneForOne):
-    """Apply restarts and stops to all children when one of them fails. Otherwise like OneForOne."""
+    """Like `OneForOne`, but a restart or stop applies to all children."""
 
     def _affected(self, supervisor: Supervisor, child: PID) -> Sequence[PID]:
         return supervisor.children
 
 
 class AlwaysRestart:
-    """Restart at once, without a limit. An actor that fails to start is tried again after growing pauses."""
+    """Restart immediately, without a limit. Failed starts are retried with exponential backoff."""
 
     def handle_failure(
         self, supervisor: Supervisor, child: PID, stats: ChildStats, reason: BaseException, message: object
@@ -173,9 +171,9 @@ class AlwaysRestart:
 
 
 class ExponentialBackoff:
-    """Restart after a pause that doubles with each failure in a row, up to `max_s`, with jitter.
+    """Restart with exponential backoff and jitter, from `first_s` up to `max_s`.
 
-    After `reset_after_s` without a failure the next pause is `first_s` again.
+    The delay is reset after `reset_after_s` without a failure.
     """
 
     def __init__(
@@ -199,7 +197,7 @@ class ExponentialBackoff:
         now = supervisor.now()
         if stats.runs_since is not None and now - stats.runs_since >= self._reset_after_s:
             stats.attempts = 0
-        pause_s = backoff_s(
+        delay_s = backoff_s(
             stats.attempts,
             first_s=self._first_s,
             max_s=self._max_s,
@@ -207,8 +205,8 @@ class ExponentialBackoff:
             random=supervisor.random.random(),
         )
         stats.attempts += 1
-        stats.runs_since = now + pause_s
-        supervisor.restart_children(reason, child, after_s=pause_s)
+        stats.runs_since = now + delay_s
+        supervisor.restart_children(reason, child, after_s=delay_s)
 
     def __repr__(self) -> str:
         return f"ExponentialBackoff({self._first_s:g} s to {self._max_s:g} s)"
@@ -220,7 +218,7 @@ DEFAULT_STRATEGY: Final[SupervisorStrategy] = OneForOne()
 
 @dataclass(frozen=True, slots=True)
 class Failure:
-    """System message to a parent that decides itself: `child` failed on `message`."""
+    """System message to a parent that has its own `handle_failure`: `child` has failed on `message`."""
 
     child: LifecycleCell
     reason: BaseException
@@ -229,7 +227,7 @@ class Failure:
 
 @dataclass(frozen=True, slots=True)
 class Escalated:
-    """System message of an actor to itself: fail with the error of a child."""
+    """System message from an actor to itself: fail with a child's error."""
 
     reason: BaseException
     message: object
@@ -237,19 +235,19 @@ class Escalated:
 
 @dataclass(frozen=True, slots=True)
 class Restart:
-    """System message: replace the actor by a new instance."""
+    """System message: replace the actor with a new instance."""
 
     reason: BaseException
 
 
 @dataclass(frozen=True, slots=True)
 class Resume:
-    """System message: go on with the next message."""
+    """System message: continue with the next message."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Continuation:
-    """Turn that `reenter_after` has asked for."""
+    """A pending `reenter_after` callback, with the message that it continues."""
 
     callback: Any
     done: asyncio.Future[Any]
@@ -257,13 +255,13 @@ class Continuation:
     sender: Sender
     headers: Headers | None
     is_dependent: bool = True
-    """False if it doesn't matter when the actor ends before this turn."""
+    """False if nothing is lost when the actor stops before the callback runs."""
     request: SharedRequest | None = None
     """None if the message has no sender."""
 
 
 class Supervising:
-    """Operations on children that every Supervisor shares. A subclass finds their cells."""
+    """The shared implementation of `Supervisor`. Subclasses resolve PIDs to cells."""
 
     __slots__ = ()
 
@@ -280,12 +278,10 @@ class Supervising:
         return self._system.random
 
     def resume_children(self, *children: PID) -> None:
-        """Let children that failed go on."""
         for cell in self._cells_of(children):
             cell.post_system(Resume())
 
     def restart_children(self, reason: BaseException, *children: PID, after_s: float = 0.0) -> None:
-        """Replace children by new instances, at once or after a pause."""
         for cell in self._cells_of(children):
             cell.restart(reason, after_s)
 
@@ -295,7 +291,7 @@ class Supervising:
 
 
 class Guardian(Supervising):
-    """Supervisor of actors without a parent. Actors with the same strategy object count as siblings."""
+    """The supervisor of top-level actors. Actors with the same strategy object count as siblings."""
 
     def __init__(self, cell: LifecycleCell) -> None:
         self._system = cell._system
@@ -303,7 +299,6 @@ class Guardian(Supervising):
         self._first = cell
 
     def handle(self, cell: LifecycleCell, reason: BaseException, message: object) -> None:
-        """Let the strategy decide about `cell`, which failed."""
         apply_strategy(self._strategy, self, cell, reason, message)
 
     def _cells(self) -> list[LifecycleCell]:
@@ -329,7 +324,7 @@ class Guardian(Supervising):
 def apply_strategy(
     strategy: SupervisorStrategy, supervisor: Supervisor, child: LifecycleCell, reason: BaseException, message: object
 ) -> None:
-    """Let `strategy` decide about `child`. If the strategy raises an error, the child is stopped."""
+    """Let `strategy` decide what happens to `child`. If the strategy raises, the child is stopped."""
     rare = child._rare_state()
     if rare.stats is None:
         rare.stats = ChildStats()
@@ -341,8 +336,8 @@ def apply_strategy(
                 answer.close()
             raise TypeError(
                 f"handle_failure returned {type(answer).__name__}, which is ignored; expected a plain def that "
-                "tells its supervisor what to do"
+                "calls the methods of its supervisor"
             )
-    except Exception as error:  # noqa: BLE001 - users' code; without a decision the child would wait for ever
+    except Exception as error:  # noqa: BLE001 - without a decision, the child would stay suspended forever
         _log.error("supervisor strategy failed: the actor is stopped", actor=child.describe(), error=repr_of(error))
         child.stop_cell()

@@ -1,9 +1,10 @@
-"""Timers: send messages later, once or repeatedly.
+"""Timers: send a message after a delay, once or repeatedly.
 
-The timers of an actor end with the incarnation that started them. A repeated timer keeps its beat: a message that comes
-late does not delay the next ones. If it is late by whole intervals (the loop was blocked, the process was stopped), the
-messages that it has missed are not sent. While its owner may not act, a repeated timer skips its messages, and a timer
-that fires once waits until the owner may act again. A message is sent as it was when its timer was started.
+An actor's timers are cancelled when it stops or restarts. The message is copied when the timer starts.
+
+A recurring timer runs at a fixed rate, so a late tick does not delay the next one. Ticks that were missed entirely,
+because the loop was blocked or the process was paused, are skipped. While the owner has no valid lease, a recurring
+timer skips its ticks, and a one-shot timer waits.
 """
 
 from __future__ import annotations
@@ -24,11 +25,11 @@ if TYPE_CHECKING:
 
 
 FENCED_RETRY_S: Final = 0.1
-"""Pause before a timer that fires once checks again whether its owner may act."""
+"""How often a due one-shot timer checks whether its owner has a valid lease again."""
 
 
 class TimerOwner(Protocol):
-    """Sender of the messages: an actor's context, or the root's."""
+    """The sender of timer messages: an actor's context or the root context."""
 
     @property
     def system(self) -> ActorSystem: ...
@@ -39,7 +40,7 @@ class TimerOwner(Protocol):
 
 
 class Timer:
-    """Handle of one timer. Call `cancel`, or let the timer end with its actor."""
+    """The handle of one timer. It is cancelled by `cancel`, or when its actor stops."""
 
     __slots__ = (
         "_active",
@@ -84,21 +85,21 @@ class Timer:
 
     @property
     def is_active(self) -> bool:
-        """True if the timer will fire (again)."""
+        """True if the timer will fire at least once more."""
         return self._handle is not None
 
     def cancel(self) -> None:
-        """Cancel the timer. A second call does nothing."""
+        """Cancel the timer. Idempotent."""
         if self._handle is not None:
             self._handle.cancel()
             self._handle = None
         self._active.discard(self)
 
     def _fire(self) -> None:
-        if self._owner.system.shutdown_event.is_set():  # the system doesn't know the timers of each root context
+        if self._owner.system.shutdown_event.is_set():  # derived root contexts are not closed at shutdown
             self.cancel()
             return
-        # Set the next timer before sending: the message may run at once, and may cancel this timer.
+        # Set the next timer before sending: the message may run inline, and may cancel this timer.
         if self._interval_s is None:
             self._handle = None
             self._active.discard(self)
@@ -107,7 +108,7 @@ class Timer:
             missed = max(0, (loop.time() - self._due_at) // self._interval_s)
             self._due_at += (1 + missed) * self._interval_s
             self._handle = loop.call_at(self._due_at, self._fire)
-            if self._would_wait_for_room():
+            if self._would_overflow():
                 return
         self._owner.system.in_timer = True
         try:
@@ -124,8 +125,8 @@ class Timer:
         finally:
             self._owner.system.in_timer = False
 
-    def _would_wait_for_room(self) -> bool:
-        """True if the message would stand in line before its owner's mailbox, where beats must not pile up."""
+    def _would_overflow(self) -> bool:
+        """True if the message would enter the wait queue of its owner's full mailbox, where ticks must not pile up."""
         box: Mailbox | None = getattr(self._owner, "box", None)
         if box is None or not box.is_full or box.overflow is not Overflow.WAIT:
             return False
@@ -137,7 +138,7 @@ class Timer:
 
 
 class Timers:
-    """Starts the timers of one owner, and ends them when the owner ends."""
+    """The timers of one actor or root context."""
 
     __slots__ = ("_active", "_closed", "_on_start", "_own_pid", "_owner")
 
@@ -151,24 +152,24 @@ class Timers:
         self._closed = False
 
     def send_once(self, delay_s: float, target: PID, message: object) -> Timer:
-        """Send `message` after `delay_s` seconds (0: as soon as the loop turns)."""
+        """Send `message` after `delay_s` seconds. With 0, it is sent in the next event-loop iteration."""
         return self._start(delay_s, None, target, message, requests=False)
 
     def send_repeatedly(
         self, interval_s: float, target: PID, message: object, *, delay_s: float | None = None
     ) -> Timer:
-        """Send `message` every `interval_s` seconds, first after `delay_s` (or one interval)."""
+        """Send `message` every `interval_s` seconds, starting after `delay_s`, which defaults to one interval."""
         check_positive("interval_s", interval_s)
         return self._start(interval_s if delay_s is None else delay_s, interval_s, target, message, requests=False)
 
     def request_once(self, delay_s: float, target: PID, message: object) -> Timer:
-        """Send `message` as `send_once` does, with the owner as the sender, which gets the answer."""
+        """Like `send_once`, with the owner as the sender, so that it gets the response."""
         return self._start(delay_s, None, target, message, requests=True)
 
     def request_repeatedly(
         self, interval_s: float, target: PID, message: object, *, delay_s: float | None = None
     ) -> Timer:
-        """Send `message` as `send_repeatedly` does, with the owner as the sender, which gets the answers."""
+        """Like `send_repeatedly`, with the owner as the sender, so that it gets the responses."""
         check_positive("interval_s", interval_s)
         return self._start(interval_s if delay_s is None else delay_s, interval_s, target, message, requests=True)
 
@@ -178,7 +179,7 @@ class Timers:
             timer.cancel()
 
     def close(self) -> None:
-        """Cancel every timer, and start none any more, because the owner has ended."""
+        """Cancel every timer and reject new ones, because the owner has stopped."""
         self._closed = True
         self.cancel_all()
 
@@ -188,7 +189,7 @@ class Timers:
         if not delay_s >= 0:
             raise ConfigError(f"delay_s: got {delay_s!r}; expected a number >= 0")
         if self._closed:
-            raise StoppedError("no timer can be started: the actor that wants it has stopped or was restarted")
+            raise StoppedError("cannot start a timer: its actor has stopped or was restarted")
         if self._own_pid is not None and target == self._own_pid:
             target = self._own_pid  # a message to the actor itself is recognised by `is`, not by `==`
         timer = Timer(self._active, self._owner, target, message, delay_s, interval_s, requests)

@@ -1,7 +1,7 @@
-"""Watching: the watches of one actor, from `watch` until its turn for `Terminated` begins.
+"""The watches of one actor. A watch lasts from `watch` until the turn for its `Terminated` starts.
 
-One name can have several watches: of an actor that has ended and of its successor, or of actors in two processes that
-had the same address.
+One name can have several watches: for a stopped actor and its successor, or for actors in two processes that had the
+same address.
 """
 
 from __future__ import annotations
@@ -14,11 +14,11 @@ from dbgrains.actor.messages import TerminatedWhy
 from dbgrains.actor.pid import PID
 
 ActorKey: TypeAlias = tuple[str, str]
-"""Address and id of an actor, however its PID is written. The address is empty for an actor of this process."""
+"""The canonical address and ID of an actor. The address is empty for a local actor."""
 
 
 def may_be_of_one_process(one: PID, other: PID) -> bool:
-    """False if two PIDs with one address name different members. One without a member id means any."""
+    """False if two PIDs with the same address name different members. An empty member ID matches any member."""
     return not one.member_id or other.member_id in ("", one.member_id)
 
 
@@ -27,7 +27,7 @@ class Watched:
     key: ActorKey
     pid: PID
     why: TerminatedWhy | None = None
-    """Set when the actor has ended."""
+    """Set when the actor has terminated."""
 
 
 class Watching:
@@ -38,7 +38,7 @@ class Watching:
         self._by_key: dict[ActorKey, list[Watched]] = {}
 
     def add(self, pid: PID) -> None:
-        """Watch an actor. A second watch of one that has not ended replaces the first."""
+        """Watch an actor. This replaces an earlier watch of it, unless that watch has already fired."""
         for one in self._of(pid):
             if one.why is None:
                 self.take(one)
@@ -46,26 +46,26 @@ class Watching:
         self._by_key.setdefault(key, []).append(Watched(key, pid))
 
     def remove(self, pid: PID) -> bool:
-        """Forget the watches of an actor, also if it has ended. False if there was none."""
+        """Remove all watches of an actor, including those that have fired. Returns False if there were none."""
         watches = self._of(pid)
         for one in watches:
             self.take(one)
         return bool(watches)
 
     def ended(self, pid: PID, why: TerminatedWhy) -> Watched | None:
-        """Note the end of an actor. Returns its watch, or None if the watcher is not to be told."""
+        """Record that an actor has terminated. Returns its watch, or None if the watcher needs no notification."""
         watches = self._of(pid)
         watched = next((one for one in watches if one.why is None), None)
         if watched is None:
             return None
         if why is TerminatedWhy.NOT_FOUND and any(one.why is not None for one in watches):
-            self.take(watched)  # it was watched again before the watcher knew of its end
+            self.take(watched)  # watched again while its `Terminated` was still queued
             return None
         watched.why = why
         return watched
 
     def take(self, watched: Watched) -> bool:
-        """Forget one watch. False if it was forgotten before."""
+        """Remove one watch. Returns False if it was already removed."""
         watches = self._by_key.get(watched.key, [])
         if watched not in watches:
             return False

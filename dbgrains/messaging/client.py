@@ -18,7 +18,7 @@ from dbgrains.actor.future import Future
 from dbgrains.actor.pid import PID
 from dbgrains.actor.process import Headers, passed_on
 from dbgrains.actor.scheduler.inline import INLINE_BUDGET, NOT_INLINE, call_inline, call_inline_and_yield
-from dbgrains.actor.sending import answer_of
+from dbgrains.actor.sending import response_of
 from dbgrains.config import REQUEST_TIMEOUT_S_MAX, check_positive
 from dbgrains.errors import (
     ActorFailedError,
@@ -140,7 +140,7 @@ class RequestPath(Requests):
                         self._inline_left = INLINE_BUDGET
                         answer = await call_inline_and_yield(cell, message, headers, timeout_s)
                     if type(answer) is Future:  # the turn is suspended, or the handler responds later
-                        return await answer_of(answer)
+                        return await response_of(answer)
                     if answer is not NOT_INLINE:
                         return answer
                 except DbgrainsError as error:

@@ -24,30 +24,32 @@ SenderT = TypeVar("SenderT", bound=ReplyTo)
 
 
 _NEEDS_NEW_CONTEXT: Final = object()
-"""A turn of a series has set a context variable or cancelled its Task, and the next one must not notice that."""
+"""A turn has set a context variable or cancelled its task, and the next turn must not inherit that."""
 
 
 class Series(Generic[SenderT]):
-    """Runs many messages of one sender in one context and one Task, because entering these costs more than a turn.
+    """Runs many messages from one sender in one context and task, because entering those costs more than a turn.
 
-    It can be used again for the next actor, as long as `has_last_turn` is False.
+    The object can be reused for another actor as long as `has_last_turn` is False.
     """
 
     __slots__ = ("_context", "_count", "_messages", "has_last_turn", "sender")
 
     _context: Context
-    """The one in which `_turns` runs. It is empty unless a variable is set."""
+    """The context in which `_turns` runs. It is empty unless a variable is set."""
     _count: int
     _messages: Iterator[tuple[object, Headers]]
 
     def __init__(self, sender: SenderT) -> None:
         self.sender = sender
         self.has_last_turn = False
-        """True if a turn waits, fails, answers or keeps the sender. `sender` is told how that one turn ends."""
+        """True if a turn has waited, failed, responded or kept the sender. `sender` gets the outcome of that turn."""
 
     def run(self, cell: TurnCell, messages: Iterator[tuple[object, Headers]]) -> int:
-        """Run messages now, as long as `cell` is idle, and each turn ends at once, returns None and leaves the sender
-        alone. Returns how many did so. The last turn may follow them; the messages after it have not begun."""
+        """Run messages while `cell` is idle and each turn returns None without waiting or using its sender.
+
+        Returns the number of such turns. One more turn may have started (`has_last_turn`); later messages have not.
+        """
         status = cell._status
         system = cell._system
         if status > MAY_WAIT or system.in_turn or not inline.ENABLED:
@@ -73,7 +75,7 @@ class Series(Generic[SenderT]):
                         raise inline.replaced_handler_error(cell)
                     if runner.context:
                         runner.renew()
-        except BaseException as error:  # noqa: BLE001 - every way to fail is answered and supervised
+        except BaseException as error:  # noqa: BLE001 - every failure is reported and supervised
             runner.reset()
             system.in_turn = False
             self.has_last_turn = True
@@ -97,7 +99,7 @@ class Series(Generic[SenderT]):
             if gate is not None and gate.boottime() >= gate.valid_until:
                 break
             if cell._rare is not None:
-                cell._note_message(message, headers)
+                cell._track_activity(message, headers)
             cell._message = message
             cell._headers = headers
             result = actor.receive(cell)

@@ -8,7 +8,7 @@ from typing import Any
 
 
 def is_awaitable(result: object) -> bool:
-    """True if `result` can be awaited. Fast for the usual results."""
+    """A faster `inspect.isawaitable`, which ignores generator-based coroutines."""
     return hasattr(type(result), "__await__")
 
 
@@ -21,7 +21,7 @@ async def _awaiting(awaitable: Any) -> Any:
 
 
 def step_to_end(coroutine: Any) -> Any:
-    """Run an `async def` that cannot wait, and return its result."""
+    """Run a coroutine that cannot wait, and return its result."""
     try:
         coroutine.send(None)
     except StopIteration as stop:
@@ -31,6 +31,7 @@ def step_to_end(coroutine: Any) -> Any:
 
 
 def returned_awaitable(actor: object, result: Any) -> TypeError:
+    """The error for a plain `def` handler that has returned an awaitable."""
     if type(result) is CoroutineType:
         result.close()
     receive = getattr(actor, "receive", actor)

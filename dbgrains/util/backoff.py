@@ -9,38 +9,34 @@ START_PAUSE_FIRST_S: Final = 0.001
 
 
 START_PAUSE_MAX_S: Final = 0.5
-"""Longest pause. Ten attempts take a second, so the default policy, ten in ten seconds, still gives up."""
+"""With this limit, ten failed starts take about a second, so the default policy of ten in ten seconds still applies."""
 
 
 def backoff_s(attempt: int, *, first_s: float, max_s: float, jitter: float, random: float) -> float:
-    """Pause before attempt number `attempt + 1`, where attempt 0 is the first that failed.
+    """The delay after failed attempt number `attempt`, counting from 0.
 
-    The pause doubles, because a fault that survived ten attempts will probably survive the next. It has a maximum,
-    because callers wait for the end of the fault. It is random, so that callers that wait for the same thing don't come
-    back together.
-
-    `first_s` doubles with each attempt up to `max_s`. `jitter` is the part of the pause, 0 to 1, that is random;
-    `random` is the random number (0 to 1). With jitter 0.5 the pause is between half and all of it. Never above
-    `max_s`.
+    It starts at `first_s`, doubles with each attempt, and never exceeds `max_s`. `jitter` is the fraction of it that is
+    randomized with `random`, both from 0 to 1, so that callers do not retry in lockstep. With a jitter of 0.5, the
+    result is between half and all of the delay.
     """
-    if attempt >= 64 or first_s >= max_s:  # also keeps 2 ** attempt in reach of a float
-        pause = max_s
+    if attempt >= 64 or first_s >= max_s:  # also keeps 2 ** attempt from overflowing
+        delay = max_s
     else:
-        pause = min(max_s, first_s * 2.0**attempt)
-    return pause * (1.0 - jitter * random)
+        delay = min(max_s, first_s * 2.0**attempt)
+    return delay * (1.0 - jitter * random)
 
 
 def pause_before_start_s(failed_starts: int) -> float:
-    """Pause of an actor that failed to start so many times in a row, before its next attempt.
+    """The delay before restarting an actor after this many consecutive failed starts.
 
-    A policy without a limit would otherwise try forever in one step of the event loop.
+    Without it, a policy with unlimited restarts would spin forever within one event-loop iteration.
     """
     return backoff_s(failed_starts - 1, first_s=START_PAUSE_FIRST_S, max_s=START_PAUSE_MAX_S, jitter=0.0, random=0.0)
 
 
 @dataclass(frozen=True, slots=True)
 class Failures:
-    """Times at which an actor failed; the latest is last."""
+    """The times of an actor's failures, oldest first."""
 
     times: tuple[float, ...] = ()
 
@@ -56,16 +52,13 @@ class Failures:
 
 @dataclass(frozen=True, slots=True)
 class RestartPolicy:
-    """Limit of restarts: at most `retries_max` within any `window_s`; None means no limit."""
+    """At most `retries_max` restarts within any `window_s`. None means no limit."""
 
     retries_max: int | None = 10
     window_s: float | None = 10.0
 
     def after_failure(self, failures: Failures, now: float) -> tuple[bool, Failures]:
-        """Decide whether to restart after a failure at `now`. Returns that, and the failures to remember.
-
-        Failures that have left the window are forgotten, so the memory stays small.
-        """
+        """Decide whether to restart after a failure at `now`. Also returns the failures within the window."""
         if self.retries_max is None:
             return True, Failures()
         remembered = failures.and_at(now)

@@ -1,11 +1,10 @@
-"""can_wait: finds out whether a handler can wait, once per function, from its bytecode.
+"""Determines from a handler's bytecode whether it can suspend.
 
-An `async def` without `await`, `async for`, `async with` and async comprehension runs from its first line to its last
-without a pause, exactly like a plain `def`. Such a turn can run in the step that posts the message. A turn that may
-wait needs a Task.
+An `async def` without `await`, `async for`, `async with` or an async comprehension runs to completion like a plain
+`def`. Its turns can run inline, without a task.
 
-Only the code of the function itself counts: an `await` in a nested function belongs to the nested function. A handler
-whose code can't be read (compiled code, mocks, unknown objects) may wait.
+Only the function's own code counts, not that of nested functions. A handler whose bytecode is unavailable, such as
+compiled code or a mock, is assumed to wait.
 """
 
 from __future__ import annotations
@@ -33,32 +32,32 @@ _WAITING: Final = frozenset(
         "GET_YIELD_FROM_ITER",
     }
 )
-"""Bytecode instructions at which a coroutine can be suspended, in CPython 3.11 to 3.13."""
+"""The bytecode instructions at which a coroutine can suspend."""
 
 _WAITING_CODES: Final = frozenset(dis.opmap[name] for name in _WAITING if name in dis.opmap)
 
 
 MARKS: Final = frozenset({"_never_suspends", "_may_suspend"})
-"""Attributes of the functions that `cannot_wait` and `may_wait` have marked."""
+"""The function attributes that `cannot_wait` and `may_wait` set."""
 
 
 class Handling(Enum):
-    """Way in which the turns of a handler are run."""
+    """The type of a handler, which determines how its turns are run."""
 
     PLAIN = "plain"
-    """A `def`: the return value is the result, and must not be awaitable."""
+    """A `def`. Its return value is the result, and must not be awaitable."""
 
     ASYNC_CANNOT_WAIT = "async, cannot wait"
-    """An `async def` that can never be suspended."""
+    """An `async def` that never suspends."""
 
     MAY_WAIT = "may wait"
-    """Any other handler: the result is awaited if it is awaitable."""
+    """Any other handler. Its result is awaited if it is awaitable."""
 
 
 def handling_of(handler: Callable[..., Any]) -> Handling:
-    """Return how turns of `handler` are run. Raises TypeError if it can never handle a message."""
+    """Return the type of `handler`. Raises TypeError for a generator function."""
     function = function_behind(handler)
-    if function is None or "_is_coroutine" in getattr(handler, "__dict__", ()):  # an AsyncMock says so
+    if function is None or "_is_coroutine" in getattr(handler, "__dict__", ()):  # as on an AsyncMock
         return Handling.MAY_WAIT
     flags = function.__code__.co_flags
     if flags & inspect.CO_ASYNC_GENERATOR or (
@@ -75,29 +74,29 @@ def handling_of(handler: Callable[..., Any]) -> Handling:
     if (
         flags & inspect.CO_ITERABLE_COROUTINE
         or getattr(function, "_may_suspend", False)
-        or _stands_for_a_coroutine_function(function)
+        or _wraps_coroutine_function(function)
     ):
         return Handling.MAY_WAIT
     return Handling.PLAIN
 
 
 def may_wait(function: F) -> F:
-    """Mark a plain `def` whose result may be awaitable: its turns are run like those of an `async def`."""
+    """Decorate a plain `def` that may return an awaitable, so that it is run like an `async def`."""
     function._may_suspend = True  # type: ignore[attr-defined]
     return function
 
 
 def cannot_wait(function: F) -> F:
-    """Mark an `async def` that awaits only coroutines which cannot wait. Its author must make sure of that.
+    """Decorate an `async def` that only awaits coroutines which never suspend. This is not checked.
 
-    Awaiting a coroutine that cannot wait takes half the time of stepping it to its end.
+    Awaiting such a coroutine takes half the time of `step_to_end`.
     """
     function._never_suspends = True  # type: ignore[attr-defined]
     return function
 
 
 def function_behind(handler: Callable[..., Any]) -> FunctionType | None:
-    """Return the Python function that runs when `handler` is called; None if there is none."""
+    """Unwrap partials, methods and callable objects to the Python function that runs. None if there is none."""
     seen = 0
     found: Any = handler
     while not isinstance(found, FunctionType):
@@ -114,16 +113,12 @@ def function_behind(handler: Callable[..., Any]) -> FunctionType | None:
 
 
 def _has_waiting_instruction(code: CodeType) -> bool:
-    # Every second byte is the code of an instruction. Inline caches are 0, which is no code in the set.
+    # Every second byte is an opcode. Inline caches are 0, which is not in the set.
     return not _WAITING_CODES.isdisjoint(code.co_code[::2])
 
 
-def _stands_for_a_coroutine_function(function: FunctionType) -> bool:
-    """True if a plain `def` is marked as returning a coroutine.
-
-    True for a decorator written as `def` with `functools.wraps` around an `async def`, and for a function marked with
-    `inspect.markcoroutinefunction`.
-    """
+def _wraps_coroutine_function(function: FunctionType) -> bool:
+    """True for a plain `def` that wraps an `async def` with `functools.wraps`, or uses `markcoroutinefunction`."""
     wrapped: Any = function
     for _ in range(16):
         if inspect.iscoroutinefunction(wrapped) or getattr(wrapped, "_is_coroutine_marker", None) is not None:

@@ -8,22 +8,21 @@ from dataclasses import dataclass, replace
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BreakerConfig:
-    """Limits of a `Breaker`: when to stop calling a server, and how often to try it."""
+    """When a `Breaker` opens, and how often it probes the server."""
 
     failures_max: int = 2
-    """Failures in a row until calls fail at once. One failure may be a single bad connection."""
+    """Consecutive failures that open the breaker. A single failure may be just one bad connection."""
 
     pause_min_s: float = 0.1
     pause_max_s: float = 1.0
-    """Longest pause between two attempts; pauses double with each failure. It limits how late a recovery is noticed."""
+    """The longest backoff between probes. It limits how late a recovery is noticed."""
 
 
 @dataclass(frozen=True, slots=True)
 class Breaker:
-    """Circuit breaker: whether to call a server that has failed. Each event returns a new value.
+    """An immutable circuit breaker. Each event returns the next state.
 
-    A server that is away costs each caller a whole deadline to find out. After a few failures in a row the breaker lets
-    calls fail at once, and lets one through now and then to see whether the server is back.
+    Without it, every caller would need a full timeout to find out that the server is down.
     """
 
     config: BreakerConfig = BreakerConfig()
@@ -31,9 +30,9 @@ class Breaker:
     silent_until: float = -math.inf
 
     def admit(self, now: float) -> tuple[Breaker, float]:
-        """The breaker after a caller asked, and how long that caller must not call the server (0: go ahead).
+        """Return the next state, and how long the caller must wait before calling the server. 0 means now.
 
-        While the server is away one caller per pause goes ahead; its result decides.
+        While the breaker is open, one caller per backoff interval is let through as a probe.
         """
         if self.failures < self.config.failures_max:
             return self, 0.0
@@ -50,7 +49,7 @@ class Breaker:
 
     @property
     def is_open(self) -> bool:
-        """True if the server counts as away."""
+        """True if the server is considered unavailable."""
         return self.failures >= self.config.failures_max
 
     def _pause_s(self, failures: int) -> float:

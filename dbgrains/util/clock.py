@@ -1,11 +1,10 @@
-"""Clocks of a process, behind one small class, so that a simulation can use its own.
+"""The clocks of a process, behind an interface that a simulation can replace.
 
-- `now` orders deadlines and timers. It is the time of the event loop.
-- `boottime` also counts while the machine is suspended. Only leases use it: a laptop that slept for an hour has lost
-  its leases.
-- `wall` is the time of day. Nothing that must be correct depends on it.
+- `now` is the event loop's time, for deadlines and timers.
+- `boottime` keeps running while the machine is suspended. Leases use it, so that they expire during sleep.
+- `wall` is the time of day. Correctness never depends on it.
 
-`CoarseClock` is a copy of `now` that costs nothing to read.
+`CoarseClock` caches `now` for hot paths.
 """
 
 from __future__ import annotations
@@ -18,31 +17,33 @@ from functools import partial
 from typing import Final, Protocol
 
 SHORTEST_TIMER_S: Final = 0.001
-"""Shortest time for a timer that waits for a moment of `boottime`. The loop has another clock: what is left may be less
-than a float can add to its time, and the timer would end again and again at the same moment."""
+"""The minimum delay for a timer that waits for a `boottime` value.
+
+The event loop uses another clock. A tiny remainder could vanish in float addition, and the timer would spin.
+"""
 
 SWEEP_S: Final = 0.05
 """Resolution of request deadlines: the interval at which the timer wheel expires waits."""
 
 BOOT_CLOCK: Final = "CLOCK_MONOTONIC" if sys.platform == "darwin" else "CLOCK_BOOTTIME"
-"""The name in `time` of the clock that runs during sleep. `time.monotonic` stops then, on Linux and on macOS."""
+"""The `time` clock that runs during sleep. `time.monotonic` stops then, on both Linux and macOS."""
 
 
 class Clock(Protocol):
-    """Source of time for a system, in seconds. `now` and `boottime` count from an arbitrary start."""
+    """A source of time, in seconds. `now` and `boottime` have arbitrary origins."""
 
     def now(self) -> float:
-        """Time of the event loop."""
+        """The event loop's time."""
 
     def boottime(self) -> float:
-        """Time since boot, suspension included. Safe to call between any two instructions."""
+        """The time since boot, including suspension. Must be safe to call at any point."""
 
     def wall(self) -> float:
-        """Seconds since 1970."""
+        """The Unix time."""
 
 
 class SystemClock:
-    """Real clocks. `now` needs a running event loop."""
+    """The real clocks. `now` needs a running event loop."""
 
     def now(self) -> float:
         return asyncio.get_running_loop().time()
@@ -50,26 +51,26 @@ class SystemClock:
     wall = staticmethod(time.time)
 
     processor = staticmethod(time.thread_time)
-    """Processor time of the calling thread. Clocks of simulations need not have it."""
+    """The CPU time of the calling thread. Optional in simulated clocks."""
 
-    # Called twice in each turn of a grain, so there is no Python function around it.
+    # A partial instead of a Python function, because every grain turn calls it twice.
     boottime = staticmethod(
         partial(time.clock_gettime, getattr(time, BOOT_CLOCK)) if hasattr(time, BOOT_CLOCK) else time.monotonic
     )
 
 
 class TimeSource(Protocol):
-    """Part of a clock, or of an actor system, that `CoarseClock` copies."""
+    """A clock or an actor system."""
 
     @property
     def now(self) -> Callable[[], float]: ...
 
 
 class CoarseClock:
-    """Copy of `Clock.now`, as of the last `refresh`; 0.0 before the first.
+    """The value of `Clock.now` at the last `refresh`, or 0.0 before the first.
 
-    Good enough to find idle actors, and free to read. Refresh it before you need an exact time. While a system belongs
-    to a cluster, it is at most a tenth of a second old, unless the event loop is late.
+    It is free to read, and precise enough for idle times. In a cluster it is at most 0.1 s old, unless the event loop
+    is blocked.
     """
 
     __slots__ = ("_clock", "now")

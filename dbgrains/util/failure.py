@@ -1,4 +1,4 @@
-"""Failures: decides whether an exception of users' code goes only to its caller, or ends the program."""
+"""Tells an exception that user code has raised from one that is meant to end the process or close a coroutine."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ _RAISE: Final = dis.opmap["RAISE_VARARGS"]
 
 
 def is_failure(error: BaseException) -> bool:
-    """True if `error` is a failure of the code that raised it, and as such for its caller only.
+    """True if `error` is a failure of the code that raised it, and should only affect that code's caller.
 
-    That includes SystemExit, which parsers of command lines raise, and the CancelledError of a task that was cancelled
-    elsewhere. The KeyboardInterrupt or SystemExit of a signal that ends the program is none, nor is the GeneratorExit
-    with which Python closes the coroutine that has caught it.
+    That includes a SystemExit from `argparse`, and the CancelledError of another task that the code has awaited. It
+    excludes a KeyboardInterrupt or SystemExit caused by a signal, and the GeneratorExit that closes the current
+    coroutine.
     """
     if isinstance(error, KeyboardInterrupt):
         return _comes_from_a_raise(error) and not _comes_from_a_signal_handler(error)
@@ -30,19 +30,19 @@ def is_failure(error: BaseException) -> bool:
 
 
 def is_exit_by_signal(error: BaseException) -> bool:
-    """True if `error` says that the user wants to end the program."""
+    """True if `error` comes from a signal that should end the process."""
     return isinstance(error, KeyboardInterrupt | SystemExit) and not is_failure(error)
 
 
 def _comes_from_a_signal_handler(error: BaseException) -> bool:
-    """True if a Python function that handles a signal has raised `error`, in whatever code it has interrupted."""
+    """True if a Python signal handler has raised `error` inside the code that it interrupted."""
     handlers = [handler for handler in map(signal.getsignal, signal.valid_signals()) if callable(handler)]
     codes = [function.__code__ for function in map(function_behind, handlers) if function is not None]
     return any(frame.f_code in codes for frame, _ in walk_tb(error.__traceback__))
 
 
 def _comes_from_a_raise(error: BaseException) -> bool:
-    """True if a `raise` statement has raised `error`, and not the interpreter."""
+    """True if a `raise` statement has raised `error`, as opposed to the interpreter."""
     traceback = error.__traceback__
     innermost = None
     while traceback is not None:

@@ -1,12 +1,11 @@
-"""Errors as fields of a log event: type and text, and the traceback as text of bounded length.
+"""Formats exceptions as log fields: type, message, and a traceback of limited length.
 
-Nothing in this package logs with `exc_info`, because the application decides how that is rendered. A renderer that
-shows the local variables of every frame (structlog's default if rich is installed) would print messages and state,
-which are secret. It would also walk through the whole actor system, which can block the event loop for seconds. Leases
-would end meanwhile.
+dbgrains never logs with `exc_info`, because the application controls how that is rendered. A renderer that shows local
+variables, as structlog does if rich is installed, would leak messages and state. It would also traverse the whole actor
+system, which can block the event loop long enough for leases to expire.
 
-When a database is away, thousands of calls fail at the same time and in the same place. Finding the source of a frame
-takes a tenth of a millisecond, so the text of each place in the code is kept.
+During a database outage, thousands of calls fail on the same line. Looking up the source of a frame takes about 0.1 ms,
+so formatted frames are cached.
 """
 
 from __future__ import annotations
@@ -21,27 +20,27 @@ from dbgrains.util.failure import is_failure
 from dbgrains.util.visible_text import one_line
 
 FRAMES_MAX = 12
-"""Frames shown of each error: the innermost ones."""
+"""How many of the innermost frames are shown for each exception."""
 LINKS_MAX = 5
-"""Errors shown of a chain of causes: the last ones."""
+"""How many exceptions of a cause chain are shown, counting from the last."""
 ERROR_CHARACTERS_MAX = 1000
 TRACEBACK_CHARACTERS_MAX = 16_000
-PLACES_MAX = 2_000
-"""Places in the code whose text is kept."""
+FRAME_CACHE_MAX = 2_000
+"""The size of the frame cache."""
 
-_places: Final[dict[tuple[int, int], tuple[CodeType, str]]] = {}
-"""Texts of frames by the id of their code and the instruction. Each has the code too, so that its id stays its own."""
+_frames: Final[dict[tuple[int, int], tuple[CodeType, str]]] = {}
+"""Formatted frames by code ID and instruction. Each entry holds its code object, so that the ID is not reused."""
 
 
 def failure_fields(error: BaseException) -> dict[str, str]:
-    """Return the fields that describe `error`: log.error("renewal failed", **failure_fields(error))."""
+    """Return log fields for `error`: `log.error("renewal failed", **failure_fields(error))`."""
     return {"error": headline_of(error), "stack": traceback_of(error)}
 
 
 def traceback_of(error: BaseException) -> str:
-    """Return the innermost frames of `error`, after those of its causes."""
+    """Format the innermost frames of `error`, preceded by those of its causes."""
     texts = [
-        "".join([*map(_text_of_frame, _innermost(link.__traceback__)), one_line(headline_of(link))])
+        "".join([*map(_format_frame, _innermost(link.__traceback__)), one_line(headline_of(link))])
         for link in _chain(error)
     ]
     return "\n\nthat led to\n\n".join(reversed(texts))[-TRACEBACK_CHARACTERS_MAX:]
@@ -56,21 +55,21 @@ def _innermost(frame: TracebackType | None) -> Iterator[TracebackType]:
     yield from frames
 
 
-def _text_of_frame(frame: TracebackType) -> str:
-    """Return file, line, function and source of one entry of a traceback."""
+def _format_frame(frame: TracebackType) -> str:
+    """Format the file, line, function and source of one traceback entry."""
     code = frame.tb_frame.f_code
-    place = id(code), frame.tb_lasti
-    if (known := _places.get(place)) is not None:
+    key = id(code), frame.tb_lasti
+    if (known := _frames.get(key)) is not None:
         return known[1]
     text = "".join(traceback.format_tb(frame, limit=1))
-    if len(_places) >= PLACES_MAX:
-        _places.clear()
-    _places[place] = code, text
+    if len(_frames) >= FRAME_CACHE_MAX:
+        _frames.clear()
+    _frames[key] = code, text
     return text
 
 
 def _chain(error: BaseException) -> Iterator[BaseException]:
-    """Yield `error` and its causes. Of an exception group, only the first error counts."""
+    """Yield `error` and its causes. For an exception group, follow only its first exception."""
     link: BaseException | None = error
     for _ in range(LINKS_MAX):
         if link is None:
@@ -85,22 +84,22 @@ def _chain(error: BaseException) -> Iterator[BaseException]:
 
 
 def text_of(error: BaseException) -> str:
-    """Return `str(error)`. If that fails, as it may for errors of users' code, return a text that says so."""
+    """Return `str(error)`, or a placeholder if a user's `__str__` raises."""
     try:
         return str(error)
-    except BaseException as defect:  # whatever it is, it says nothing about the first one
+    except BaseException as defect:  # it must not hide the original error
         if not is_failure(defect):
             raise
-        return f"(its text is not to be had: {type(defect).__name__})"
+        return f"(str() failed: {type(defect).__name__})"
 
 
 def summary_of(error: BaseException) -> str:
-    """Return type and text of `error`: "ValueError: no such account"."""
+    """Return the type and message of `error`, as in "ValueError: no such account"."""
     return f"{type(error).__name__}: {text_of(error)}"
 
 
 def repr_of(value: object) -> str:
-    """Return `repr(value)`. If that fails, as it may for objects of users' code, return the name of its class."""
+    """Return `repr(value)`, or the class name if a user's `__repr__` raises."""
     try:
         return repr(value)
     except BaseException as defect:
@@ -110,7 +109,7 @@ def repr_of(value: object) -> str:
 
 
 def headline_of(error: BaseException) -> str:
-    """Return type and text of `error`, the type with its module; a long text is cut."""
+    """Return the qualified type and the truncated message of `error`."""
     kind = type(error)
     name = kind.__qualname__ if kind.__module__ == "builtins" else f"{kind.__module__}.{kind.__qualname__}"
     text = text_of(error)

@@ -1,10 +1,8 @@
-"""LogSummary: a few lines for what thousands of objects have to say at the same time.
+"""Aggregates a log event that thousands of objects emit at the same time.
 
-When no member hosts the kind of 2,000 subscribers, or 200,000 grains don't stop in time, the same happens to each of
-them. The first is logged at once. The others are counted, and logged together: one line with their number and three
-examples, a second later, and then less and less often while it goes on.
-
-Lines are the same if they have the same event and the same fields, but for those that name the object.
+The first occurrence is logged immediately. Further ones are counted, and logged as one line with three examples: after
+one second, and then at doubling intervals. Two events are the same if their name and their `same` fields match. The
+`about` fields identify the individual object.
 """
 
 from __future__ import annotations
@@ -24,14 +22,14 @@ EXAMPLES_MAX: Final = 3
 INTERVAL_MIN_S: Final = 1.0
 
 INTERVAL_MAX_S: Final = 60.0
-"""Lines that go on to be the same are summed up after one second, two, four and so on up to this."""
+"""The longest interval between two summaries of one event."""
 
 _Key: TypeAlias = tuple[object, ...]
 
 
 @dataclass(slots=True)
-class _Others:
-    """Events that were not logged since the last line that said the same."""
+class _Occurrences:
+    """The occurrences of one event since its last log line."""
 
     level: str
     event: str
@@ -43,13 +41,13 @@ class _Others:
 
 
 class LogSummary:
-    """The summaries of one component, which closes them in its end."""
+    """The aggregated events of one component, which must `close` this object when it stops."""
 
     __slots__ = ("_log", "_logged", "_others")
 
     def __init__(self, log: Logger) -> None:
         self._log = log
-        self._others: dict[_Key, _Others] = {}
+        self._others: dict[_Key, _Occurrences] = {}
         self._logged: set[_Key] = set()
 
     def info(
@@ -60,14 +58,14 @@ class LogSummary:
     def warning(
         self, event: str, about: Mapping[str, object], failure: BaseException | None = None, /, **same: object
     ) -> None:
-        """Log `event` as a warning. `about` has the fields that name the object, and what is said of it alone.
+        """Log `event` as a warning. `about` has the fields that differ between occurrences.
 
-        `failure` is described with it. Its traceback takes longer than most turns, so only the first one is written.
+        Only the first `failure` is logged with a traceback, because formatting one takes longer than most turns.
         """
         self._add("warning", event, about, failure, same)
 
     def warning_once(self, event: str, about: Mapping[str, object], /, **same: object) -> None:
-        """Log a mistake in the application's code once. `same` must name code, not data: each value is remembered."""
+        """Log a mistake in application code once. `same` must identify code, not data, because it is kept forever."""
         key = (event, *same.values())
         if key not in self._logged:
             self._logged.add(key)
@@ -79,7 +77,7 @@ class LogSummary:
         self._add("error", event, about, failure, same)
 
     def close(self) -> None:
-        """Log what was counted, and end the timers."""
+        """Log the remaining counts, and cancel the timers."""
         for others in self._others.values():
             others.timer.cancel()
             self._log_others(others)
@@ -96,7 +94,7 @@ class LogSummary:
         key = (level, event, *same.values())
         others = self._others.get(key)
         if others is None:
-            self._others[key] = _Others(level, event, same, INTERVAL_MIN_S, self._timer(key, INTERVAL_MIN_S))
+            self._others[key] = _Occurrences(level, event, same, INTERVAL_MIN_S, self._timer(key, INTERVAL_MIN_S))
             described = {} if failure is None else failure_fields(failure)
             getattr(self._log, level)(event, **same, **about, **described)
             return
@@ -117,7 +115,7 @@ class LogSummary:
         others.interval_s = min(INTERVAL_MAX_S, 2 * others.interval_s)
         others.timer = self._timer(key, others.interval_s)
 
-    def _log_others(self, others: _Others) -> None:
+    def _log_others(self, others: _Occurrences) -> None:
         if others.count:
             getattr(self._log, others.level)(others.event, **others.same, more=others.count, examples=others.examples)
 

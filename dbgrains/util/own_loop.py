@@ -1,7 +1,7 @@
-"""Connections belong to the event loop that has opened them.
+"""Checks that a connection is used only on the event loop that opened it.
 
-Another thread would corrupt their state. A forked process would write to its parent's sockets, and the parent would
-take the answers for its own.
+Another thread would corrupt its state. A forked process would write to its parent's socket, and the parent would
+mistake the replies for its own.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from dbgrains.errors import WrongLoopError
 
 
 def check_own_loop(own: asyncio.AbstractEventLoop | None, what: str) -> None:
-    """Raise WrongLoopError if the running code is not on the loop `own`, unless that is unknown or closed."""
+    """Raise `WrongLoopError` unless the current loop is `own`, or `own` is None or closed."""
     if own is not None and own is not asyncio.get_running_loop() and not own.is_closed():
         raise WrongLoopError(
             f"{what} was used from another event loop or a forked process; nothing was sent. From another thread use "

@@ -9,9 +9,9 @@ from dbgrains.config import ActivationBudgetConfig, check_count, check_positive
 
 
 class LogThrottle:
-    """Throttle that lets `count_max` events per `interval_s` through, so that a storm of equal log lines becomes a few.
+    """Passes `count_max` events per `interval_s`, and counts the rest.
 
-    An interval begins with the first event after the last interval. Time that goes backwards counts as standing still.
+    An interval starts with the first event after the previous interval. A clock that goes backwards is tolerated.
     """
 
     __slots__ = ("_ends_at", "_passed", "_suppressed", "count_max", "interval_s")
@@ -24,8 +24,7 @@ class LogThrottle:
         self._suppressed = 0
 
     def admit(self, now: float) -> int | None:
-        """None if the event is suppressed; otherwise the number of events that were suppressed since the last one that
-        passed."""
+        """Return None if the event is suppressed. Otherwise return and reset the count of suppressed events."""
         if now >= self._ends_at:
             self._ends_at = now + self.interval_s
             self._passed = 0
@@ -38,14 +37,14 @@ class LogThrottle:
 
     @property
     def suppressed(self) -> int:
-        """Number of events that were suppressed since the last one that passed."""
+        """The number of events that were suppressed since the last one passed."""
         return self._suppressed
 
 
 class TokenBucket:
-    """Bucket of at most `burst` tokens that gains `rate_per_s` tokens a second; it starts full.
+    """Holds up to `burst` tokens, gains `rate_per_s` tokens per second, and starts full.
 
-    Time that goes backwards counts as standing still.
+    A clock that goes backwards is tolerated.
     """
 
     __slots__ = ("_at", "_tokens", "burst", "rate_per_s")
@@ -65,9 +64,9 @@ class TokenBucket:
         return True
 
     def wait_s(self, now: float, count: int = 1) -> float:
-        """Time until `take(count)` succeeds if no other caller takes tokens; infinity if `count` exceeds the burst.
+        """The time until `take(count)` can succeed, or infinity if `count` exceeds the burst.
 
-        A millisecond is added, so that a caller that comes back then does not meet a rounding error.
+        It includes an extra millisecond, so that rounding cannot make the next `take` fail.
         """
         if count > self.burst:
             return math.inf
@@ -77,24 +76,20 @@ class TokenBucket:
 
     def _fill(self, now: float) -> None:
         if now > self._at:
-            # The first call sets the clock: an infinite past would give infinite tokens, but the bucket is full then.
+            # On the first call the elapsed time is infinite, which `min` turns into a full bucket.
             self._tokens = min(float(self.burst), self._tokens + (now - self._at) * self.rate_per_s)
             self._at = now
 
 
 def budget_of(config: ActivationBudgetConfig) -> TokenBucket:
-    """Budget of one kind on one member after another member was lost: a token for each activation.
+    """The rate limit for activating one kind on one member after another member has failed.
 
-    All grains of a lost member are called on the others at once. Grains that live there already must be answered
-    meanwhile, so new activations begin at a steady pace. Each kind has its own budget, so a kind with very many grains
-    does not hold up the others.
+    All grains of the failed member are called at the same time, and the grains that already run here must stay
+    responsive. Each kind has its own limit, so that a large kind does not delay the others.
     """
     return TokenBucket(config.rate_per_s, config.burst)
 
 
 def by_demand(demand: Mapping[str, int]) -> list[str]:
-    """Identities in the order in which they begin, from the number of requests that wait for each.
-
-    The identity with the most waiting requests is first; of equal ones the one that came first.
-    """
+    """Order identities for activation by their number of waiting requests, most first. Ties keep their order."""
     return sorted(demand, key=demand.__getitem__, reverse=True)

@@ -1,8 +1,8 @@
-"""ReadingTimeout: a time limit for the answer of a server. It never throws away an answer that has arrived.
+"""A timeout for a server's reply that never discards a reply which has already arrived.
 
-When the event loop was held up, by a long turn or for want of a processor, it finds an answer and the end of its time
-limit in the same moment. `asyncio.timeout` decides for the end. A member would then drop the renewal of a lease that
-was granted long ago, and the connection with it. This limit first lets the event loop read what has arrived.
+After the event loop was blocked, by a long turn or a lack of CPU, it sees the reply and the expired timeout in the same
+iteration. `asyncio.timeout` would report the timeout. A member would then discard a lease renewal that succeeded long
+ago, and close the connection. This timeout lets the event loop process pending input first.
 """
 
 from __future__ import annotations
@@ -13,13 +13,13 @@ from types import TracebackType
 from typing import Final
 
 ROUNDS: Final = 4
-"""Iterations of the event loop after the limit: reading the answer, and passing it on through a few callbacks."""
+"""Extra event-loop iterations after the deadline, to read the reply and pass it through a few callbacks."""
 
 
 class ReadingTimeout:
-    """Raises TimeoutError in the block soon after `deadline`, on the clock of the event loop.
+    """Raises TimeoutError in its block shortly after `deadline`, in event-loop time.
 
-    When that time has come, `extended` may tell a later one.
+    At the deadline, `extended` may return a later one.
     """
 
     __slots__ = ("_deadline", "_extended", "_handle", "_limit")

@@ -1,7 +1,7 @@
-"""TaskSet: the background tasks of one object.
+"""Task helpers, and `TaskSet`, which owns the background tasks of one object.
 
-asyncio itself keeps only weak references to tasks, and an exception in a task that is never awaited is easily lost. A
-`TaskSet` holds each task until it has ended and logs its failure. The owner can wait for its tasks, or cancel them.
+asyncio holds only weak references to tasks, and easily loses the exception of a task that is never awaited. A `TaskSet`
+keeps each task alive, logs its failure, and lets the owner await or cancel all of them.
 """
 
 from __future__ import annotations
@@ -23,18 +23,18 @@ T = TypeVar("T")
 
 
 def is_cancelled(task: asyncio.Task[Any] | None = None) -> bool:
-    """True if `task`, or else the current task, was cancelled itself, and not only something that it awaits.
+    """True if `task` (by default the current task) was itself cancelled, as opposed to something that it awaits.
 
-    Before Python 3.13 that holds even if `uncancel` has followed: its next wait raises all the same.
+    Before Python 3.13 this stays true after `uncancel`, because the task's next await still raises.
     """
     task = task or asyncio.current_task()
     return task is not None and (task.cancelling() > 0 or getattr(task, "_must_cancel", False))
 
 
 def ends_task(error: BaseException) -> bool:
-    """True if `error`, raised by code of the user, must end the current task.
+    """True if `error`, raised by user code, must propagate and end the current task.
 
-    `is_cancelled` alone doesn't tell: before Python 3.13 a TaskGroup with a failed task leaves a cancellation counted.
+    `is_cancelled` is not enough: before Python 3.13, a TaskGroup with a failed child leaves the cancel count raised.
     """
     return not is_failure(error) or (isinstance(error, asyncio.CancelledError) and is_cancelled())
 
@@ -46,11 +46,11 @@ def new_task(
     context: Context | None = None,
     loop: asyncio.AbstractEventLoop | None = None,
 ) -> asyncio.Task[T]:
-    """Return a task that begins in a later step, as `asyncio.create_task` does by default.
+    """Create a task that starts in a later event-loop iteration, bypassing any task factory.
 
-    The task factory of the event loop does not get it. An eager one would run it before its owner has stored it. Those
-    of tracing tools await the coroutine, which Python refuses if that has started. Datadog's tracer does so in
-    `create_task` of the standard loop, so only a loop with a method of its own is asked.
+    An eager factory would run the task before its owner has stored it. The factories of tracing tools await the
+    coroutine, which Python rejects if it has already started. Datadog patches the standard loop's `create_task` in the
+    same way, so that method is used only if the loop class overrides it.
     """
     loop = loop or asyncio.get_running_loop()
     if loop.get_task_factory() is None and type(loop).create_task is not asyncio.BaseEventLoop.create_task:
@@ -59,10 +59,12 @@ def new_task(
 
 
 def task_that_cannot_exit(work: Awaitable[T]) -> asyncio.Future[T]:
-    """Return a future as it is, and a `new_task` for other work of the user. If that fails with SystemExit or
-    KeyboardInterrupt, the task gets a RuntimeError: asyncio would end the event loop for those two."""
+    """Like `ensure_future`, but turn a SystemExit or KeyboardInterrupt from user code into a RuntimeError.
+
+    asyncio would stop the event loop for those two exceptions.
+    """
     if asyncio.isfuture(work) or not is_awaitable(work):
-        return asyncio.ensure_future(work)  # refuses what can't be awaited
+        return asyncio.ensure_future(work)  # raises TypeError if it is not awaitable
     steps: Coroutine[Any, Any, T] = work if isinstance(work, Coroutine) else as_coroutine(work)
 
     async def run() -> T:
@@ -80,24 +82,21 @@ def task_that_cannot_exit(work: Awaitable[T]) -> asyncio.Future[T]:
 
 
 class TaskSet:
-    """Running tasks that no caller has to await. Failures are logged with `log`, as the event `failed`."""
+    """Background tasks that nobody has to await. A failure is logged as the event `failed`."""
 
     __slots__ = ("_failed", "_log", "_tasks")
 
     def __init__(self, log: Logger, failed: str = "background task failed") -> None:
         self._log = log
         self._failed = failed
-        self._tasks: dict[asyncio.Task[Any], None] = {}  # in the order of their start, which a set does not keep
+        self._tasks: dict[asyncio.Task[Any], None] = {}  # an ordered set
 
     def spawn(self, work: Coroutine[Any, Any, T], name: str) -> asyncio.Task[T]:
-        """Run `work` as a task. The task goes on when its caller ends. `cancel` and `close` stop it."""
+        """Run `work` in a task that outlives its caller, until it finishes or the set is cancelled."""
         return self._add(new_task(work, name=name))
 
     def begin(self, work: Coroutine[Any, Any, T], name: str) -> asyncio.Task[T]:
-        """Run `work` as `spawn` does, but make its first step now: before all that its caller does next.
-
-        That step runs in the task of the caller.
-        """
+        """Like `spawn`, but run `work` up to its first suspension now, in the caller's task."""
         context = copy_context()
         try:
             rest = as_coroutine(_rest(work, context.run(work.send, None)))
@@ -112,7 +111,7 @@ class TaskSet:
         return task
 
     async def idle(self, timeout_s: float = math.inf) -> bool:
-        """Wait until no task runs, including tasks that are started during the wait. False after `timeout_s`."""
+        """Wait until no task is running, including tasks that start during the wait. Returns False on timeout."""
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout_s
         while self._tasks:
@@ -123,14 +122,14 @@ class TaskSet:
         return True
 
     def cancel(self) -> None:
-        """Cancel all tasks without waiting for their end."""
+        """Cancel all tasks without waiting for them."""
         for task in self._tasks:
             task.cancel()
 
     async def close(self, grace_s: float = math.inf) -> int:
-        """Cancel all tasks and wait until they have ended. Returns how many still run after `grace_s`.
+        """Cancel all tasks and wait for them. Returns how many are still running after `grace_s`.
 
-        A task of this set may call `close`; that task is not cancelled.
+        If a task of this set calls `close`, that task is not cancelled.
         """
         ending = [task for task in self._tasks if task is not asyncio.current_task()]
         for task in ending:
@@ -157,14 +156,14 @@ async def _result(value: T) -> T:
 def _rest(work: Coroutine[Any, Any, T], yielded: Any) -> Generator[Any, Any, T]:
     """Run the rest of a coroutine whose first step has yielded `yielded`.
 
-    Start it before a task gets it: a task that is cancelled at once says so only to a coroutine that has started.
+    Prime this generator before a task gets it. Otherwise it could not pass on an immediate cancellation.
     """
     step: Callable[[], Any] = lambda: yielded  # noqa: E731
     waits_for = None
     while True:
         try:
             yield waits_for
-        except BaseException as error:  # noqa: BLE001 - whatever it is, it is raised where the work waits
+        except BaseException as error:  # noqa: BLE001 - it is thrown into the coroutine
             step = partial(work.throw, error)
         try:
             waits_for = step()

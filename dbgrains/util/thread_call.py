@@ -22,7 +22,7 @@ T = TypeVar("T")
 
 
 class ThreadCall(Generic[T]):
-    """One coroutine, for which one thread may wait. Only the event loop touches its task."""
+    """One coroutine that one thread may wait for. Only the event loop touches its task."""
 
     __slots__ = ("_ended", "_error", "_is_cancelled", "_is_done", "_loop", "_result", "_task", "_work")
 
@@ -40,18 +40,18 @@ class ThreadCall(Generic[T]):
         self._ended.acquire()
 
     def start(self) -> None:
-        """Hand the coroutine to the event loop. RuntimeError if that is closed."""
+        """Submit the coroutine to the event loop. Raises RuntimeError if the loop is closed."""
         self._loop.call_soon_threadsafe(self._begin)
 
     def result(self) -> T:
-        """Wait for the end. Raises what the coroutine has raised, or the CancelledError of `concurrent.futures`."""
+        """Block until the coroutine has finished. Raises its exception, or `concurrent.futures.CancelledError`."""
         self._ended.acquire()
         if self._error is not None:
             raise self._error
         return self._result
 
     def cancel(self) -> None:
-        """Cancel the coroutine unless it has ended, without waiting for that."""
+        """Request cancellation, without waiting for it."""
         if not self._is_done:
             self._is_cancelled = True
             with suppress(RuntimeError):  # the event loop is closed

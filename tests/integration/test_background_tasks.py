@@ -101,7 +101,7 @@ async def test_a_task_of_an_earlier_turn_does_not_get_the_call_of_another_caller
         answer = await (desk.wait() if waits_in_method else cluster.request("1", "desk", "wait", headers={"user": "a"}))
 
         assert (answer, await desk.has_seen()) == ("of the turn", repr(seen))
-        assert ("answer after its turn dropped" in caplog.text) == (how == "respond")
+        assert ("response dropped because its turn has ended" in caplog.text) == (how == "respond")
 
 
 async def test_a_task_of_an_earlier_turn_does_not_answer_a_call_that_waits_for_a_readonly_method():

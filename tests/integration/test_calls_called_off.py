@@ -196,7 +196,7 @@ async def test_a_cancelled_method_that_has_saved_is_not_run_again_with_its_key(f
     await until(lambda: "pay cancelled" in seen)
     go_on.set()
 
-    with pytest.raises(GrainError, match="its caller doesn't wait any more"):
+    with pytest.raises(GrainError, match="its caller no longer waits"):
         await agent.pay()
     assert await fixture.client.grain(Agent, "a").count() == 1
 
@@ -217,7 +217,7 @@ async def test_a_method_is_cancelled_when_the_process_of_its_caller_is_lost():
 async def test_a_turn_ends_after_the_limit_of_its_kind(fixture: ClusterFixture):
     slow = fixture.client.grain(Slow, "s")
 
-    with pytest.raises(GrainError, match=r"ended after 0\.2 s, the turn_timeout_s of its kind"):
+    with pytest.raises(GrainError, match=r"cancelled after 0\.2 s, the turn_timeout_s of its kind"):
         await slow.hang()
 
     assert seen == ["hang begins", "hang cancelled"]

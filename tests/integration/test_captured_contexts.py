@@ -85,7 +85,7 @@ async def test_the_result_of_a_callback_answers_the_request_that_it_has_applied(
 async def test_a_method_that_runs_beside_others_cannot_apply_a_context(door_and_knock, waits_first):
     door, knock = door_and_knock
 
-    with pytest.raises(GrainError, match="can't apply a context, because it runs beside other calls"):
+    with pytest.raises(GrainError, match="can't apply a context, because it is interleaved"):
         await door.open_beside(waits_first)
 
     assert (await door.open(), await knock) == ("opened", "come in")

@@ -361,7 +361,7 @@ async def test_a_dropped_activation_is_cut_off_and_its_caller_told(diary):
         node = caller._node
         node.drop(node.find_activation(ClusterIdentity("slow", "1")), "somebody else has it")
 
-        with pytest.raises(FencedError, match="may not act") as info:
+        with pytest.raises(FencedError, match="is fenced") as info:
             await waiting
         assert info.value.outcome is Outcome.MAY_HAVE_RUN
         assert await caller.request("1", "slow", Say("b")) == ["b"]

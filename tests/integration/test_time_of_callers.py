@@ -90,7 +90,7 @@ async def test_a_nested_call_is_not_run_after_the_time_of_the_first_caller(fixtu
 
     assert answer == "milk"
     assert done == ["busy", "milk"]
-    assert "time that was left to the caller" in errors[0].__notes__[-1]
+    assert "limited by the deadline of the caller" in errors[0].__notes__[-1]
 
 
 async def test_a_shorter_time_of_the_program_itself_stays(fixture: ClusterFixture):

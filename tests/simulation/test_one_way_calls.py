@@ -587,14 +587,14 @@ def test_the_log_warns_of_messages_of_a_grain_to_itself_for_which_its_member_has
     done, _, warnings = leave_with_own_messages(300)
 
     assert 0 < len(done) < 20
-    assert set(warnings) == {"message of a grain to itself is lost"}
+    assert set(warnings) == {"message from a grain to itself was lost"}
 
 
 def test_a_grain_that_sends_itself_messages_in_a_loop_does_not_hold_up_its_member():
     done, took_s, warnings = leave_with_own_messages(1, loops=True)
 
     assert done[0] == 0
-    assert (len(done) < 4, took_s < 2, warnings) == (True, True, ["message of a grain to itself is lost"])
+    assert (len(done) < 4, took_s < 2, warnings) == (True, True, ["message from a grain to itself was lost"])
 
 
 @pytest.mark.parametrize("by_timer", [False, True])
@@ -618,7 +618,7 @@ def test_the_log_warns_of_what_an_ending_grain_sends_itself_but_not_of_its_timer
     with capture_logs() as logs:
         Simulation(Stage(kinds=lambda _: [Order]), seed=1).run(story)
 
-    assert [one["event"] for one in logs].count("message of a grain to itself is lost") == (0 if by_timer else 1)
+    assert [one["event"] for one in logs].count("message from a grain to itself was lost") == (0 if by_timer else 1)
 
 
 def test_the_log_warns_of_what_an_ending_grain_sends_itself_also_if_it_never_waits():
@@ -638,7 +638,7 @@ def test_the_log_warns_of_what_an_ending_grain_sends_itself_also_if_it_never_wai
     with capture_logs() as logs:
         Simulation(Stage(kinds=lambda _: [Order]), seed=1).run(story)
 
-    assert [one["event"] for one in logs].count("message of a grain to itself is lost") == 1
+    assert [one["event"] for one in logs].count("message from a grain to itself was lost") == 1
 
 
 def test_a_grain_may_call_others_while_its_member_is_still_joining(monkeypatch):

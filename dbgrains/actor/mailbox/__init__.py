@@ -1,11 +1,13 @@
-"""Mailboxes: queues of user messages that wait while their actor is busy.
+"""Mailboxes: the queues in which user messages wait while their actor is busy.
 
-An actor gets a mailbox when the first message has to wait, and drops it when the mailbox is empty again. So a million
-idle actors have no queues. System messages are not kept here: they always fit, and the cell runs them first.
+A mailbox is created when the first message has to wait, and freed when it is empty, so idle actors have no queues.
+System messages bypass the mailbox.
 
-`props.with_mailbox(bounded(100, Overflow.DROP_OLDEST))` chooses a mailbox, and what it does when it is full.
-`props.with_mailbox(factory, always=True)` is for mailboxes that must see every message: the actor then keeps its
-mailbox, and no message goes past it. A `SeesAll` factory (statistics, batching) needs no `always=True`.
+`props.with_mailbox(bounded(100, Overflow.DROP_OLDEST))` sets a capacity and an overflow policy. With `always=True`, the
+actor keeps its mailbox and no message bypasses it. `SeesAll` factories, such as `batching` and `observed`, imply that.
+
+This file has the basic mailboxes. `backpressure.py` has the wait queue for `Overflow.WAIT`, `abandoned.py` purges
+timed-out requests, and `batching.py` and `statistics.py` wrap other mailboxes.
 """
 
 from __future__ import annotations
@@ -28,11 +30,11 @@ if TYPE_CHECKING:
 NO_HEADERS: Final[Headers] = MappingProxyType({})
 
 Queued: TypeAlias = tuple[object, Sender, Headers | None, float | None]
-"""Item of a mailbox: (message, sender, headers, deadline). A plain tuple, because one is made per message."""
+"""A mailbox item: (message, sender, headers, deadline). A plain tuple, because every queued message needs one."""
 
 
 class Envelope(NamedTuple):
-    """User message with sender, headers and deadline. Sender middleware may replace it. It is a `Queued`."""
+    """A user message with its sender, headers and deadline. Sender middleware may replace it."""
 
     message: object
     sender: Sender = None
@@ -44,27 +46,27 @@ class Envelope(NamedTuple):
 
 
 class Overflow(Enum):
-    """Policy for a message that arrives when the mailbox is full."""
+    """What happens to a message that arrives at a full mailbox."""
 
     ERROR = "error"
-    """Refuse the message: its sender gets OverloadedError."""
+    """Reject the message. Its sender gets `OverloadedError`."""
 
     DROP_NEWEST = "drop_newest"
-    """Make the message a dead letter. Its sender is told no more than for any dead letter."""
+    """Turn the new message into a dead letter."""
 
     DROP_OLDEST = "drop_oldest"
-    """Take the message, and make the one that has waited longest a dead letter."""
+    """Accept the new message, and turn the oldest one into a dead letter."""
 
     WAIT = "wait"
-    """Let requests, and `send_wait`, wait for room in order until their deadlines (see `waiting_line`).
+    """Apply backpressure: requests and `send_wait` wait in order for capacity, until their deadlines.
 
     A plain send becomes a dead letter, unless the actor sends it to itself. `send_wait` also waits through sender
-    middleware, and through a router that chooses one actor of this process.
+    middleware, and through a router that chooses one local actor.
     """
 
 
 class Mailbox:
-    """Unbounded queue, first in first out. Base class of all mailboxes."""
+    """An unbounded FIFO queue, and the base class of all mailboxes."""
 
     __slots__ = ("_queue",)
 
@@ -74,20 +76,20 @@ class Mailbox:
         self._queue: deque[Queued] = deque()
 
     def push(self, item: Queued) -> Queued | None:
-        """Add `item`. Returns the item for which there was no room: `item` itself, or an older one."""
+        """Add `item`. On overflow, return the item that was left out: `item` itself or an older one."""
         self._queue.append(item)
         return None
 
     def force(self, item: Queued) -> None:
-        """Add `item` even if the mailbox is full: a PoisonPill must not get lost."""
+        """Add `item` even if the mailbox is full. A PoisonPill must not be lost."""
         self._queue.append(item)
 
     def push_front(self, item: Queued) -> None:
-        """Put back an item that was taken out but not run. Always fits."""
+        """Put back an item that was popped but not run. This ignores the capacity."""
         self._queue.appendleft(item)
 
     def pop(self) -> Queued | None:
-        """Take out the item to run next; None if there is none."""
+        """Remove and return the next item, or None."""
         return self._queue.popleft() if self._queue else None
 
     @property
@@ -100,28 +102,28 @@ class Mailbox:
 
     @property
     def line(self) -> WaitingLine[Queued] | None:
-        """The messages that wait for room; None until the first has to."""
+        """The wait queue of messages that found the mailbox full. None until it is needed."""
         return None
 
     def open_line(self, line: WaitingLine[Queued]) -> None:
-        """Take messages from `line` from now on, when there is room. Only for `Overflow.WAIT`."""
+        """Refill the mailbox from `line` from now on. Only for `Overflow.WAIT`."""
         raise NotImplementedError
 
     def waits(self, item: Queued) -> None:
-        """Called when `item` is added to the line, and `push` was not asked before."""
+        """Called when `item` enters the wait queue without a prior `push`."""
 
     def gave_up(self, item: Queued) -> None:
-        """Called when `item` has left the line without getting room."""
+        """Called when `item` leaves the wait queue without entering the mailbox."""
 
     def drain(self) -> list[Queued]:
-        """Take all items out, because the actor has stopped."""
+        """Remove and return all items."""
         taken = []
         while (item := self.pop()) is not None:
             taken.append(item)
         return taken
 
     def take(self, chosen: Callable[[Queued], bool]) -> list[Queued]:
-        """Take out the items for which `chosen` is true. The rest keeps its order."""
+        """Remove and return the items that match `chosen`. The others keep their order."""
         taken: list[Queued] = []
         left: list[Queued] = []
         for item in self.drain():
@@ -131,7 +133,7 @@ class Mailbox:
         return taken
 
     def drop(self, chosen: Callable[[Queued], bool]) -> list[Queued]:
-        """Take out the items for which `chosen` is true, and give their room to those that wait for some."""
+        """Remove and return the queued items that match `chosen`, and refill the mailbox from its wait queue."""
         queue = self._queue
         taken = [item for item in queue if chosen(item)]
         if taken:
@@ -152,7 +154,7 @@ class Mailbox:
 
 
 class BoundedMailbox(Mailbox):
-    """Mailbox for at most `capacity` messages, with a policy for more."""
+    """A mailbox with a capacity and an overflow policy."""
 
     __slots__ = ("capacity", "overflow")
 
@@ -181,7 +183,7 @@ class BoundedMailbox(Mailbox):
 
 
 class WaitingMailbox(BoundedMailbox):
-    """Bounded mailbox that takes the next message from its line when there is room."""
+    """A bounded mailbox that refills itself from its wait queue."""
 
     __slots__ = ("_line",)
 
@@ -191,7 +193,7 @@ class WaitingMailbox(BoundedMailbox):
 
     def force(self, item: Queued) -> None:
         if self._line:
-            self._line.force(item)  # behind the messages that wait for room
+            self._line.force(item)  # keep it after the messages in the wait queue
         else:
             super().force(item)
 
@@ -226,7 +228,7 @@ MailboxFactory: TypeAlias = Callable[[], Mailbox]
 
 @dataclass(frozen=True, slots=True)
 class SeesAll:
-    """Factory of mailboxes that must see every message, also messages to an idle actor."""
+    """A factory of mailboxes that must see every message, including messages to an idle actor."""
 
     factory: MailboxFactory
 

@@ -1,8 +1,7 @@
-"""MailboxPurger: messages whose callers have given up leave the mailboxes of busy actors.
+"""Purges timed-out and cancelled requests from the mailboxes of busy actors.
 
-A turn may take minutes, or never end. Callers don't wait that long, and most of them have gone when their turn comes.
-What they sent would stay in memory until then, and take the room of others. So mailboxes in which messages pile up are
-looked through again and again until they are empty.
+A turn can take minutes, or hang. The requests behind it would hold memory and mailbox capacity long after their callers
+have gone, so backlogged mailboxes are scanned periodically until they are empty.
 """
 
 from __future__ import annotations
@@ -18,18 +17,16 @@ if TYPE_CHECKING:
     from dbgrains.actor.turns import TurnCell
 
 CROWDED: Final = 2
-"""Messages that a mailbox has when this begins."""
+"""The mailbox length at which scanning starts."""
 
 INTERVAL_S: Final = 0.5
 
-LOOKED_AT_MAX: Final = 10_000
-"""Messages that are looked at in one step of the event loop, some milliseconds. A longer mailbox is left alone: its
-messages are refused when their turns come.
-"""
+SCAN_LENGTH_MAX: Final = 10_000
+"""The longest mailbox to scan, which takes a few milliseconds. In a longer one, requests are dropped when popped."""
 
 
 class MailboxPurger:
-    """The crowded mailboxes of one actor system."""
+    """Scans the backlogged mailboxes of one actor system."""
 
     __slots__ = ("_cells", "_slices", "_system", "_timer")
 
@@ -40,19 +37,19 @@ class MailboxPurger:
         self._timer: asyncio.TimerHandle | None = None
 
     def watch(self, cell: TurnCell) -> None:
-        """Look through the mailbox of `cell` until it is empty."""
+        """Scan the mailbox of `cell` periodically until it is empty."""
         self._cells[cell] = None
         if self._timer is None:
             self._timer = self._system.loop.call_later(INTERVAL_S, self._begin)
 
     def _begin(self) -> None:
-        self._slices.spread(self._look())
+        self._slices.spread(self._scan())
 
-    def _look(self) -> Iterator[None]:
+    def _scan(self) -> Iterator[None]:
         cells, self._cells = self._cells, {}
         self._timer = None
         for cell in cells:
-            if cell.box is not None and len(cell.box) <= LOOKED_AT_MAX:
+            if cell.box is not None and len(cell.box) <= SCAN_LENGTH_MAX:
                 cell.purge_abandoned()
             if cell.box:
                 self.watch(cell)

@@ -1,15 +1,15 @@
-"""WaitingLine: calls that found a queue full, in order, until there is room or their time is over.
+"""Backpressure: wait queues for calls that find a bounded queue full.
 
-A queue has a small bound, because what it holds is to be run soon. Callers often have more time than that. So a call
-for which a queue has no room is added to a waiting line; when the queue has room again, its owner takes the `next` one.
-A call that is still in line shortly before its deadline is refused, and learns which queue was full and for how long.
+Bounded queues are small, because their items should run soon. Callers can often wait longer than that, so a call that
+finds a queue full enters its `WaitingLine`. The queue's owner takes the `next` call whenever it has capacity. A call
+that is still waiting shortly before its deadline is rejected, with an error that names the full queue.
 
-All lines of a process share one bound, by count and by bytes: `WaitingLines`, which is `system.waiting_lines`. Beyond
-it calls are refused at once, and so are all calls in a process that wants no waiting lines.
+All wait queues of a process share one limit on count and bytes, `system.waiting_lines`. Beyond it, or if waiting is
+disabled, calls are rejected immediately.
 
     line = WaitingLine(system.waiting_lines, refuse, lambda: FullQueue("the backlog of topic 'news'", "1000 messages"))
-    line.add(item, until=deadline, size=len(payload))      # the queue is full, or others are in line already
-    while has_room() and (item := line.next()) is not None:
+    line.add(item, until=deadline, size=len(payload))      # if the queue is full, or others are already waiting
+    while has_capacity() and (item := line.next()) is not None:
         queue.append(item)
 """
 
@@ -32,29 +32,30 @@ if TYPE_CHECKING:
 EARLY_SHARE: Final = 0.05
 
 EARLY_MAX_S: Final = 0.25
-"""A call is refused this much before its deadline, or for `EARLY_SHARE` of its time if that is less: the answer has a
-way to go, and a caller whose deadline has passed does not hear it."""
+"""A call is rejected this long before its deadline, or `EARLY_SHARE` of its timeout if that is shorter. The error must
+reach the caller before its own timeout fires.
+"""
 
-GONE_MIN: Final = 64
-"""Places without a call that a line keeps at least before it is cleaned up."""
+DEAD_ENTRIES_MIN: Final = 64
+"""A wait queue is compacted only when it has more dead entries than this."""
 
 Item = TypeVar("Item")
 
 
 class FullQueue(NamedTuple):
-    """A full queue, for the errors of calls that did not get into it."""
+    """A description of a full queue, for error messages."""
 
     name: str
     content: str
-    """Description of what it holds: `1000 messages`."""
+    """For example, `1000 messages`."""
 
     advice: str = "Give such calls more time, or send fewer at once"
 
 
 class WaitingLine(Generic[Item]):
-    """The line before one queue. The calls in it are of any type, such as the items of the queue."""
+    """The wait queue in front of one bounded queue."""
 
-    __slots__ = ("_count", "_describe", "_lines", "_places", "_refuse", "_waits_until")
+    __slots__ = ("_count", "_describe", "_entries", "_lines", "_refuse", "_waits_until")
 
     def __init__(
         self,
@@ -63,15 +64,15 @@ class WaitingLine(Generic[Item]):
         describe: Callable[[], FullQueue],
         waits_until: Callable[[Item], float | None] = lambda _: None,
     ) -> None:
-        """`refuse` tells the caller of an item that nothing was run. It must not raise.
+        """`refuse` reports an error to an item's caller, and must not raise.
 
-        `waits_until` returns the present deadline of an item, if that can become later while it waits.
+        `waits_until` returns an item's current deadline, if that can be extended while the item waits.
         """
         self._lines = lines
         self._refuse = refuse
         self._describe = describe
         self._waits_until = waits_until
-        self._places: deque[Place[Item]] = deque()
+        self._entries: deque[WaitEntry[Item]] = deque()
         self._count = 0
 
     def add(
@@ -82,63 +83,63 @@ class WaitingLine(Generic[Item]):
         size: int = 0,
         admitted: asyncio.Future[None] | None = None,
         always_waits: bool = False,
-    ) -> Place[Item]:
-        """Add a call at the end of the line, or refuse it at once if it may not wait.
+    ) -> WaitEntry[Item]:
+        """Append a call, or reject it immediately if the process-wide limit is reached.
 
-        `until` is the caller's deadline in `system.now()` time, `size` the bytes that only the wait keeps in memory.
-        `admitted` is done when the call has left the line for the queue; if it is refused, `admitted` gets the error
-        instead of `refuse`. Cancelling it takes the call out of the line. With `always_waits` it is added even if the
-        lines have no room: its sender must limit the number of such calls.
+        `until` is the caller's deadline in `system.now()` time, and `size` the number of bytes that the wait keeps in
+        memory. `admitted` completes when the call moves into the bounded queue, and gets the error instead of `refuse`
+        if the call is rejected. Cancelling it withdraws the call. `always_waits` ignores the limit, so the sender must
+        limit such calls itself.
         """
         lines = self._lines
-        place = Place(self, item, size, lines.now(), admitted)
+        entry = WaitEntry(self, item, size, lines.now(), admitted)
         if not always_waits and not lines.have_room(size):
             queue = self._describe()
             text = f"{queue.name} is full ({queue.content}){lines.describe()}; nothing was run"
-            self._tell(place, OverloadedError(text, is_final=True))
-            place.line = None
-            return place
-        self._enter(place)
+            self._reject(entry, OverloadedError(text, is_final=True))
+            entry.line = None
+            return entry
+        self._enter(entry)
         if until is not None:
-            lines.watch(place, until)
-        return place
+            lines.watch(entry, until)
+        return entry
 
     def force(self, item: Item) -> None:
-        """Add an item at the end of the line, also if there is no room for more. It waits as long as it takes."""
-        self._enter(Place(self, item, 0, self._lines.now(), None))
+        """Append an item regardless of the limit, and without a deadline."""
+        self._enter(WaitEntry(self, item, 0, self._lines.now(), None))
 
     def next(self) -> Item | None:
-        """Take out the call that has waited longest; None if there is none. Call this when the queue has room."""
-        while self._places:
-            place = self._places.popleft()
-            if place.line is None:
+        """Remove and return the oldest call, or None. Call this when the bounded queue has capacity."""
+        while self._entries:
+            entry = self._entries.popleft()
+            if entry.line is None:
                 continue
-            self._leave(place)
-            if place.admitted is not None:
-                if place.admitted.done():  # its caller was cancelled
+            self._leave(entry)
+            if entry.admitted is not None:
+                if entry.admitted.done():  # its caller was cancelled
                     continue
-                place.admitted.set_result(None)
-            return place.item
+                entry.admitted.set_result(None)
+            return entry.item
         return None
 
     def keep_only(self, waits: Callable[[Item], bool]) -> None:
-        """Take out the calls that have ended elsewhere."""
-        for place in list(self._places):
-            if place.line is not None and not waits(place.item):
-                self._leave(place)
+        """Remove the calls that have completed elsewhere."""
+        for entry in list(self._entries):
+            if entry.line is not None and not waits(entry.item):
+                self._leave(entry)
 
-    def expire(self, place: Place[Item]) -> None:
-        if (until := self._waits_until(place.item)) is not None and until > place.until:
-            self._lines.watch(place, until)
+    def expire(self, entry: WaitEntry[Item]) -> None:
+        if (until := self._waits_until(entry.item)) is not None and until > entry.until:
+            self._lines.watch(entry, until)
             return
-        waited_s = self._lines.now() - place.since
-        self._leave(place)
-        gone = len(self._places) - self._count
-        if gone > GONE_MIN and gone > self._count:
-            self._places = deque(place for place in self._places if place.line is not None)
+        waited_s = self._lines.now() - entry.since
+        self._leave(entry)
+        gone = len(self._entries) - self._count
+        if gone > DEAD_ENTRIES_MIN and gone > self._count:
+            self._entries = deque(entry for entry in self._entries if entry.line is not None)
         queue = self._describe()
-        self._tell(
-            place,
+        self._reject(
+            entry,
             QueueTimeoutError(
                 f"{queue.name} was full ({queue.content}) for the {waited_s:.3g} s that this call could wait; nothing "
                 f"was run. {queue.advice}",
@@ -146,36 +147,36 @@ class WaitingLine(Generic[Item]):
             ),
         )
 
-    def _tell(self, place: Place[Item], error: OverloadedError) -> None:
-        if place.admitted is None:
-            self._refuse(place.item, error)
-        elif not place.admitted.done():
-            place.admitted.set_exception(error)
+    def _reject(self, entry: WaitEntry[Item], error: OverloadedError) -> None:
+        if entry.admitted is None:
+            self._refuse(entry.item, error)
+        elif not entry.admitted.done():
+            entry.admitted.set_exception(error)
 
-    def _enter(self, place: Place[Item]) -> None:
+    def _enter(self, entry: WaitEntry[Item]) -> None:
         self._lines.count += 1
-        self._lines.bytes += place.size
+        self._lines.bytes += entry.size
         self._count += 1
-        self._places.append(place)
+        self._entries.append(entry)
 
-    def _leave(self, place: Place[Item]) -> None:
-        place.line = None
+    def _leave(self, entry: WaitEntry[Item]) -> None:
+        entry.line = None
         self._count -= 1
-        self._lines.left(place)
+        self._lines.left(entry)
 
     def __iter__(self) -> Iterator[Item]:
-        return (place.item for place in self._places if place.line is not None)
+        return (entry.item for entry in self._entries if entry.line is not None)
 
     def __len__(self) -> int:
         return self._count
 
 
 class WaitingLines:
-    """The common bound of the waiting lines of one process."""
+    """The limit that all wait queues of a process share."""
 
     def __init__(self, system: ActorSystem, config: WaitingLineConfig | None) -> None:
         self.config = config
-        """None: no call may wait."""
+        """None disables waiting."""
         self.count = 0
         self.bytes = 0
         self._system = system
@@ -187,35 +188,35 @@ class WaitingLines:
     def describe(self) -> str:
         if self.config is None:
             return ""
-        return f", and {self.count} calls with {self.bytes} bytes wait already (ClusterConfig.waiting_line)"
+        return f", and {self.count} calls with {self.bytes} bytes are already waiting (ClusterConfig.waiting_line)"
 
     def enter(self, message: object) -> None:
-        """Count a call that waits for something else than room in a queue, and has a deadline elsewhere."""
+        """Count a call that waits somewhere else, with its own deadline, against the limit."""
         self.count += 1
         self.bytes += held_bytes(message)
 
     def leave(self, message: object) -> None:
-        """Count the end of such a wait."""
+        """Undo `enter`."""
         self.count -= 1
-        self.bytes = max(0, self.bytes - held_bytes(message))  # it may have been encoded meanwhile
+        self.bytes = max(0, self.bytes - held_bytes(message))  # it may have been encoded during the wait
 
     def now(self) -> float:
         return self._system.now()
 
-    def watch(self, place: Place[Item], until: float) -> None:
-        """Refuse the call at this place shortly before `until`, if it still waits then."""
-        place.until = until
-        at = refusal_time(place.since, until) - 2 * SWEEP_S  # the sweep may be so late
-        place.due = self._system.pending.add(place, max(at, place.since))
+    def watch(self, entry: WaitEntry[Item], until: float) -> None:
+        """Put an entry on the timer wheel, so that it is rejected shortly before `until`."""
+        entry.until = until
+        at = refusal_time(entry.since, until) - 2 * SWEEP_S  # the timer wheel can be two ticks late
+        entry.due = self._system.pending.add(entry, max(at, entry.since))
 
-    def left(self, place: Place[Item]) -> None:
+    def left(self, entry: WaitEntry[Item]) -> None:
         self.count -= 1
-        self.bytes -= place.size
-        place.end_deadline()
+        self.bytes -= entry.size
+        entry.end_deadline()
 
 
-class Place(Generic[Item]):
-    """One call in a line."""
+class WaitEntry(Generic[Item]):
+    """One call in a wait queue."""
 
     __slots__ = ("admitted", "due", "item", "line", "since", "size", "until")
 
@@ -223,14 +224,14 @@ class Place(Generic[Item]):
         self, line: WaitingLine[Item], item: Item, size: int, since: float, admitted: asyncio.Future[None] | None
     ) -> None:
         self.line: WaitingLine[Item] | None = line
-        """None once the call has left the line."""
+        """None once the call has left the wait queue."""
         self.item = item
         self.size = size
         self.since = since
         self.until = inf
         self.admitted = admitted
         self.due: Bucket | None = None
-        """Waits whose time ends together with that of this one."""
+        """The entry's bucket in the timer wheel."""
 
     def end_deadline(self) -> None:
         if self.due is not None:
@@ -238,24 +239,23 @@ class Place(Generic[Item]):
             self.due = None
 
     def expire(self) -> None:
-        """Refuse the call, because its time is over."""
         self.due = None
         if self.line is not None:
             self.line.expire(self)
 
     def fail(self, error: DbgrainsError) -> None:
-        """Do nothing: when the system stops, it tells the callers itself."""
+        """Do nothing: at shutdown, the callers' own futures fail."""
 
 
 def refusal_time(since: float, deadline: float) -> float:
-    """Time at which a call that waits `since` then is refused, so that its caller still hears why."""
+    """When to reject a call that started to wait at `since`, so that the error reaches its caller in time."""
     return deadline - min(EARLY_MAX_S, EARLY_SHARE * (deadline - since))
 
 
 def held_bytes(message: object) -> int:
-    """Bytes of encoded arguments that a waiting message keeps in memory. Other arguments are still their caller's."""
+    """The size of a waiting message's encoded arguments. Unencoded arguments still belong to the caller."""
     try:
         payload = getattr(message, "payload", None)
-    except Exception:  # noqa: BLE001  a property of a user's message
+    except Exception:  # noqa: BLE001  from a property of a user's message
         return 0
     return len(payload) if type(payload) is bytes else 0

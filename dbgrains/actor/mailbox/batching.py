@@ -1,7 +1,7 @@
-"""BatchingMailbox: gives an actor all messages that have gathered as one batch.
+"""A mailbox that delivers all queued messages as one batch.
 
-Use it for actors whose work is cheaper in bulk: one write for a hundred messages. The mailbox never waits for a batch
-to fill. A batch holds what arrived while the actor was busy or not yet scheduled.
+Use it when work is cheaper in bulk, such as one write for a hundred messages. The mailbox never waits for a batch to
+fill: a batch holds what arrived while the actor was busy or waiting for a worker.
 
     props.with_mailbox(batching(100))
 """
@@ -26,18 +26,18 @@ from dbgrains.util.clock import Clock, SystemClock
 
 @dataclass(frozen=True, slots=True)
 class MessageBatch:
-    """Messages that an actor receives at once: one or more, in the order in which they arrived.
+    """One or more messages that an actor receives in a single turn, in arrival order.
 
-    The answer of the turn (`context.respond`, or a return value) answers every request in the batch. To answer a single
-    request, use the sender of its envelope. A request without an answer fails like that of any turn.
-    In a grain these senders answer only while that grain may act, also after `forward`.
+    The turn's response (its return value or `context.respond`) goes to every request in the batch. To respond to a
+    single request, use the sender of its envelope. A request without a response fails as usual. In a grain, these
+    senders are fenced by the grain's lease, even after `forward`.
     """
 
     envelopes: tuple[Envelope, ...]
 
     @property
     def messages(self) -> list[object]:
-        """Messages without senders and headers."""
+        """The messages without their senders and headers."""
         return [envelope.message for envelope in self.envelopes]
 
     def __len__(self) -> int:
@@ -45,29 +45,29 @@ class MessageBatch:
 
 
 class BatchReply(ReplyTo):
-    """Sender of a batch: answers all requests in it.
+    """The sender of a batch, which responds to all its requests.
 
-    It is never `abandoned`: a batch also holds messages without a waiting caller, and these must run.
+    It is never `abandoned`, because a batch can also hold plain messages, and those must run.
     """
 
-    __slots__ = ("_askers", "_has_sends", "_is_answered", "_waiting", "answer")
+    __slots__ = ("_actor_senders", "_has_sends", "_is_answered", "_waiting", "answer")
 
     def __init__(self, waiting: Sequence[ReplyTo], askers: Sequence[PID], *, has_sends: bool = False) -> None:
         self._has_sends = has_sends
-        """True if the batch also has messages for which no caller waits."""
+        """True if the batch also has messages without a waiting caller."""
         self._waiting = waiting
-        self._askers = askers
-        """Actors that get the answer as a message."""
+        self._actor_senders = askers
+        """The actors that get the response as a message."""
         self._is_answered = False
         self.answer: Callable[[PID, object, Headers | None], None]
-        """Sends an answer to an actor. Set when the turn begins."""
+        """Sends a response to an actor. The cell sets it when the turn starts."""
 
     def reply(self, message: object, headers: Headers | None = None) -> None:
         for sender in self._waiting:
             sender.reply(message, headers)
         if not self._is_answered:
             self._is_answered = True
-            for asker in self._askers:
+            for asker in self._actor_senders:
                 self.answer(asker, message, headers)
 
     def fail(self, error: DbgrainsError) -> None:
@@ -92,21 +92,21 @@ class BatchReply(ReplyTo):
 
     @property
     def callers(self) -> Sequence[ReplyTo]:
-        """Senders of the requests in the batch."""
+        """The senders of the requests in the batch."""
         return self._waiting
 
     def pid(self) -> PID:
-        senders: list[PID | ReplyTo] = [*self._askers, *self._waiting]
+        senders: list[PID | ReplyTo] = [*self._actor_senders, *self._waiting]
         if len(senders) == 1:
             return senders[0] if isinstance(senders[0], PID) else senders[0].pid()
         raise TypeError(f"{len(senders)} requests wait for this batch; take the pid of one envelope's sender")
 
 
 class BatchingMailbox(MailboxWrapper):
-    """Mailbox whose `pop` returns up to `batch_max` messages as one MessageBatch.
+    """A mailbox whose `pop` returns up to `batch_max` messages as one `MessageBatch`.
 
-    PoisonPill and ReceiveTimeout are not put into a batch; they keep their place in the order. A request is left out if
-    its deadline has passed or its caller has given up.
+    PoisonPill and ReceiveTimeout are not batched, and keep their position. Timed-out and cancelled requests are
+    dropped.
     """
 
     __slots__ = ("_clock", "batch_max")
@@ -130,12 +130,12 @@ class BatchingMailbox(MailboxWrapper):
                 break
             if isinstance(sender, ReplyTo):
                 if is_abandoned(sender, deadline, now):
-                    sender.fail(turn_not_reached(type(message).__name__, "an actor that takes batches"))
+                    sender.fail(turn_not_reached(type(message).__name__, "a batching actor"))
                     continue
                 if isinstance(sender, Future):
-                    sender.copies = True  # one answer to the batch goes to several callers
+                    sender.copies = True  # several callers share the batch's response
                 waiting.append(sender)
-                sender = PassedOnReply.of("an actor that takes batches", sender)
+                sender = PassedOnReply.of("a batching actor", sender)
             elif sender is not None:
                 askers.append(sender)
             envelopes.append(Envelope(message, sender, headers, deadline))
@@ -155,14 +155,16 @@ class BatchingMailbox(MailboxWrapper):
 
 
 def _common_headers(envelopes: Sequence[Envelope]) -> Headers | None:
-    """Headers that name the sender of a batch, if one actor has sent all of it. Its own timers leave an actor idle."""
+    """Identify the sender if one actor has sent the whole batch, so that an actor's own timers do not reset its idle
+    time.
+    """
     cells = {one.headers.cell if type(one.headers) is GatedHeaders else None for one in envelopes}
     cell = cells.pop()
     return None if cells or cell is None else GatedHeaders.of(cell, None)
 
 
 def batching(batch_max: int, inner: MailboxFactory = Mailbox, clock: Clock | None = None) -> SeesAll:
-    """Return a factory of batching mailboxes. `clock` is needed only if the system does not use the real one."""
+    """Return a factory of batching mailboxes. Pass `clock` only if the system uses a custom clock."""
     check_count("batch_max", batch_max)
     used_clock = clock or SystemClock()
     return SeesAll(lambda: BatchingMailbox(batch_max, inner(), used_clock))

@@ -1,8 +1,8 @@
-"""MailboxStatistics: hooks that are called for the messages in a mailbox, for counters, gauges and tests.
+"""Mailbox hooks for counters, gauges and tests.
 
     props.with_mailbox(observed(statistics, bounded(1000)))
 
-Such a mailbox counts every message. Actors without statistics pay nothing for them.
+Such a mailbox sees every message. Actors without one have no overhead.
 """
 
 from __future__ import annotations
@@ -19,9 +19,9 @@ _log = get_logger(__name__)
 
 
 class MailboxStatistics:
-    """Hooks of a mailbox. Override what you need, and keep it fast: every message calls them.
+    """Hooks of a mailbox. Override those that you need, and keep them fast, because they run for every message.
 
-    For each actor, `posted` = `received` + `dropped` + messages that wait. One object may serve many mailboxes.
+    For each actor, `posted` = `received` + `dropped` + queued messages. One object may serve many mailboxes.
     """
 
     def started(self) -> None:
@@ -31,17 +31,17 @@ class MailboxStatistics:
         """Called when a message is posted to the actor."""
 
     def received(self, message: object) -> None:
-        """Called when a message is taken out of the mailbox: for its turn, or because its sender has given up."""
+        """Called when a message is popped, either for its turn or because its caller has timed out."""
 
     def dropped(self, message: object) -> None:
-        """Called for a message that is never taken out: no room, or the actor stopped."""
+        """Called for a message that is never popped, because of an overflow or a stop."""
 
     def emptied(self) -> None:
-        """Called when the last waiting message was taken out."""
+        """Called when the last queued message is popped."""
 
 
 class ObservedMailbox(MailboxWrapper):
-    """Mailbox that calls `MailboxStatistics`. If a hook raises, its object is logged once and not called again."""
+    """A mailbox that calls `MailboxStatistics`. If a hook raises, the error is logged and that object is disabled."""
 
     __slots__ = ("_returned", "_statistics")
 
@@ -49,23 +49,23 @@ class ObservedMailbox(MailboxWrapper):
         super().__init__(inner)
         self._statistics = tuple(statistics)
         self._returned = 0
-        self._tell("started")
+        self._notify("started")
 
     def push(self, item: Queued) -> Queued | None:
-        self._tell("posted", item[0])
+        self._notify("posted", item[0])
         refused = self.inner.push(item)
         if refused is not None and refused is not item and self._returned:
             self._returned -= 1  # the oldest one was counted as received before it was put back
         elif refused is not None and not (self.overflow is Overflow.WAIT and isinstance(refused[1], ReplyTo)):
-            self._tell("dropped", refused[0])  # the others wait for room now
+            self._notify("dropped", refused[0])  # requests enter the wait queue instead
         return refused
 
     def force(self, item: Queued) -> None:
-        self._tell("posted", item[0])
+        self._notify("posted", item[0])
         self.inner.force(item)
 
     def push_front(self, item: Queued) -> None:
-        self._returned += 1  # counted as received when it was taken out, and will be taken out again
+        self._returned += 1  # already counted as received; do not count it again
         self.inner.push_front(item)
 
     def pop(self) -> Queued | None:
@@ -75,23 +75,23 @@ class ObservedMailbox(MailboxWrapper):
         if self._returned:
             self._returned -= 1
         else:
-            self._tell("received", item[0])
+            self._notify("received", item[0])
             if not self.inner:
-                self._tell("emptied")
+                self._notify("emptied")
         return item
 
     def waits(self, item: Queued) -> None:
-        self._tell("posted", item[0])
+        self._notify("posted", item[0])
         self.inner.waits(item)
 
     def gave_up(self, item: Queued) -> None:
-        self._tell("dropped", item[0])
+        self._notify("dropped", item[0])
         self.inner.gave_up(item)
 
     def drain(self) -> list[Queued]:
         items = self.inner.drain()
         for item in items[self._returned :]:
-            self._tell("dropped", item[0])
+            self._notify("dropped", item[0])
         self._returned = 0
         return items
 
@@ -106,18 +106,18 @@ class ObservedMailbox(MailboxWrapper):
             if looked_at <= counted:
                 self._returned -= 1
             else:
-                self._tell("dropped", item[0])
+                self._notify("dropped", item[0])
             return True
 
         return self.inner.take(choose)
 
-    def _tell(self, event: str, *message: object) -> None:
+    def _notify(self, event: str, *message: object) -> None:
         for statistics in self._statistics:
             try:
                 getattr(statistics, event)(*message)
-            except Exception as error:  # noqa: BLE001 - users' code, and neither sender nor actor must feel it
+            except Exception as error:  # noqa: BLE001 - user code must not fail the sender or the actor
                 self._statistics = tuple(s for s in self._statistics if s is not statistics)
-                _log.warning("mailbox statistics failed and are left out", event_name=event, error=repr_of(error))
+                _log.warning("mailbox statistics failed and were disabled", event_name=event, error=repr_of(error))
 
 
 def observed(statistics: MailboxStatistics | Sequence[MailboxStatistics], inner: MailboxFactory = Mailbox) -> SeesAll:

@@ -1,7 +1,7 @@
-"""MailboxWrapper: base class of mailboxes that are put around another mailbox.
+"""The base class of mailboxes that wrap another mailbox.
 
-`batching_mailbox` and `mailbox_statistics` use it. Both fit around any mailbox, and around each other: `batching(50,
-observed(statistics, bounded(1000)))` counts messages, `observed(statistics, batching(50))` counts batches.
+Wrappers can be nested in either order: `batching(50, observed(statistics, bounded(1000)))` counts messages, and
+`observed(statistics, batching(50))` counts batches.
 """
 
 from __future__ import annotations
@@ -16,12 +16,12 @@ if TYPE_CHECKING:
 
 
 class MailboxWrapper(Mailbox):
-    """Mailbox that passes every call to its inner mailbox. Subclasses override what they change."""
+    """Delegates every method to the inner mailbox."""
 
     __slots__ = ("inner", "overflow")
 
     def __init__(self, inner: Mailbox) -> None:
-        # Mailbox.__init__ is left out on purpose: a wrapper has no queue of its own.
+        # No `super().__init__()`: a wrapper has no queue of its own.
         self.inner = inner
         self.overflow = inner.overflow
 
@@ -65,7 +65,7 @@ class MailboxWrapper(Mailbox):
         return self.inner.take(chosen)
 
     def drop(self, chosen: Callable[[Queued], bool]) -> list[Queued]:
-        return []  # subclasses see each message on its way
+        return []  # wrappers must see every message that leaves
 
     def __iter__(self) -> Iterator[Queued]:
         return iter(self.inner)

@@ -1,4 +1,4 @@
-"""Routers: one PID for many actors. Start with `routers`."""
+"""Routers: one PID for many actors. Start with `routers.py`; `cell.py` forwards, and `strategies.py` picks a routee."""
 
 from __future__ import annotations
 

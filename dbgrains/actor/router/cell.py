@@ -1,7 +1,7 @@
-"""RouterCell: passes each message on to a routee at the moment when it is posted.
+"""RouterCell: forwards each message to a routee synchronously, in the code that posts it.
 
-A message needs no turn and no queue of the router: the step that posts it chooses the routee and posts to that.
-Messages for the router itself (management messages, PoisonPill, system messages) are turns of the actor in `router`.
+A routed message needs neither a turn nor the router's mailbox. Only management messages, PoisonPill and system messages
+are turns of the router's own actor, which is in `routers.py`.
 """
 
 from __future__ import annotations
@@ -36,19 +36,19 @@ from dbgrains.util.failure_text import repr_of
 
 
 class RouterManagement:
-    """Base class of messages for the router itself, not for its routees."""
+    """The base class of messages for the router itself."""
 
     __slots__ = ()
 
 
 class RetirePool(RouterManagement):
-    """PoisonPill of a pool: poison the routees, and stop when the last one has stopped."""
+    """A pool's form of PoisonPill: poison the routees, and stop after the last one has stopped."""
 
     __slots__ = ()
 
 
 class CatchUp(RouterManagement):
-    """Answered when the router has dealt with all messages before it."""
+    """A barrier: gets its response when the router has handled all earlier messages."""
 
     __slots__ = ()
 
@@ -58,24 +58,23 @@ _NOT_READY: Final = UNSTARTED | SCHEDULED | ENDED | SYSTEM | SUSPENDED
 
 
 class RouterCell(ActorCell):
-    """Cell of a router: passes messages on to the routees."""
-
     __slots__ = ("_catching_up", "_count", "_owns_routees", "_strategy", "is_retiring", "posted_end", "routees")
 
     def __init__(self, call: SpawnCall, strategy: Strategy, *, owns_routees: bool) -> None:
         super().__init__(call.system, call.props, call.id, call.parent)
-        self._status |= ALWAYS_BOX  # most messages are for routees, so none runs in the step that posts it
+        self._status |= ALWAYS_BOX  # disable inline turns: most messages are for the routees
         self._strategy = strategy
         self._owns_routees = owns_routees
         self._count = 0
         self._catching_up = 0
-        """Senders in `_catch_up`. They go on a moment after their answer, and no later one may overtake them."""
+        """The number of senders in `_catch_up`. They resume one iteration late, and new senders must not overtake them.
+        """
         self.is_retiring = False
-        """True once a pool has poisoned its routees. It stays so after a restart."""
+        """True once a pool has poisoned its routees. A restart does not reset it."""
         self.posted_end: Terminated | None = None
-        """The last `Terminated` that an actor has sent to the router. It is for the routees, like other messages."""
+        """The last `Terminated` that came as a user message, not from a watch. It is routed like any other message."""
         self.routees = Routees()
-        """Present routees. Replaced as a whole. A routee that is found to have stopped is removed at once."""
+        """Immutable, and replaced on each change. A routee is removed as soon as it is found to have stopped."""
 
     def describe(self) -> str:
         return f"router {self.id}"
@@ -95,7 +94,7 @@ class RouterCell(ActorCell):
         deadline: float | None = None,
     ) -> None:
         if self._needs_turn(message):
-            if isinstance(message, STARTS_AND_ENDS):  # another actor has passed on its own start or end
+            if isinstance(message, STARTS_AND_ENDS):  # another actor has sent its own lifecycle message
                 return
             if isinstance(message, PoisonPill) and self._owns_routees:
                 message = RetirePool()
@@ -110,7 +109,7 @@ class RouterCell(ActorCell):
         headers: Headers | None = None,
         deadline: float | None = None,
     ) -> None:
-        """Wait for room in the mailbox of the chosen routee. A message for all routees does not wait."""
+        """Apply the backpressure of the chosen routee's mailbox. A broadcast does not wait."""
         may_pass = not self._needs_turn(message)
         if (
             (not may_pass or self._catching_up)
@@ -118,7 +117,7 @@ class RouterCell(ActorCell):
             and not isinstance(sender, ReplyTo)
             and not isinstance(message, _FOR_ROUTERS)
         ):
-            may_pass = await self._catch_up(deadline)  # a turn of the router could not wait for room
+            may_pass = await self._catch_up(deadline)  # the router's own turn could not apply backpressure
         chosen = self._choose(message) if may_pass else None
         if isinstance(chosen, TurnCell):
             self._count += 1
@@ -130,7 +129,7 @@ class RouterCell(ActorCell):
             self.post_user(message, sender, headers, deadline)
 
     async def _catch_up(self, deadline: float) -> bool:
-        """Wait until the router has dealt with the messages that wait for it now. True if it may pass on the next."""
+        """Wait until the router has handled its queued messages. Returns True if it can route directly again."""
         answer = Future(self._system, self, CatchUp, deadline - self._system.now())
         super().post_user(CatchUp(), answer, None, deadline)
         self._catching_up += 1
@@ -150,16 +149,16 @@ class RouterCell(ActorCell):
         return super()._run_message(item)
 
     def _needs_turn(self, message: object) -> bool:
-        """True if `message` is for the router's actor, or has to wait behind such a message."""
+        """True if `message` is for the router's own actor, or must queue after such a message."""
         return (
             bool(self._status & _NOT_READY)
             or bool(self.box)
             or isinstance(message, _FOR_ROUTERS)
-            or self._is_shut()  # passing a message on needs the permission to act
+            or self._is_shut()  # routing needs a valid lease
         )
 
     def _refuse(self, item: Queued) -> None:
-        """Make no dead letter of a message that no user has sent."""
+        """Keep internal messages out of the dead letters."""
         message, sender, _, _ = item
         if not isinstance(message, CatchUp | RetirePool):
             super()._refuse(item)
@@ -179,14 +178,14 @@ class RouterCell(ActorCell):
             self._system.dead_letters.add(self.self, message, sender, headers, chosen)
 
     def _choose(self, message: object) -> Process | Routees | RequestError:
-        """Return the receiver of `message`: one process, all routees, or the error if there is none."""
+        """Return the receiver of `message`: one process, all routees, or an error if there is none."""
         system = self._system
         while pids := self.routees.pids:
             try:
                 chosen = self._strategy.choose(message, self.routees, self._count, system.random)
             except MessageError as error:
                 return error
-            except Exception as error:  # noqa: BLE001 - users' code, and posting must not raise
+            except Exception as error:  # noqa: BLE001 - user code, and posting must not raise
                 failed = MessageError(f"{self.describe()}: {self._strategy!r} raised {repr_of(error)}")
                 failed.__cause__ = error
                 return failed
@@ -201,8 +200,8 @@ class RouterCell(ActorCell):
     def broadcast(self, message: object, sender: Sender, headers: Headers | None, deadline: float | None) -> None:
         """Send `message` to all routees.
 
-        The first answer to a request counts. The request fails only if all routees fail. For another message that
-        can't travel to a routee, MessageError is raised when all others have got it.
+        For a request, the first response wins, and the request fails only if all routees fail. If a plain message
+        cannot be serialized for a remote routee, `MessageError` is raised after the other routees have received it.
         """
         processes = [self._system.registry.resolve(pid) for pid in self.routees.pids]
         living = [process for process in processes if not isinstance(process, DeadLetterProcess)]
@@ -229,12 +228,12 @@ class RouterCell(ActorCell):
     ) -> None:
         process.post_user(message, sender, headers, deadline)
         if isinstance(sender, ReplyTo) and not isinstance(process, TurnCell):
-            sender.kept(None)  # an actor of another process may answer, or never do
+            sender.kept(None)  # a remote actor may respond later, or never
 
-    # --- the list -----------------------------------------------------------------------------------------
+    # --- routees --------------------------------------------------------------------------------------------
 
     def add_routee(self, pid: PID) -> None:
-        """Add `pid` to the routees, unless the same actor is there already in another spelling."""
+        """Add `pid` to the routees, unless an equivalent PID is already there."""
         if self._spellings_of(pid) == ():
             self.routees = self.routees.with_added(pid)
 
@@ -252,7 +251,7 @@ class RouterCell(ActorCell):
 
 
 class _SharedRequest:
-    """Request that was sent to several routees."""
+    """A request that was broadcast to several routees."""
 
     __slots__ = ("error", "is_answered", "pending", "router", "sender")
 
@@ -262,16 +261,17 @@ class _SharedRequest:
         self.pending = pending
         self.is_answered = False
         self.error: DbgrainsError | None = None
-        """The error of the routee that came furthest. "Not started" is true only if it is true for all of them."""
+        """The error of the routee that got furthest. The outcome is "not started" only if that is true of all routees.
+        """
 
 
 def _progress_of(error: DbgrainsError) -> tuple[bool, ...]:
-    """Larger for a routee that came further with the request."""
+    """A sort key that is larger for a routee that got further with the request."""
     return isinstance(error, NoReplyError), error.outcome is Outcome.RAN, error.outcome is Outcome.MAY_HAVE_RUN
 
 
 class _Share(ReplyTo):
-    """Sender that one routee sees for such a request."""
+    """The sender that one routee sees for a broadcast request."""
 
     __slots__ = ("_answered", "_request", "deadline")
 
@@ -283,7 +283,7 @@ class _Share(ReplyTo):
     def reply(self, message: object, headers: Headers | None = None) -> None:
         if not self._answered:
             self._answered = self._request.is_answered = True
-            self._request.sender.reply(copied(message), headers)  # perhaps after the turn
+            self._request.sender.reply(copied(message), headers)  # the handler may mutate it later
 
     def fail(self, error: DbgrainsError) -> None:
         if self._answered:
@@ -291,7 +291,7 @@ class _Share(ReplyTo):
         self._answered = True
         request = self._request
         request.pending -= 1
-        if error.outcome in (Outcome.NOT_STARTED, Outcome.REJECTED):  # the answer of another routee may hide it
+        if error.outcome in (Outcome.NOT_STARTED, Outcome.REJECTED):  # another routee's response may hide it
             system, about = request.router.system, {"router": request.router.id, "text": str(error)}
             system.summary.warning("a routee did not get a broadcast", about, error=type(error).__name__)
         furthest = request.error = max(error, request.error or error, key=_progress_of)

@@ -3,10 +3,9 @@
     workers = root.spawn(pool(Props.from_producer(Worker), 8, RoundRobin()))
     nearest = root.spawn(group([a, b, c], ConsistentHash(key=lambda message: message.user)))
 
-A group routes to actors that exist already. A pool spawns its own, as children of the router.
+A group routes to existing actors. A pool spawns its routees as its own children.
 
-The actors in this module keep the list of routees, and watch them so that a stopped routee is removed. A strategy
-(`routing`) chooses the routee for a message. `router_cell` passes the message on, without a turn of the router.
+The actors in this module maintain the list of routees, and watch them so that stopped routees are removed.
 """
 
 from __future__ import annotations
@@ -32,16 +31,16 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class AddRoutee(RouterManagement):
-    """Add `pid` to the routees. A pool does not become its parent. Answered with a RouteeList."""
+    """Add `pid` to the routees. A pool does not become its parent. The response is a `RouteeList`."""
 
     pid: PID
 
 
 @dataclass(frozen=True, slots=True)
 class RemoveRoutee(RouterManagement):
-    """Remove `pid` from the routees. Answered with a RouteeList.
+    """Remove `pid` from the routees. The response is a `RouteeList`.
 
-    A child of a pool is stopped after it has handled its waiting messages.
+    A pool's child is stopped after it has handled its queued messages.
     """
 
     pid: PID
@@ -49,35 +48,34 @@ class RemoveRoutee(RouterManagement):
 
 @dataclass(frozen=True, slots=True)
 class GetRoutees(RouterManagement):
-    """Ask for the routees. Answered with a RouteeList."""
+    """Request a `RouteeList`."""
 
 
 @dataclass(frozen=True, slots=True)
 class BroadcastMessage(RouterManagement):
-    """Send `message` to every routee, whatever the strategy is."""
+    """Send `message` to every routee, regardless of the strategy."""
 
     message: object
 
 
 @dataclass(frozen=True, slots=True)
 class RouteeList:
-    """Routees of a router, in the order in which they were added."""
+    """The routees of a router, in the order in which they were added."""
 
     pids: tuple[PID, ...]
 
 
 def group(routees: Iterable[PID], strategy: Strategy) -> Props:
-    """Return Props of a router for existing actors. The router watches them, and does not stop them when it stops."""
+    """Return Props for a router over existing actors. Stopping the router does not stop them."""
     pids = tuple(routees)
     return _props(lambda cell: GroupActor(cell, pids), strategy, owns_routees=False)
 
 
 def pool(props: Props, size: int, strategy: Strategy) -> Props:
-    """Return Props of a router that spawns `size` actors of `props`.
+    """Return Props for a router that spawns `size` actors from `props`.
 
-    The router is their supervisor: `.with_supervisor(...)` on the result chooses the strategy for failures. A routee
-    that has stopped is not replaced. After a PoisonPill the routees finish their waiting messages; a stop ends them at
-    once.
+    The router supervises them: call `.with_supervisor(...)` on the result to set the strategy. A stopped routee is not
+    replaced. After a PoisonPill the routees finish their queued messages; after a stop they do not.
     """
     check_count("pool size", size)
     return _props(lambda cell: PoolActor(cell, props, size), strategy, owns_routees=True)
@@ -87,17 +85,17 @@ def _props(actor_for: Callable[[Any], GroupActor], strategy: Strategy, *, owns_r
     def spawn_router(call: SpawnCall) -> PID:
         if call.props.mailbox is not Mailbox:
             raise ConfigError(
-                f"router {call.id}: its Props have a mailbox, but messages wait at the routees. Call `with_mailbox` on "
+                f"router {call.id}: its Props have a mailbox, but only routees queue messages. Call `with_mailbox` on "
                 "the Props of the routees"
             )
         return start_cell(RouterCell(call, strategy, owns_routees=owns_routees), call.parent)
 
-    # A request waits for room only if the Props have a mailbox. Here it waits for room at the routee.
+    # Requests take the backpressure path only if the Props have a mailbox.
     return Props.from_producer(lambda cell: actor_for(cell)).with_mailbox(Mailbox).with_spawner(spawn_router)
 
 
 class GroupActor:
-    """Actor of a group: keeps the list of routees, and removes routees that have stopped."""
+    """The actor of a group, which maintains the list of routees."""
 
     __slots__ = ("_added_again", "_initial", "cell")
 
@@ -105,7 +103,7 @@ class GroupActor:
         self.cell = cell
         self._initial = initial
         self._added_again: set[PID] = set()
-        """Remote routees that were added while they were listed: their next end may be that of an older actor."""
+        """Remote routees that were added twice. Their next `Terminated` may be for an earlier actor of that name."""
 
     def receive(self, context: Context) -> object:
         cell = self.cell
@@ -128,11 +126,11 @@ class GroupActor:
             case GetRoutees() | CatchUp():
                 return self.listed()
             case BroadcastMessage(message):
-                self._pass_on(cell.broadcast, message)
+                self._route(cell.broadcast, message)
             case Terminated(pid) if context.message is not cell.posted_end:
                 if pid in self._added_again:
                     self._added_again.remove(pid)
-                    context.watch(pid)  # ends at once if nobody has that name
+                    context.watch(pid)  # fires immediately if no actor has that name
                 else:
                     cell.remove_routee(pid)
             case Stopping() | Stopped():
@@ -140,11 +138,11 @@ class GroupActor:
             case Restarting():
                 pass
             case message:  # posted before the router had started
-                self._pass_on(cell.route, message)
+                self._route(cell.route, message)
         return None
 
-    def _pass_on(self, post: Callable[[object, Sender, Headers, float | None], None], message: object) -> None:
-        """Post a message in a turn. One that can't travel is a dead letter: that is no failure of the router."""
+    def _route(self, post: Callable[[object, Sender, Headers, float | None], None], message: object) -> None:
+        """Route a message during a turn. An unserializable message becomes a dead letter, not a failure."""
         cell = self.cell
         sender, headers = cell.kept_sender, cell.headers
         deadline = sender.waits_until if isinstance(sender, ReplyTo) and not sender.abandoned else None
@@ -157,12 +155,12 @@ class GroupActor:
         return RouteeList(self.cell.routees.pids)
 
     def first_routees(self, context: Context) -> Iterable[PID]:
-        """Routees at the start. After a restart these are the routees from before."""
+        """The routees to start with. A restart keeps the previous ones."""
         return self.cell.routees.pids or self._initial
 
 
 class PoolActor(GroupActor):
-    """Actor of a pool: also spawns the routees, and stops them."""
+    """The actor of a pool, which also spawns and stops the routees."""
 
     __slots__ = ("_props", "_size")
 
@@ -192,7 +190,7 @@ class PoolActor(GroupActor):
         self.cell.is_retiring = True
         self.cell.routees = Routees()
         for child in context.children:
-            context.watch(child)  # also one that was removed, and has not ended yet
+            context.watch(child)  # including removed routees that are still running
             context.poison(child)
         self._stop_when_alone(context)
 

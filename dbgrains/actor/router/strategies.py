@@ -1,8 +1,7 @@
-"""Routing strategies: choose the routee for a message.
+"""Routing strategies, which choose the routee for a message.
 
-A strategy gets everything that it needs as arguments, and keeps no state. So one strategy object can serve any number
-of routers. State that is needed for several messages is kept in `Routees`, a fixed set of PIDs that is replaced as a
-whole when a routee is added or removed.
+Strategies are stateless, so one object can serve many routers. Derived data, such as the hash ring, is cached in
+`Routees`, which is immutable.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ HashKey: TypeAlias = str | bytes | int
 
 
 class Routees:
-    """Fixed set of routees, in the order in which they were added."""
+    """An immutable set of routees, in the order in which they were added."""
 
     __slots__ = ("_by_name", "_ring", "pids")
 
@@ -33,9 +32,9 @@ class Routees:
         self._ring: Rendezvous | None = None
 
     def owner_of(self, key: str) -> PID | None:
-        """Return the routee that owns `key`; None if there are no routees.
+        """Return the routee that owns `key`, or None if there are no routees.
 
-        When a routee is added or removed, only the keys of that routee move.
+        Adding or removing a routee moves only that routee's keys.
         """
         if self._ring is None:
             self._by_name = {str(pid): pid for pid in self.pids}
@@ -60,16 +59,16 @@ class Strategy(Protocol):
     """Chooses the routee for each message of a router."""
 
     def choose(self, message: object, routees: Routees, count: int, random: Random) -> PID | Routees:
-        """Return one of `routees` (never empty), or `routees` itself for all of them.
+        """Return one of `routees`, which is never empty, or `routees` itself to broadcast.
 
-        `count` is the number of messages that the router took before. Raises MessageError if this strategy has no
-        routee for the message.
+        `count` is the number of messages that the router has routed so far. Raise `MessageError` if there is no routee
+        for the message.
         """
 
 
 @dataclass(frozen=True, slots=True)
 class Broadcast:
-    """Send each message to every routee. The first answer to a request counts."""
+    """Send each message to every routee. The first response to a request wins."""
 
     def choose(self, message: object, routees: Routees, count: int, random: Random) -> PID | Routees:
         return routees
@@ -85,7 +84,7 @@ class RoundRobin:
 
 @dataclass(frozen=True, slots=True)
 class RandomChoice:
-    """Choose any routee, with the system's seeded random generator."""
+    """Choose a random routee, using the system's seeded generator."""
 
     def choose(self, message: object, routees: Routees, count: int, random: Random) -> PID | Routees:
         return routees.pids[int(random.random() * len(routees.pids))]
@@ -93,9 +92,9 @@ class RandomChoice:
 
 @dataclass(frozen=True, slots=True)
 class ConsistentHash:
-    """Send all messages with the same key to one routee. If a routee is removed, only its keys move.
+    """Send all messages with the same key to the same routee. Removing a routee moves only its keys.
 
-    `key` returns the key of a message. If it is not given or returns None, the message's method `hash_by()` is called.
+    `key` returns a message's key. If it is omitted or returns None, the message's `hash_by()` method is used.
     """
 
     key: Callable[[object], HashKey | None] | None = None
@@ -117,7 +116,7 @@ class ConsistentHash:
         except Exception as error:
             name = type(message).__qualname__
             raise MessageError(f"no routee for a {name}: its hash key raised {repr_of(error)}") from error
-        # One spelling per key: 1, "1" and b"1" are the same key for senders in other languages.
+        # Normalize the key: 1, "1" and b"1" are the same key for senders in other languages.
         if isinstance(key, str):
             return key
         if isinstance(key, bytes):

@@ -1,1 +1,7 @@
-"""Decides where and when turns run: inline, or on reusable worker tasks, within a time budget."""
+"""Decides where and when turns run. A cell enters the scheduler in `TurnCell._schedule` (`actor/turns.py`).
+
+workers.py         the ready queue, and the reusable tasks that run turns. Start here
+inline.py          the fast path: a message to an idle actor runs in the code that posts it
+turn_context.py    gives each turn its own context variables
+budget.py          shares one time slice per event-loop iteration among bulk work
+"""

@@ -1,14 +1,11 @@
-"""Slices: long work in short pieces, with one share of the event loop for all of it.
+"""The time budget for bulk work, such as delivering to thousands of subscribers or failing thousands of calls.
 
-Work that takes more than a few milliseconds is cut into pieces, which are added to a line one at a time. Each part of
-dbgrains has a line of its own and can close it, and `TimeBudget` serves them all in turns. In each iteration of the
-event loop they get about `SLICE_S` of time together, however many topics or grains wait. So timers, connections and the
-renewal of leases are served in between.
+Such work is cut into pieces. Each component queues its pieces in its own `Slices`, and the system's `TimeBudget` serves
+these queues round-robin, for about `SLICE_S` per event-loop iteration in total. Timers, sockets and lease renewals
+therefore run in between, however many topics or grains have work. For a long loop, write a generator and `spread` it.
 
-A loop over very many things is written as a generator that yields after each of them, or after a few: `spread`.
-
-Work that its callers run themselves, such as thousands of publishes that `asyncio.gather` begins in one iteration, is
-spread in the same way: each caller asks `has_room`, and awaits `room` if there is none.
+Work that callers run themselves, such as thousands of publishes in one `asyncio.gather`, is paced instead: each caller
+checks `has_room`, and awaits `room` if too many have started in this iteration.
 """
 
 from __future__ import annotations
@@ -25,13 +22,13 @@ if TYPE_CHECKING:
     from dbgrains.actor.system import ActorSystem
 
 BEGUN_MAX: Final = 100
-"""Callers that begin in one iteration of the event loop. One takes 20 to 50 µs as a rule."""
+"""Most callers that start in one event-loop iteration. Each typically takes 20 to 50 µs."""
 
 BEGUN_MIN: Final = 10
 
 
 class TimeBudget:
-    """The time that the lines of one actor system have together in each iteration of its event loop."""
+    """Runs the queued pieces of one actor system, for one time slice per event-loop iteration."""
 
     __slots__ = ("_ends_at", "_is_running", "_is_scheduled", "_stopwatch", "_system", "_waiting")
 
@@ -39,32 +36,33 @@ class TimeBudget:
         self._system = system
         self._stopwatch = system.stopwatch
         self._waiting: deque[Slices] = deque()
-        """Lines in which something waits, each once."""
+        """The queues that have work, each at most once."""
         self._is_scheduled = False
         self._is_running = False
         self._ends_at = 0.0
-        """End of the present slice, by the stopwatch. Processor time would be fairer while others have the
-        processor, but reading it takes as long as a delivery."""
+        """The end of the current slice, in wall time. CPU time would be fairer, but costs as much to read as a
+        delivery.
+        """
 
     @property
     def has_time(self) -> bool:
-        """True if a piece runs now, and may do more."""
+        """True if a piece is running and may do more work."""
         return self._is_running and self._stopwatch() < self._ends_at
 
     @property
     def is_over(self) -> bool:
-        """True if the present piece should end."""
+        """True if the running piece should return."""
         return self._stopwatch() >= self._ends_at
 
     def begin(self, slices: Slices) -> None:
-        """Serve a line in which nothing has waited."""
+        """Start serving a queue that was empty."""
         self._waiting.append(slices)
         if not self._is_scheduled:
             self._is_scheduled = True
             self._system.loop.call_soon(self._run)
 
     def move(self) -> None:
-        """Go on in another event loop. What waited in the one before has ended with it."""
+        """Drop all queued work, because the system has moved to a new event loop."""
         for slices in self._waiting:
             slices.line.clear()
             slices.is_waiting = False
@@ -82,7 +80,7 @@ class TimeBudget:
                     piece = slices.line.popleft()
                     try:
                         piece()
-                    finally:  # a piece that raises is reported by the event loop, and the others go on
+                    finally:  # the event loop reports an exception, and the other pieces still run
                         slices.is_waiting = bool(slices.line)
                         if slices.is_waiting:
                             waiting.append(slices)
@@ -98,7 +96,7 @@ class TimeBudget:
 
 
 class Slices:
-    """A line, and the callers that take turns to begin."""
+    """One component's queue of bulk work, and its queue of paced callers."""
 
     __slots__ = ("_begun", "_callers", "_in_order", "_share", "_spread", "_system", "is_waiting", "line")
 
@@ -107,28 +105,28 @@ class Slices:
         self._share = system.time_budget
         self.line: deque[Callable[[], object]] = deque()
         self.is_waiting = False
-        """The share serves this line."""
+        """True while the time budget serves this queue."""
         self._spread: dict[asyncio.Future[None], None] = {}
-        """Ends of generators that run in pieces."""
+        """The futures of unfinished `spread` calls."""
         self._callers: deque[Callable[[], object]] = deque()
         self._begun = 0
-        """Callers that have begun in this iteration of the event loop."""
+        """The number of callers that have started in this event-loop iteration."""
         self._in_order = 0
-        """Callers of `room_in_order` that have not gone on yet."""
+        """The number of callers of `room_in_order` that have not resumed yet."""
 
     # --- pieces -------------------------------------------------------------------------------------------
 
     def add(self, piece: Callable[[], object]) -> None:
-        """Run `piece` when its turn comes. One that leaves something to do adds itself again."""
+        """Queue `piece`. A piece that leaves work undone should add itself again."""
         self.line.append(piece)
         if not self.is_waiting:
             self.is_waiting = True
             self._share.begin(self)
 
     def spread(self, work: Iterator[object]) -> asyncio.Future[None]:
-        """Run a generator in as many pieces as it takes: one may end wherever the generator yields.
+        """Run a generator within the time budget. It may be suspended wherever it yields.
 
-        The future is done when the generator has ended. `close` cancels it.
+        The returned future is done when the generator has finished. `close` cancels it.
         """
         ended: asyncio.Future[None] = self._system.loop.create_future()
         self._spread[ended] = None
@@ -142,7 +140,7 @@ class Slices:
                     if self.is_over:
                         self.add(piece)
                         return
-            except Exception as error:  # noqa: BLE001  the caller decides about it
+            except Exception as error:  # noqa: BLE001  the future delivers it
                 ended.set_exception(error)
             else:
                 ended.set_result(None)
@@ -156,11 +154,11 @@ class Slices:
 
     @property
     def is_over(self) -> bool:
-        """True if the present piece should end, because the event loop has other things to do."""
+        """True if the running piece should return, because the time slice is used up."""
         return self._share.is_over
 
     def close(self) -> None:
-        """Drop the pieces that wait, and let all callers begin."""
+        """Drop the queued pieces, and release all waiting callers."""
         self.line.clear()
         for ended in list(self._spread):
             ended.cancel()
@@ -170,23 +168,25 @@ class Slices:
     # --- callers ------------------------------------------------------------------------------------------
 
     def has_room(self) -> bool:
-        """True if a caller may begin in this iteration of the event loop. Otherwise it awaits `room` first."""
+        """True if a caller may start in this event-loop iteration. Otherwise it must await `room` first."""
         if self._system.loop.is_closed():
-            return True  # the caller finds out by itself that the cluster has stopped
+            return True  # the caller will find that the cluster has stopped
         if self._callers:
             return False
         self._count()
         return self._begun <= BEGUN_MAX
 
     def room(self) -> asyncio.Future[None]:
-        """Return a future that is done when it is the caller's turn."""
+        """Return a future that is done when the caller may start."""
         turn: asyncio.Future[None] = self._system.loop.create_future()
         self.let_in(partial(_end_wait, turn))
         return turn
 
     async def room_in_order(self) -> None:
-        """Wait for room if there is none, and behind all that wait here. A caller that was let in goes on only in the
-        next iteration of the event loop, so one that asks `has_room` meanwhile would overtake it."""
+        """Like `has_room` followed by `room`, but strictly first in, first out.
+
+        A released caller resumes only in the next iteration, so a new caller that checks `has_room` could overtake it.
+        """
         if self._in_order or not self.has_room():
             self._in_order += 1
             try:
@@ -195,7 +195,7 @@ class Slices:
                 self._in_order -= 1
 
     def let_in(self, begin: Callable[[], object]) -> None:
-        """Call `begin` when it is the caller's turn: `room` for code that is no coroutine."""
+        """Call `begin` when the caller may start. This is the callback form of `room`."""
         self._callers.append(begin)
         self._count()
 
@@ -205,7 +205,7 @@ class Slices:
         self._begun += 1
 
     def _next_iteration(self) -> None:
-        """Let in as many callers as the workers keep up with: more would only wait there, and run out of time."""
+        """Release only as many callers as the workers can keep up with. More would time out in the ready queue."""
         self._begun = 0
         for _ in range(min(len(self._callers), max(BEGUN_MAX - self._system.workers.ready_count, BEGUN_MIN))):
             self._count()

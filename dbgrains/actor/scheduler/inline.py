@@ -1,13 +1,12 @@
-"""Inline turns: a shortcut for messages to idle actors.
+"""Inline turns: the fast path for a message to an idle actor.
 
-Such a message need not pass through the mailbox: its turn begins in the step that posts it. `run_inline` runs the whole
-turn of an actor that never waits, because its handler has no `await` (see `can_wait`). `call_inline` does so for a
-caller in this process, who gets the answer as a plain result: no future, no Task. If the actor may wait, `call_inline`
-makes the first step of the turn on behalf of a parked worker, which goes on with the turn if it waits. A `Series`
-runs many messages of a topic in these two ways, and makes the actor busy and idle only once for all of them.
+The message skips the mailbox, and its turn starts in the code that posts it. `run_inline` runs the whole turn of a
+handler that cannot wait (see `util/can_wait.py`). `call_inline` does the same for a local request, and returns the
+response directly, without a future or a task. If the handler can wait, `call_inline` starts the turn on behalf of a
+parked worker, which takes over if the turn does wait. `pubsub/series.py` is the batch form of both.
 
-This is only a shortcut. Whatever it declines goes to the mailbox, and `TurnCell.drain` runs it. With `ENABLED = False`
-everything does: `DBGRAINS_INLINE_TURNS=0 make test-all` runs all tests that way.
+This is only an optimization. A message that it declines goes to the mailbox, and `TurnCell.drain` runs it.
+`DBGRAINS_INLINE_TURNS=0 make test-all` runs all tests without it.
 """
 
 from __future__ import annotations
@@ -33,7 +32,7 @@ if TYPE_CHECKING:
 ENABLED = os.environ.get("DBGRAINS_INLINE_TURNS", "1") != "0"
 
 INLINE_BUDGET: Final = 64
-"""Requests that run in the steps of their callers before one of these lets the event loop go on."""
+"""How many inline requests may run before one of them yields to the event loop."""
 
 
 class NotInline(Enum):
@@ -41,40 +40,39 @@ class NotInline(Enum):
 
 
 NOT_INLINE: Final = NotInline.NOT_INLINE
-"""Result when no turn has begun: post the message to the mailbox."""
+"""Returned if the turn was not started. Post the message to the mailbox instead."""
 
 
 class InlineCaller(ReplyTo):
-    """Sender of a request whose caller takes the result of `run_inline` as the answer.
+    """The placeholder sender of a request whose caller takes the return value of `run_inline` as its response.
 
-    A system has one, because only one such turn runs at a time. If a handler asks for its sender, or answers it, a
-    Future takes this one's place, and is returned to the caller instead.
+    One instance per system is enough, because inline turns do not nest. If the handler reads its sender or calls
+    `respond`, a real `Future` replaces the placeholder, and is returned to the caller instead.
     """
 
     __slots__ = ("_future", "timeout_s")
 
     def __init__(self) -> None:
         self.timeout_s = 0.0
-        """Time for which the present caller waits."""
+        """The current caller's timeout."""
         self._future: Future | None = None
 
     def future(self, cell: TurnCell) -> Future:
-        """The sender that `cell` uses from now on."""
+        """Create the future that replaces this placeholder."""
         self._future = future = Future(cell._system, cell, timeout=self.timeout_s)
         future.begins()
         return future
 
     def take_future(self) -> Future | None:
-        """Return the Future of the turn that has just ended, if it got one."""
+        """Return the future of the turn that has just ended, if it needed one."""
         future, self._future = self._future, None
         return future
 
 
 def run_inline(cell: TurnCell, message: object, sender: Sender, headers: Headers | None) -> Any:
-    """Run the turn of a message now if `cell` is idle and never waits; `NOT_INLINE` otherwise.
+    """Run a message's turn now if `cell` is idle and its handler cannot wait. Otherwise return `NOT_INLINE`.
 
-    `sender` is answered as after each turn. Only for an `InlineCaller` the answer is returned, or the error for the
-    requester is raised.
+    `sender` gets the response as usual. If it is the `InlineCaller`, the response is returned or raised instead.
     """
     status = cell._status
     system = cell._system
@@ -84,7 +82,7 @@ def run_inline(cell: TurnCell, message: object, sender: Sender, headers: Headers
     if gate is not None and gate.boottime() >= gate.valid_until:
         return NOT_INLINE
     if cell._rare is not None or type(headers) is GatedHeaders:
-        cell._note_message(message, headers)
+        cell._track_activity(message, headers)
     cell._status = running = status | RUNNING
     cell._message = message
     cell._sender = sender
@@ -101,12 +99,12 @@ def run_inline(cell: TurnCell, message: object, sender: Sender, headers: Headers
             result = runner.run(cell._actor.receive, cell)
             if result is not None and is_awaitable(result):
                 raise returned_awaitable(cell._actor, result)
-    except BaseException as error:  # noqa: BLE001 - every way to fail is answered and supervised
+    except BaseException as error:  # noqa: BLE001 - every failure is reported and supervised
         runner.reset()
         system.in_turn = False
         if type(cell._sender) is InlineCaller:
             cell._keep_sender()
-        later = system.caller.take_future()  # now: what follows may run other turns
+        later = system.caller.take_future()  # take it now: failure handling may run other turns
         cell._turn_failed(error)
         cell._end_turn()
         return later
@@ -132,7 +130,7 @@ def run_inline(cell: TurnCell, message: object, sender: Sender, headers: Headers
 
 
 def replaced_handler_error(cell: TurnCell) -> TypeError:
-    """Error for a turn that waits although its actor could not. It must not go on in the place of the next turn."""
+    """The error for a turn that waits although its handler could not. The next turn would otherwise resume it."""
     return TypeError(
         f"`receive` of {cell.describe()} had no await, and was replaced by a function that waits or is a plain def. "
         "Let one `receive` choose the handler, or use Behavior"
@@ -140,10 +138,10 @@ def replaced_handler_error(cell: TurnCell) -> TypeError:
 
 
 def call_inline(cell: TurnCell, message: object, headers: Headers | None, timeout_s: float) -> Any:
-    """Run a request now, if its actor is idle. Returns the answer, or raises the error for the requester.
+    """Run a request now if its actor is idle. Returns the response, or raises the caller's error.
 
-    Two results mean something else. `NOT_INLINE`: no turn has begun. A `Future` (exactly this type): the answer comes
-    later, because the turn waits or its handler has kept the sender. Await it.
+    There are two special results. `NOT_INLINE` means that the turn was not started. A `Future` (exactly that type) must
+    be awaited, because the turn is waiting or its handler has kept the sender.
     """
     status = cell._status
     system = cell._system
@@ -157,7 +155,7 @@ def call_inline(cell: TurnCell, message: object, headers: Headers | None, timeou
     if type(message) is PoisonPill or cell._is_shut():
         return NOT_INLINE
     if cell._rare is not None or type(headers) is GatedHeaders:
-        cell._note_message(message, headers)
+        cell._track_activity(message, headers)
     cell._status = MAY_WAIT | RUNNING
     cell._message = message
     cell._sender = answer = Future(system, cell, timeout=timeout_s)
@@ -166,7 +164,7 @@ def call_inline(cell: TurnCell, message: object, headers: Headers | None, timeou
     answer.has_begun = True
     try:
         result = workers.begin(cell, cell._actor.receive, cell)
-    except BaseException as error:  # noqa: BLE001 - every way to fail is answered and supervised
+    except BaseException as error:  # noqa: BLE001 - every failure is reported and supervised
         cell._turn_failed(error)
         cell._end_turn()
     else:
@@ -177,10 +175,7 @@ def call_inline(cell: TurnCell, message: object, headers: Headers | None, timeou
 
 
 async def call_inline_and_yield(cell: TurnCell, message: object, headers: Headers | None, timeout_s: float) -> Any:
-    """Run a request as `call_inline` does, and let the event loop go on after it.
-
-    Not before, or a later request of the same caller would overtake this one.
-    """
+    """Like `call_inline`, but yield to the event loop afterwards. Yielding first would let later requests overtake."""
     answer: Any = None
     try:
         answer = call_inline(cell, message, headers, timeout_s)

@@ -1,13 +1,12 @@
-"""Isolation of turns: what a turn does with context variables stays with it.
+"""Gives each turn its own context variables.
 
-`contextvars` keeps the variables of Tasks apart. But a turn has no Task of its own: it runs in the step of its caller,
-or in the Task of a worker that runs many turns. So each turn gets a `Context`. It begins with the variables that were
-set when the system was made or its cluster was started (`StartContext`). The caller's variables are not in it, because
-the caller may be in another process. What the turn sets is gone when it ends.
+asyncio isolates context variables per task, but a turn has no task of its own: it runs inline, or on a worker that runs
+many turns. So each turn gets a fresh `Context`, with the variables that were set when the system was created or its
+cluster was started (`StartContext`). The caller's variables are not included, because the caller may be remote.
 
-A `Context` can be entered only by `Context.run(function)`, and stepping a coroutine from there to its end costs an
-exception per turn: more than a tenth of a local call. A `TurnRunner` therefore has a generator that awaits one turn
-after the other, and hands out their results. Each worker has a `WaitingTurnRunner`, whose turns may wait.
+A `Context` can only be entered with `Context.run(function)`. Driving a coroutine to its end that way costs one
+StopIteration per turn, which is over a tenth of a local call. A `TurnRunner` avoids it with a long-lived generator that
+awaits one turn after another and yields their results. Each worker has a `WaitingTurnRunner`, whose turns may wait.
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ _DECIMAL_SETTINGS: Final = ("prec", "rounding", "Emin", "Emax", "capitals", "cla
 
 
 def _variables_of_decimal() -> tuple[object, ...]:
-    """The context variable in which `decimal` keeps its settings; none if Python was built without it."""
+    """The context variable that holds the settings of `decimal`. Empty if Python was built without it."""
     context = Context()
     context.run(decimal.getcontext)
     return tuple(context)
@@ -36,7 +35,7 @@ _OF_DECIMAL: Final = _variables_of_decimal()
 
 
 class StartContext:
-    """The context variables with which turns begin."""
+    """The context variables with which every turn starts."""
 
     __slots__ = ("new",)
 
@@ -46,7 +45,7 @@ class StartContext:
         self.take()
 
     def take(self) -> None:
-        """Let turns begin with the variables that are set now."""
+        """Snapshot the current context variables for all later turns."""
         start = Context()
         self.new = start.copy
         for variable, value in copy_context().items():
@@ -57,16 +56,16 @@ class StartContext:
 
 
 def _with_decimals(start: Context, decimals: decimal.Context) -> Context:
-    """Return a copy of `start` with settings for decimals of its own: `getcontext().prec = 4` changes them in place."""
+    """Copy `start` with its own decimal settings, because `getcontext().prec = 4` mutates them."""
     context = start.copy()
     context.run(decimal.setcontext, decimals.copy())
     return context
 
 
 class TurnRunner:
-    """Runs turns that cannot wait, one after the other, each with context variables of its own.
+    """Runs turns that cannot wait, each with its own context variables.
 
-    After a turn that has set a variable, `renew` the context; after one that has raised, `reset`.
+    Call `renew` after a turn that has set a variable, and `reset` after a turn that has raised.
     """
 
     __slots__ = ("_start", "context", "run", "send", "turns")
@@ -74,16 +73,16 @@ class TurnRunner:
     turns: GeneratorType[Any, Any, Any]
     context: Context
     run: Callable[..., Any]
-    """`run(function, *arguments)` calls a function in the context of the present turn."""
+    """`run(function, *arguments)` calls a function in the current turn's context."""
     send: Callable[[Any], Any]
-    """`run(send, coroutine)` awaits a coroutine, and returns its result."""
+    """`run(send, coroutine)` runs a coroutine and returns its result."""
 
     def __init__(self, start: StartContext) -> None:
         self._start = start
         self.reset()
 
     def reset(self) -> None:
-        """Make ready for the next turn after one that has raised: its exception has ended the generator."""
+        """Replace the generator, which an exception has finished."""
         self.turns = turns = self._new_turns()
         turns.send(None)
         self.send = turns.send
@@ -100,15 +99,14 @@ class TurnRunner:
 class WaitingTurnRunner(TurnRunner):
     """Runs turns that may wait.
 
-    `run(send, (handler, argument))` begins a turn: it calls the handler, and awaits what that returns if need be. Its
-    value is the turn's result, or what the turn yields if it then `waits`. In that case `finish` runs the rest of it,
-    and no other turn can begin here before that.
+    `run(send, (handler, argument))` starts a turn, and returns its result. If the turn `waits`, the value is what the
+    turn has yielded instead, and `finish` must complete the turn before this runner starts another.
     """
 
     __slots__ = ("is_closed",)
 
     is_closed: bool
-    """True if the worker's own coroutine was closed while a turn waited. A turn may raise GeneratorExit otherwise."""
+    """True if the worker's own coroutine was closed during a turn. This tells that case from a turn's GeneratorExit."""
 
     def __init__(self, start: StartContext) -> None:
         self.is_closed = False
@@ -122,7 +120,7 @@ class WaitingTurnRunner(TurnRunner):
         return self.turns.gi_yieldfrom is not None
 
     def first_step(self, handler: Callable[[Any], Any], argument: Any) -> Any:
-        """Begin a turn. Returns its result, or what it yields if it `waits`."""
+        """Start a turn. Returns its result, or what it has yielded if it `waits`."""
         try:
             return self.run(self.send, (handler, argument))
         except BaseException:
@@ -131,10 +129,10 @@ class WaitingTurnRunner(TurnRunner):
 
     @coroutine
     def finish(self, yielded: Any, error: BaseException | None = None) -> Generator[Any, Any, Any]:
-        """Run the rest of a turn that waits, and return its result. Its last step has yielded `yielded`.
+        """Run the rest of a waiting turn, which last yielded `yielded`, and return its result.
 
-        If that is a future which ends with GeneratorExit, Python closes this generator, and raises the exception in the
-        coroutine of the Task. The turn then still `waits`: finish it with an `error`, which is raised there at once.
+        If the awaited future fails with GeneratorExit, Python closes this generator and raises the exception in the
+        task's own coroutine. The turn then still `waits`. Call `finish` again with an `error` to throw into it.
         """
         turns, run = self.turns, self.run
         try:
@@ -147,10 +145,10 @@ class WaitingTurnRunner(TurnRunner):
                         return None
                     self.is_closed = True
                     raise
-                except BaseException as raised:  # noqa: BLE001 - whatever it is, it is raised where the turn waits
+                except BaseException as raised:  # noqa: BLE001 - it is thrown into the turn
                     error = raised
                 yielded = run(turns.send, None) if error is None else run(turns.throw, error)
-                error = None  # its traceback has this frame, and would keep the variables of the handler
+                error = None  # break the cycle through its traceback, which would keep the handler's locals alive
                 if turns.gi_yieldfrom is None:
                     return yielded
         except BaseException:
@@ -169,12 +167,12 @@ def _has_ended_with_generator_exit(awaited: Any) -> bool:
     return has_ended and isinstance(awaited.exception(), GeneratorExit)
 
 
-# No variable of these two keeps a result, a handler or its argument alive until the next turn.
+# These two generators are long-lived, so their locals must not keep a result, handler or argument alive between turns.
 
 
 @coroutine
 def _await_each() -> Generator[Any, Any, Any]:
-    """Await the coroutines that are sent, and yield their results."""
+    """Await each coroutine that is sent in, and yield its result."""
     turn: Coroutine[Any, Any, Any] = yield
     while True:
         turn = yield (yield from turn)
@@ -182,7 +180,7 @@ def _await_each() -> Generator[Any, Any, Any]:
 
 @coroutine
 def _run_each() -> Generator[Any, Any, Any]:
-    """Call the handlers that are sent with their arguments, await what can be awaited, and yield the results."""
+    """Call each handler that is sent in, await its result if that is awaitable, and yield the result."""
     handler, argument = yield
     while True:
         turn = handler(argument)

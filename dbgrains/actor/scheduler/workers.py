@@ -1,12 +1,11 @@
-"""Workers: a few reusable Tasks that run turns, shared by all actors of a system.
+"""The ready queue of an actor system, and the reusable tasks that run its turns.
 
-A worker takes a cell that has messages, and runs turn after turn. While no turn has to wait, one worker is enough for
-all cells. When a turn waits, its worker waits with it, and another worker is woken (or created) for the cells that are
-still ready. So there are as many workers as turns that wait at the same time, and a few parked ones.
+A worker takes scheduled cells from the ready queue in order, and runs their turns. One worker is enough as long as no
+turn waits. When a turn waits, its worker waits with it, and another worker is woken or created for the remaining cells.
+So there is one worker per waiting turn, plus some parked ones.
 
-A handler that may wait always runs inside a Task: `asyncio.timeout`, TaskGroup and `current_task()` work as usual. That
-is also true when `begin` makes the first step of a turn in the step of its caller, which saves a round of the event
-loop. The Task of a parked worker is the current one meanwhile, and goes on with the turn if it waits.
+A handler that can wait always runs inside a task, so `asyncio.timeout`, `TaskGroup` and `current_task()` work as usual.
+That also holds when `WorkerPool.begin` starts a turn inline: see the comment there.
 """
 
 from __future__ import annotations
@@ -28,20 +27,18 @@ from dbgrains.util.tasks import is_cancelled, new_task
 from dbgrains.util.time_slice import SLICE_S
 
 PARKED_MAX: Final = 1024
-"""Parked workers that are kept for the next burst. To make a new one takes longer than most turns; a thousand
-need 3 MB."""
+"""Most idle workers to keep for the next burst. Creating one takes longer than most turns; a thousand need 3 MB."""
 
 STEP_TURNS_MAX: Final = 1024
-"""Turns that a worker runs before it lets the event loop handle sockets and timers."""
+"""Most turns that a worker runs before it yields to the event loop."""
 
 
 BEGUN_MAX: Final = 256
-"""Turns that `begin` begins in one iteration of the event loop, and that wait. More of them would keep it from sockets
-and timers for too long."""
+"""Most waiting turns that `begin` starts in one event-loop iteration. More would delay sockets and timers."""
 
 
 NESTED_MAX: Final = 8
-"""Turns whose first steps run inside one another. Each takes about a dozen frames of Python's stack."""
+"""Most inline starts that nest in each other. Each takes about a dozen stack frames."""
 
 
 class Begun(Enum):
@@ -49,42 +46,42 @@ class Begun(Enum):
 
 
 WAITS: Final = Begun.WAITS
-"""Result of a first step after which the turn waits."""
+"""Returned by `begin` if the turn is waiting."""
 
 Waiting: TypeAlias = Awaitable[Any]
-"""Turn that has made its first step and waits. Await it for its result."""
+"""The rest of a turn that has started and is waiting. Await it for the turn's result."""
 
 
 class Runnable(Protocol):
-    """Part of a cell that a worker needs."""
+    """What a worker runs: a cell, or an interleaved turn."""
 
     def drain(self) -> Waiting | None:
-        """Run turns until none is left, the share is used up (the cell is scheduled again), or a turn waits."""
+        """Run turns until none is left, the cell has used its share, or a turn waits. Returns the waiting turn."""
 
     def resume(self, result: Any, error: BaseException | None) -> None:
-        """End a turn that has waited."""
+        """Finish a turn that had to wait."""
 
 
 class Worker:
-    """Task that runs turns. Between turns it is parked, and waits for `wakeup`."""
+    """A task that runs turns. While it is parked, it waits for `wakeup`."""
 
     __slots__ = ("begun", "is_awake", "runner", "task", "wakeup", "yielded")
 
     def __init__(self, pool: WorkerPool, loop: asyncio.AbstractEventLoop, start: StartContext) -> None:
         self.begun: Runnable | None = None
-        """Has a turn that was begun in the name of this worker, and for which it will wait."""
+        """The owner of a turn that was started on this worker's behalf, and that the worker must take over."""
         self.yielded: Any = None
-        """Future for which that turn waits; None if it only lets others run."""
+        """The future that this turn awaits, or None if it has only yielded to the event loop."""
         self.is_awake = False
-        """True if this worker runs the cells that are ready, or will do so in this round of the loop."""
+        """True if this worker is serving the ready queue, or will in this event-loop iteration."""
         self.wakeup: asyncio.Future[None] = loop.create_future()
         self.runner = WaitingTurnRunner(start)
         work = pool._work(self)
-        work.send(None)  # a Task that is cancelled before its first step says so only to a coroutine that has started
+        work.send(None)  # prime it: an unstarted coroutine could not catch an immediate cancellation
         self.task = new_task(work, name="dbgrains worker", context=contextvars.Context())
 
     def take_begun(self) -> tuple[Runnable, Waiting] | None:
-        """The turn that was begun in the name of this worker, to be awaited in its Task."""
+        """Take over the turn that was started on this worker's behalf, if there is one."""
         cell, yielded = self.begun, self.yielded
         if cell is None:
             return None
@@ -92,15 +89,15 @@ class Worker:
         waiting = self.runner.finish(yielded)
         if yielded is not None:
             if isfuture(yielded):
-                yielded._asyncio_future_blocking = True  # `begin` has removed the mark
+                yielded._asyncio_future_blocking = True  # see the comment above `WorkerPool.begin`
         elif not is_cancelled(self.task):
-            # The turn only let others run, and they have. So it is a coroutine.
+            # The turn yielded for one iteration, as in `sleep(0)`, and that iteration has passed.
             waiting.send(None)  # pyright: ignore[reportAttributeAccessIssue]
         return cell, waiting
 
 
 class WorkerPool:
-    """Runs the scheduled cells, in the order in which they were scheduled."""
+    """Runs scheduled cells in first-in, first-out order."""
 
     def __init__(
         self,
@@ -109,49 +106,67 @@ class WorkerPool:
         start: StartContext,
         loop_ended: Callable[[], None],
     ) -> None:
-        """`loop_ended` is called when a worker is cancelled from outside, as `asyncio.run` does at its end."""
+        """`loop_ended` is called when a worker is cancelled from outside, as `asyncio.run` does on exit."""
         self._coarse = coarse
         self.stopwatch = stopwatch
         self._start = start
         self._loop_ended = loop_ended
         self.turns = 0
         self._step_ends_at = 0.0
-        """Time, by `stopwatch`, at which the present step of a worker should end."""
+        """The end of the current time slice, in `stopwatch` time."""
         self._ready: deque[Runnable] = deque()
         self._awake = 0
         self.stepping: Worker | None = None
-        """The worker that drains a cell at this moment."""
+        """The worker that is draining a cell right now."""
         self._parked: list[Worker] = []
         self._workers: dict[asyncio.Task[Any], Worker] = {}
         self._waiting: dict[Runnable, asyncio.Task[None]] = {}
         self._cancelled: set[asyncio.Task[None]] = set()
         self._nested = 0
-        """Number of first steps that run inside one another at this moment."""
+        """The current nesting depth of `begin`."""
         self._begun = 0
-        """Number of turns that were begun by `begin`, and whose workers have not run since."""
+        """The number of turns from `begin` that their workers have not taken over yet."""
         self.is_closed = False
 
     def schedule(self, cell: Runnable) -> None:
-        """Run `cell`, which has messages. It must not be scheduled already, nor be running."""
+        """Append `cell` to the ready queue. It must not be scheduled or running already."""
         self._ready.append(cell)
         if self._awake == 0:
             self._wake()
 
     @property
     def may_begin(self) -> bool:
-        """True if a turn may begin in the step of its caller. Otherwise it has to be scheduled."""
+        """True if a turn may start inline. Otherwise it must be scheduled."""
         return self._begun < BEGUN_MAX and self._nested < NESTED_MAX and not self.is_closed
 
     def next_context(self) -> contextvars.Context:
-        """Return the context in which the next `begin` runs its handler."""
+        """The context in which the next `begin` will run its handler."""
         worker = self._next_worker()
         self._parked.append(worker)
         return worker.runner.context
 
-    def begin(self, cell: Runnable, handler: Callable[[Any], Any], argument: Any) -> Any:
-        """Begin a turn of `cell` here and now: run `handler(argument)` to its end, or until it waits.
+    # Why `begin` uses private asyncio functions
+    #
+    # Starting a turn inline saves an event-loop iteration per call, and many turns that could wait never do. But the
+    # turn must not run in its caller's task: an `asyncio.timeout` or a TaskGroup in the handler would bind to that
+    # task, and later cancel the caller instead of the turn. Eager tasks would solve this, but need Python 3.12 and a
+    # new task per turn. So `begin` borrows the task of a parked worker:
+    #
+    # 1. `_leave_task` and `_enter_task` make the worker's task the `current_task()` while the first step runs, and then
+    #    switch back. asyncio makes the same calls around each step of a task, and typeshed declares them.
+    # 2. If the turn finishes, the worker is still parked and has noticed nothing.
+    # 3. If the turn awaits a future, `Future.__await__` sets `_asyncio_future_blocking`. A task normally clears that
+    #    flag immediately, but our worker only gets the future in the next iteration. Until then the flag would break
+    #    other tasks that await the same future. So `begin` clears it, and `Worker.take_begun` sets it again just before
+    #    it yields the future to the worker's task, which would reject a future without the flag.
+    #
+    # If the turn is cancelled between the two, the cancellation hits the worker's wait for `wakeup`. `_work` passes it
+    # on to the turn.
 
-        Returns its result. If that is `WAITS`, a worker goes on with the turn, and calls `resume`.
+    def begin(self, cell: Runnable, handler: Callable[[Any], Any], argument: Any) -> Any:
+        """Start a turn inline: run `handler(argument)` until it returns or waits.
+
+        Returns the result, or `WAITS`. In that case a worker takes over, and calls `cell.resume` at the end.
         """
         worker = self._next_worker()
         task, runner = worker.task, worker.runner
@@ -162,7 +177,7 @@ class WorkerPool:
         _enter_task(loop, task)
         self._nested += 1
         try:
-            result = runner.run(runner.send, (handler, argument))  # `first_step`, without a call
+            result = runner.run(runner.send, (handler, argument))  # inlined `first_step`
         except BaseException:
             runner.reset()
             self._parked.append(worker)
@@ -178,8 +193,6 @@ class WorkerPool:
             self._parked.append(worker)
             return result
         if result is not None and isfuture(result):
-            # Awaiting a future sets this mark until a Task has taken the future. Here the worker takes it later, and
-            # other code must be able to await it meanwhile.
             result._asyncio_future_blocking = False
         worker.begun, worker.yielded = cell, result
         self._begun += 1
@@ -189,7 +202,7 @@ class WorkerPool:
         return WAITS
 
     def cancel_turn(self, cell: Runnable) -> bool:
-        """Cancel the turn of `cell` if it waits; returns False if it does not."""
+        """Cancel the waiting turn of `cell`. Returns False if it has none."""
         task = self._waiting.get(cell)
         if task is None:
             return False
@@ -197,7 +210,7 @@ class WorkerPool:
         return task.cancel()
 
     def cancels(self, task: asyncio.Task[Any] | None) -> bool:
-        """True if the system itself cancels the turn that runs in `task`."""
+        """True if the system itself is cancelling the turn that runs in `task`."""
         return task in self._cancelled or (self.is_closed and self.is_worker(task))
 
     def task_of(self, cell: Runnable) -> asyncio.Task[None] | None:
@@ -207,7 +220,7 @@ class WorkerPool:
         self._parked = [worker for worker in self._parked if worker.task.get_loop() is loop]
 
     def renew_contexts(self) -> None:
-        """Let the next turn of each parked worker begin with a new context."""
+        """Give each parked worker a fresh context for its next turn."""
         for worker in self._parked:
             worker.runner.renew()
 
@@ -216,7 +229,7 @@ class WorkerPool:
 
     @property
     def runner(self) -> WaitingTurnRunner:
-        """The runner of the worker that drains a cell at this moment."""
+        """The runner of the worker that is draining a cell right now."""
         assert self.stepping is not None
         return self.stepping.runner
 
@@ -232,17 +245,17 @@ class WorkerPool:
         return list(self._waiting)
 
     def longest_waiting(self, count: int) -> list[Runnable]:
-        """Return the cells whose turns have waited longest, at most `count`, the longest first."""
+        """The owners of the `count` turns that have waited longest, longest first."""
         return list(islice(self._waiting, count))
 
     def awaited_by(self, cell: Runnable) -> Any:
-        """Return the coroutine in which the turn of `cell` waits; None if no turn of it waits."""
+        """The coroutine of the waiting turn of `cell`, or None."""
         task = self._waiting.get(cell)
         worker = None if task is None else self._workers.get(task)
         return None if worker is None else worker.runner.turns.gi_yieldfrom
 
     async def close(self, grace_s: float) -> int:
-        """Cancel all workers; returns how many have not ended within `grace_s`."""
+        """Cancel all workers, and return how many are still running after `grace_s`."""
         self.is_closed = True
         self._ready.clear()
         tasks = [task for task in self._workers if task is not asyncio.current_task()]
@@ -254,16 +267,15 @@ class WorkerPool:
         return len(stuck)
 
     def is_turn_cancelled(self) -> bool:
-        """True if the Task of the current turn has been cancelled. No other turn may run in it then."""
+        """True if the current worker's task was cancelled. It must not run another turn then."""
         return self.stepping is not None and is_cancelled(self.stepping.task)
 
     @property
     def is_over(self) -> bool:
-        """True if the present step of a worker should end: the event loop goes on first, or another worker must."""
+        """True if the current worker must stop draining: its time slice is used up, or its task was cancelled."""
         return self.stopwatch() > self._step_ends_at or self.is_turn_cancelled()
 
     def _wake(self) -> None:
-        """Let a worker run the cells that are ready."""
         if not self.is_closed:
             worker = self._next_worker()
             self._awake += 1
@@ -281,7 +293,7 @@ class WorkerPool:
         return worker
 
     def _mark_unavailable(self, worker: Worker) -> None:
-        """Stop counting `worker` as awake, because it waits or parks. Wake another one if cells are ready."""
+        """Take a waiting or parking worker off the ready queue, and wake another one if cells are still ready."""
         worker.is_awake = False
         self._awake -= 1
         if self._ready and self._awake == 0:
@@ -296,8 +308,10 @@ class WorkerPool:
         if is_cancelled_from_outside:
             self._loop_ended()
         if not task.cancelled() and (error := task.exception()) is not None:
-            # Errors of turns never get here. So this is a defect of a cell, and the other cells must go on.
-            task.get_loop().call_exception_handler({"message": "a worker broke", "exception": error, "task": task})
+            # Errors of turns never get here, so this is a bug in a cell. The other cells must keep running.
+            task.get_loop().call_exception_handler(
+                {"message": "a worker task failed", "exception": error, "task": task}
+            )
 
     async def _work(self, worker: Worker) -> None:
         runner = worker.runner
@@ -308,7 +322,7 @@ class WorkerPool:
             try:
                 if is_new:
                     is_new = False
-                    await asyncio.sleep(0)  # `Worker` runs up to here, and its Task from here on
+                    await asyncio.sleep(0)  # `Worker.__init__` runs up to here, and the task continues
                 await worker.wakeup
             except asyncio.CancelledError as cancelled:
                 if worker.begun is None:
@@ -316,7 +330,7 @@ class WorkerPool:
                         self._parked.remove(worker)
                     raise
                 worker.task.uncancel()
-                worker.task.cancel(*cancelled.args)  # is raised where the turn waits
+                worker.task.cancel(*cancelled.args)  # delivered at the turn's await
             turn = worker.take_begun()
             if turn is not None:
                 self._begun -= 1
@@ -354,18 +368,17 @@ class WorkerPool:
             worker.wakeup = worker.task.get_loop().create_future()
             self._parked.append(worker)
             self._mark_unavailable(worker)
-            if worker.wakeup.done():  # woken again at once, because cells are still ready
+            if worker.wakeup.done():  # woken again immediately, because cells are still ready
                 await asyncio.sleep(0)
 
     def _run_ready(self, worker: Worker) -> tuple[Runnable, Waiting] | None:
-        """Run cells until a turn waits; returns that with its cell.
+        """Drain ready cells until a turn waits, and return that cell and turn.
 
-        Returns None when no cell is ready, when this worker's Task is cancelled, and after many turns or `SLICE_S`: the
-        event loop must handle sockets and timers.
+        Returns None if no cell is ready, if the worker was cancelled, or if it is time to yield to the event loop.
         """
         ready = self._ready
         task = worker.task
-        self._coarse.refresh()  # deadlines of waiting messages are compared with it
+        self._coarse.refresh()  # turns read `last_used` from it
         yield_at = self.turns + STEP_TURNS_MAX
         self._step_ends_at = self.stopwatch() + SLICE_S
         while ready and self.turns < yield_at and not is_cancelled(task) and self.stopwatch() < self._step_ends_at:
@@ -381,7 +394,7 @@ class WorkerPool:
 
 
 def _instead_of(raised: GeneratorExit) -> RuntimeError:
-    """An error to throw into a turn. A GeneratorExit would close its coroutines, and no `except` could go on."""
+    """The error to throw into a turn in place of GeneratorExit, which would close its coroutines uncatchably."""
     error = RuntimeError("an awaited task or future raised GeneratorExit")
     error.__cause__ = raised
     return error

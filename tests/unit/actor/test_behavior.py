@@ -45,7 +45,7 @@ def test_undoing_more_than_was_stacked_is_refused_and_changes_nothing() -> None:
     behavior.become_stacked(on)
     behavior.become(on)
 
-    with pytest.raises(RuntimeError, match="on covers no other handler"):
+    with pytest.raises(RuntimeError, match="on has no previous handler"):
         behavior.unbecome_stacked()
 
     assert behavior(CONTEXT) == "on"

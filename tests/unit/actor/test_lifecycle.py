@@ -233,7 +233,7 @@ async def test_an_actor_cannot_wait_for_its_own_end(system: ActorSystem) -> None
         return 1
 
     pid = system.root.spawn(Props.from_function(receive))
-    with pytest.raises(ActorFailedError, match="wait for its own end") as caught:
+    with pytest.raises(ActorFailedError, match="wait for its own stop") as caught:
         await system.root.request_async(pid, "go")
     assert isinstance(caught.value.__cause__, ConfigError)
 

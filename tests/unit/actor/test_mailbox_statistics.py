@@ -183,4 +183,4 @@ async def test_a_hook_that_raises_is_reported_once_and_the_others_go_on(
 
     assert broken.of("posted") == [0]
     assert recorder.of("received") == [0, 1, 2]
-    assert [entry["event"] for entry in logs] == ["mailbox statistics failed and are left out"]
+    assert [entry["event"] for entry in logs] == ["mailbox statistics failed and were disabled"]

@@ -168,7 +168,7 @@ def test_an_error_that_cannot_be_printed_is_named(defect):
 
     error = UnprintableError()
 
-    assert f"UnprintableError: (its text is not to be had: {defect.__name__})" in failure_fields(error)["error"]
+    assert f"UnprintableError: (str() failed: {defect.__name__})" in failure_fields(error)["error"]
     assert repr_of(error).endswith("UnprintableError(...)")
 
 
