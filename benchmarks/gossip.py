@@ -15,7 +15,7 @@ from benchmarks.questions import Effort
 from benchmarks.report import Row, Target
 from dbgrains.config import GossipConfig
 from dbgrains.membership import codec as gossip_codec
-from dbgrains.membership.gossip_state import GossipReplica, News, StateEntry
+from dbgrains.membership.gossip_state import Delta, GossipReplica, StateEntry
 from dbgrains.membership.heartbeat import ActorStatistics, GossipKeys, MemberHeartbeat
 from dbgrains.membership.protocol import GossipReply, GossipRequest
 from dbgrains.model.identity import ulid
@@ -52,11 +52,11 @@ def exchange_bytes(size: int) -> int:
             if member.id == me:
                 books[me].write({GossipKeys.HEARTBEAT: beat}, 0.0)
             else:
-                books[me].merge([News(member.id, 0, ((GossipKeys.HEARTBEAT, StateEntry(sequence, beat)),))], 0.0)
+                books[me].merge([Delta(member.id, 0, ((GossipKeys.HEARTBEAT, StateEntry(sequence, beat)),))], 0.0)
 
     def exchange() -> int:
-        news, digest = books[asking].request_for(asked)
-        question = gossip_codec.request_to_wire(GossipRequest("shop", asking, news, digest))
+        deltas, digest = books[asking].request_for(asked)
+        question = gossip_codec.request_to_wire(GossipRequest("shop", asking, deltas, digest))
         answer = gossip_codec.reply_to_wire(GossipReply(*books[asked].reply_to(digest)))
         return question.ByteSize() + answer.ByteSize()
 

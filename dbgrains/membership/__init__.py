@@ -1,10 +1,19 @@
-"""Membership: what members tell each other by gossip, and when a member is blocked.
+"""Cluster membership: gossip, failure detection and the block list.
 
-Who decides that a member is dead? The other members, by vote: `failure_detector.standing` is the rule, and
-`protocol.Membership` applies it in each round. Such a member is blocked. When another member may run its grains is not
-decided here, but by leases (`dbgrains/lookups`).
+**A member is declared dead in `protocol.Membership._declare_dead_members`**, by the rule in
+`failure_detector.liveness`. A dead member is *blocked*: its id is evicted from the cluster permanently, and its process
+must rejoin with a new id. Blocking does not move grains. They are reactivated elsewhere once the member's lease has
+expired (`dbgrains/lookups`).
 
-Start reading with `protocol`, which decides everything and does no I/O. `gossiper` brings it ticks and messages and
-carries out its steps. `gossip_state`, `failure_detector`, `blocks` and `heartbeat` are parts of the decision, `codec`
-turns messages into bytes. Users see `gossip`, `block_list` and `member_list`.
+    protocol           the state machine, without I/O. Start here
+    failure_detector   alive, suspect or dead
+    gossip_state       the replicated key-value state and its merge
+    blocks             the replicated block list
+    heartbeat          the data that each member publishes about itself
+    gossiper, codec    run the state machine over the network
+    join_check         detects a process that is incompatible with its cluster
+    flapping           keeps grains off members in a crash loop
+    features           negotiates features during rolling upgrades
+
+`gossip`, `block_list` and `member_list` are the public API.
 """

@@ -1,8 +1,7 @@
-"""The block list for applications: `cluster.block_list` shows the blocked incarnations and changes the list.
+"""The block list API, `cluster.block_list`: the members that were declared dead or evicted by an operator.
 
-An entry is about one incarnation. Its process may come back at the same address at any time, with a new id; nothing
-here keeps it away. Entries are gossiped, and each member keeps them for `block_expiry_s` after it has received them.
-How members agree on them is in `blocks`.
+A block applies to one member id. The process can rejoin at the same address at any time, with a new id. Blocks spread
+by gossip, and each member drops them `block_expiry_s` after receipt. `blocks` implements the replication.
 """
 
 from __future__ import annotations
@@ -23,25 +22,25 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class MemberBlocked:
-    """Event on the event stream: an incarnation was blocked, by this member or by another one."""
+    """Published on the event stream when any member blocks (evicts) a member."""
 
     member_id: str
     reason: str
     by: str
     since: float
-    """Seconds since 1970, by the clock of `by`."""
+    """Unix time on the clock of `by`."""
 
 
 @dataclass(frozen=True, slots=True)
 class MemberCleared:
-    """Event on the event stream: a block was taken back."""
+    """Published on the event stream when a block is cleared."""
 
     member_id: str
     by: str
 
 
 class ClusterBlockList:
-    """Blocked incarnations, as the members agree on them."""
+    """The member ids that have been evicted from the cluster: `cluster.block_list`."""
 
     def __init__(self, gossiper: Callable[[], Gossiper | None]) -> None:
         self._gossiper = gossiper
@@ -49,7 +48,7 @@ class ClusterBlockList:
 
     @property
     def blocks(self) -> Blocks:
-        """Latest entry of each incarnation, those that were taken back included."""
+        """The latest entry for each member id, including cleared blocks."""
         gossiper = self._gossiper()
         if gossiper is not None:
             self._last = gossiper.machine.block_list.blocks
@@ -57,7 +56,7 @@ class ClusterBlockList:
 
     @property
     def blocked_members(self) -> tuple[BlockedMember, ...]:
-        """Blocked incarnations with reason, time and the member that blocked them; oldest first."""
+        """The blocked members, oldest first, each with the reason, the time and the member that blocked it."""
         found = [
             BlockedMember(member_id, entry.reason, entry.since, entry.by)
             for member_id, entry in self.blocks.items()
@@ -70,17 +69,17 @@ class ClusterBlockList:
         return entry is not None and entry.blocked
 
     def block(self, member_id: str, reason: str) -> None:
-        """Block an incarnation: all members close their links to it, and its process joins again as a new one."""
+        """Evict a member. All members close their links to it, and its process rejoins with a new id."""
         self._running("block").block(check_name("member id", member_id), check_text("reason", reason))
 
     def clear(self, member_id: str) -> None:
-        """Take a block back, on all members. Grains that the incarnation lost meanwhile do not come back."""
+        """Clear a block on all members. This does not restore the activations that the blocked member lost."""
         self._running("clear").clear(check_name("member id", member_id))
 
     def _running(self, what: str) -> Gossiper:
         gossiper = self._gossiper()
         if gossiper is None or gossiper.is_client:
-            raise ClusterNotRunningError(f"block_list.{what}: this process is no member now, and only members decide")
+            raise ClusterNotRunningError(f"block_list.{what}: only a running member can change the block list")
         return gossiper
 
     def __repr__(self) -> str:

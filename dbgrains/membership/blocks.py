@@ -1,12 +1,10 @@
-"""Blocked incarnations: how members agree on them.
+"""The replicated block list: the member ids that have been evicted from the cluster.
 
-Each incarnation has one entry, "blocked" or "cleared", with a version; a member that contradicts an entry writes one
-with a higher version. Of two entries with the same version "blocked" wins, and of two that block the earlier one,
-because its reason is the first. So entries can be merged in any order.
+Each id has one versioned entry, either blocked or cleared. A higher version wins. At equal versions, blocked wins over
+cleared, and the earlier block wins so that the original reason is kept. Merging is therefore order-independent.
 
-Each member forgets an entry some time after it was received, by its own clock. Some members forget later than others
-and still send the entry. So `BlockListReplica`, one member's copy of the list, remembers the versions that it forgot,
-and takes only later ones.
+Each member expires an entry by its own clock, so others may still gossip it afterwards. `BlockListReplica` keeps a
+tombstone with the expired version, and accepts only higher ones.
 """
 
 from __future__ import annotations
@@ -17,35 +15,34 @@ from heapq import nsmallest
 from typing import Final, TypeAlias
 
 GOSSIPED_MAX: Final = 500
-"""Entries that a member publishes: the latest. All members know the older ones by then."""
+"""Only this many of the newest entries are published. Older ones have reached all members by then."""
 
 ENTRY_BYTES: Final = 512
-"""Room for one entry in a message of gossip: two ids and a reason."""
+"""Space reserved for one entry in a gossip message: two ids and a reason."""
 
-KEPT_MAX: Final = 10_000
+ENTRIES_MAX: Final = 10_000
 
-FORGOTTEN_MAX: Final = 10_000
-"""Versions of forgotten entries that are remembered; the oldest go first."""
+TOMBSTONES_MAX: Final = 10_000
 
 REASON_MAX: Final = 200
-"""Characters of a reason; it is for people, and travels with each entry."""
+"""Maximum length of a reason, in characters."""
 
 
 @dataclass(frozen=True, slots=True)
 class BlockEntry:
     version: int
     blocked: bool
-    """False: the block was taken back."""
+    """False if the block was cleared."""
 
     since: float
-    """Seconds since 1970 by the wall clock of `by`; for people only."""
+    """Unix time on the wall clock of `by`."""
 
     reason: str
     by: str
-    """Id of the member that wrote the entry."""
+    """The id of the member that wrote the entry."""
 
-    def outweighs(self, other: BlockEntry) -> bool:
-        """True if this entry replaces `other`, which is about the same incarnation."""
+    def supersedes(self, other: BlockEntry) -> bool:
+        """True if this entry wins over `other`, an entry for the same member id."""
         return self._weight > other._weight
 
     @property
@@ -59,10 +56,9 @@ Changes: TypeAlias = list[tuple[str, BlockEntry]]
 
 
 def blocked(blocks: Blocks, member_id: str, *, reason: str, by: str, wall: float, after: int = 0) -> Blocks:
-    """Entries after `by` has blocked an incarnation. A block that exists keeps its reason; a reason is cut to
-    `REASON_MAX`.
+    """Return the entries after `by` has blocked a member. An existing block keeps its reason.
 
-    `after` is the version of a forgotten entry about the incarnation.
+    `after` is the version of the member's tombstone, if any.
     """
     before = blocks.get(member_id)
     if before is not None and before.blocked:
@@ -78,15 +74,15 @@ def cleared(blocks: Blocks, member_id: str, *, by: str, wall: float) -> Blocks:
     return {**blocks, member_id: BlockEntry(before.version + 1, False, wall, "", by)}
 
 
-def merged(blocks: Blocks, others: Iterable[tuple[str, BlockEntry]], forgotten: Mapping[str, int]) -> Blocks:
-    """Entries of both sides, without those that were `forgotten`. Returns `blocks` itself when there is nothing new."""
+def merged(blocks: Blocks, others: Iterable[tuple[str, BlockEntry]], expired: Mapping[str, int]) -> Blocks:
+    """Merge `others` into `blocks`, ignoring `expired` versions. Returns `blocks` itself if nothing changed."""
     result: dict[str, BlockEntry] | None = None
     for member_id, entry in others:
-        if entry.version <= forgotten.get(member_id, 0):
+        if entry.version <= expired.get(member_id, 0):
             continue
         known = blocks if result is None else result
         before = known.get(member_id)
-        if before is None or entry.outweighs(before):
+        if before is None or entry.supersedes(before):
             if result is None:
                 result = dict(blocks)
             result[member_id] = entry
@@ -94,9 +90,9 @@ def merged(blocks: Blocks, others: Iterable[tuple[str, BlockEntry]], forgotten: 
 
 
 def gossiped(blocks: Blocks, bytes_max: int = GOSSIPED_MAX * ENTRY_BYTES) -> tuple[tuple[str, BlockEntry], ...]:
-    """Entries that a member publishes, sorted by id: members that know the same publish the same.
+    """The entries to publish, sorted by id so that equal block lists give equal values.
 
-    They must fit into one message of `bytes_max`: all that their member publishes later would wait behind them.
+    They must fit in one message of `bytes_max`. Otherwise they would block all of this member's later gossip entries.
     """
     count = min(GOSSIPED_MAX, bytes_max // ENTRY_BYTES)
     latest = sorted(blocks.items(), key=lambda item: (-item[1].since, item[0]))[:count]
@@ -108,7 +104,7 @@ def ids(blocks: Blocks) -> frozenset[str]:
 
 
 def _bounded(blocks: dict[str, BlockEntry]) -> Blocks:
-    surplus = len(blocks) - KEPT_MAX
+    surplus = len(blocks) - ENTRIES_MAX
     if surplus > 0:
         for member_id in nsmallest(surplus, blocks, key=lambda member_id: (blocks[member_id].since, member_id)):
             del blocks[member_id]
@@ -116,18 +112,18 @@ def _bounded(blocks: dict[str, BlockEntry]) -> Blocks:
 
 
 class BlockListReplica:
-    """One member's copy of the block list. Methods that change it return the new entries."""
+    """One member's copy of the block list. `block`, `clear` and `merge` return the entries that changed."""
 
-    __slots__ = ("_forgotten", "_received_at", "blocks", "ids")
+    __slots__ = ("_expired", "_received_at", "blocks", "ids")
 
     def __init__(self) -> None:
         self.blocks: Blocks = {}
         self.ids: frozenset[str] = frozenset()
         self._received_at: dict[str, float] = {}
-        self._forgotten: dict[str, int] = {}
+        self._expired: dict[str, int] = {}
 
     def block(self, member_id: str, reason: str, by: str, now: float, wall: float) -> Changes:
-        after = self._forgotten.get(member_id, 0)
+        after = self._expired.get(member_id, 0)
         return self._replace(
             blocked(self.blocks, member_id, reason=reason, by=by, wall=wall, after=after), now
         )  # fmt: skip
@@ -135,20 +131,19 @@ class BlockListReplica:
     def clear(self, member_id: str, by: str, now: float, wall: float) -> Changes:
         return self._replace(cleared(self.blocks, member_id, by=by, wall=wall), now)
 
-    def merge(self, said: object, now: float) -> Changes:
-        """Merge the entries that another member published."""
-        if not isinstance(said, tuple):
+    def merge(self, published: object, now: float) -> Changes:
+        if not isinstance(published, tuple):
             return []
-        return self._replace(merged(self.blocks, said, self._forgotten), now)
+        return self._replace(merged(self.blocks, published, self._expired), now)
 
-    def forget(self, horizon: float) -> list[str]:
-        """Forget entries that were received before `horizon`; returns their ids."""
+    def expire(self, horizon: float) -> list[str]:
+        """Replace the entries received by `horizon` with tombstones, and return their ids."""
         old = [id_ for id_ in self.blocks if self._received_at[id_] <= horizon]
         for id_ in old:
-            self._forgotten[id_] = self.blocks[id_].version
+            self._expired[id_] = self.blocks[id_].version
             del self._received_at[id_]
-        while len(self._forgotten) > FORGOTTEN_MAX:
-            del self._forgotten[next(iter(self._forgotten))]
+        while len(self._expired) > TOMBSTONES_MAX:
+            del self._expired[next(iter(self._expired))]
         if old:
             self.blocks = {id_: entry for id_, entry in self.blocks.items() if id_ in self._received_at}
             self.ids = ids(self.blocks)
@@ -163,9 +158,6 @@ class BlockListReplica:
         changes = [(id_, entry) for id_, entry in blocks.items() if before.get(id_) != entry]
         for id_, _ in changes:
             self._received_at[id_] = now
-        for id_ in before.keys() - blocks.keys():  # beyond what is kept
+        for id_ in before.keys() - blocks.keys():  # evicted by the size limit
             del self._received_at[id_]
         return changes
-
-    def __repr__(self) -> str:
-        return f"BlockListReplica({', '.join(sorted(self.ids))})"

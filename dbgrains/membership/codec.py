@@ -1,8 +1,7 @@
-"""Encoding of the messages that members exchange about membership.
+"""Protobuf encoding of gossip messages.
 
-The package's own entries have types on the wire, so a later version can add fields to them. Values of applications
-travel as the link's serializers write them, and are decoded when an application reads them. Data that can't be decoded
-(a state of a newer version, a broken row) is left out, because gossip must not stop for it.
+Built-in entries have protobuf types, so later releases can add fields. Application values are opaque bytes until the
+application reads them. An entry that cannot be decoded is relayed unchanged, so that it never stops gossip.
 """
 
 from __future__ import annotations
@@ -17,13 +16,13 @@ from dbgrains.membership.blocks import GOSSIPED_MAX, BlockEntry
 from dbgrains.membership.failure_detector import Contact
 from dbgrains.membership.gossip_state import (
     HASHES_END,
+    NO_ENTRIES,
     NO_STATE,
-    NOTHING,
+    Delta,
+    DeltaRequest,
     Digest,
-    News,
     State,
     StateEntry,
-    Wanted,
 )
 from dbgrains.membership.heartbeat import RELIEF_MAX, ActorStatistics, GossipKeys, MemberHeartbeat, MemberState
 from dbgrains.membership.protocol import GossipReply, GossipRequest, ProbeReply, ProbeRequest
@@ -34,7 +33,7 @@ from dbgrains.serialization.protobuf_errors import PARSE_ERRORS
 from dbgrains.wire import gossip_pb2 as wire
 
 ENTRY_BYTES: Final = 256
-"""Upper limit for the size of an entry without its names and texts."""
+"""Upper bound for the size of an entry, excluding its strings."""
 
 _NO_LABELS: Final[Mapping[str, str]] = MappingProxyType({})
 
@@ -43,7 +42,7 @@ _STATES: Final = {state.value: state for state in MemberState}
 
 @dataclass(frozen=True, slots=True)
 class Value:
-    """Encoded value of an application."""
+    """A serialized application value."""
 
     type: str
     payload: bytes
@@ -51,13 +50,13 @@ class Value:
 
 @dataclass(frozen=True, slots=True)
 class UnknownEntry:
-    """Entry of a kind that only a later version knows; passed on as received."""
+    """An entry that this release cannot decode. It is relayed as received."""
 
     entry: bytes
 
 
 def size_of(value: object) -> int:
-    """Estimated size of an entry in a message, never too small. Nothing is encoded for it."""
+    """An upper bound for the encoded size of an entry, computed without encoding it."""
     if isinstance(value, MemberHeartbeat):
         return ENTRY_BYTES + (len(value.encoded) or _size_of_heartbeat(value))
     if isinstance(value, Value):
@@ -90,7 +89,7 @@ def _width(text: str) -> int:
 
 
 def request_to_wire(request: GossipRequest) -> wire.GossipRequest:
-    out = wire.GossipRequest(cluster=request.cluster, sender=request.sender, news=_news_to_wire(request.news))
+    out = wire.GossipRequest(cluster=request.cluster, sender=request.sender, news=_deltas_to_wire(request.deltas))
     digest = request.digest
     if digest is not None:
         out.digest.low = digest.low
@@ -103,23 +102,26 @@ def request_to_wire(request: GossipRequest) -> wire.GossipRequest:
 def request_from_wire(
     data: wire.GossipRequest, known: State = NO_STATE, states_max: int | None = None
 ) -> GossipRequest:
-    """Decode a request, without the entries that are `known`: many arrive more than once, from several members.
+    """Decode a request, skipping entries that are already `known`: most arrive from several members.
 
-    At most `states_max` states are read; the others come again with a later exchange.
+    At most `states_max` deltas are decoded. A later exchange resends the rest.
     """
     digest = None
     if data.HasField("digest"):
-        told = data.digest
-        count, high = min(len(told.hashes), len(told.versions)), told.high or HASHES_END
+        received = data.digest
+        count, high = min(len(received.hashes), len(received.versions)), received.high or HASHES_END
         if count > GOSSIP_ENTRIES_MAX:
-            count, high = GOSSIP_ENTRIES_MAX, told.hashes[GOSSIP_ENTRIES_MAX]  # they are sorted: the range ends earlier
-        digest = Digest(told.low, high, tuple(told.hashes[:count]), tuple(told.versions[:count]))
-    return GossipRequest(data.cluster, data.sender, _news_from_wire(data.news[:states_max], known), digest)
+            count, high = (
+                GOSSIP_ENTRIES_MAX,
+                received.hashes[GOSSIP_ENTRIES_MAX],
+            )  # sorted, so narrow the range
+        digest = Digest(received.low, high, tuple(received.hashes[:count]), tuple(received.versions[:count]))
+    return GossipRequest(data.cluster, data.sender, _deltas_from_wire(data.news[:states_max], known), digest)
 
 
 def reply_to_wire(reply: GossipReply) -> wire.GossipReply:
     return wire.GossipReply(
-        news=_news_to_wire(reply.news),
+        news=_deltas_to_wire(reply.deltas),
         wanted_hashes=[wanted.owner_hash for wanted in reply.wanted],
         wanted_versions=[wanted.version for wanted in reply.wanted],
         refused=reply.refused,
@@ -129,8 +131,8 @@ def reply_to_wire(reply: GossipReply) -> wire.GossipReply:
 
 def reply_from_wire(data: wire.GossipReply, known: State = NO_STATE, states_max: int | None = None) -> GossipReply:
     pairs = zip(data.wanted_hashes[:GOSSIP_ENTRIES_MAX], data.wanted_versions, strict=False)
-    wanted = tuple(Wanted(*pair) for pair in pairs)
-    return GossipReply(_news_from_wire(data.news[:states_max], known), wanted, data.refused, data.blocked)
+    wanted = tuple(DeltaRequest(*pair) for pair in pairs)
+    return GossipReply(_deltas_from_wire(data.news[:states_max], known), wanted, data.refused, data.blocked)
 
 
 def probe_to_wire(probe: ProbeRequest) -> wire.ProbeRequest:
@@ -141,22 +143,22 @@ def probe_from_wire(data: wire.ProbeRequest) -> ProbeRequest:
     return ProbeRequest(data.cluster, data.sender, _member_from_wire(data.target))
 
 
-def tried_to_wire(reply: ProbeReply) -> wire.ProbeReply:
+def probe_reply_to_wire(reply: ProbeReply) -> wire.ProbeReply:
     return wire.ProbeReply(contact=reply.contact.value)
 
 
-def tried_from_wire(data: wire.ProbeReply) -> Contact | None:
-    """Result of a helper; None for a value that this version does not know."""
+def probe_reply_from_wire(data: wire.ProbeReply) -> Contact | None:
+    """Decode a helper's result. Returns None for a value from a newer release."""
     try:
         return Contact(data.contact)
     except ValueError:
         return None
 
 
-def _news_to_wire(news: Iterable[News]) -> list[wire.News]:
+def _deltas_to_wire(deltas: Iterable[Delta]) -> list[wire.News]:
     return [
         wire.News(owner=item.owner, since=item.since, entries=[_entry_to_wire(*entry) for entry in item.entries])
-        for item in news
+        for item in deltas
     ]
 
 
@@ -211,23 +213,23 @@ def _member_to_wire(member: Member) -> wire.Member:
     )  # fmt: skip
 
 
-def _news_from_wire(data: Iterable[wire.News], known: State) -> tuple[News, ...]:
-    news = []
-    room = GOSSIP_ENTRIES_MAX
+def _deltas_from_wire(data: Iterable[wire.News], known: State) -> tuple[Delta, ...]:
+    deltas = []
+    entries_left = GOSSIP_ENTRIES_MAX
     for item in data:
         owner = item.owner
-        held = known.get(owner, NOTHING).version
+        held = known.get(owner, NO_ENTRIES).version
         entries = []
         for entry in item.entries:
             sequence = entry.sequence
             if sequence > held:
-                if not room:
+                if not entries_left:
                     break
-                room -= 1
+                entries_left -= 1
                 entries.append((entry.key, StateEntry(sequence, _value_from_wire(entry))))
         if entries:
-            news.append(News(owner, item.since, tuple(entries)))
-    return tuple(news)
+            deltas.append(Delta(owner, item.since, tuple(entries)))
+    return tuple(deltas)
 
 
 def _value_from_wire(entry: wire.Entry) -> object:
@@ -259,7 +261,7 @@ def _heartbeat_from_bytes(encoded: bytes) -> MemberHeartbeat:
     data = wire.Heartbeat.FromString(encoded)
     return MemberHeartbeat(
         _member_from_wire(data.member),
-        # An unknown state is one of a later version. A member that publishes it is running.
+        # An unknown state comes from a newer release. Its sender is evidently running.
         _STATES.get(data.state, MemberState.ACTIVE),
         data.incarnation,
         ActorStatistics(dict(data.actor_count)),

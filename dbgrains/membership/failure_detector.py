@@ -1,30 +1,26 @@
-"""Failure detection: does a member live, and can it be reached?
+"""The rules that decide whether a member is alive, suspect or dead. `protocol.Membership` applies them.
 
-These are two facts. Any message is a sign of life: an answer, a question, or a heartbeat that came through a third
-member. Only an answer, or a connection that this member could open, shows that it can be reached.
+Being alive and being reachable are tracked separately. Any message is a *sign of life*, including a relayed heartbeat.
+Only a reply or a successful connection shows that a member is *reachable*.
 
-`standing` decides whether a member is dead, from what this member knows of it (`Watched`) and from the votes of the
-other members (`Votes`). Each step towards death can be taken back:
+`liveness` combines this member's observations (`ContactHistory`) with the `Votes` of the others:
 
-    alive      at most an exchange with the member failed, and other members are asked to try
-    suspect    no member that tried reached it; the suspicion is gossiped, so that the suspect can object and the other
-               members can tell whether they agree
-    dead       enough members suspect it, and it stayed silent for the suspicion time, or its port has refused
-               connections for a while: its process is gone
+    alive      it responds, or indirect probes are still pending
+    suspect    direct and indirect probes failed. The suspicion is gossiped, so that the member can refute it and
+               others can vote. Any sign of life makes it alive again
+    dead       enough members suspect it, and either the suspicion timeout has expired or its port has been refusing
+               connections, which means that its process has exited
 
-`is_cut_off` decides about a member that speaks and can't be reached, for example behind a firewall that lets no
-connection in. Its grains can't be called, so it is blocked as well, after a longer time, if the majority of the members
-says the same.
+`is_cut_off` covers a member that is alive but unreachable, for example behind a firewall that drops incoming
+connections. Its grains cannot be called, so it is blocked too, after a longer timeout and a majority vote.
 
-A dead member is blocked only by members that reach the majority. The smaller part of a split cluster can't know that it
-is not cut off itself, also if a firewall refuses its connections as a dead process does. It waits, and leaves the
-decision to the provider's list and the leases of the database.
+Only the majority side of a partition declares members dead. The minority cannot tell a partition from a crash, because
+a firewall can refuse connections just as a dead process does. It leaves the decision to the provider and the leases.
 
-A slow member finds all others slow. So a low `LocalHealth` makes it wait longer, and time in which its own process did
-not run is not counted against others (`slept`).
+An overloaded member would find all others slow. As in Lifeguard, `LocalHealth` therefore stretches its timeouts, and
+time during which its own process was paused is not held against others (`after_local_pause`).
 
-Nothing here sends or waits: `protocol.Membership` calls these functions, and blocks the members that are dead. Then a
-blocked member may not renew its lease (`lookups/db/cleanup`). When the lease has run out, its grains start elsewhere.
+A blocked member cannot renew its lease (`lookups/db/cleanup`). Its grains are reactivated once the lease has expired.
 """
 
 from __future__ import annotations
@@ -39,142 +35,143 @@ SCORE_MAX: Final = 8
 
 
 class Contact(Enum):
-    """Result of an attempt to reach a member."""
+    """The result of a probe."""
 
     ANSWERED = "answered"
     SILENT = "silent"
-    """Silent: no answer in time, or no connection."""
+    """The connection attempt or the request timed out."""
 
     LATE = "late"
-    """Late: no answer in time, on a connection that is open. Helpers don't tell it from silent."""
+    """The request timed out on an open connection. Helpers report this as `SILENT`."""
 
     REFUSED = "refused"
-    """Refused: no process listens at its address, or another one does."""
+    """No process listens at the member's address, or a different one does."""
 
 
-class Standing(Enum):
-    """Result of failure detection for one member."""
-
+class Liveness(Enum):
     ALIVE = "alive"
     SUSPECT = "suspect"
     DEAD = "dead"
 
 
 @dataclass(frozen=True, slots=True)
-class Watched:
-    """All that this member knows about the silence of another one. All times are local."""
+class ContactHistory:
+    """This member's observations of one other member. All times are on the local monotonic clock."""
 
-    heard_at: float
-    """Time of the last sign of life, or when the member was first heard of."""
+    last_seen_at: float
+    """The last sign of life, or the time at which the member was discovered."""
 
     incarnation: int = 0
-    """Number that the watched member raises to say that a suspicion is wrong."""
+    """A counter that the member increments to refute a suspicion."""
 
     missed_at: float | None = None
-    """Time of the first exchange that failed after the last sign of life."""
+    """The first failed probe since the last sign of life."""
 
     refused_at: float | None = None
-    """Time since when its port refuses connections."""
+    """The start of the current run of refused connections."""
 
     suspected_at: float | None = None
-    """Time since when it is silent, and no member that tries reaches it."""
+    """The time at which indirect probes failed too. Reset by a sign of life."""
 
-    unreached_at: float | None = None
-    """Time since when this member can't connect to it, nor others that it asked, whether it speaks or not."""
+    unreachable_at: float | None = None
+    """The start of the current run of failed connection attempts. Reset by a reply, not by other signs of life."""
 
     @property
-    def is_reached(self) -> bool:
-        """True if this member and that one can talk to each other, as far as is known."""
-        return self.missed_at is None and self.unreached_at is None
+    def is_suspected(self) -> bool:
+        return self.suspected_at is not None
+
+    @property
+    def is_reachable(self) -> bool:
+        return self.missed_at is None and self.unreachable_at is None
 
 
 @dataclass(frozen=True, slots=True)
 class LocalHealth:
-    """Condition of this member itself: 0 is well. With a score of n it waits 1 + n times as long for others."""
+    """This member's confidence in its own observations. A score of 0 is healthy; n multiplies timeouts by 1 + n."""
 
     score: int = 0
+    ticked_at: float | None = None
+    """The time of the last gossip round, for measuring how late the next one is."""
 
     @property
-    def patience(self) -> int:
+    def multiplier(self) -> int:
         return 1 + self.score
 
     def worse(self) -> LocalHealth:
-        """One point more: this member was late, was suspected, or missed a member that others reach."""
-        return LocalHealth(min(SCORE_MAX, self.score + 1))
+        """Penalize this member for a late round, for being suspected, or for missing a member that others reach."""
+        return replace(self, score=min(SCORE_MAX, self.score + 1))
 
     def better(self) -> LocalHealth:
-        """One point less: a round was on time."""
-        return LocalHealth(max(0, self.score - 1))
+        return replace(self, score=max(0, self.score - 1))
 
 
 @dataclass(frozen=True, slots=True)
 class Votes:
-    """Votes about one member, as this one knows them."""
+    """The tally of votes against one member."""
 
     voters: int
-    """Members that suspect it, or don't reach it; this one included."""
+    """The number of members that vote against it, including this one."""
 
     others: int
+    """The number of members that could vote."""
 
     majority: bool
-    """True if this member may decide with those that it can talk to: more than half of all, or the half with the oldest
-    member."""
+    """True if this member is on the majority side, as defined by `protocol.is_majority`."""
 
 
-def heard(watched: Watched, now: float, incarnation: int = 0) -> Watched:
-    """State after a sign of life: the suspicion is over. It doesn't show that the member can be reached."""
-    return Watched(
-        max(now, watched.heard_at), max(watched.incarnation, incarnation), unreached_at=watched.unreached_at
+def after_sign_of_life(history: ContactHistory, now: float, incarnation: int = 0) -> ContactHistory:
+    """End any suspicion. A sign of life does not prove that the member is reachable."""
+    return ContactHistory(
+        max(now, history.last_seen_at), max(history.incarnation, incarnation), unreachable_at=history.unreachable_at
     )  # fmt: skip
 
 
-def reached(watched: Watched, now: float) -> Watched:
-    """State after an answer, to this member or to another one that tried."""
-    return Watched(max(now, watched.heard_at), watched.incarnation)
+def after_reply(history: ContactHistory, now: float) -> ContactHistory:
+    """Mark the member as alive and reachable, after it replied to a direct or indirect probe."""
+    return ContactHistory(max(now, history.last_seen_at), history.incarnation)
 
 
-def missed(watched: Watched, now: float, contact: Contact) -> Watched:
-    """State after a failed exchange."""
-    refused_at = watched.refused_at
+def after_failed_probe(history: ContactHistory, now: float, contact: Contact) -> ContactHistory:
+    refused_at = history.refused_at
     if contact is not Contact.REFUSED:
         refused_at = None
     elif refused_at is None:
         refused_at = now
     if contact is Contact.LATE:
-        unreached_at = None
+        unreachable_at = None
     else:
-        unreached_at = now if watched.unreached_at is None else watched.unreached_at
+        unreachable_at = now if history.unreachable_at is None else history.unreachable_at
     return replace(
-        watched,
-        missed_at=now if watched.missed_at is None else watched.missed_at,
+        history,
+        missed_at=now if history.missed_at is None else history.missed_at,
         refused_at=refused_at,
-        unreached_at=unreached_at,
+        unreachable_at=unreachable_at,
     )
 
 
-def unreached(watched: Watched, now: float) -> Watched:
-    """State after other members did not reach it either: suspected from now on."""
-    if watched.missed_at is None or watched.suspected_at is not None:
-        return watched
-    return replace(watched, suspected_at=now)
+def after_failed_indirect_probes(history: ContactHistory, now: float) -> ContactHistory:
+    """Suspect the member, unless there was a sign of life while the helpers probed it."""
+    if history.missed_at is None or history.suspected_at is not None:
+        return history
+    return replace(history, suspected_at=now)
 
 
-def slept(watched: Watched, gap_s: float, now: float) -> Watched:
-    """State after this member itself did not run for `gap_s`: it could hear no other member in that time.
+def after_local_pause(history: ContactHistory, gap_s: float, now: float) -> ContactHistory:
+    """Shift all times by `gap_s`, during which this process was paused and could not receive anything.
 
-    No time moves beyond `now`: messages that waited may have been read before the gap is noticed.
+    Times are capped at `now`, because buffered messages may have been read before the pause was noticed.
     """
 
     def moved(at: float) -> float:
         return min(at + gap_s, now)
 
-    return Watched(
-        moved(watched.heard_at),
-        watched.incarnation,
-        None if watched.missed_at is None else moved(watched.missed_at),
-        None if watched.refused_at is None else moved(watched.refused_at),
-        None if watched.suspected_at is None else moved(watched.suspected_at),
-        None if watched.unreached_at is None else moved(watched.unreached_at),
+    return ContactHistory(
+        moved(history.last_seen_at),
+        history.incarnation,
+        None if history.missed_at is None else moved(history.missed_at),
+        None if history.refused_at is None else moved(history.refused_at),
+        None if history.suspected_at is None else moved(history.suspected_at),
+        None if history.unreachable_at is None else moved(history.unreachable_at),
     )
 
 
@@ -183,55 +180,55 @@ def votes_needed(others: int, config: FailureDetectionConfig) -> int:
 
 
 def suspicion_s(votes: Votes, spread_s: float, config: FailureDetectionConfig) -> float:
-    """Time that a suspect has to object. News of the suspicion takes `spread_s` to reach it and to come back."""
+    """The time a suspect has to refute the suspicion. `spread_s` allows for the gossip round trip."""
     alone = votes.others < 2
     return (config.suspicion_max_s if alone else config.suspicion_s) + spread_s
 
 
-def standing(
-    watched: Watched,
+def liveness(
+    history: ContactHistory,
     now: float,
     votes: Votes,
     health: LocalHealth,
     spread_s: float,
     heartbeat_s: float,
     config: FailureDetectionConfig,
-) -> Standing:
-    """Return the state of another member now: alive, suspect or dead.
+) -> Liveness:
+    """Decide whether a member is alive, suspect or dead.
 
-    Cases, in order: not suspected; too few votes, or this member doesn't belong to the majority; its port refuses
-    connections, and its next heartbeat has not come by way of others either (`heartbeat_s` is the pause between them);
-    it is silent.
+    A suspect is dead only with enough votes, and only if this member is in the majority. Refused connections then
+    shorten the wait, but the suspect's next heartbeat (every `heartbeat_s`) must also have had time to arrive by relay:
+    a firewall may be rejecting us alone.
     """
-    if watched.suspected_at is None:
-        return Standing.ALIVE
+    if history.suspected_at is None:
+        return Liveness.ALIVE
     if not votes.majority or votes.voters < votes_needed(votes.others, config):
-        return Standing.SUSPECT
-    if watched.refused_at is not None:
-        is_over = (
-            now - watched.refused_at >= config.refused_s * health.patience
-            and now - watched.heard_at >= heartbeat_s + spread_s
+        return Liveness.SUSPECT
+    if history.refused_at is not None:
+        has_expired = (
+            now - history.refused_at >= config.refused_s * health.multiplier
+            and now - history.last_seen_at >= heartbeat_s + spread_s
         )
-        return Standing.DEAD if is_over else Standing.SUSPECT
-    patience_s = suspicion_s(votes, spread_s, config) * health.patience
-    return Standing.DEAD if now - watched.suspected_at >= patience_s else Standing.SUSPECT
+        return Liveness.DEAD if has_expired else Liveness.SUSPECT
+    timeout_s = suspicion_s(votes, spread_s, config) * health.multiplier
+    return Liveness.DEAD if now - history.suspected_at >= timeout_s else Liveness.SUSPECT
 
 
 def is_cut_off(
-    watched: Watched,
+    history: ContactHistory,
     now: float,
     votes: Votes,
     health: LocalHealth,
     spread_s: float,
     config: FailureDetectionConfig,
 ) -> bool:
-    """True if another member has to go although it speaks: for too long, the majority couldn't connect to it."""
-    if watched.unreached_at is None or not votes.majority:
+    """True if a live member must be blocked because the majority has been unable to connect to it for too long."""
+    if history.unreachable_at is None or not votes.majority:
         return False
-    patience_s = max(config.unreachable_s, suspicion_s(votes, spread_s, config)) * health.patience
-    return now - watched.unreached_at >= patience_s
+    timeout_s = max(config.unreachable_s, suspicion_s(votes, spread_s, config)) * health.multiplier
+    return now - history.unreachable_at >= timeout_s
 
 
-def needs_probe(watched: Watched, now: float, config: FailureDetectionConfig) -> bool:
-    """True if the member must be asked in this round even if it is not its turn."""
-    return not watched.is_reached or now - watched.heard_at >= config.heartbeat_expiry_s
+def needs_probe(history: ContactHistory, now: float, config: FailureDetectionConfig) -> bool:
+    """True if the member must be probed in this round, ahead of the round-robin order."""
+    return not history.is_reachable or now - history.last_seen_at >= config.heartbeat_expiry_s

@@ -1,8 +1,7 @@
-"""Flapping members: those that are lost again and again at one address, soon after they have joined.
+"""Detects flapping: members at one address that repeatedly crash soon after joining.
 
-A process that crashes a while after each start would get its share of the grains each time, and lose them again. So a
-member that comes after several losses gets none at first, while another one can have them. It has to stay for longer
-after each further loss.
+A process in a crash loop would receive its fraction of the grains on every start, and lose them again. After several
+crashes, the next member at that address is therefore on probation: it gets no grains that another member can host.
 """
 
 from __future__ import annotations
@@ -13,51 +12,50 @@ from dbgrains.model.topology import Member
 from dbgrains.util.backoff import backoff_s
 
 LOSSES_MIN: Final = 3
-"""Losses at one address from which its next member counts as flapping."""
+"""The number of crashes at one address, within `LOSSES_WITHIN_S`, that counts as flapping."""
 
 LOSSES_WITHIN_S: Final = 600.0
 
-PROVEN_S: Final = 60.0
-"""Time after which a flapping member gets grains; doubles with each further loss."""
+PROBATION_S: Final = 60.0
+"""The first probation period. It doubles with each further crash."""
 
-PROVEN_MAX_S: Final = 600.0
+PROBATION_MAX_S: Final = 600.0
 
 
 class FlappingMembers:
-    """Losses by address, and the members that have to prove themselves."""
+    """Recent crashes by address, and the members on probation."""
 
     def __init__(self) -> None:
         self._lost_at: dict[str, list[float]] = {}
-        self._proven_at: dict[str, float] = {}
-        """Time from which a flapping member gets grains again, by its id."""
+        self._probation_until: dict[str, float] = {}
 
     def lost(self, member: Member, now: float) -> None:
-        """Note that a member was lost: it left without a word."""
+        """Record that a member disappeared without a graceful shutdown."""
         oldest = now - LOSSES_WITHIN_S
         self._lost_at = {address: times for address, times in self._lost_at.items() if times[-1] > oldest}
         times = [*self._lost_at.get(member.address, ()), now]
         self._lost_at[member.address] = [at for at in times if at > oldest]
-        self._proven_at.pop(member.id, None)
+        self._probation_until.pop(member.id, None)
 
     def joined(self, member: Member, now: float) -> float:
-        """Note that a member has joined. Returns for how long it gets no grains if it is flapping, otherwise 0."""
+        """Record that a member has joined. Returns its probation period, or 0 if it is not flapping."""
         losses = self._losses(member, now)
         if losses < LOSSES_MIN:
             return 0.0
-        pause_s = backoff_s(losses - LOSSES_MIN, first_s=PROVEN_S, max_s=PROVEN_MAX_S, jitter=0.0, random=0.0)
-        self._proven_at[member.id] = now + pause_s
-        return pause_s
+        probation_s = backoff_s(losses - LOSSES_MIN, first_s=PROBATION_S, max_s=PROBATION_MAX_S, jitter=0.0, random=0.0)
+        self._probation_until[member.id] = now + probation_s
+        return probation_s
 
     def includes(self, member: Member, now: float) -> bool:
-        """True if a member is flapping, or the one before it at its address was."""
+        """True if the member's address is flapping."""
         return self._losses(member, now) >= LOSSES_MIN
 
     def _losses(self, member: Member, now: float) -> int:
         return sum(at > now - LOSSES_WITHIN_S for at in self._lost_at.get(member.address, ()))
 
     def ids(self, now: float) -> frozenset[str]:
-        """Return the members that get no grains now, if others can have them."""
-        if not self._proven_at:
+        """The members that are currently on probation."""
+        if not self._probation_until:
             return frozenset()
-        self._proven_at = {id_: at for id_, at in self._proven_at.items() if at > now}
-        return frozenset(self._proven_at)
+        self._probation_until = {id_: at for id_, at in self._probation_until.items() if at > now}
+        return frozenset(self._probation_until)

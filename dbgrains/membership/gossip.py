@@ -1,11 +1,10 @@
-"""Gossip for applications: publish own keys, read those of all members, wait until all publish the same.
+"""The gossip API: publish values, read those of other members, and wait for consensus.
 
     await cluster.gossip.set_state("shop:version", Version(text="1.4"))
     versions = await cluster.gossip.get_state(Version, "shop:version")        # {member_id: Version}
 
-Start reading with `Gossip`. Published values belong to the process, not to one incarnation: when it joins again, it
-publishes them again. Values are encoded like messages, so their types are registered the same way. Reading sends
-nothing: it returns what the last round of gossip has brought.
+A process republishes its values when it rejoins under a new member id. Values are serialized like messages, so their
+types must be registered in the same way. Reads are local and return what gossip has delivered so far.
 """
 
 from __future__ import annotations
@@ -39,21 +38,21 @@ log = get_logger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class GossipEntry:
-    """Value that one member published under one key."""
+    """A value that one member published under one key."""
 
     value: Any
-    """None when its type is not known here."""
+    """The value, or None if its type is not registered in this process."""
 
     sequence: int
-    """Number that grows with each value that the member publishes."""
+    """A number that increases with each value that the member publishes."""
 
     age_s: float
-    """Time since it was received here. It was published a few rounds of gossip earlier."""
+    """Time since this process received the value. It was published a few gossip rounds earlier."""
 
 
 @dataclass(frozen=True, slots=True)
 class GossipUpdate:
-    """Event on the event stream: a member has published a new value, or this process has."""
+    """Published on the event stream when any member, including this one, publishes a new value."""
 
     member_id: str
     key: str
@@ -62,7 +61,7 @@ class GossipUpdate:
 
 
 class Gossip:
-    """Entries that the members publish, as they are known here: `cluster.gossip`."""
+    """Eventually consistent key-value state that each member publishes to all others: `cluster.gossip`."""
 
     def __init__(self, system: ActorSystem, config: ClusterConfig, serializers: Serializers) -> None:
         self._system = system
@@ -77,33 +76,33 @@ class Gossip:
     async def set_state(self, key: str, value: object) -> None:
         """Publish `value` under `key`. A member that has received a newer value never sees an older one.
 
-        Raises ConfigError for a key that can't be used, and a MessageError for a value that can't be encoded.
+        Raises ConfigError for an invalid key, and a MessageError if the value cannot be serialized.
         """
         self._check_key(key)
         if self._gossiper is not None and self._gossiper.is_client:
-            raise ConfigError(f"gossip key {key!r}: a client publishes nothing; ask a grain to do it")
+            raise ConfigError(f"gossip key {key!r}: a client cannot publish; call a grain that publishes the value")
         wire_type, payload = self._serializers.encode(value)
         limit = self._config.gossip.message_bytes_max // 4
         if len(payload) > limit:
             raise MessageTooLargeError(
-                f"gossip key {key!r}: its value has {len(payload)} bytes, at most {limit} travel (a quarter of "
-                "GossipConfig.message_bytes_max). Publish where it is instead."
+                f"gossip key {key!r}: its value has {len(payload)} bytes, the limit is {limit} (a quarter of "
+                "GossipConfig.message_bytes_max). Store the value elsewhere and publish a reference to it."
             )
         self._own[key] = Value(wire_type, payload)
         if self._gossiper is not None:
             self._gossiper.publish(key, self._own[key])
 
     async def get_state(self, value_type: type[T], key: str) -> dict[str, T]:
-        """Values of the members under `key`: member id → value.
+        """Return the values published under `key`, by member id.
 
-        Values of other types are left out, and so are lost members; `snapshot` has what is still known of them.
-        A member that has left in good order is among them for a minute or two more.
+        Values of other types are omitted, as are those of crashed members, which `snapshot` may still contain. A member
+        that shut down gracefully remains in the result for a minute or two.
         """
         entries = await self.get_state_entry(key)
         return {id_: entry.value for id_, entry in entries.items() if isinstance(entry.value, value_type)}
 
     async def get_state_entry(self, key: str) -> dict[str, GossipEntry]:
-        """Entries of the members under `key`, with sequence number and age."""
+        """Return the entries published under `key`, with sequence number and age, by member id."""
         gossiper = self._gossiper
         if gossiper is None:
             return {}
@@ -114,7 +113,7 @@ class Gossip:
         }
 
     def snapshot(self) -> dict[str, dict[str, GossipEntry]]:
-        """All known entries: member id → key → entry."""
+        """Return all entries known to this process, by member id and key."""
         gossiper = self._gossiper
         if gossiper is None:
             return {}
@@ -124,56 +123,56 @@ class Gossip:
         }
 
     def register_consensus_check(self, *keys: str, read: Callable[[Any], object] | None = None) -> ConsensusCheck:
-        """Check whether all members publish the same under each of `keys`. End it with `close`.
+        """Start tracking whether all members publish equal values under each of `keys`. Call `close` on the result to
+        stop.
 
-        `read` takes from a value what has to be equal, for values that differ in other parts. While it raises for one
-        of them, there is no agreement.
+        `read` extracts the part of a value to compare. There is no consensus while it raises for any member's value.
         """
         if not keys:
             raise ConfigError("consensus check: got no key; expected at least one")
         for key in keys:
             if not isinstance(key, str):
-                raise ConfigError(f"consensus check: got {key!r:.80} as a key; expected text")
+                raise ConfigError(f"consensus check: got {key!r:.80} as a key; expected a string")
         if read is not None:
             check_function("consensus check: read", read, "a value", may_wait=False)
         check = ConsensusCheck(keys, read, self._value_of, self._checks)
         self._checks[check] = None
-        self._look(check)
+        self._evaluate(check)
         return check
 
     # --- for the node -------------------------------------------------------------------------------------
 
     def attach(self, gossiper: Gossiper | None) -> None:
-        """Use the gossiper of a new incarnation; values that were published before are published again."""
+        """Switch to the gossiper of a new incarnation, and republish this process's values."""
         self._gossiper = gossiper
         if gossiper is not None and not gossiper.is_client:
             for key, value in self._own.items():
                 gossiper.publish(key, value)
         for check in list(self._checks):
-            self._look(check)
+            self._evaluate(check)
 
     def learned(self, update: Update) -> None:
-        """Report a new entry on the event stream and to the checks."""
+        """Publish an updated entry on the event stream, and reevaluate the consensus checks that use it."""
         entry = update.entry
         self._system.event_stream.publish(
             GossipUpdate(update.owner, update.key, self._value_of(entry.value), entry.sequence)
         )  # fmt: skip
         for check in list(self._checks):
             if update.key in check.keys:
-                self._look(check)
+                self._evaluate(check)
 
     def view_changed(self) -> None:
         for check in list(self._checks):
-            self._look(check)
+            self._evaluate(check)
 
-    # --- common -------------------------------------------------------------------------------------------
+    # --- helpers ------------------------------------------------------------------------------------------
 
-    def _look(self, check: ConsensusCheck) -> None:
+    def _evaluate(self, check: ConsensusCheck) -> None:
         if self._gossiper is None:
-            check.look({}, ())
+            check.evaluate({}, ())
         else:
             machine = self._gossiper.machine
-            check.look(machine.state, [member.id for member in machine.view.members])
+            check.evaluate(machine.state, [member.id for member in machine.view.members])
 
     def _read(self, entry: StateEntry) -> GossipEntry:
         age_s = max(0.0, self._system.clock.now() - entry.received_at)
@@ -184,24 +183,24 @@ class Gossip:
             return value if not isinstance(value, Mapping) else dict(value)
         try:
             return self._serializers.decoder(value.type)(value.payload)
-        except Exception:  # noqa: BLE001  a decoder may raise anything, which must not end a round of gossip
-            return None  # a type that this process does not know, or not in that form
+        except Exception:  # noqa: BLE001  a custom decoder must not abort the gossip round
+            return None  # the type is not registered here, or is incompatible
 
     def _check_key(self, key: str) -> None:
         check_name("gossip key", key)
         if key.startswith(GossipKeys.PREFIX):
-            raise ConfigError(f"gossip key {key!r}: names that begin with {GossipKeys.PREFIX!r} are the package's own")
+            raise ConfigError(f"gossip key {key!r}: the prefix {GossipKeys.PREFIX!r} is reserved for dbgrains")
         if key not in self._own and len(self._own) >= KEYS_MAX:
-            raise ConfigError(f"gossip key {key!r}: this process publishes {KEYS_MAX} keys already, the most it may")
+            raise ConfigError(f"gossip key {key!r}: this process has reached the limit of {KEYS_MAX} keys")
 
     def __repr__(self) -> str:
-        return f"Gossip({len(self._own)} own keys, {self._gossiper!r})"
+        return f"Gossip({len(self._own)} own keys)"
 
 
 class ConsensusCheck:
-    """Check whether all members publish the same. Made by `gossip.register_consensus_check`.
+    """Tracks whether all members publish equal values. Created by `Gossip.register_consensus_check`.
 
-    An agreement can be lost and come back.
+    Consensus can be lost and reached again.
     """
 
     def __init__(
@@ -213,7 +212,7 @@ class ConsensusCheck:
     ) -> None:
         self.keys = keys
         self.agreement: Agreement | None = None
-        """Values that all members publish, one per key; None while they differ."""
+        """The agreed values, one per key, or None without consensus."""
         self._read = read
         self._value_of = value_of
         self._registered = registered
@@ -222,16 +221,16 @@ class ConsensusCheck:
 
     @property
     def is_reached(self) -> bool:
-        """True if all members publish the same now, as far as it is known here."""
+        """True if all members publish equal values, according to the gossip received so far."""
         return self.agreement is not None
 
     @property
     def value(self) -> Any:
-        """Agreed value of the first key; None while the members don't agree."""
+        """The agreed value of the first key, or None without consensus."""
         return None if self.agreement is None else self.agreement.values[0]
 
     async def wait_for_consensus(self, timeout: float) -> Any:
-        """Wait until all members publish the same, and return the value of the first key. Raises TimeoutError."""
+        """Wait for consensus and return the value of the first key. Raises TimeoutError."""
         await self._wait(lambda: self.is_reached, timeout)
         return self.value
 
@@ -242,12 +241,12 @@ class ConsensusCheck:
     def close(self) -> None:
         self._registered.pop(self, None)
 
-    def look(self, state: State, members: Collection[str]) -> None:
-        """Check again; `Gossip` calls this when the state or the members have changed."""
+    def evaluate(self, state: State, members: Collection[str]) -> None:
+        """Recompute `agreement`. Called by `Gossip` when the state or the membership changes."""
         before = self.agreement
         try:
             self.agreement = self._agreement(state, members)
-        except Exception as error:  # noqa: BLE001  the application's `read`, which must not end a round of gossip
+        except Exception as error:  # noqa: BLE001  the application's `read` must not abort the gossip round
             self.agreement = None
             if not self._has_failed:
                 self._has_failed = True
@@ -264,8 +263,8 @@ class ConsensusCheck:
             return agreement(state, members, self.keys, lambda value: read(value_of(value)))
         if (found := agreement(state, members, self.keys)) is not None:
             return Agreement(tuple(map(value_of, found.values)))
-        # Equal values may have different bytes, as dicts in another order do. One that can't be decoded keeps its own.
-        return agreement(state, members, self.keys, lambda said: said if (value := value_of(said)) is None else value)
+        # Equal values can differ in encoding (dict order), so compare decoded values where decoding succeeds.
+        return agreement(state, members, self.keys, lambda raw: raw if (value := value_of(raw)) is None else value)
 
     async def _wait(self, condition: Callable[[], bool], timeout: float) -> None:
         async with asyncio.timeout(check_positive("timeout", timeout)):
@@ -278,5 +277,5 @@ class ConsensusCheck:
                     self._waiting.discard(changed)
 
     def __repr__(self) -> str:
-        said = "no consensus" if self.agreement is None else repr(self.agreement.values)
-        return f"ConsensusCheck({', '.join(self.keys)}: {said})"
+        raw = "no consensus" if self.agreement is None else repr(self.agreement.values)
+        return f"ConsensusCheck({', '.join(self.keys)}: {raw})"

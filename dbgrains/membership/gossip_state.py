@@ -1,19 +1,16 @@
-"""Gossip state and its merge.
+"""The replicated gossip state and its merge.
 
-The state is a map: owner → key → entry (sequence number, value, when it was received here). Only the owner of an entry
-raises its number, and each owner counts all its keys with one counter. So a member that holds an owner's state at
-*version* v holds everything that the owner had written up to its v-th write, except what was overwritten since. One
-number per owner therefore says exactly what a member lacks. Two rules keep that true:
+The state maps owner → key → entry. Only the owner writes its entries, and it numbers all its writes with one counter. A
+replica at *version* v of an owner has that owner's first v writes, except for those overwritten since. One number per
+owner therefore describes exactly what a replica lacks. Two rules maintain this invariant:
 
-* news of an owner begins where the receiver's version ends (`News.since`); if it begins later, something in between
-  is missing and the news is not taken;
-* entries travel in the order in which they were written, so a message that is cut short still holds the first ones.
+* A delta is ignored if it starts after the receiver's version (`Delta.since`), because that would leave a gap.
+* Entries are sent in sequence order, so a truncated delta is still a valid prefix.
 
-So members can exchange entries in any order, and more than once, and end with the same state.
+As a result, replicas converge even if deltas are reordered or duplicated.
 
-Start reading with `merge`. `GossipReplica` is one process's copy of the state and prepares its messages; `agreement`
-tells whether all members publish the same. Nothing here sends or waits. States are never changed: functions return new
-ones. `protocol` decides which members are asked and what follows from an entry.
+Start with `merge`. States are immutable. `GossipReplica` holds one process's state and builds its messages, and
+`protocol` chooses the peers and reacts to updates.
 """
 
 from __future__ import annotations
@@ -29,37 +26,37 @@ from dbgrains.config import GossipConfig
 
 HASHES_END: Final = 1 << 64
 
+TOMBSTONES_MAX: Final = 10_000
+
 
 @dataclass(frozen=True, slots=True)
 class StateEntry:
-    """Value that an owner published under one key."""
-
     sequence: int
-    """Counter of the owner when it wrote the value."""
+    """The owner's write counter at the time of the write."""
 
     value: object
     received_at: float = field(default=0.0, compare=False)
-    """Time when it was received here, in `Clock.now` time. Times of other machines are never compared."""
+    """The local `Clock.now` at receipt. Clocks of different machines are never compared."""
 
 
 @dataclass(frozen=True, slots=True)
 class OwnerEntries:
     version: int = 0
-    """Largest sequence number among the entries."""
+    """The largest sequence number among the entries."""
 
     entries: Mapping[str, StateEntry] = field(default_factory=lambda: MappingProxyType({}))
 
 
 State: TypeAlias = Mapping[str, OwnerEntries]
 
-NOTHING: Final = OwnerEntries()
+NO_ENTRIES: Final = OwnerEntries()
 
 NO_STATE: Final[State] = MappingProxyType({})
 
 
 @dataclass(frozen=True, slots=True)
-class News:
-    """Entries that one owner wrote after its version `since`, in order."""
+class Delta:
+    """The entries that one owner wrote after version `since`, in sequence order."""
 
     owner: str
     since: int
@@ -68,7 +65,7 @@ class News:
 
 @dataclass(frozen=True, slots=True)
 class Update:
-    """An entry that was not known here before."""
+    """An entry that is new to this replica."""
 
     owner: str
     key: str
@@ -77,10 +74,10 @@ class Update:
 
 @dataclass(frozen=True, slots=True)
 class Digest:
-    """Versions that the sender holds, of the owners whose hash is in [low, high).
+    """The sender's versions of all owners whose hash is in [low, high).
 
-    An owner in that range that is not mentioned is unknown to the sender. Owners are named by a hash of 8 bytes,
-    because an id has 40.
+    An owner in that range that is not listed is unknown to the sender. Owners are identified by an 8-byte hash, because
+    a member id takes about 40 bytes.
     """
 
     low: int
@@ -90,21 +87,21 @@ class Digest:
 
 
 @dataclass(frozen=True, slots=True)
-class Wanted:
-    """Request for the entries of an owner after `version`."""
+class DeltaRequest:
+    """Requests an owner's entries after `version`."""
 
     owner_hash: int
     version: int
 
 
 def hash_of(owner: str) -> int:
-    """Hash that names an owner in digests; the same in every process."""
+    """The hash that identifies an owner in digests. It is stable across processes."""
     return int.from_bytes(hashlib.blake2b(owner.encode(), digest_size=8).digest())
 
 
 def write(state: State, owner: str, values: Mapping[str, object], now: float) -> State:
-    """State after `owner` has written `values`, in their order. Only the owner itself may do that."""
-    held = state.get(owner, NOTHING)
+    """Return the state after `owner` has written `values`, in order. Only the owner may call this."""
+    held = state.get(owner, NO_ENTRIES)
     version = held.version
     entries = dict(held.entries)
     for key, value in values.items():
@@ -113,12 +110,12 @@ def write(state: State, owner: str, values: Mapping[str, object], now: float) ->
     return {**state, owner: OwnerEntries(version, entries)}
 
 
-def merge(state: State, news: Iterable[News], now: float) -> tuple[State, tuple[Update, ...]]:
+def merge(state: State, deltas: Iterable[Delta], now: float) -> tuple[State, tuple[Update, ...]]:
     merged: dict[str, OwnerEntries] | None = None
     updates: list[Update] = []
-    for item in news:
+    for item in deltas:
         known = state if merged is None else merged
-        held = known.get(item.owner, NOTHING)
+        held = known.get(item.owner, NO_ENTRIES)
         if held.version < item.since:
             continue
         fresh = [(key, entry) for key, entry in item.entries if entry.sequence > held.version]
@@ -134,42 +131,44 @@ def merge(state: State, news: Iterable[News], now: float) -> tuple[State, tuple[
     return (state if merged is None else merged), tuple(updates)
 
 
-def news_of(owner: str, held: OwnerEntries, since: int) -> News:
-    """Entries that a member lacks if it holds version `since` of this owner."""
+def delta_of(owner: str, held: OwnerEntries, since: int) -> Delta:
+    """The entries that a replica at version `since` of this owner lacks."""
     entries = [(key, entry) for key, entry in held.entries.items() if entry.sequence > since]
     if len(entries) > 1:
         entries.sort(key=_sequence)
-    return News(owner, since, tuple(entries))
+    return Delta(owner, since, tuple(entries))
 
 
-def cut(news: Iterable[News], count_max: int, bytes_max: int, size_of: Callable[[object], int]) -> tuple[News, ...]:
-    """Return as much of `news` as fits into one message: the first part, and at least one entry."""
-    kept: list[News] = []
-    room = bytes_max
-    for item in news:
-        if len(kept) >= count_max or room <= 0:
+def truncate(
+    deltas: Iterable[Delta], count_max: int, bytes_max: int, size_of: Callable[[object], int]
+) -> tuple[Delta, ...]:
+    """Return the longest prefix of `deltas` that fits in one message, but at least one entry."""
+    taken: list[Delta] = []
+    bytes_left = bytes_max
+    for item in deltas:
+        if len(taken) >= count_max or bytes_left <= 0:
             break
         size = sum([size_of(entry.value) for _, entry in item.entries])
-        if size > room:
+        if size > bytes_left:
             entries: list[tuple[str, StateEntry]] = []
             for key, entry in item.entries:
-                if (size := size_of(entry.value)) > room and (kept or entries):
+                if (size := size_of(entry.value)) > bytes_left and (taken or entries):
                     break
-                room -= size
+                bytes_left -= size
                 entries.append((key, entry))
             if entries:
-                kept.append(News(item.owner, item.since, tuple(entries)))
+                taken.append(Delta(item.owner, item.since, tuple(entries)))
             break
-        room -= size
-        kept.append(item)
-    return tuple(kept)
+        bytes_left -= size
+        taken.append(item)
+    return tuple(taken)
 
 
 class GossipIndex:
-    """Owners of a state by hash, sorted, so that ranges of them can be compared.
+    """The owners of a state, sorted by hash, for building and comparing digests.
 
-    The index stands beside the state and is told of its changes. The versions are in one dict by hash: most of what two
-    members compare is equal, and comparing dicts finds that out without looking at each owner.
+    Most versions are equal on both sides of an exchange. Keeping them in one dict lets a set difference find the rest
+    without a Python loop over all owners.
     """
 
     __slots__ = ("_hash_of", "_hashes", "_versions", "owners")
@@ -180,9 +179,9 @@ class GossipIndex:
         self._hashes: list[int] = []
         self._versions: dict[int, int] = {}
         for owner, owned in state.items():
-            self.held(owner, owned.version)
+            self.set_version(owner, owned.version)
 
-    def held(self, owner: str, version: int) -> None:
+    def set_version(self, owner: str, version: int) -> None:
         key = self._hash_of.get(owner)
         if key is None:
             key = self._hash_of[owner] = hash_of(owner)
@@ -197,7 +196,7 @@ class GossipIndex:
             del self._hashes[bisect_left(self._hashes, key)]
 
     def digest(self, turn: int, count_max: int) -> Digest:
-        """Versions of `count_max` owners; the next `turn` gives the next range, and starts again at the end."""
+        """A digest of at most `count_max` owners. Consecutive values of `turn` cycle through the hash ranges."""
         hashes = self._hashes
         low, high = 0, HASHES_END
         parts = -(-len(hashes) // count_max)
@@ -209,17 +208,18 @@ class GossipIndex:
             hashes = hashes[begin:end]
         return Digest(low, high, tuple(hashes), tuple(map(self._versions.__getitem__, hashes)))
 
-    def compare(self, digest: Digest) -> tuple[list[tuple[str, int]], tuple[Wanted, ...]]:
-        """Two lists: owners of which more is known here, with the version that the other side holds; and entries that
-        are wanted here."""
+    def compare(self, digest: Digest) -> tuple[list[tuple[str, int]], tuple[DeltaRequest, ...]]:
+        """Return the owners for which we are ahead, each with the sender's version, and requests for those where we
+        lag.
+        """
         ahead: list[tuple[str, int]] = []
-        wanted: list[Wanted] = []
+        wanted: list[DeltaRequest] = []
         owners, ours = self.owners, self._versions
         theirs = dict(zip(digest.hashes, digest.versions, strict=True))
         for item, version in sorted(theirs.items() - ours.items()):
             held = ours.get(item, 0)
             if held < version:
-                wanted.append(Wanted(item, held))
+                wanted.append(DeltaRequest(item, held))
             elif held > version:
                 ahead.append((owners[item], version))
         begin = bisect_left(self._hashes, digest.low)
@@ -233,102 +233,105 @@ def _sequence(item: tuple[str, StateEntry]) -> int:
 
 
 class GossipReplica:
-    """One process's copy of all entries, and the own version that each peer is known to hold.
+    """One process's copy of the gossip state. Each result that is meant for sending fits in one message."""
 
-    What it returns for a message fits into one message.
-    """
-
-    __slots__ = ("_committed", "_config", "_index", "_my_id", "_size_of", "_turn", "state", "withheld")
+    __slots__ = ("_acknowledged", "_config", "_index", "_my_id", "_purged", "_size_of", "_turn", "state", "withheld")
 
     def __init__(self, my_id: str, config: GossipConfig, size_of: Callable[[object], int]) -> None:
         self.state: State = {}
         self.withheld: frozenset[str] = frozenset()
-        """Owners whose entries are not passed on."""
+        """Owners whose entries are not relayed."""
         self._my_id = my_id
         self._config = config
         self._size_of = size_of
         self._index = GossipIndex()
-        self._committed: dict[str, int] = {}
+        self._acknowledged: dict[str, int] = {}
+        self._purged: dict[str, None] = {}
+        """Tombstones of purged owners, oldest first. Without them, a late delta would bring the owner back."""
         self._turn = 0
 
     def value_of(self, owner: str, key: str, default: object = None) -> object:
-        entry = self.state.get(owner, NOTHING).entries.get(key)
+        entry = self.state.get(owner, NO_ENTRIES).entries.get(key)
         return default if entry is None else entry.value
 
     def write(self, values: Mapping[str, object], now: float) -> list[Update]:
         self.state = write(self.state, self._my_id, values, now)
         own = self.state[self._my_id]
-        self._index.held(self._my_id, own.version)
+        self._index.set_version(self._my_id, own.version)
         entries = own.entries
         return [Update(self._my_id, key, entries[key]) for key in values]
 
-    def merge(self, news: Iterable[News], now: float) -> tuple[Update, ...]:
-        self.state, updates = merge(self.state, news, now)
-        for update in updates:  # an owner's in their order: the last one is the version that is held now
-            self._index.held(update.owner, update.entry.sequence)
+    def merge(self, deltas: Iterable[Delta], now: float) -> tuple[Update, ...]:
+        self.state, updates = merge(self.state, (delta for delta in deltas if delta.owner not in self._purged), now)
+        for update in updates:  # in sequence order per owner, so the last one sets the version
+            self._index.set_version(update.owner, update.entry.sequence)
         return updates
 
-    def forget(self, owners: Collection[str]) -> None:
-        """Remove these owners and what is known of them as peers."""
+    def purge(self, owners: Collection[str]) -> None:
+        """Delete these owners' entries, and ignore their deltas from now on."""
         self.state = {held: owned for held, owned in self.state.items() if held not in owners}
         for owner in owners:
             self._index.remove(owner)
-            self._committed.pop(owner, None)
+            self._acknowledged.pop(owner, None)
+            self._purged[owner] = None
+        while len(self._purged) > TOMBSTONES_MAX:
+            del self._purged[next(iter(self._purged))]
 
-    # --- an exchange --------------------------------------------------------------------------------------
+    def revive(self, owner: str) -> None:
+        """Accept a purged owner's entries again, because it has contacted this process directly."""
+        self._purged.pop(owner, None)
 
-    def own_news(self, since: int = 0) -> tuple[News, ...]:
-        """Entries that this process wrote after its version `since`; empty when it never wrote any."""
+    # --- exchanges ----------------------------------------------------------------------------------------
+
+    def own_deltas(self, since: int = 0) -> tuple[Delta, ...]:
+        """This process's entries after version `since`. Empty if it has never written any."""
         own = self.state.get(self._my_id)
-        return () if own is None else self._cut([news_of(self._my_id, own, since)])
+        return () if own is None else self._truncate([delta_of(self._my_id, own, since)])
 
-    def request_for(self, peer: str) -> tuple[tuple[News, ...], Digest]:
-        """Own entries that the peer lacks, and a digest for it to compare. Each call takes the next range of owners."""
+    def request_for(self, peer: str) -> tuple[tuple[Delta, ...], Digest]:
+        """This process's entries that the peer has not acknowledged, and a digest of the next range of owners."""
         self._turn += 1
-        news = self.own_news(self._committed.get(peer, 0))
-        return news, self._index.digest(self._turn, self._config.digest_max)
+        deltas = self.own_deltas(self._acknowledged.get(peer, 0))
+        return deltas, self._index.digest(self._turn, self._config.digest_max)
 
-    def reply_to(self, digest: Digest) -> tuple[tuple[News, ...], tuple[Wanted, ...]]:
-        """Entries that the sender of the digest lacks, own ones first, and those that are lacking here."""
+    def reply_to(self, digest: Digest) -> tuple[tuple[Delta, ...], tuple[DeltaRequest, ...]]:
+        """The entries that the digest's sender lacks, ours first, and requests for those that we lack."""
         ahead, wanted = self._index.compare(digest)
         if self._my_id in self.state:
             ahead.sort(key=lambda item: item[0] != self._my_id)
-        return self._news(ahead), wanted
+        return self._deltas(ahead), wanted
 
-    def wanted_by(self, peer: str, wanted: Iterable[Wanted]) -> tuple[News, ...]:
+    def wanted_by(self, peer: str, wanted: Iterable[DeltaRequest]) -> tuple[Delta, ...]:
         ahead = []
         for item in wanted:
             owner = self._index.owners.get(item.owner_hash)
             if owner == self._my_id:
-                self._committed[peer] = item.version
+                self._acknowledged[peer] = item.version
             if owner is not None:
                 ahead.append((owner, item.version))
-        return self._news(ahead)
+        return self._deltas(ahead)
 
-    def received(self, peer: str, news: Iterable[News]) -> None:
-        own = next((item for item in news if item.owner == self._my_id), None)
+    def acknowledged(self, peer: str, deltas: Iterable[Delta]) -> None:
+        own = next((item for item in deltas if item.owner == self._my_id), None)
         if own is not None and own.entries:
-            self._committed[peer] = own.entries[-1][1].sequence
+            self._acknowledged[peer] = own.entries[-1][1].sequence
 
-    def not_received(self, peer: str) -> None:
-        """Note that it is unknown what the peer has received: it gets all own entries again."""
-        self._committed.pop(peer, None)
+    def unacknowledged(self, peer: str) -> None:
+        """Record that a request to the peer failed, so that the next one resends all our entries."""
+        self._acknowledged.pop(peer, None)
 
-    def _news(self, ahead: Iterable[tuple[str, int]]) -> tuple[News, ...]:
+    def _deltas(self, ahead: Iterable[tuple[str, int]]) -> tuple[Delta, ...]:
         state = self.state
-        passed_on = ((owner, since) for owner, since in ahead if owner in state and owner not in self.withheld)
-        return self._cut(news_of(owner, state[owner], since) for owner, since in passed_on)
+        relayed = ((owner, since) for owner, since in ahead if owner in state and owner not in self.withheld)
+        return self._truncate(delta_of(owner, state[owner], since) for owner, since in relayed)
 
-    def _cut(self, news: Iterable[News]) -> tuple[News, ...]:
-        return cut(news, self._config.max_send, self._config.message_bytes_max, self._size_of)
-
-    def __repr__(self) -> str:
-        return f"GossipReplica({self._my_id}, {len(self.state)} owners)"
+    def _truncate(self, deltas: Iterable[Delta]) -> tuple[Delta, ...]:
+        return truncate(deltas, self._config.max_send, self._config.message_bytes_max, self._size_of)
 
 
 @dataclass(frozen=True, slots=True)
 class Agreement:
-    """Values that all members publish, one per key that was asked for."""
+    """The values that all members publish, one for each requested key."""
 
     values: tuple[object, ...]
 
@@ -339,24 +342,22 @@ def agreement(
     keys: Sequence[str],
     read: Callable[[object], object] = lambda value: value,
 ) -> Agreement | None:
-    """The values that all `members` hold for `keys`; None while a member publishes none or another value.
+    """Return the values that all `members` publish for `keys`, or None if any is missing or differs.
 
-    Each member publishes its own value. A member that joins without a value ends an agreement, and so does one that
-    changes its value; the agreement can come back. The answer is about the state that is known here.
-
-    `read` takes from a value what has to be equal. Without members there is no agreement.
+    The result reflects only the local state. An agreement ends when a member changes its value or joins without one,
+    and can be reached again. `read` extracts the part of a value to compare. An empty set of members has no agreement.
     """
     common: tuple[object, ...] | None = None
     for member_id in members:
-        entries = state.get(member_id, NOTHING).entries
-        said = []
+        entries = state.get(member_id, NO_ENTRIES).entries
+        values = []
         for key in keys:
             entry = entries.get(key)
             if entry is None:
                 return None
-            said.append(read(entry.value))
+            values.append(read(entry.value))
         if common is None:
-            common = tuple(said)
-        elif common != tuple(said):
+            common = tuple(values)
+        elif common != tuple(values):
             return None
     return None if common is None else Agreement(common)

@@ -1,11 +1,9 @@
-"""Gossiper: runs a `protocol.Membership`. It brings ticks, lists and messages to it, and carries out the steps it
-returns.
+"""Runs `protocol.Membership` over the network: feeds it ticks and messages, and executes the steps it returns.
 
-Nothing is decided here. Start reading with `Gossiper._run` (a round), `post_user` (requests of peers) and `_take` (the
-steps).
+No decisions are made here. See `Gossiper._run` for rounds, `post_user` for incoming requests and `_run_step` for steps.
 
-Members are asked over the system lane, which has a connection of its own: data never delays it, and neither does a peer
-that is being connected to. An exchange needs no task: the answer is handled in the step that reads the stream.
+Gossip uses the system lane, a separate connection, so neither application traffic nor a slow connection attempt to
+another peer can delay it. Replies are handled by callbacks as they are read, without a task per exchange.
 """
 
 from __future__ import annotations
@@ -24,20 +22,20 @@ from dbgrains.membership.failure_detector import Contact
 from dbgrains.membership.gossip_state import Update
 from dbgrains.membership.heartbeat import MemberHeartbeat, MemberState
 from dbgrains.membership.protocol import (
-    Ask,
-    AskOthers,
     BlockChanged,
     BlockedByOthers,
-    BlocksForgotten,
+    BlocksExpired,
+    EntryUpdated,
+    Exchange,
     GossipReply,
     GossipRequest,
-    Learned,
     Membership,
+    ProbeIndirectly,
     ProbeReply,
     ProbeRequest,
+    Push,
     Step,
     SuspicionChanged,
-    Tell,
     ViewChanged,
 )
 from dbgrains.remote.handshake import Lane
@@ -54,16 +52,16 @@ if TYPE_CHECKING:
     from dbgrains.remote.remote import Remote
 
 GOSSIP_ID: Final = "$gossip"
-"""Id of the process that peers send gossip to."""
+"""The process id to which peers send gossip."""
 
-HELPS_MAX: Final = 64
-"""Attempts that are made for other members at a time; further requests are not answered, and count as no help."""
+HELPER_PROBES_MAX: Final = 64
+"""Limit on concurrent probes on behalf of other members. Further requests time out at their sender."""
 
 log = get_logger(__name__)
 
 
 class GossipListener(Protocol):
-    """Receiver of what a gossiper finds out; the node implements it."""
+    """Receives membership events. Implemented by the node."""
 
     def view_changed(self, topology: Topology) -> None: ...
 
@@ -79,7 +77,7 @@ class GossipListener(Protocol):
 
 
 class Gossiper(Process):
-    """Process that gossips for one incarnation of a member, or for a client."""
+    """The gossip process of one member incarnation, or of a client."""
 
     def __init__(
         self,
@@ -93,7 +91,7 @@ class Gossiper(Process):
         is_client: bool,
         heartbeat: Callable[[], MemberHeartbeat],
     ) -> None:
-        """`heartbeat` returns the current state of this member; called once per `heartbeat_interval_s`."""
+        """`heartbeat` returns this member's current heartbeat. It is called every `heartbeat_interval_s`."""
         self._system = system
         self._config = config
         self._remote = remote
@@ -103,10 +101,10 @@ class Gossiper(Process):
         self.machine = Membership(
             cluster, my_id, config, draw=system.random.randrange, size_of=gossip_codec.size_of, is_client=is_client
         )
-        self._helping = 0
-        self._greetings = 0
+        self._helper_probes = 0
+        self._split_checks = 0
         self._steps: deque[Step] = deque()
-        self._acting = False
+        self._is_running_steps = False
         self._stopped = False
         self._task: asyncio.Task[None] | None = None
 
@@ -117,19 +115,19 @@ class Gossiper(Process):
             self._system.registry.add(GOSSIP_ID, self)
             self.beat()
         self._task = new_task(self._run(), name="dbgrains gossip")
-        self._task.add_done_callback(self._ended)
+        self._task.add_done_callback(self._on_task_done)
 
     @property
     def is_running(self) -> bool:
         return self._task is not None
 
     def beat(self) -> None:
-        self._do(self.machine.pulse(self._heartbeat(), self._now()))
+        self._run_steps(self.machine.publish_heartbeat(self._heartbeat(), self._now()))
 
     def announce(self) -> None:
-        """Send a heartbeat to all members at once: for a member that leaves."""
+        """Push a heartbeat to all members immediately. Used when this member leaves."""
         self.beat()
-        self._do(self.machine.announcements())
+        self._run_steps(self.machine.announcements())
 
     async def stop(self) -> None:
         self._stopped = True
@@ -140,8 +138,8 @@ class Gossiper(Process):
             task.cancel()
             await asyncio.gather(task, return_exceptions=True)
 
-    def _ended(self, _: object) -> None:
-        if not self._stopped:  # cancelled from outside, as `asyncio.run` does with all tasks at its end
+    def _on_task_done(self, _: object) -> None:
+        if not self._stopped:  # cancelled externally, for example by `asyncio.run` on exit
             self._system.loop_ended()
 
     async def _run(self) -> None:
@@ -155,71 +153,71 @@ class Gossiper(Process):
                 if now >= next_beat and not self.is_client:
                     next_beat = now + beat_interval_s
                     self.beat()
-                self._do(self.machine.tick(now, self._system.clock.wall()))
-                self._greet_blocked()
-            except Exception as error:  # noqa: BLE001  a defect in one round must not silence a healthy member
+                self._run_steps(self.machine.tick(now, self._system.clock.wall()))
+                self._check_for_split_brain()
+            except Exception as error:  # noqa: BLE001  a bug in one round must not make a healthy member look dead
                 log.error("gossip round failed", member=self._system.id, **failure_fields(error))
 
-    def _greet_blocked(self) -> None:
-        """Greet one of the blocked members that are still listed, in turn. If it blocks this one too, neither would
-        connect to the other again.
+    def _check_for_split_brain(self) -> None:
+        """Handshake with one of the blocked members that the provider still lists, taking them in turn.
+
+        If two sides of a partition have blocked each other, neither would otherwise connect to the other again.
         """
         if self._remote is not None and (members := self.machine.blocked_but_listed):
-            self._greetings += 1
-            member = members[self._greetings % len(members)]
+            self._split_checks += 1
+            member = members[self._split_checks % len(members)]
             self._remote.greet_blocked(member.address, member.id)
 
     # --- inputs -------------------------------------------------------------------------------------------
 
     def register(self, me: Member | None) -> None:
-        """Set this process as a member; None: it is not a member any more."""
-        self._do(self.machine.register(me, self._now()))
+        """Add this process to its own view, or remove it with None."""
+        self._run_steps(self.machine.register(me, self._now()))
 
     def listed(self, members: Iterable[Member]) -> None:
-        self._do(self.machine.listed(members, self._now()))
+        self._run_steps(self.machine.listed(members, self._now()))
 
     def publish(self, key: str, value: object) -> None:
-        self._do(self.machine.publish({key: value}, self._now()))
+        self._run_steps(self.machine.publish({key: value}, self._now()))
 
     def has_announced_leaving(self, member_id: str) -> bool:
-        """True if a member published that it leaves, as opposed to one that is lost."""
+        """True if the member is leaving or has left gracefully."""
         beat = self.machine.heartbeat_of(member_id)
         return beat is not None and beat.state in (MemberState.LEAVING, MemberState.LEFT)
 
     def block(self, member_id: str, reason: str) -> None:
-        self._do(self.machine.block(member_id, reason, self._now(), self._system.clock.wall()))
+        self._run_steps(self.machine.block(member_id, reason, self._now(), self._system.clock.wall()))
 
     def clear(self, member_id: str) -> None:
-        self._do(self.machine.clear(member_id, self._now(), self._system.clock.wall()))
+        self._run_steps(self.machine.clear(member_id, self._now(), self._system.clock.wall()))
 
     async def ask_who_reaches(
         self, me: Member, members: Sequence[Member], is_enough: Callable[[Mapping[str, bool]], bool]
     ) -> Mapping[str, bool]:
-        """Ask these members to connect to this process, as they try for any other member.
+        """Have `members` probe this process, and return by member id whether each one reached it.
 
-        Returns member id → whether it reaches this process, of those that have answered. Waits for no more answers once
-        `is_enough` says so of them.
+        Members that do not respond are omitted. Returns early once `is_enough` accepts the results so far.
         """
         probe = gossip_codec.probe_to_wire(ProbeRequest(self.machine.cluster, self.machine.my_id, me))
-        answers: dict[str, bool] = {}
+        results: dict[str, bool] = {}
         waiting = {member.id for member in members}
         done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
-        def finish(member_id: str, answer: object) -> None:
+        def finish(member_id: str, reply: object) -> None:
             waiting.discard(member_id)
-            contact = gossip_codec.tried_from_wire(answer) if isinstance(answer, wire.ProbeReply) else None
+            contact = gossip_codec.probe_reply_from_wire(reply) if isinstance(reply, wire.ProbeReply) else None
             if contact is not None:
-                answers[member_id] = contact is Contact.ANSWERED
-            if not done.done() and (not waiting or is_enough(answers)):
+                results[member_id] = contact is Contact.ANSWERED
+            if not done.done() and (not waiting or is_enough(results)):
                 done.set_result(None)
 
         for member in members:
             self._request(member, probe, 2 * self._timeout_s, partial(finish, member.id), partial(finish, member.id))
         if members:
             await done
-        return answers
+        return results
 
-    # --- requests of peers --------------------------------------------------------------------------------
+    # --- incoming requests --------------------------------------------------------------------------------
 
     def post_user(
         self,
@@ -229,48 +227,52 @@ class Gossiper(Process):
         deadline: float | None = None,
     ) -> None:
         if not isinstance(sender, LinkReply) or sender.link is None:
-            return  # a member names itself in a handshake, and waits for an answer
+            return  # only requests from peers identified by a handshake are served
         peer = sender.link.peer
         if self._stopped:
-            sender.fail(NotHereError(f"member {self._system.id} does not gossip any more"))
+            sender.fail(NotHereError(f"member {self._system.id} has stopped gossiping"))
         elif not isinstance(message, wire.GossipRequest | wire.ProbeRequest):
-            sender.fail(MessageError(f"{GOSSIP_ID} takes no {type(message).__name__}"))
+            sender.fail(MessageError(f"{GOSSIP_ID} does not accept {type(message).__name__}"))
         elif message.sender != peer.member_id:
-            sender.fail(MessageError(f"{peer.member_id} gossips in the name of {message.sender!r:.80}"))
+            sender.fail(MessageError(f"{peer.member_id} sent gossip on behalf of {message.sender!r:.80}"))
         elif peer.is_client:
-            self._inform(message, sender)
+            self._serve_client(message, sender)
         elif isinstance(message, wire.ProbeRequest):
-            self._help(gossip_codec.probe_from_wire(message), sender)
+            self._probe_for_peer(gossip_codec.probe_from_wire(message), sender)
         else:
             request = gossip_codec.request_from_wire(message, self.machine.state, self._config.gossip.max_send)
-            reply, steps = self.machine.asked(request, self._now())
+            reply, steps = self.machine.on_request(request, self._now())
             sender.reply(gossip_codec.reply_to_wire(reply))
-            self._do(steps)
+            self._run_steps(steps)
 
-    def _inform(self, message: wire.GossipRequest | wire.ProbeRequest, client: ReplyTo) -> None:
-        """Answer a client. Clients may ask, and their news is refused: otherwise any client could end any member."""
+    def _serve_client(self, message: wire.GossipRequest | wire.ProbeRequest, client: ReplyTo) -> None:
+        """Serve a client's read-only request. If clients could publish, any client could block any member."""
         if isinstance(message, wire.ProbeRequest) or message.news:
-            client.fail(MessageError("a client may ask for gossip, and tell none"))
+            client.fail(MessageError("a client may read gossip but not publish it"))
         else:
-            reply = self.machine.asked_by_client(gossip_codec.request_from_wire(message))
+            reply = self.machine.on_client_request(gossip_codec.request_from_wire(message))
             client.reply(gossip_codec.reply_to_wire(reply))
 
     def right_for(self, message: object) -> None:
-        """Every client may ask who the members are."""
+        """Require no permission: every client may read the membership."""
 
     def post_system(self, message: object) -> None:
-        """Ignored: a gossiper lives as long as its member, and can't be watched as an actor can."""
+        """Ignore the message: a gossiper lives as long as its member and cannot be watched."""
 
-    def _help(self, probe: ProbeRequest, sender: ReplyTo) -> None:
-        """Try to reach a member that `sender` does not reach."""
-        if self._helping >= HELPS_MAX or probe.cluster != self.machine.cluster or probe.target.id == self.machine.my_id:
+    def _probe_for_peer(self, probe: ProbeRequest, sender: ReplyTo) -> None:
+        """Act as a helper: probe a member that `sender` cannot reach."""
+        if (
+            self._helper_probes >= HELPER_PROBES_MAX
+            or probe.cluster != self.machine.cluster
+            or probe.target.id == self.machine.my_id
+        ):
             return
-        self._helping += 1
+        self._helper_probes += 1
 
         def done(contact: Contact) -> None:
-            self._helping -= 1
-            sender.reply(gossip_codec.tried_to_wire(ProbeReply(contact)))
-            self._do(self.machine.tried(probe.target, contact, self._now()))
+            self._helper_probes -= 1
+            sender.reply(gossip_codec.probe_reply_to_wire(ProbeReply(contact)))
+            self._run_steps(self.machine.on_probe_for_peer(probe.target, contact, self._now()))
 
         ping = GossipRequest(self.machine.cluster, self.machine.my_id)
         self._request(
@@ -283,38 +285,38 @@ class Gossiper(Process):
 
     # --- steps --------------------------------------------------------------------------------------------
 
-    def _do(self, steps: Iterable[Step]) -> None:
-        """Carry out the steps in order. Steps that follow from a step come after those that were there before."""
+    def _run_steps(self, steps: Iterable[Step]) -> None:
+        """Execute steps in FIFO order. Steps caused by a listener are queued behind those already pending."""
         self._steps.extend(steps)
-        if self._acting:
+        if self._is_running_steps:
             return
-        self._acting = True
+        self._is_running_steps = True
         try:
             while self._steps:
-                self._take(self._steps.popleft())
+                self._run_step(self._steps.popleft())
         finally:
-            self._acting = False
+            self._is_running_steps = False
 
-    def _take(self, step: Step) -> None:
+    def _run_step(self, step: Step) -> None:
         if self._stopped:
             return
         listener = self._listener
         match step:
-            case Learned(update):
+            case EntryUpdated(update):
                 listener.learned(update)
-            case Ask():
-                self._ask(step)
-            case Tell(member, request):
-                self._request(member, gossip_codec.request_to_wire(request), self._timeout_s, _nothing, _nothing)
-            case AskOthers():
-                self._ask_others(step)
+            case Exchange():
+                self._exchange(step)
+            case Push(member, request):
+                self._request(member, gossip_codec.request_to_wire(request), self._timeout_s, _ignore, _ignore)
+            case ProbeIndirectly():
+                self._probe_indirectly(step)
             case ViewChanged(topology):
                 listener.view_changed(topology)
             case SuspicionChanged(member_id, suspected):
                 listener.suspicion_changed(member_id, suspected=suspected)
             case BlockChanged(member_id, entry):
                 listener.block_changed(member_id, entry)
-            case BlocksForgotten(member_ids):
+            case BlocksExpired(member_ids):
                 listener.blocks_forgotten(member_ids)
             case BlockedByOthers(reason):
                 listener.blocked_by_others(reason)
@@ -323,91 +325,90 @@ class Gossiper(Process):
     def _timeout_s(self) -> float:
         return self._config.failure_detection.probe_timeout_s
 
-    def _ask(self, ask: Ask) -> None:
-        def answered(message: object) -> None:
+    def _exchange(self, exchange: Exchange) -> None:
+        def on_reply(message: object) -> None:
             reply = GossipReply()
             if isinstance(message, wire.GossipReply):
                 reply = gossip_codec.reply_from_wire(message, self.machine.state, self._config.gossip.max_send)
-            self._do(self.machine.answered(ask, reply, self._now()))
+            self._run_steps(self.machine.on_reply(exchange, reply, self._now()))
 
-        def failed(contact: Contact) -> None:
-            remote, member = self._remote, ask.member
+        def on_failure(contact: Contact) -> None:
+            remote, member = self._remote, exchange.member
             if contact is Contact.SILENT and remote and remote.is_connected(member.address, member.id, Lane.SYSTEM):
                 contact = Contact.LATE
-            self._do(self.machine.failed(ask.member, contact, self._now()))
+            self._run_steps(self.machine.on_no_reply(exchange.member, contact, self._now()))
 
-        self._request(ask.member, gossip_codec.request_to_wire(ask.request), ask.timeout_s, answered, failed)
+        self._request(
+            exchange.member, gossip_codec.request_to_wire(exchange.request), exchange.timeout_s, on_reply, on_failure
+        )
 
-    def _ask_others(self, step: AskOthers) -> None:
+    def _probe_indirectly(self, step: ProbeIndirectly) -> None:
         contacts: list[Contact | None] = []
         probe = gossip_codec.probe_to_wire(ProbeRequest(self.machine.cluster, self.machine.my_id, step.target))
 
         def finish(contact: Contact | None) -> None:
             contacts.append(contact)
             if len(contacts) == len(step.helpers):
-                self._do(self.machine.others_tried(step.target, contacts, self._now()))
+                self._run_steps(self.machine.on_indirect_probes(step.target, contacts, self._now()))
 
-        def answered(message: object) -> None:
-            finish(gossip_codec.tried_from_wire(message) if isinstance(message, wire.ProbeReply) else None)
+        def on_reply(message: object) -> None:
+            finish(gossip_codec.probe_reply_from_wire(message) if isinstance(message, wire.ProbeReply) else None)
 
         for helper in step.helpers:
-            self._request(helper, probe, 2 * step.timeout_s, answered, lambda _: finish(None))
+            self._request(helper, probe, 2 * step.timeout_s, on_reply, lambda _: finish(None))
 
     def _request(
         self,
         member: Member,
         message: object,
         timeout_s: float,
-        answered: Callable[[object], None],
-        failed: Callable[[Contact], None],
+        on_reply: Callable[[object], None],
+        on_failure: Callable[[Contact], None],
     ) -> None:
         if self._remote is None:
-            failed(Contact.SILENT)
+            on_failure(Contact.SILENT)
             return
         deadline = self._now() + timeout_s
-        call = _Exchange(answered, failed)
+        call = _PendingReply(on_reply, on_failure)
         self._remote.post_probe(member.address, member.id, GOSSIP_ID, message, call, deadline)
 
     def _now(self) -> float:
         return self._system.clock.now()
 
-    def __repr__(self) -> str:
-        return f"Gossiper({self.machine!r})"
 
+class _PendingReply(ReplyTo):
+    """Passes the first reply or failure of a request to a callback."""
 
-class _Exchange(ReplyTo):
-    """Reply target that waits for one answer."""
+    __slots__ = ("_is_done", "_on_failure", "_on_reply")
 
-    __slots__ = ("_answered", "_failed", "_over")
-
-    def __init__(self, answered: Callable[[object], None], failed: Callable[[Contact], None]) -> None:
-        self._answered = answered
-        self._failed = failed
-        self._over = False
+    def __init__(self, on_reply: Callable[[object], None], on_failure: Callable[[Contact], None]) -> None:
+        self._on_reply = on_reply
+        self._on_failure = on_failure
+        self._is_done = False
 
     def reply(self, message: object, headers: Headers | None = None) -> None:
-        if not self._over:
-            self._over = True
+        if not self._is_done:
+            self._is_done = True
             try:
-                self._answered(message)
-            except Exception as error:  # noqa: BLE001  an answer of one peer must not end the stream that brings it
-                log.error("gossip answer not understood", **failure_fields(error))
+                self._on_reply(message)
+            except Exception as error:  # noqa: BLE001  a bad reply must not close the stream
+                log.error("failed to process gossip reply", **failure_fields(error))
 
     def fail(self, error: DbgrainsError) -> None:
-        if not self._over:
-            self._over = True
-            self._failed(contact_of(error))
+        if not self._is_done:
+            self._is_done = True
+            self._on_failure(contact_of(error))
 
 
 def contact_of(error: DbgrainsError) -> Contact:
-    """The contact that an error stands for: whether the process is there.
+    """Translate the error of a probe into its result.
 
-    The error is a fresh finding: `Remote.post_probe` answers nothing from memory that would count as a refusal.
+    `Remote.post_probe` never reports a cached refusal, so `REFUSED` is always a fresh observation.
     """
     if isinstance(error, NotHereError) or (isinstance(error, UnreachableError) and error.refused):
         return Contact.REFUSED
     return Contact.SILENT
 
 
-def _nothing(_: object) -> None:
-    """Ignore the answer."""
+def _ignore(_: object) -> None:
+    """Discard a reply or failure."""

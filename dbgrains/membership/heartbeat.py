@@ -1,12 +1,11 @@
-"""Heartbeats: what each member publishes about itself, again and again.
+"""The heartbeat that each member publishes periodically, and the built-in gossip keys.
 
     joining -> active -> leaving -> left
                  |  ^
                  v  |
                stalled
 
-Each member tells its own state, so only a running member can be in any of these. What others conclude about a silent
-member is in `failure_detector`.
+These states are self-reported, so there is none for a dead member. `failure_detector` covers silent members.
 """
 
 from __future__ import annotations
@@ -24,49 +23,48 @@ RELIEF_MAX: Final = 0.75
 
 
 class GossipKeys:
-    """Keys that each member publishes itself; applications choose others."""
+    """The gossip keys that dbgrains itself publishes."""
 
     HEARTBEAT: Final = "dbgrains:heartbeat"
     TOPOLOGY: Final = "dbgrains:topology"
-    """Hash of the members as the owner sees them."""
+    """The hash of the owner's view."""
 
     SUSPECTS: Final = "dbgrains:suspects"
-    """Members that are silent for the owner, and for the others that it asked to try."""
+    """The owner's votes that members are dead: they are silent and failed indirect probes."""
 
     UNREACHED: Final = "dbgrains:unreached"
-    """Members to which neither the owner nor others that it asked can connect, whether they speak or not."""
+    """The owner's votes that members accept no connections, even if they still send messages."""
 
     BLOCKED: Final = "dbgrains:blocked"
     CONTRACTS: Final = "dbgrains:contracts"
-    """Fingerprints of the contracts of the owner's kinds."""
+    """The contract fingerprints of the kinds that the owner hosts."""
 
     TOKENS: Final = "dbgrains:tokens"
-    """Largest fencing tokens that the owner has seen, unless others have told of them before."""
+    """The largest fencing tokens that the owner has seen, unless another member has already published them."""
 
     PREFIX: Final = "dbgrains:"
-    """Prefix of the keys that applications can't set."""
+    """Applications cannot publish keys with this prefix."""
 
 
 class MemberState(Enum):
-    """State that a member publishes about itself."""
+    """The lifecycle state that a member reports in its heartbeat."""
 
     JOINING = "joining"
-    """The member is up and takes no placements yet."""
+    """The member is running but does not accept grains yet."""
 
     ACTIVE = "active"
     LEAVING = "leaving"
-    """The member stops its grains and takes no new ones."""
+    """The member is deactivating its grains and accepts no new ones."""
 
     LEFT = "left"
-    """The member has stopped its grains, and its process ends in a moment."""
+    """The member has deactivated all its grains and is about to exit."""
 
     STALLED = "stalled"
-    """The member's event loop was blocked for a while. The loop runs again, otherwise the member could not publish
-    this."""
+    """The member's event loop was recently blocked, and has resumed."""
 
     @property
     def hosts(self) -> bool:
-        """True if grains may be placed there."""
+        """True if grains may be placed on a member in this state."""
         return self in (MemberState.ACTIVE, MemberState.STALLED)
 
 
@@ -79,44 +77,43 @@ STATE_CHANGES: Final[Mapping[MemberState, tuple[MemberState, ...]]] = MappingPro
         MemberState.LEFT: (),
     }
 )
-"""State → states that may follow. An incarnation that left or was blocked never comes back: its process joins as a new
-one."""
+"""The allowed transitions. A member that has left or was blocked can only rejoin with a new id."""
 
 
 @dataclass(frozen=True, slots=True)
 class ActorStatistics:
-    """Counts of what runs on a member."""
+    """The activation counts of a member."""
 
     actor_count: Mapping[str, int] = field(default_factory=lambda: MappingProxyType({}))
-    """Kind → number of its activations."""
+    """The number of activations by kind."""
 
 
 @dataclass(frozen=True, slots=True)
 class MemberHeartbeat:
-    """State of a member, as it publishes it itself."""
+    """The status that a member publishes about itself."""
 
     member: Member
-    """Address, kinds and labels: a process that hears of a member by gossip can reach it without a list."""
+    """Address, kinds and labels, so that peers can reach the member before their provider lists it."""
 
     state: MemberState = MemberState.JOINING
     incarnation: int = 0
-    """Number that the member raises to say that a suspicion is wrong."""
+    """A counter that the member increments to refute a suspicion."""
 
     actor_statistics: ActorStatistics = field(default_factory=ActorStatistics)
     loop_lag_s: float = 0.0
-    """Largest delay of the event loop since the heartbeat before."""
+    """The largest event-loop lag since the previous heartbeat."""
 
     version: str = ""
-    """Version of dbgrains."""
+    """The version of dbgrains."""
 
     stalled: str = ""
-    """Time for which the loop was blocked, and the turn that did it, while `state` is stalled."""
+    """In state `STALLED`, a description of the turn that blocked the event loop, and for how long."""
 
     busy: float = 0.0
-    """Part of a processor that the event loop has used lately."""
+    """The event loop's recent CPU usage, as a fraction of one core."""
 
     relief: float = 0.0
-    """Part of its usual share of grains that the member doesn't want now: it is much busier than the others."""
+    """The fraction of its usual grains that the member sheds because it is much busier than the others."""
 
     encoded: bytes = field(default=b"", compare=False, repr=False)
-    """Bytes as received, to pass them on; empty for an own heartbeat."""
+    """The bytes as received, for relaying. Empty for this member's own heartbeat."""

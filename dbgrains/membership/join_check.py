@@ -1,26 +1,24 @@
-"""JoinCheck: does this process fit into its cluster, as built and configured?
+"""Decides whether this process must stop because its version or settings are incompatible with the cluster.
 
-Members tell in their handshakes. A refusal says what doesn't fit, and which of the two processes it is about
-(`remote.handshake.subject_of`): the one that came later. The cluster worked before it came, so it has to go, and the
-other one stays.
+Incompatibility shows as a rejected handshake. The rejection blames the newer of the two processes
+(`remote.handshake.subject_of`), because the cluster worked before that one arrived.
 
-    refused by                                              while this process joins    once it has joined
-    ------------------------------------------------------  --------------------------  ------------------------------
-    a process of another cluster                            nothing                     nothing
-    a process that came later                               nothing                     nothing
-    a member that was here before, others accept it         it joins                    it stays
-    more than half of the members that were here before     it doesn't join             it stops
-    a member that it didn't find when it joined             it doesn't join             it stops if most members refuse
-    a process that the provider doesn't list                it doesn't join             nothing
+    rejected by                                      while joining    after joining
+    -----------------------------------------------  ---------------  -----------------------------
+    a process of another cluster                     ignored          ignored
+    a newer process                                  ignored          ignored
+    one older member, while others accept            joins            stays
+    more than half of the older members              fails            stops
+    a member that was not listed at join time        fails            stops if most members reject
+    a process that the provider does not list        fails            ignored
 
-Processes that join at the same time may all have the same wrong settings. So it doesn't count that they accept each
-other.
+Processes that start together may share the same wrong settings, so acceptance by a joining process does not count.
 
-A seed that was restarted may join before the members have found it. So its provider names the time in which they do. At
-the end of that time it stops if more members have come with other settings than there are others in its list. Until
-then it tells those that it refuses that it still joins: otherwise two processes that began alone would stop each other.
+A restarted seed may start alone before the existing members find it, so its provider sets a discovery period. When the
+period ends, the seed stops if it has met more incompatible members than it has compatible peers. Until then, it
+presents itself as still joining to those it rejects. Otherwise two processes that started alone would stop each other.
 
-`Node` brings the answers, and carries out what follows.
+The node reports handshake results to `JoinCheck` and acts on its verdict.
 """
 
 from __future__ import annotations
@@ -34,46 +32,45 @@ at its first refusal."""
 
 
 class JoinCheck:
-    """The answers that one incarnation got when it connected to other processes."""
+    """The results of one incarnation's outgoing handshakes."""
 
     def __init__(self) -> None:
-        self._refusals: dict[str, str] = {}
-        """Member id → reason, of those that refuse this process at present."""
+        self._rejections: dict[str, str] = {}
+        """The reason for each current rejection, by member id."""
         self._joining: set[str] = set()
-        """Ids of the peers that accept this process, and have not joined either."""
-        self._fits = False
-        """True if a member accepts this process."""
+        """Peers that accepted this process while they were still joining."""
+        self._is_accepted_by_member = False
         self._misfits: dict[str, str] | None = None
-        """Address → reason, of members with other settings; None unless members are expected."""
+        """The mismatch of each member with different settings, by address. None outside the discovery period."""
         self._met_at: dict[str, tuple[str, float]] = {}
         """Address → id of the process with other settings there, and when it was first met."""
 
     @property
     def is_accepted(self) -> bool:
-        return self._fits or bool(self._joining)
+        return self._is_accepted_by_member or bool(self._joining)
 
     def joins_too(self, member_id: str) -> bool:
-        """True if that peer had not joined yet when it accepted this process."""
+        """True if that peer was itself still joining when it accepted this process."""
         return member_id in self._joining
 
     def accepted(self, member_id: str, *, joining: bool = False) -> None:
-        """Note that a peer accepted our handshake. `joining`: it has not joined yet."""
-        self._refusals.pop(member_id, None)
+        """Record that a peer accepted our handshake. `joining` is true if the peer has not joined yet."""
+        self._rejections.pop(member_id, None)
         if joining:
             self._joining.add(member_id)
         else:
-            self._fits = True
+            self._is_accepted_by_member = True
 
     def refused(self, member_id: str, reason: str) -> None:
-        """Note that a peer of this cluster refused our handshake, because this process doesn't fit."""
-        self._refusals[member_id] = reason
+        """Record that a peer of this cluster rejected this process as incompatible."""
+        self._rejections[member_id] = reason
 
     def expect_members(self) -> None:
-        """Note that members which were there before may still find this process."""
+        """Start the discovery period, in which existing members may still find this process."""
         self._misfits = {}
 
     def met_misfit(self, address: str, member_id: str, reason: str, now: float) -> None:
-        """Note that a member of this cluster has other settings, whichever of the two came later."""
+        """Record a member of this cluster with different settings, regardless of which process is newer."""
         if self._misfits is None:
             return
         known_id, since = self._met_at.get(address, ("", now))
@@ -83,44 +80,42 @@ class JoinCheck:
             self._misfits[address] = reason
 
     def stop_expecting(self, addresses: Collection[str]) -> str | None:
-        """The reason why this process must stop, now that all members have found it; None if it may stay.
+        """End the discovery period. Returns the reason why this process must stop, or None.
 
-        `addresses` are those of the other members in its list.
+        `addresses` are those of the other members in its view.
         """
         misfits, self._misfits = self._misfits or {}, None
         unlisted = [reason for address, reason in misfits.items() if address not in addresses]
         return unlisted[0] if len(unlisted) > len(addresses) else None
 
     def must_wait(self, earlier: Collection[str]) -> bool:
-        """True while an answer of the members that this process found, `earlier`, may decide whether it joins."""
-        is_decided = self._fits or self.reason_against_joining(earlier, waits=True) is not None
+        """True while a pending handshake with one of the `earlier` members could still decide the join."""
+        is_decided = self._is_accepted_by_member or self.reason_against_joining(earlier, waits=True) is not None
         return not is_decided and not self._joining.issuperset(earlier)
 
     def reason_against_joining(self, earlier: Collection[str], *, waits: bool) -> str | None:
-        """The reason why this process must not join; None if there is none yet.
+        """Return the reason why this process must not join, or None if there is none so far.
 
-        `earlier` are the members that it found. `waits`: some of them may still answer.
+        `earlier` are the members listed at join time. `waits` is true while some of them may still respond.
         """
-        if self._fits or not self._refusals:
+        if self._is_accepted_by_member or not self._rejections:
             return None
-        return self._reason_of_majority(earlier, self._refusals) if waits else next(iter(self._refusals.values()))
+        return self._reason_of_majority(earlier, self._rejections) if waits else next(iter(self._rejections.values()))
 
     def reason_to_stop(self, earlier: Collection[str], members: Collection[str]) -> str | None:
-        """The reason why this process must stop although it has joined; None if it may stay.
+        """Return the reason why this process must stop although it has joined, or None.
 
-        `earlier` are the members that it found when it joined, `members` the others of now. A member that it
-        didn't find has joined apart from it, so neither came first: that refusal is one vote among all members.
+        `earlier` are the members listed at join time, and `members` the current peers. A member that is not in
+        `earlier` joined independently. Neither process is then the newcomer, so its rejection is one vote among all
+        members.
         """
-        self._refusals = {id: reason for id, reason in self._refusals.items() if id in members}
-        if 2 * len(self._refusals) > len(members):
-            return next(iter(self._refusals.values()))
-        of_earlier = {id: reason for id, reason in self._refusals.items() if id in earlier}
+        self._rejections = {id: reason for id, reason in self._rejections.items() if id in members}
+        if 2 * len(self._rejections) > len(members):
+            return next(iter(self._rejections.values()))
+        of_earlier = {id: reason for id, reason in self._rejections.items() if id in earlier}
         return self._reason_of_majority([id for id in earlier if id in members], of_earlier)
 
-    def _reason_of_majority(self, earlier: Collection[str], refusals: dict[str, str]) -> str | None:
-        # A member that this process didn't find when it joined may have been there before all the same.
-        judges = {*earlier, *refusals} - self._joining
-        return next(iter(refusals.values())) if 2 * len(refusals) > len(judges) else None
-
-    def __repr__(self) -> str:
-        return f"JoinCheck(accepted={self.is_accepted}, refused by {sorted(self._refusals)})"
+    def _reason_of_majority(self, earlier: Collection[str], rejections: dict[str, str]) -> str | None:
+        # A rejecting member may predate this process even if it was not listed at join time.
+        voters = {*earlier, *rejections} - self._joining
+        return next(iter(rejections.values())) if 2 * len(rejections) > len(voters) else None

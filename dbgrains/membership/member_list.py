@@ -1,7 +1,7 @@
-"""The members as this process sees them now: for placement, and for callers that wait for a change.
+"""This process's current list of members, for placement and for callers that wait for a change.
 
-`protocol.Membership` decides which members are in the list. Placement avoids members that are suspected or whose
-connection just broke, while another member can host. That is only a hint: they stay members.
+`protocol.Membership` decides which members are listed. Placement avoids members that are suspected or have just
+disconnected, if another member can host the grain. They remain members.
 """
 
 from __future__ import annotations
@@ -16,22 +16,22 @@ from dbgrains.model.placement import MemberFilter
 from dbgrains.model.topology import Member, Topology, delta
 
 SUSPICION_S = 3.0
-"""Time for which placement avoids a member whose connection broke, unless it connects again before."""
+"""Time that placement avoids a member after its connection breaks, unless it reconnects sooner."""
 
 
 @dataclass(frozen=True, slots=True)
 class TopologyChanged:
-    """Event on the event stream: the members of the cluster have changed."""
+    """Published on the event stream when members join or leave."""
 
     topology: Topology
     joined: tuple[Member, ...]
     left: tuple[Member, ...]
     blocked: frozenset[str]
-    """Ids of incarnations that never come back."""
+    """The ids of the members that have been evicted."""
 
 
 class MemberList:
-    """Current topology, with futures for callers that wait for its next change."""
+    """The current members of the cluster, as this process sees them: `cluster.member_list`."""
 
     def __init__(
         self,
@@ -39,7 +39,7 @@ class MemberList:
         publish: Callable[[TopologyChanged], None],
         unreachable: Callable[[], frozenset[str]] = frozenset,
     ) -> None:
-        """`unreachable` returns the ids of the members that this process can't reach now."""
+        """`unreachable` returns the ids of the members that this process cannot currently reach."""
         self._now = now
         self._publish = publish
         self._find_unreachable = unreachable
@@ -58,7 +58,7 @@ class MemberList:
 
     @property
     def suspected(self) -> frozenset[str]:
-        """Members whose connection broke a moment ago and has not come back, or that no member reaches."""
+        """The members that have just disconnected, or that failed both direct and indirect probes."""
         if not self._suspected:
             return frozenset()
         now = self._now()
@@ -67,20 +67,20 @@ class MemberList:
 
     @property
     def unreachable(self) -> frozenset[str]:
-        """Members that this process can't reach now, by what gossip and links know: reading it sends nothing.
+        """The members that this process cannot currently reach. Reading this sends no messages.
 
-        They stay members while others reach them. A member that has just died is among them until it is blocked.
-        If all other members are in it, this process is probably the one that is cut off.
+        They remain members while others can reach them. A crashed member is included until it is blocked. If all other
+        members are included, this process is probably the one that is isolated.
         """
         return self._find_unreachable()
 
     def select(self, kind: str = "", labels: Mapping[str, str] | None = None) -> tuple[Member, ...]:
-        """The members that host `kind` (if given) and carry all these labels, such as `{"zone": "a"}`."""
+        """The members that host `kind`, if given, and have all of `labels`, such as `{"zone": "a"}`."""
         found = self.topology.hosting(kind) if kind else self.topology.members
         return MemberFilter(labels or {}).choose(found)
 
     def update(self, members: Iterable[Member] | Topology, blocked: frozenset[str] = frozenset()) -> None:
-        """Replace the topology; `blocked` are incarnations that never come back."""
+        """Replace the topology. `blocked` has the ids of evicted members."""
         new = members if isinstance(members, Topology) else Topology(members)
         old, self._blocked = self.topology, blocked
         if new == old:
@@ -96,23 +96,23 @@ class MemberList:
         self._publish(TopologyChanged(new, change.joined, change.left, blocked))
 
     def suspect(self, member_id: str, for_s: float = SUSPICION_S) -> None:
-        """Note that the connection to a member broke, or that no member reaches it (`for_s` is infinite then)."""
+        """Avoid a member for `for_s`: briefly after a disconnect, indefinitely if the failure detector suspects it."""
         if member_id in self.topology:
             self._suspected[member_id] = max(self._suspected.get(member_id, 0.0), self._now() + for_s)
 
     def trust(self, member_id: str) -> None:
-        """Note that a member is connected again or was heard of."""
+        """Stop avoiding a member, because it has reconnected or shown a sign of life."""
         self._suspected.pop(member_id, None)
 
     def on_next_change(self) -> asyncio.Future[None]:
-        """Future that is done at the next change; for callers that wait for something else as well."""
+        """Return a future that completes at the next membership change."""
         waiting: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._waiting.add(waiting)
         waiting.add_done_callback(self._waiting.discard)
         return waiting
 
     async def settled(self, quiet_s: float, at_most_s: float) -> None:
-        """Wait until the members have not changed for `quiet_s`, because several may start at the same time."""
+        """Wait until the membership has been stable for `quiet_s`. Useful when several members start together."""
         until = self._now() + at_most_s
         while self._now() < until:
             changed = self.on_next_change()
@@ -122,7 +122,7 @@ class MemberList:
                 return
 
     def describe(self) -> str:
-        """Members that are alive and the kinds that they host, for an error text."""
+        """Describe the live members and the kinds they host, for error messages."""
         members = self.topology.members
         if not members:
             return "no members known"
@@ -133,11 +133,11 @@ class MemberList:
         return f"{len(members)} {noun} alive: {shown}; they host: {hosted or 'nothing'}"
 
     def guess(self, identity: ClusterIdentity) -> str:
-        """The name that was probably meant by one whose kind no member hosts, for an error text; often empty."""
+        """Return a "did you mean" hint for an identity whose kind no member hosts, or an empty string."""
         hosted = {kind for member in self.topology.members for kind in member.kinds}
         if identity.identity in hosted:
             return f"; did you mean {ClusterIdentity(identity.identity, identity.kind)!r}?"
-        is_ours = identity.kind.startswith("dbgrains.")  # no user has typed it
+        is_ours = identity.kind.startswith("dbgrains.")  # internal kinds cannot be typos
         near = [] if is_ours else get_close_matches(identity.kind, hosted, n=1)
         return f"; did you mean {near[0]!r}?" if near else ""
 

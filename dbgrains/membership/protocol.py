@@ -1,26 +1,20 @@
-"""The membership protocol: gossip, failure detection and the list of members, as one object without I/O.
+"""The membership protocol (gossip, failure detection and the view of members) as a state machine without I/O.
 
-Start reading with `Membership`. Its methods take what happens: the provider's list, questions and answers of peers, and
-ticks. Each returns the steps to carry out, in order. Time and random numbers are arguments, so the same calls give the
-same steps, and the simulation runs this code with hundreds of members, without waiting.
+The methods of `Membership` take events and return the steps to execute, in order. Time and randomness are passed in, so
+the protocol is deterministic, and tests simulate hundreds of members in virtual time.
 
-One exchange between two members does three things. It brings each side the entries that it lacks: the request carries a
-digest, the answer has the missing entries and says what is wanted in return. It proves that the peer is alive. And it
-spreads heartbeats, which prove the same to third members. So there are no probes beside the gossip, except those that
-one member makes at the request of another.
+Gossip is push-pull: a request carries a digest, and the reply carries the entries that the requester lacks and lists
+those that it should push back. Each exchange doubles as a probe, and spreads heartbeats to third members. As in SWIM, a
+member is declared dead in stages:
 
-    tick          →  Ask the members whose turn it is, and those that are silent
-    answered      →  Learned, and Tell the peer what it wanted
-    failed        →  AskOthers to try the silent member
-    others_tried  →  no member reached it: it is suspected, and the suspicion is gossiped as a vote
-    tick          →  BlockChanged, once the suspect was silent for long enough and enough members suspect it
+    tick                 →  Exchange with the next members in round-robin order, and with silent ones
+    on_no_reply          →  ProbeIndirectly: helpers probe the member for us
+    on_indirect_probes   →  SuspicionChanged if none reached it; the suspicion is gossiped as a vote
+    tick                 →  BlockChanged, once enough members agree and the suspect has not refuted it in time
 
-`Membership._block_lost` takes that last step, by the rules of `failure_detector`. It also blocks a member that speaks,
-if no member can connect to it. `members_of` decides which members are in the list.
+`Membership._declare_dead_members` takes the last step. `members_of` computes the view.
 
-A client uses the same class. It asks, publishes nothing, and blocks no member.
-
-Not here: sending and waiting (`gossiper`), the encoding of messages (`codec`), merging entries (`gossip_state`).
+`gossiper` does the sending and waiting, `codec` the encoding, and `gossip_state` the merging.
 """
 
 from __future__ import annotations
@@ -28,62 +22,56 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
+from enum import Enum
 from typing import Final, TypeAlias
 
 from dbgrains.config import ClusterConfig
 from dbgrains.membership import blocks as block_entries
 from dbgrains.membership import failure_detector
 from dbgrains.membership.blocks import BlockEntry, BlockListReplica, Changes
-from dbgrains.membership.failure_detector import Contact, LocalHealth, Standing, Votes, Watched
-from dbgrains.membership.gossip_state import Digest, GossipReplica, News, State, Update, Wanted
+from dbgrains.membership.failure_detector import Contact, ContactHistory, Liveness, LocalHealth, Votes
+from dbgrains.membership.gossip_state import Delta, DeltaRequest, Digest, GossipReplica, State, Update
 from dbgrains.membership.heartbeat import GossipKeys, MemberHeartbeat, MemberState
 from dbgrains.model.topology import Member, Topology, by_age, is_older
 
-FORGOTTEN_MAX: Final = 10_000
-"""Members that are gone and are remembered, so that late news of them is ignored; the oldest go first."""
-
 UNLISTED_MAX: Final = 1_000
-"""Owners that are neither listed nor members and whose entries are kept: they are joining, or gone."""
+"""Limit on stored gossip state for processes outside the view, which are joining or have left."""
 
 INCARNATION_MAX: Final = 2**63
-"""Far above what a member can count to. A larger number in a suspicion is an error of its sender, and would leave no
-room for the next one on the wire."""
+"""Suspicions with a larger incarnation number are malformed. Refuting one could overflow the wire field."""
 
 CLIENT_FANOUT: Final = 1
 
-UNANSWERED_MIN: Final = 2
-"""Unanswered questions in a row until a member counts as unreachable: one may get lost."""
+FAILED_REQUESTS_MIN: Final = 2
+"""Consecutive failed requests after which a member is reported as unreachable."""
 
 
 @dataclass(frozen=True, slots=True)
 class GossipRequest:
-    """New entries, and a digest of what the sender holds, so that the answer brings what it lacks.
-
-    Without either it is a ping.
-    """
+    """The sender's new entries, and a digest of its state. With neither, the request is a ping."""
 
     cluster: str
     sender: str
-    news: tuple[News, ...] = ()
+    deltas: tuple[Delta, ...] = ()
     digest: Digest | None = None
 
 
 @dataclass(frozen=True, slots=True)
 class GossipReply:
-    """Entries that the sender of the digest lacks, and those that it should send in return."""
+    """The entries that the requester lacks, and those that it should push back."""
 
-    news: tuple[News, ...] = ()
-    wanted: tuple[Wanted, ...] = ()
+    deltas: tuple[Delta, ...] = ()
+    wanted: tuple[DeltaRequest, ...] = ()
     refused: str = ""
-    """Reason why the request was refused, with both values; empty when it was not."""
+    """The reason for rejecting the request, or an empty string."""
 
     blocked: bool = False
-    """True if it was refused because the sender is blocked."""
+    """True if the request was rejected because its sender is blocked."""
 
 
 @dataclass(frozen=True, slots=True)
 class ProbeRequest:
-    """Request to a helper: try to reach this member."""
+    """Asks a helper to probe `target`."""
 
     cluster: str
     sender: str
@@ -92,14 +80,12 @@ class ProbeRequest:
 
 @dataclass(frozen=True, slots=True)
 class ProbeReply:
-    """Result of the helper's attempt."""
-
     contact: Contact
 
 
 @dataclass(frozen=True, slots=True)
-class Ask:
-    """Send the request, then call `answered` with the answer, or `failed`."""
+class Exchange:
+    """Send the request, then call `on_reply` or `on_no_reply`."""
 
     member: Member
     request: GossipRequest
@@ -107,16 +93,16 @@ class Ask:
 
 
 @dataclass(frozen=True, slots=True)
-class Tell:
-    """Send the request and ignore the answer."""
+class Push:
+    """Send the request and ignore the reply."""
 
     member: Member
     request: GossipRequest
 
 
 @dataclass(frozen=True, slots=True)
-class AskOthers:
-    """Ask the helpers to try the target, then call `others_tried` with their results."""
+class ProbeIndirectly:
+    """Have the helpers probe the target, then call `on_indirect_probes` with their results."""
 
     target: Member
     helpers: tuple[Member, ...]
@@ -124,56 +110,105 @@ class AskOthers:
 
 
 @dataclass(frozen=True, slots=True)
-class Learned:
-    """An entry is new here, of another member or of this one."""
+class EntryUpdated:
+    """A gossip entry has changed, either this member's or another's."""
 
     update: Update
 
 
 @dataclass(frozen=True, slots=True)
 class ViewChanged:
-    """The list of members has changed."""
-
     topology: Topology
 
 
 @dataclass(frozen=True, slots=True)
 class SuspicionChanged:
-    """A member is suspected, or no longer."""
-
     member_id: str
     suspected: bool
 
 
 @dataclass(frozen=True, slots=True)
 class BlockChanged:
-    """An incarnation was blocked, or its block was taken back."""
+    """A member was blocked or unblocked."""
 
     member_id: str
     entry: BlockEntry
 
 
 @dataclass(frozen=True, slots=True)
-class BlocksForgotten:
-    """Entries of the block list have expired."""
-
+class BlocksExpired:
     member_ids: list[str]
 
 
 @dataclass(frozen=True, slots=True)
 class BlockedByOthers:
-    """The other members have blocked this incarnation."""
+    """This member has been evicted."""
 
     reason: str
 
 
 Step: TypeAlias = (
-    Ask | Tell | AskOthers | Learned | ViewChanged | SuspicionChanged | BlockChanged | BlocksForgotten | BlockedByOthers
+    Exchange
+    | Push
+    | ProbeIndirectly
+    | EntryUpdated
+    | ViewChanged
+    | SuspicionChanged
+    | BlockChanged
+    | BlocksExpired
+    | BlockedByOthers
 )
 
 
+class Role(Enum):
+    CLIENT = "client"
+    """Reads gossip, publishes nothing and blocks no member."""
+    MEMBER = "member"
+    EVICTED = "evicted"
+    """Blocked by the others. They no longer respond, which proves nothing about them, so it blocks no member."""
+
+
+@dataclass(slots=True)
+class Peer:
+    """This process's record of one other member, from first contact until it is blocked or long gone."""
+
+    contact: ContactHistory
+    heartbeat: MemberHeartbeat | None = None
+    is_confirmed: bool = False
+    """True after direct contact or a second heartbeat. A single relayed heartbeat may outlive its sender."""
+    missing: Member | None = None
+    """Set if it dropped out of the view for no known reason. It is still probed and voted on, because the provider may
+    unlist a member before the vote is complete."""
+    failed_requests: int = 0
+    """Consecutive gossip requests from this process that got no reply."""
+    awaits_reply: bool = False
+    awaits_indirect_probes: bool = False
+
+
+class ProbeOrder:
+    """Shuffled round-robin: every member is chosen once per pass, in a new random order each time."""
+
+    def __init__(self, draw: Callable[[int], int]) -> None:
+        self._draw = draw
+        self._remaining: list[str] = []
+
+    def take(self, count: int, ids: Callable[[], list[str]]) -> list[str]:
+        taken: list[str] = []
+        for _ in range(count):
+            self._remaining = self._remaining or self.shuffled(ids())
+            if self._remaining:
+                taken.append(self._remaining.pop())
+        return taken
+
+    def shuffled(self, items: list[str]) -> list[str]:
+        for last in range(len(items) - 1, 0, -1):
+            other = self._draw(last + 1)
+            items[last], items[other] = items[other], items[last]
+        return items
+
+
 class Membership:
-    """All that one process knows of the members, and the decisions that follow from it."""
+    """One process's view of the cluster, and the protocol that maintains it."""
 
     def __init__(
         self,
@@ -185,619 +220,555 @@ class Membership:
         size_of: Callable[[object], int],
         is_client: bool = False,
     ) -> None:
-        """`draw(n)` returns a random number below n; `size_of(value)` is the size of a gossiped value in a message."""
+        """`draw(n)` returns a random number below n. `size_of(value)` estimates the encoded size of a gossip value."""
         self.cluster = cluster
         self.my_id = my_id
         self.view = Topology()
+        self.peers: dict[str, Peer] = {}
         self.block_list = BlockListReplica()
         self.health = LocalHealth()
-        self.watched: dict[str, Watched] = {}
-        self._config = config
-        self._draw = draw
-        self._is_client = is_client
-        self._me: Member | None = None
-        self._incarnation = 0
-        self._is_over = False
-        self._listed: dict[str, Member] = {}
-        self._gossip = GossipReplica(my_id, config.gossip, size_of)
-        self._heartbeats: dict[str, MemberHeartbeat] = {}
         self.reliefs: Mapping[str, float] = {}
-        """`MemberHeartbeat.relief` of the members that have one."""
-        self._proven: set[str] = set()
-        self._missing: dict[str, Member] = {}
-        """Silent members that are no longer listed. They are still asked and judged: the list may drop them before the
-        members have voted."""
-        self._forgotten: dict[str, None] = {}
-        self._asked: set[str] = set()
-        self._trying: set[str] = set()
-        self._unanswered: dict[str, int] = {}
-        """Member id → questions of this process in a row without an answer."""
-        self._queue: list[str] = []
-        self._ticked_at: float | None = None
-        self._in_minority_at = -math.inf
-        """Last time at which this member had lost touch with the majority."""
+        """The non-zero values of `MemberHeartbeat.relief`, cached because every placement reads them."""
+        self._config = config
+        self._role = Role.CLIENT if is_client else Role.MEMBER
+        self._me: Member | None = None
+        self._listed: dict[str, Member] = {}
+        """The provider's latest list, without this member."""
+        self._gossip = GossipReplica(my_id, config.gossip, size_of)
+        self._order = ProbeOrder(draw)
+        self._last_in_minority_at = -math.inf
         self._steps: list[Step] = []
+
+    # --- queries ------------------------------------------------------------------------------------------
 
     @property
     def state(self) -> State:
-        """Entries of all members, as far as they are known here."""
         return self._gossip.state
 
     @property
     def unreachable(self) -> frozenset[str]:
-        """Members that don't answer this process, or that no member reaches.
-
-        A member that others reach and this process does not is among them: its entries come through third members.
-        """
-        silent = {id_ for id_, count in self._unanswered.items() if count >= UNANSWERED_MIN}
-        silent.update(id_ for id_, known in self.watched.items() if known.suspected_at is not None)
-        return frozenset(id_ for id_ in silent if id_ in self.view)
+        """Members that are suspected, or that this process cannot reach even though others can."""
+        return frozenset(
+            id_
+            for id_, peer in self.peers.items()
+            if id_ in self.view and (peer.failed_requests >= FAILED_REQUESTS_MIN or peer.contact.is_suspected)
+        )
 
     @property
     def part(self) -> frozenset[str]:
-        """This member and those that it certainly reaches. Empty while it is no member."""
-        if self._me is None or self._is_over:
+        """This member's side of a network partition: itself and the members it can reach. Empty for a non-member."""
+        if self._me is None or self._role is Role.EVICTED:
             return frozenset()
-        return frozenset({self.my_id, *(id_ for id_ in self._proven if id_ in self.view and self._reaches(id_))})
+        confirmed = (id_ for id_, peer in self.peers.items() if peer.is_confirmed and id_ in self.view)
+        return frozenset({self.my_id, *filter(self._is_reachable, confirmed)})
 
     @property
     def blocked_but_listed(self) -> list[Member]:
-        """Blocked members that the provider still lists. They may be the other part of a split cluster."""
+        """Blocked members that the provider still lists. They may be the other side of a split brain."""
         found = [self._listed[id_] for id_ in sorted(self._listed.keys() & self.block_list.ids)]
         return [member for member in found if all(member.address != other.address for other in self.view.members)]
 
     def gives_way_to(self, part: Collection[str]) -> bool:
-        """True if this member must join again, because it and a member of that `part` have blocked each other.
+        """Resolve a split brain in which two sides have blocked each other. True if this member must rejoin.
 
-        The smaller part gives way, or the half without the oldest member. In doubt a member stays, and the two meet
-        again: all of its own list count for it, and a part that claims one of them has not heard of the block yet.
+        The smaller side loses, or in a tie the side without the oldest member. When in doubt this member stays, and the
+        comparison is repeated on the next contact. So its whole view counts for its side, and it ignores a `part` that
+        overlaps the view, whose sender has not learned of the block yet.
         """
         own = {self.my_id, *(member.id for member in self.view.members)}
         return own.isdisjoint(part) and not is_majority(own, own.union(part))
 
-    # --- this process -------------------------------------------------------------------------------------
+    def published(self, member_id: str, key: str) -> object:
+        return self._gossip.value_of(member_id, key)
+
+    def heartbeat_of(self, member_id: str) -> MemberHeartbeat | None:
+        value = self._gossip.value_of(member_id, GossipKeys.HEARTBEAT)
+        return value if isinstance(value, MemberHeartbeat) else None
+
+    def has_vanished(self, member_id: str) -> bool:
+        """True if a former member never announced its departure, because it crashed or is frozen."""
+        heartbeat = self.heartbeat_of(member_id) if member_id in self.peers else None
+        return heartbeat is not None and heartbeat.state.hosts and member_id not in self.view
+
+    def leaving_member(self, member_id: str, now: float) -> Member | None:
+        """Return the member if it is leaving and still alive. It is out of the view but still deactivating grains."""
+        peer = self.peers.get(member_id)
+        if peer is None or peer.heartbeat is None or peer.heartbeat.state is not MemberState.LEAVING:
+            return None
+        return peer.heartbeat.member if now - peer.contact.last_seen_at <= self._grace_s() else None
+
+    def loads(self, kind: str) -> dict[str, int]:
+        """The number of activations of `kind` by member id, as of the latest heartbeats."""
+        beats = {id_: peer.heartbeat for id_, peer in self.peers.items()} | {self.my_id: self.heartbeat_of(self.my_id)}
+        return {id_: beat.actor_statistics.actor_count.get(kind, 0) for id_, beat in beats.items() if beat is not None}
+
+    # --- local inputs -------------------------------------------------------------------------------------
 
     def register(self, me: Member | None, now: float) -> list[Step]:
-        """Set this process as a member; None: it is not a member any more."""
+        """Add this process to its own view, or remove it with None."""
         self._me = me
         self._update_view(now)
         return self._take_steps()
 
     def retire(self) -> None:
-        """Stop blocking members, because this incarnation was blocked.
-
-        Peers no longer answer it, which proves nothing about them.
-        """
-        self._is_over = True
+        """Record that this member was evicted."""
+        if self._role is Role.MEMBER:
+            self._role = Role.EVICTED
 
     def publish(self, values: Mapping[str, object], now: float) -> list[Step]:
         self._write(values, now)
         return self._take_steps()
 
-    def pulse(self, heartbeat: MemberHeartbeat, now: float) -> list[Step]:
-        self._write_heartbeat(heartbeat, now)
+    def publish_heartbeat(self, heartbeat: MemberHeartbeat, now: float) -> list[Step]:
+        previous = self.heartbeat_of(self.my_id)
+        self._write_heartbeat(heartbeat, previous.incarnation if previous else 0, now)
         return self._take_steps()
 
     def listed(self, members: Iterable[Member], now: float) -> list[Step]:
+        """Apply a new list from the cluster provider."""
         self._listed = {member.id: member for member in members if member.id != self.my_id}
         self._update_view(now)
         return self._take_steps()
 
     def block(self, member_id: str, reason: str, now: float, wall: float) -> list[Step]:
-        self._blocks_changed(self.block_list.block(member_id, reason, self.my_id, now, wall), now)
+        self._apply_blocks(self.block_list.block(member_id, reason, self.my_id, now, wall), now)
         return self._take_steps()
 
     def clear(self, member_id: str, now: float, wall: float) -> list[Step]:
-        self._blocks_changed(self.block_list.clear(member_id, self.my_id, now, wall), now)
+        self._apply_blocks(self.block_list.clear(member_id, self.my_id, now, wall), now)
         return self._take_steps()
-
-    # --- a round ------------------------------------------------------------------------------------------
-
-    def tick(self, now: float, wall: float) -> list[Step]:
-        """Do one round of gossip. Call it every `interval_s`; a late call shows that this process did not run."""
-        self._notice_own_absence(now)
-        if forgotten := self.block_list.forget(now - self._config.failure_detection.block_expiry_s):
-            self._steps.append(BlocksForgotten(forgotten))
-            self._publish_blocks(now)
-        self._publish_votes(now)
-        self._block_lost(now, wall)
-        if self._heartbeats.keys() - self._listed.keys():
-            self._update_view(now)  # a member that is not listed stays one only while it is heard of
-        self._forget_old(now)
-        self._ask_some(now)
-        return self._take_steps()
-
-    def _notice_own_absence(self, now: float) -> None:
-        before, self._ticked_at = self._ticked_at, now
-        if before is None:
-            return
-        gap_s = now - before - self._config.gossip.interval_s
-        if gap_s > self._config.failure_detection.loop_lag_s:
-            self.health = self.health.worse()
-            self.watched = {id_: failure_detector.slept(known, gap_s, now) for id_, known in self.watched.items()}
-        else:
-            self.health = self.health.better()
-
-    def _ask_some(self, now: float) -> None:
-        """Ask the members that missed an exchange or fell silent, and the next ones of a shuffled round-robin."""
-        config = self._config
-        fanout = CLIENT_FANOUT if self._is_client else config.gossip.fanout
-        detection = config.failure_detection
-        doubtful = [
-            id_
-            for id_, known in self.watched.items()
-            if self._member(id_) is not None
-            and id_ not in self._asked
-            and failure_detector.needs_probe(known, now, detection)
-        ]
-        chosen = self._shuffled(doubtful)[:fanout]
-        while fanout > 0:
-            if not self._queue:
-                self._queue = self._shuffled([m.id for m in self.view.members if m.id != self.my_id])
-                if not self._queue:
-                    break
-            id_ = self._queue.pop()
-            fanout -= 1
-            if id_ in self.view and id_ not in self._asked and id_ not in chosen:
-                chosen.append(id_)
-        timeout_s = detection.probe_timeout_s * self.health.patience
-        for id_ in chosen:
-            member = self._member(id_)
-            if member is not None:
-                request = GossipRequest(self.cluster, self.my_id, *self._gossip.request_for(id_))
-                self._asked.add(id_)
-                self._steps.append(Ask(member, request, timeout_s))
 
     def announcements(self) -> list[Step]:
-        """Send own entries to all members at once: for news that can't wait for the next round, such as leaving.
-
-        They may need several messages, and the latest entry is in the last one.
-        """
+        """Push all of this member's entries to every member now. Used when leaving cannot wait for the next round."""
         others = [member for member in self.view.members if member.id != self.my_id]
         steps: list[Step] = []
         since = 0
-        while (news := self._gossip.own_news(since)) and news[0].entries:
-            steps += [Tell(member, GossipRequest(self.cluster, self.my_id, news)) for member in others]
-            since = news[0].entries[-1][1].sequence
+        while (deltas := self._gossip.own_deltas(since)) and deltas[0].entries:  # the newest entry is in the last one
+            steps += [Push(member, GossipRequest(self.cluster, self.my_id, deltas)) for member in others]
+            since = deltas[0].entries[-1][1].sequence
         return steps
 
-    def published(self, member_id: str, key: str) -> object:
-        return self._gossip.value_of(member_id, key)
+    # --- a gossip round -----------------------------------------------------------------------------------
 
-    def has_vanished(self, member_id: str) -> bool:
-        """True if a former member did not say that it leaves: its process was killed, or stands still."""
-        heartbeat = self._heartbeats.get(member_id)
-        return heartbeat is not None and heartbeat.state.hosts and member_id not in self.view
-
-    def heartbeat_of(self, member_id: str) -> MemberHeartbeat | None:
-        said = self._gossip.value_of(member_id, GossipKeys.HEARTBEAT)
-        return said if isinstance(said, MemberHeartbeat) else None
-
-    def leaving_member(self, member_id: str, now: float) -> Member | None:
-        """A member that says that it leaves, and was heard of lately: out of the list, it still ends its grains."""
-        heartbeat, known = self._heartbeats.get(member_id), self.watched.get(member_id)
-        if heartbeat is None or known is None or heartbeat.state is not MemberState.LEAVING:
-            return None
-        return heartbeat.member if now - known.heard_at <= self._grace_s() else None
-
-    def loads(self, kind: str) -> dict[str, int]:
-        """Member id → activations of `kind` there, by the latest heartbeats."""
-        beats = dict(self._heartbeats)
-        if (own := self.heartbeat_of(self.my_id)) is not None:
-            beats[self.my_id] = own
-        return {id_: beat.actor_statistics.actor_count.get(kind, 0) for id_, beat in beats.items()}
-
-    # --- questions and answers ----------------------------------------------------------------------------
-
-    def asked(self, request: GossipRequest, now: float) -> tuple[GossipReply, list[Step]]:
-        if refusal := self._refusal(request):
-            return refusal, []
-        self._forgotten.pop(request.sender, None)
-        self._learn(request.news, now)
-        self._heard(request.sender, now)
-        return self._answer(request), self._take_steps()
-
-    def asked_by_client(self, request: GossipRequest) -> GossipReply:
-        """Answer a client: it gets the entries that it lacks, and is asked for none."""
-        return self._refusal(request) or replace(self._answer(request), wanted=())
-
-    def _refusal(self, request: GossipRequest) -> GossipReply | None:
-        sender = request.sender
-        if request.cluster != self.cluster:
-            reason = f"{self.my_id} is of cluster {self.cluster!r}, {sender} is of {request.cluster!r}"
-            return GossipReply(refused=reason)
-        if sender in self.block_list.ids:
-            return GossipReply(refused=_reason_of_block(sender, self.block_list.blocks[sender]), blocked=True)
-        return None
-
-    def _answer(self, request: GossipRequest) -> GossipReply:
-        return GossipReply() if request.digest is None else GossipReply(*self._gossip.reply_to(request.digest))
-
-    def answered(self, request: Ask, reply: GossipReply, now: float) -> list[Step]:
-        """Take the answer to an `Ask`."""
-        id_ = request.member.id
-        self._asked.discard(id_)
-        if reply.blocked:
-            self._steps.append(BlockedByOthers(reply.refused))
-            return self._take_steps()
-        self._forgotten.pop(id_, None)
-        self._unanswered.pop(id_, None)
-        self._reached(id_, now)
-        if reply.refused:
-            return self._take_steps()
-        self._gossip.received(id_, request.request.news)
-        self._learn(reply.news, now)
-        if news := self._gossip.wanted_by(id_, reply.wanted):
-            self._steps.append(Tell(request.member, GossipRequest(self.cluster, self.my_id, news)))
-        return self._take_steps()
-
-    def failed(self, member: Member, contact: Contact, now: float) -> list[Step]:
-        """Note that an `Ask` got no answer, and let other members try."""
-        id_ = member.id
-        self._asked.discard(id_)
-        known = self.watched.get(id_)
-        if known is None or self._member(id_) is None or id_ == self.my_id:
-            return self._take_steps()
-        self._gossip.not_received(id_)
-        self._unanswered[id_] = self._unanswered.get(id_, 0) + 1
-        self.watched[id_] = failure_detector.missed(known, now, contact)
-        if self._is_client or known.suspected_at is not None or id_ in self._trying:
-            return self._take_steps()
-        helpers = self._helpers(id_)
-        if helpers:
-            detection = self._config.failure_detection
-            self._trying.add(id_)
-            self._steps.append(AskOthers(member, helpers, detection.probe_timeout_s * self.health.patience))
-        else:
-            self._suspect(id_, now)
-        return self._take_steps()
-
-    def others_tried(self, target: Member, contacts: Sequence[Contact | None], now: float) -> list[Step]:
-        """Take the results of the helpers; None for a helper that did not answer in time."""
-        id_ = target.id
-        self._trying.discard(id_)
-        if Contact.ANSWERED in contacts:
-            # Other members reach it and this one does not: the fault may be here.
-            self.health = self.health.worse()
-            self._reached(id_, now)
-        else:
-            if None in contacts:
-                self.health = self.health.worse()
-            self._suspect(id_, now)
-        return self._take_steps()
-
-    def tried(self, target: Member, contact: Contact, now: float) -> list[Step]:
-        """Take the result of an attempt that this member made for another one."""
-        if contact is Contact.ANSWERED:
-            self._reached(target.id, now)
-        return self._take_steps()
-
-    # --- what is known of one member ----------------------------------------------------------------------
-
-    def _heard(self, id_: str, now: float, incarnation: int = 0, *, proves: bool = True) -> None:
-        known = self.watched.get(id_)
-        if known is not None:
-            self.watched[id_] = failure_detector.heard(known, now, incarnation)
-            if known.suspected_at is not None:
-                self._suspicions_changed(id_, now, suspected=False)
-        elif id_ in self.state or id_ in self._listed:
-            self.watched[id_] = Watched(now, incarnation)
-        else:
-            return  # the sender is a client
-        if proves:
-            self._proven.add(id_)
-
-    def _reached(self, id_: str, now: float) -> None:
-        """Note that a member has answered, this one or another one that tried."""
-        self._heard(id_, now)
-        known = self.watched.get(id_)
-        if known is not None and known.unreached_at is not None:
-            self.watched[id_] = failure_detector.reached(known, now)
-            self._publish_votes(now)
-
-    def _suspect(self, id_: str, now: float) -> None:
-        known = self.watched.get(id_)
-        if known is None or self._member(id_) is None:
-            return
-        self.watched[id_] = failure_detector.unreached(known, now)
-        if known.suspected_at is None and self.watched[id_].suspected_at is not None:
-            self._suspicions_changed(id_, now, suspected=True)
-        else:
-            self._publish_votes(now)
-
-    def _suspicions_changed(self, id_: str, now: float, *, suspected: bool) -> None:
-        self._steps.append(SuspicionChanged(id_, suspected))
+    def tick(self, now: float, wall: float) -> list[Step]:
+        """Run one round. Call it every `interval_s`: a late call is taken to mean that this process was paused."""
+        self._check_own_lag(now)
+        if expired := self.block_list.expire(now - self._config.failure_detection.block_expiry_s):
+            self._steps.append(BlocksExpired(expired))
+            self._publish_blocks(now)
         self._publish_votes(now)
+        self._declare_dead_members(now, wall)
+        if any(peer.heartbeat is not None and id_ not in self._listed for id_, peer in self.peers.items()):
+            self._update_view(now)  # an unlisted member's grace period may have expired
+        self._purge_departed(now)
+        self._start_exchanges(now)
+        return self._take_steps()
 
-    def _publish_votes(self, now: float) -> None:
-        if self._is_client:
+    def _check_own_lag(self, now: float) -> None:
+        before, self.health = self.health.ticked_at, replace(self.health, ticked_at=now)
+        if before is None:
             return
-        votes = self._votes(now)
-        self._write({key: ids for key, ids in votes.items() if ids != self._gossip.value_of(self.my_id, key, {})}, now)
+        lag_s = now - before - self._config.gossip.interval_s
+        if lag_s > self._config.failure_detection.loop_lag_s:
+            self.health = self.health.worse()
+            for peer in self.peers.values():
+                peer.contact = failure_detector.after_local_pause(peer.contact, lag_s, now)
+        else:
+            self.health = self.health.better()
 
-    def _votes(self, now: float) -> dict[str, dict[str, int]]:
-        """Gossip key → the members that this one votes against, with their incarnation numbers."""
-        watched = self.watched.items()
-        # Where packets get lost, most members fail to connect now and then. So each waits before it votes.
-        since = now - self._config.failure_detection.unreachable_s
-        return {
-            GossipKeys.SUSPECTS: {id_: known.incarnation for id_, known in watched if known.suspected_at is not None},
-            GossipKeys.UNREACHED: {
-                id_: known.incarnation
-                for id_, known in watched
-                if known.unreached_at is not None and known.unreached_at <= since
-            },
-        }
+    def _start_exchanges(self, now: float) -> None:
+        """Gossip with up to `fanout` members that need a probe, and with the next `fanout` in round-robin order."""
+        fanout = CLIENT_FANOUT if self._role is Role.CLIENT else self._config.gossip.fanout
+        urgent = [
+            id_
+            for id_, peer in self.peers.items()
+            if self._monitored(id_) is not None
+            and not peer.awaits_reply
+            and failure_detector.needs_probe(peer.contact, now, self._config.failure_detection)
+        ]
+        chosen = self._order.shuffled(urgent)[:fanout]
+        regular = self._order.take(fanout, lambda: [m.id for m in self.view.members if m.id != self.my_id])
+        for id_ in (*chosen, *(id_ for id_ in regular if id_ in self.view)):
+            member, peer = self._monitored(id_), self.peers.get(id_)
+            if member is not None and peer is not None and not peer.awaits_reply:
+                request = GossipRequest(self.cluster, self.my_id, *self._gossip.request_for(id_))
+                peer.awaits_reply = True
+                self._steps.append(Exchange(member, request, self._probe_timeout_s()))
 
-    def _block_lost(self, now: float, wall: float) -> None:
-        """Block the members that are dead, or that no member can connect to, by the rules of failure detection.
+    # --- declaring members dead ---------------------------------------------------------------------------
 
-        A client blocks none, and neither does a member that is leaving or was blocked itself. One that was without the
-        majority a moment ago waits: when a network comes back, connections open one after the other.
+    def _declare_dead_members(self, now: float, wall: float) -> None:
+        """Block every member that `failure_detector` finds dead or cut off. This is the only automatic block.
+
+        Only a registered member in the majority may do so. After a partition heals, connections reopen one by one, so a
+        member that was recently in the minority waits `unreachable_s` before it blocks those it has not reached yet.
         """
-        if self._me is None or self._is_over:
+        if self._me is None or self._role is Role.EVICTED:
             return
         if self._is_in_minority(now):
-            self._in_minority_at = now
-        if now - self._in_minority_at < self._config.failure_detection.unreachable_s:
+            self._last_in_minority_at = now
+        if now - self._last_in_minority_at < self._config.failure_detection.unreachable_s:
             return
-        for id_, known in list(self.watched.items()):
-            member = self._member(id_)
-            if member is not None and (reason := self._reason_to_block(member, known, now)):
-                self._blocks_changed(self.block_list.block(id_, reason, self.my_id, now, wall), now)
+        for id_, peer in list(self.peers.items()):
+            member = self._monitored(id_)
+            if member is not None and (reason := self._reason_to_block(member, peer.contact, now)):
+                self._apply_blocks(self.block_list.block(id_, reason, self.my_id, now, wall), now)
+
+    def _reason_to_block(self, member: Member, contact: ContactHistory, now: float) -> str:
+        health, spread_s, detection = self.health, self._spread_s(), self._config.failure_detection
+        heartbeat_s = self._config.gossip.heartbeat_interval_s
+        if contact.suspected_at is not None:
+            votes = self._suspicion_votes(member.id, contact.incarnation, contact.suspected_at)
+            liveness = failure_detector.liveness(contact, now, votes, health, spread_s, heartbeat_s, detection)
+            if liveness is Liveness.DEAD:
+                how = "its port refuses connections" if contact.refused_at is not None else "it does not answer"
+                return f"{how}, silent for {now - contact.last_seen_at:.1f} s, {_agreement(votes)}"
+        if contact.unreachable_at is not None:
+            votes = self._connection_votes(member.id)
+            if failure_detector.is_cut_off(contact, now, votes, health, spread_s, detection):
+                for_s = now - contact.unreachable_at
+                return f"no member can connect to its address {member.address} for {for_s:.1f} s, {_agreement(votes)}"
+        return ""
 
     def _is_in_minority(self, now: float) -> bool:
-        """True if the members that this one doesn't vote against, itself included, are no majority."""
-        against = {id_ for ids in self._votes(now).values() for id_ in ids}
+        """True if this member and those it does not vote against are not a majority."""
+        against = {id_ for ids in self._own_votes(now).values() for id_ in ids}
         if not against:
             return False
         electorate = self._electorate()
         return not is_majority(set(electorate) - against, electorate)
 
-    def _reason_to_block(self, member: Member, known: Watched, now: float) -> str:
-        health, spread_s, detection = self.health, self._spread_s(), self._config.failure_detection
-        heartbeat_s = self._config.gossip.heartbeat_interval_s
-        if known.suspected_at is not None:
-            votes = self._suspicion_votes(member.id, known.incarnation, known.suspected_at)
-            standing = failure_detector.standing(known, now, votes, health, spread_s, heartbeat_s, detection)
-            if standing is Standing.DEAD:
-                how = "its port refuses connections" if known.refused_at is not None else "it does not answer"
-                return f"{how}, silent for {now - known.heard_at:.1f} s, {_agreement(votes)}"
-        if known.unreached_at is not None:
-            votes = self._connection_votes(member.id)
-            if failure_detector.is_cut_off(known, now, votes, health, spread_s, detection):
-                for_s = now - known.unreached_at
-                return f"no member can connect to its address {member.address} for {for_s:.1f} s, {_agreement(votes)}"
-        return ""
-
     def _suspicion_votes(self, id_: str, incarnation: int, since: float) -> Votes:
-        """Votes that a member is dead, which is suspected `since` then.
+        """Count the votes that a member, suspected `since` that time, is dead.
 
-        Only members that were heard of later count as reached: if a cluster splits, one member is missed first.
+        Only members seen after that time count toward our majority. In a partition, one member is always suspected
+        first, while the rest of the other side still looks reachable.
         """
         electorate = self._electorate()
         voters = self._voters(GossipKeys.SUSPECTS, id_, incarnation, electorate)
-        reached = [
+        reachable = [
             other
             for other in electorate
-            if other == self.my_id or (self._reaches(other) and self.watched[other].heard_at >= since)
+            if other == self.my_id or (self._is_reachable(other) and self.peers[other].contact.last_seen_at >= since)
         ]
-        return Votes(len(voters), len(electorate) - 1, is_majority(reached, electorate))
+        return Votes(len(voters), len(electorate) - 1, is_majority(reachable, electorate))
 
     def _connection_votes(self, id_: str) -> Votes:
-        """Votes that no member can connect to one that speaks. What it says doesn't take them back."""
+        """Count the votes that a member accepts no connections. The member cannot refute these."""
         electorate = self._electorate()
         voters = self._voters(GossipKeys.UNREACHED, id_, 0, electorate)
         return Votes(len(voters), len(electorate) - 1, is_majority(voters, electorate))
 
     def _electorate(self) -> list[str]:
-        """Members that count when one is judged, itself included.
-
-        Silent members that left the list are among them: they may be the larger part of a split cluster.
-        """
-        return [*(member.id for member in self.view.members), *self._missing]
+        """The view plus the missing members, which may be the larger side of a partition."""
+        return [*(member.id for member in self.view.members), *self._missing_ids()]
 
     def _voters(self, key: str, id_: str, incarnation: int, electorate: Iterable[str]) -> list[str]:
-        """This member, and those that it reaches and that say the same under `key`, of this or a later incarnation."""
+        """This member, and the reachable members that vote under `key` against this or a later incarnation number."""
         voters = [self.my_id]
         for other in electorate:
-            if other not in (id_, self.my_id) and self._reaches(other):
+            if other not in (id_, self.my_id) and self._is_reachable(other):
                 votes = self._gossip.value_of(other, key, {})
                 if isinstance(votes, Mapping) and votes.get(id_, -1) >= incarnation:
                     voters.append(other)
         return voters
 
-    def _member(self, id_: str) -> Member | None:
-        """A member that this process asks and judges: in the list, or missing from it."""
-        return self.view.get(id_) or self._missing.get(id_)
+    def _own_votes(self, now: float) -> dict[str, dict[str, int]]:
+        """By gossip key, the members that this member votes against, with their incarnation numbers."""
+        contacts = [(id_, peer.contact) for id_, peer in self.peers.items() if not peer.contact.is_reachable]
+        # On a lossy network most members occasionally fail to connect, so each one waits before it votes.
+        cutoff = now - self._config.failure_detection.unreachable_s
+        return {
+            GossipKeys.SUSPECTS: {id_: contact.incarnation for id_, contact in contacts if contact.is_suspected},
+            GossipKeys.UNREACHED: {
+                id_: contact.incarnation
+                for id_, contact in contacts
+                if contact.unreachable_at is not None and contact.unreachable_at <= cutoff
+            },
+        }
 
-    def _reaches(self, id_: str) -> bool:
-        known = self.watched.get(id_)
-        return known is not None and known.is_reached
+    def _publish_votes(self, now: float) -> None:
+        if self._role is not Role.CLIENT:
+            votes = self._own_votes(now).items()
+            self._write({key: ids for key, ids in votes if ids != self._gossip.value_of(self.my_id, key, {})}, now)
 
-    def _helpers(self, id_: str) -> tuple[Member, ...]:
-        able = [m.id for m in self.view.members if m.id not in (id_, self.my_id) and self._reaches(m.id)]
-        chosen = self._shuffled(able)[: self._config.failure_detection.indirect_count]
-        return tuple(member for helper in chosen if (member := self.view.get(helper)) is not None)
-
-    def _grace_s(self) -> float:
-        """Time that a member that is not listed may be silent. News of it takes a while through third members."""
-        news_s = 2 * self._config.gossip.heartbeat_interval_s + self._spread_s()
-        return max(self._config.failure_detection.list_grace_s, news_s)
-
-    def _spread_s(self) -> float:
-        gossip = self._config.gossip
-        return gossip.interval_s * (1 + math.ceil(math.log(max(1, len(self.view)), 1 + gossip.fanout)))
-
-    # --- news ---------------------------------------------------------------------------------------------
-
-    def _learn(self, news: Iterable[News], now: float) -> None:
-        is_full = len(self.state) >= len(self.view) + UNLISTED_MAX
-        welcome = [
-            item
-            for item in news
-            if item.owner != self.my_id
-            and item.owner not in self._forgotten
-            and item.owner not in self.block_list.ids
-            and (not is_full or item.owner in self.state or item.owner in self._listed)
-        ]
-        changes = False
-        for update in self._gossip.merge(welcome, now):
-            self._steps.append(Learned(update))
-            match update.key:
-                case GossipKeys.HEARTBEAT:
-                    changes |= self._take_heartbeat(update, now)
-                case GossipKeys.SUSPECTS:
-                    self._refute(update.entry.value, now)
-                case GossipKeys.BLOCKED:
-                    self._blocks_changed(self.block_list.merge(update.entry.value, now), now)
-        if changes:
-            self._update_view(now)
-
-    def _take_heartbeat(self, update: Update, now: float) -> bool:
-        """Take a heartbeat of another member. Returns whether it may change the list of members."""
-        heartbeat = update.entry.value
-        if not isinstance(heartbeat, MemberHeartbeat) or heartbeat.member.id != update.owner:
-            return False
-        proves = update.owner in self._heartbeats
-        self._heartbeats[update.owner] = heartbeat
-        self._note_relief(update.owner, heartbeat.relief)
-        if not heartbeat.state.hosts:
-            self._missing.pop(update.owner, None)
-        self._heard(update.owner, now, heartbeat.incarnation, proves=proves)
-        return not heartbeat.state.hosts or self.view.get(update.owner) != heartbeat.member
-
-    def _refute(self, suspects: object, now: float) -> None:
-        """Refute a suspicion of this member: publish a heartbeat with a higher incarnation number."""
-        if self._is_client or not isinstance(suspects, Mapping):
-            return
-        suspected = suspects.get(self.my_id, -1)
-        if not self._incarnation <= suspected < INCARNATION_MAX:
-            return
-        self._incarnation = suspected + 1
-        self.health = self.health.worse()
-        if (heartbeat := self.heartbeat_of(self.my_id)) is not None:
-            self._write_heartbeat(heartbeat, now)
-
-    def _blocks_changed(self, changes: Changes, now: float) -> None:
+    def _apply_blocks(self, changes: Changes, now: float) -> None:
         if not changes:
             return
         for id_, entry in changes:
             self._steps.append(BlockChanged(id_, entry))
             if entry.blocked and id_ == self.my_id:
                 self._steps.append(BlockedByOthers(_reason_of_block(id_, entry)))
+            elif entry.blocked and id_ in self.state:
+                self._purge({id_})
             elif entry.blocked:
-                if id_ in self.state:
-                    self._forget({id_})
-                self.watched.pop(id_, None)
+                self.peers.pop(id_, None)
         self._publish_votes(now)
         self._publish_blocks(now)
         self._update_view(now)
 
     def _publish_blocks(self, now: float) -> None:
-        if not self._is_client:
+        if self._role is not Role.CLIENT:
             entries = block_entries.gossiped(self.block_list.blocks, self._config.gossip.message_bytes_max)
             self._write({GossipKeys.BLOCKED: entries}, now)
+
+    # --- messages -----------------------------------------------------------------------------------------
+
+    def on_request(self, request: GossipRequest, now: float) -> tuple[GossipReply, list[Step]]:
+        if rejection := self._rejection(request):
+            return rejection, []
+        self._gossip.revive(request.sender)
+        self._merge(request.deltas, now)
+        self._mark_alive(request.sender, now)
+        return self._reply(request), self._take_steps()
+
+    def on_client_request(self, request: GossipRequest) -> GossipReply:
+        """Send a client the entries it lacks, and request none in return."""
+        return self._rejection(request) or replace(self._reply(request), wanted=())
+
+    def _rejection(self, request: GossipRequest) -> GossipReply | None:
+        sender = request.sender
+        if request.cluster != self.cluster:
+            reason = f"{self.my_id} belongs to cluster {self.cluster!r}, {sender} to {request.cluster!r}"
+            return GossipReply(refused=reason)
+        if sender in self.block_list.ids:
+            return GossipReply(refused=_reason_of_block(sender, self.block_list.blocks[sender]), blocked=True)
+        return None
+
+    def _reply(self, request: GossipRequest) -> GossipReply:
+        return GossipReply() if request.digest is None else GossipReply(*self._gossip.reply_to(request.digest))
+
+    def on_reply(self, exchange: Exchange, reply: GossipReply, now: float) -> list[Step]:
+        id_ = exchange.member.id
+        if (peer := self.peers.get(id_)) is not None:
+            peer.awaits_reply, peer.failed_requests = False, 0
+        if reply.blocked:
+            self._steps.append(BlockedByOthers(reply.refused))
+            return self._take_steps()
+        self._gossip.revive(id_)
+        self._mark_reachable(id_, now)
+        if not reply.refused:
+            self._gossip.acknowledged(id_, exchange.request.deltas)
+            self._merge(reply.deltas, now)
+            if deltas := self._gossip.wanted_by(id_, reply.wanted):
+                self._steps.append(Push(exchange.member, GossipRequest(self.cluster, self.my_id, deltas)))
+        return self._take_steps()
+
+    def on_no_reply(self, member: Member, result: Contact, now: float) -> list[Step]:
+        """Handle a failed `Exchange`: probe the member indirectly, or suspect it if there are no helpers."""
+        id_ = member.id
+        if (peer := self.peers.get(id_)) is not None:
+            peer.awaits_reply = False
+        if peer is None or self._monitored(id_) is None or id_ == self.my_id:
+            return self._take_steps()
+        self._gossip.unacknowledged(id_)
+        peer.failed_requests += 1
+        peer.contact = failure_detector.after_failed_probe(peer.contact, now, result)
+        if self._role is Role.CLIENT or peer.contact.is_suspected or peer.awaits_indirect_probes:
+            return self._take_steps()
+        if helpers := self._choose_helpers(id_):
+            peer.awaits_indirect_probes = True
+            self._steps.append(ProbeIndirectly(member, helpers, self._probe_timeout_s()))
+        else:
+            self._suspect(id_, now)
+        return self._take_steps()
+
+    def on_indirect_probes(self, target: Member, results: Sequence[Contact | None], now: float) -> list[Step]:
+        """Handle the results of a `ProbeIndirectly`. None stands for a helper that did not respond in time."""
+        if (peer := self.peers.get(target.id)) is not None:
+            peer.awaits_indirect_probes = False
+        if Contact.ANSWERED in results or None in results:
+            self.health = self.health.worse()  # others reach the target, or we miss a helper too: the fault may be ours
+        if Contact.ANSWERED in results:
+            self._mark_reachable(target.id, now)
+        else:
+            self._suspect(target.id, now)
+        return self._take_steps()
+
+    def on_probe_for_peer(self, target: Member, result: Contact, now: float) -> list[Step]:
+        """Handle the result of a probe that this member sent as a helper."""
+        if result is Contact.ANSWERED:
+            self._mark_reachable(target.id, now)
+        return self._take_steps()
+
+    def _merge(self, deltas: Iterable[Delta], now: float) -> None:
+        is_full = len(self.state) >= len(self.view) + UNLISTED_MAX
+        accepted = [
+            delta
+            for delta in deltas
+            if delta.owner != self.my_id
+            and delta.owner not in self.block_list.ids
+            and (not is_full or delta.owner in self.state or delta.owner in self._listed)
+        ]
+        may_change_view = False
+        for update in self._gossip.merge(accepted, now):
+            self._steps.append(EntryUpdated(update))
+            match update.key:
+                case GossipKeys.HEARTBEAT:
+                    may_change_view |= self._apply_heartbeat(update, now)
+                case GossipKeys.SUSPECTS:
+                    self._refute(update.entry.value, now)
+                case GossipKeys.BLOCKED:
+                    self._apply_blocks(self.block_list.merge(update.entry.value, now), now)
+        if may_change_view:
+            self._update_view(now)
+
+    def _apply_heartbeat(self, update: Update, now: float) -> bool:
+        """Record another member's heartbeat, and return whether the view may have changed."""
+        id_, heartbeat = update.owner, update.entry.value
+        # The owner is not in the state if an earlier entry of the same message has blocked it.
+        if not isinstance(heartbeat, MemberHeartbeat) or heartbeat.member.id != id_ or id_ not in self.state:
+            return False
+        peer = self.peers.setdefault(id_, Peer(ContactHistory(now)))
+        is_first, peer.heartbeat = peer.heartbeat is None, heartbeat
+        self._set_relief(id_, heartbeat.relief)
+        if not heartbeat.state.hosts:
+            peer.missing = None
+        self._mark_alive(id_, now, heartbeat.incarnation, confirms=not is_first)
+        return not heartbeat.state.hosts or self.view.get(id_) != heartbeat.member
+
+    def _refute(self, suspects: object, now: float) -> None:
+        """If this member is among the `suspects`, publish a heartbeat with a higher incarnation number."""
+        heartbeat = self.heartbeat_of(self.my_id)
+        if heartbeat is None or not isinstance(suspects, Mapping):
+            return
+        suspected = suspects.get(self.my_id, -1)
+        if heartbeat.incarnation <= suspected < INCARNATION_MAX:
+            self.health = self.health.worse()
+            self._write_heartbeat(heartbeat, suspected + 1, now)
+
+    # --- peers --------------------------------------------------------------------------------------------
+
+    def _mark_alive(self, id_: str, now: float, incarnation: int = 0, *, confirms: bool = True) -> None:
+        """Record a sign of life, which ends a suspicion."""
+        if id_ not in self.peers and id_ not in self.state and id_ not in self._listed:
+            return  # a client
+        peer = self.peers.setdefault(id_, Peer(ContactHistory(now)))
+        was_suspected = peer.contact.is_suspected
+        peer.contact = failure_detector.after_sign_of_life(peer.contact, now, incarnation)
+        peer.is_confirmed |= confirms
+        if was_suspected:
+            self._steps.append(SuspicionChanged(id_, suspected=False))
+            self._publish_votes(now)
+
+    def _mark_reachable(self, id_: str, now: float) -> None:
+        """Record a reply to a direct or indirect probe."""
+        self._mark_alive(id_, now)
+        peer = self.peers.get(id_)
+        if peer is not None and peer.contact.unreachable_at is not None:
+            peer.contact = failure_detector.after_reply(peer.contact, now)
+            self._publish_votes(now)
+
+    def _suspect(self, id_: str, now: float) -> None:
+        peer = self.peers.get(id_)
+        if peer is None or self._monitored(id_) is None:
+            return
+        was_suspected = peer.contact.is_suspected
+        peer.contact = failure_detector.after_failed_indirect_probes(peer.contact, now)
+        if peer.contact.is_suspected and not was_suspected:
+            self._steps.append(SuspicionChanged(id_, suspected=True))
+        self._publish_votes(now)
+
+    def _monitored(self, id_: str) -> Member | None:
+        """Return the member if this process probes it and votes on it: it is in the view, or missing from it."""
+        return self.view.get(id_) or (self.peers[id_].missing if id_ in self.peers else None)
+
+    def _missing_ids(self) -> set[str]:
+        return {id_ for id_, peer in self.peers.items() if peer.missing is not None}
+
+    def _is_reachable(self, id_: str) -> bool:
+        return id_ in self.peers and self.peers[id_].contact.is_reachable
+
+    def _choose_helpers(self, target_id: str) -> tuple[Member, ...]:
+        ids = [m.id for m in self.view.members if m.id not in (target_id, self.my_id) and self._is_reachable(m.id)]
+        chosen = self._order.shuffled(ids)[: self._config.failure_detection.indirect_count]
+        return tuple(member for helper in chosen if (member := self.view.get(helper)) is not None)
 
     # --- the view -----------------------------------------------------------------------------------------
 
     def _update_view(self, now: float) -> None:
-        """Determine the members anew, and report a change."""
+        blocked = self.block_list.ids
         for id_ in self._listed:
-            if id_ not in self.watched and id_ not in self.block_list.ids:
-                self.watched[id_] = Watched(now)
-        members = members_of(
-            self._me, self._listed, self._heartbeats.values(), self.watched, self._proven, self.block_list.ids,
-            now=now, grace_s=self._grace_s(),
-        )  # fmt: skip
+            if id_ not in self.peers and id_ not in blocked:
+                self.peers[id_] = Peer(ContactHistory(now))
+        members = members_of(self._me, self._listed, self.peers, blocked, now=now, grace_s=self._grace_s())
         if len(members) == len(self.view) and all(self.view.get(member.id) == member for member in members):
             return
         before, view = self.view, Topology(members)
         self.view = view
-        self._keep_missing(before)
         self._steps.append(ViewChanged(view))
-        for id_ in [id_ for id_ in self.watched if id_ not in view and id_ not in self.state]:
-            del self.watched[id_]
-        for id_ in [id_ for id_ in self._unanswered if id_ not in view]:
-            del self._unanswered[id_]
+        self.peers = {id_: peer for id_, peer in self.peers.items() if id_ in view or id_ in self.state}
+        addresses = {member.address for member in members}
+        for id_, peer in self.peers.items():
+            # Leaving, or being replaced at its address, explains a departure. Blocked members have no record any more.
+            member = before.get(id_) or peer.missing
+            was_hosting = self._role is not Role.CLIENT and peer.heartbeat is not None and peer.heartbeat.state.hosts
+            peer.missing = member if was_hosting and member is not None and member.address not in addresses else None
+            if id_ not in view:
+                peer.failed_requests = 0
         if self._me is not None:
             self._write({GossipKeys.TOPOLOGY: view.hash}, now)
             self._publish_votes(now)
 
-    def _keep_missing(self, before: Topology) -> None:
-        """Keep asking and judging members that left the list, unless the reason is known: blocked, left or replaced."""
-        if self._is_client:
-            return
-        addresses = {member.address for member in self.view.members}
-        self._missing = {
-            member.id: member
-            for member in (*self._missing.values(), *before.members)
-            if member.address not in addresses
-            and member.id not in self.block_list.ids
-            and (heartbeat := self._heartbeats.get(member.id)) is not None
-            and heartbeat.state.hosts
-        }
+    def _purge_departed(self, now: float) -> None:
+        """Delete the entries of members that have been gone for `forget_after_s`.
 
-    def _forget_old(self, now: float) -> None:
-        """Forget the entries of members that are long gone.
-
-        Entries of one that was gone before this process heard of it are not passed on. Otherwise each new member would
-        hand them to the next one, and they would stay for as long as members are replaced.
+        Entries of a member that was gone before this process first saw it are not relayed. Otherwise each new member
+        would pass them to the next, and they would survive for as long as members keep being replaced.
         """
-        horizon, lately = now - self._config.gossip.forget_after_s, now - self._grace_s()
+        purge_before, withhold_before = now - self._config.gossip.forget_after_s, now - self._grace_s()
         gone, withheld = set(), set()
         for id_ in self.state:
-            # An old list would bring back a member of which it was forgotten that it has left.
+            # Keep listed members. Without its "left" heartbeat, a stale list would put a member back in the view.
             if id_ != self.my_id and id_ not in self.view and id_ not in self._listed:
-                known = self.watched.get(id_)
-                if known is None or known.heard_at < horizon:
+                peer = self.peers.get(id_)
+                if peer is None or peer.contact.last_seen_at < purge_before:
                     gone.add(id_)
-                elif id_ not in self._proven and known.heard_at < lately:
+                elif not peer.is_confirmed and peer.contact.last_seen_at < withhold_before:
                     withheld.add(id_)
         self._gossip.withheld = frozenset(withheld)
-        if not gone >= self._missing.keys():
-            gone -= self._missing.keys()  # one by one, the last of them would be judged by too few
+        # Purge missing members together. One by one, the electorate would shrink until a minority could block the rest.
+        if gone and not gone >= (missing := self._missing_ids()):
+            gone -= missing
         if gone:
-            self._forget(gone)
+            self._purge(gone)
 
-    def _forget(self, ids: set[str]) -> None:
-        self._gossip.forget(ids)
+    def _purge(self, ids: set[str]) -> None:
+        self._gossip.purge(ids)
         for id_ in ids:
-            self._heartbeats.pop(id_, None)
-            self._note_relief(id_, 0.0)
-            self._missing.pop(id_, None)
-            self.watched.pop(id_, None)
-            self._proven.discard(id_)
-            self._forgotten[id_] = None
-        while len(self._forgotten) > FORGOTTEN_MAX:
-            del self._forgotten[next(iter(self._forgotten))]
+            self.peers.pop(id_, None)
+            self._set_relief(id_, 0.0)
 
-    # --- common -------------------------------------------------------------------------------------------
+    # --- helpers ------------------------------------------------------------------------------------------
 
-    def _note_relief(self, member_id: str, relief: float) -> None:
+    def _probe_timeout_s(self) -> float:
+        return self._config.failure_detection.probe_timeout_s * self.health.multiplier
+
+    def _grace_s(self) -> float:
+        """Time that an unlisted member may be silent and stay in the view. Its heartbeats may arrive only by relay."""
+        relayed_s = 2 * self._config.gossip.heartbeat_interval_s + self._spread_s()
+        return max(self._config.failure_detection.list_grace_s, relayed_s)
+
+    def _spread_s(self) -> float:
+        """Estimated time for a gossip update to reach all members."""
+        gossip = self._config.gossip
+        return gossip.interval_s * (1 + math.ceil(math.log(max(1, len(self.view)), 1 + gossip.fanout)))
+
+    def _set_relief(self, member_id: str, relief: float) -> None:
         if relief != self.reliefs.get(member_id, 0.0):
             others = {id_: found for id_, found in self.reliefs.items() if id_ != member_id}
             self.reliefs = {**others, member_id: relief} if relief else others
 
-    def _write_heartbeat(self, heartbeat: MemberHeartbeat, now: float) -> None:
-        self._note_relief(self.my_id, heartbeat.relief)
-        self._write({GossipKeys.HEARTBEAT: replace(heartbeat, incarnation=self._incarnation, encoded=b"")}, now)
+    def _write_heartbeat(self, heartbeat: MemberHeartbeat, incarnation: int, now: float) -> None:
+        self._set_relief(self.my_id, heartbeat.relief)
+        self._write({GossipKeys.HEARTBEAT: replace(heartbeat, incarnation=incarnation, encoded=b"")}, now)
 
     def _write(self, values: Mapping[str, object], now: float) -> None:
-        self._steps += [Learned(update) for update in self._gossip.write(values, now)]
-
-    def _shuffled(self, items: list[str]) -> list[str]:
-        for last in range(len(items) - 1, 0, -1):
-            other = self._draw(last + 1)
-            items[last], items[other] = items[other], items[last]
-        return items
+        self._steps += [EntryUpdated(update) for update in self._gossip.write(values, now)]
 
     def _take_steps(self) -> list[Step]:
         steps, self._steps = self._steps, []
         return steps
-
-    def __repr__(self) -> str:
-        return f"Membership({self.my_id} of {self.cluster!r}, {len(self.view)} members, {self.health})"
 
 
 def _agreement(votes: Votes) -> str:
@@ -811,39 +782,32 @@ def _reason_of_block(member_id: str, entry: BlockEntry) -> str:
 def members_of(
     me: Member | None,
     listed: Mapping[str, Member],
-    heartbeats: Iterable[MemberHeartbeat],
-    watched: Mapping[str, Watched],
-    proven: Collection[str],
+    peers: Mapping[str, Peer],
     blocked: Collection[str],
     *,
     now: float,
     grace_s: float,
 ) -> list[Member]:
-    """The current members, from the provider's list and from what members publish themselves.
+    """Compute the view from the provider's list, which is only a hint, and from gossip. The first matching rule wins.
 
-    The list is a hint. What counts, in this order:
+        blocked                                  out, permanently
+        this process, once registered            in, even if the provider lists it late or has lost its entry
+        has announced that it is leaving         out, so that nothing is placed there
+        listed                                   in
+        unlisted, but seen within `grace_s`      in unless suspected, because one incomplete list proves nothing
+        otherwise                                out
 
-        blocked                               not a member, for good
-        publishes that it leaves              not a member: nothing may be placed there
-        this process, once registered         a member, whatever the list says: its own row may be late or lost
-        listed                                a member, until it is blocked
-        not listed, but heard of lately       a member until it is suspected: one list that left it out proves nothing
-        anything else                         not a member
-
-    Of two incarnations with one address only the newer one can be alive (ids carry their time).
-
-    `proven` are the members that were heard again after they were first heard of. `grace_s` is how long a member that
-    is not listed may be silent.
+    Of two incarnations with the same address, only the newer one can be alive.
     """
     candidates = dict(listed)
-    for heartbeat in heartbeats:
-        member = heartbeat.member
+    for id_, peer in peers.items():
+        if (heartbeat := peer.heartbeat) is None:
+            continue
+        is_live = not peer.contact.is_suspected and now - peer.contact.last_seen_at <= grace_s
         if heartbeat.state in (MemberState.LEAVING, MemberState.LEFT):
-            candidates.pop(member.id, None)
-        elif member.id not in listed and member.id in proven and heartbeat.state is not MemberState.JOINING:
-            silent = watched.get(member.id)
-            if silent is not None and silent.suspected_at is None and now - silent.heard_at <= grace_s:
-                candidates[member.id] = member
+            candidates.pop(id_, None)
+        elif id_ not in listed and peer.is_confirmed and heartbeat.state.hosts and is_live:
+            candidates[id_] = heartbeat.member
     if me is not None:
         candidates[me.id] = me
     by_address: dict[str, Member] = {}
@@ -857,6 +821,6 @@ def members_of(
 
 
 def is_majority(part: Collection[str], members: Collection[str]) -> bool:
-    """True if `part` has more than half of the members, or exactly half with the oldest one. Both hold distinct ids."""
+    """True if `part` has more than half of `members`, or exactly half including the oldest. Ids must be distinct."""
     count = sum(1 for id in members if id in part)
     return 2 * count > len(members) or (2 * count == len(members) > 0 and min(members, key=by_age) in part)

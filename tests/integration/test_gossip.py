@@ -26,7 +26,7 @@ from dbgrains import (
 )
 from dbgrains.membership import codec as gossip_codec
 from dbgrains.membership.blocks import BlockEntry
-from dbgrains.membership.gossip_state import News, StateEntry
+from dbgrains.membership.gossip_state import Delta, StateEntry
 from dbgrains.membership.gossiper import GOSSIP_ID
 from dbgrains.membership.protocol import GossipRequest
 from dbgrains.remote.handshake import Lane
@@ -141,9 +141,7 @@ class TestState:
 
         with pytest.raises(UnknownMessageTypeError):
             await gossip.set_state("x", object())
-        with pytest.raises(
-            MessageTooLargeError, match=r"gossip key 'x': its value has \d+ bytes, at most 65536 travel"
-        ):
+        with pytest.raises(MessageTooLargeError, match=r"gossip key 'x': its value has \d+ bytes, the limit is 65536"):
             await gossip.set_state("x", b"." * 70_000)
 
     @pytest.mark.parametrize("key", ["", "a\nb", "dbgrains:heartbeat"])
@@ -152,7 +150,7 @@ class TestState:
             await cluster.members[0].gossip.set_state(key, 1)
 
     async def test_a_client_publishes_nothing(self, cluster):
-        with pytest.raises(ConfigError, match="a client publishes nothing"):
+        with pytest.raises(ConfigError, match="a client cannot publish"):
             await cluster.client.gossip.set_state("x", 1)
 
 
@@ -219,7 +217,7 @@ class TestConsensus:
         assert [log["event"] for log in logs if log["log_level"] == "error"] == ["consensus check cannot read a value"]
 
     async def test_a_type_is_no_key(self, cluster):
-        with pytest.raises(ConfigError, match=r"got <class '.*Version'> as a key; expected text"):
+        with pytest.raises(ConfigError, match=r"got <class '.*Version'> as a key; expected a string"):
             cluster.client.gossip.register_consensus_check("shop:version", Version)
 
     async def test_all_members_say_that_they_see_the_same_topology(self, cluster):
@@ -309,20 +307,20 @@ class TestWire:
         one.remote.post_request(other.member.address, other.member_id, GOSSIP_ID, request, call, lane=Lane.SYSTEM)
         reply = await call.answer()
 
-        assert reply.refused == f"{other.member_id} is of cluster 'test', {one.member_id} is of 'other'"
+        assert reply.refused == f"{other.member_id} belongs to cluster 'test', {one.member_id} to 'other'"
 
     async def test_a_client_can_have_nobody_blocked(self, cluster):
         one, victim = cluster.members[:2]
         blocks = ((victim.member_id, BlockEntry(1, True, 0.0, "a client said so", "nobody")),)
-        news = (News("ghost", 0, ((GossipKeys.BLOCKED, StateEntry(1, blocks)),)),)
+        deltas = (Delta("ghost", 0, ((GossipKeys.BLOCKED, StateEntry(1, blocks)),)),)
         call = Call()
 
-        request = gossip_codec.request_to_wire(GossipRequest("test", cluster.client.system.id, news))
+        request = gossip_codec.request_to_wire(GossipRequest("test", cluster.client.system.id, deltas))
         cluster.client.remote.post_request(
             one.member.address, one.member_id, GOSSIP_ID, request, call, lane=Lane.SYSTEM
         )  # fmt: skip
 
-        with pytest.raises(MessageError, match="a client may ask for gossip, and tell none"):
+        with pytest.raises(MessageError, match="a client may read gossip but not publish it"):
             await call.answer()
         assert victim.member_id not in one.block_list
 
@@ -333,7 +331,7 @@ class TestWire:
         request = wire.GossipRequest(cluster="test", sender=third.member_id)
         one.remote.post_request(other.member.address, other.member_id, GOSSIP_ID, request, call, lane=Lane.SYSTEM)
 
-        with pytest.raises(MessageError, match=f"{one.member_id} gossips in the name of '{third.member_id}'"):
+        with pytest.raises(MessageError, match=f"{one.member_id} sent gossip on behalf of '{third.member_id}'"):
             await call.answer()
 
     async def test_a_message_of_another_type_is_refused(self, cluster):
@@ -342,13 +340,13 @@ class TestWire:
 
         one.remote.post_request(other.member.address, other.member_id, GOSSIP_ID, "what", call, lane=Lane.SYSTEM)
 
-        with pytest.raises(Exception, match="takes no str"):
+        with pytest.raises(Exception, match="does not accept str"):
             await call.answer()
 
     @pytest.mark.parametrize(
         ("target", "said"),
         [
-            (GOSSIP_ID, "takes no dict"),
+            (GOSSIP_ID, "does not accept dict"),
             ("$operator", "does not support the operator request dict"),
             ("$spawn", "takes no dict"),
             ("$contracts", "hosts no kind"),

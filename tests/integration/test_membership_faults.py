@@ -161,7 +161,7 @@ class TestBlocked:
         assert first.block_list.blocked_members == ()
 
     async def test_only_members_decide_who_is_blocked(self, cluster, diary):
-        with pytest.raises(ClusterNotRunningError, match="only members decide"):
+        with pytest.raises(ClusterNotRunningError, match="only a running member"):
             cluster.client.block_list.block("x.1", "by a client")
 
 
@@ -285,7 +285,7 @@ class TestLists:
         rounds = member._node.gossiper.machine
         others = {other.member_id for other in cluster.members[1:]}
         # Who was never heard, or has not said yet that it has joined, is only as good as the list.
-        await until(lambda: others <= rounds._proven and all(map(rounds.heartbeat_of, others)))
+        await until(lambda: others <= rounds.part and all(map(rounds.heartbeat_of, others)))
         member.system.event_stream.subscribe(TopologyChanged, changes.append)
 
         member._node.members_seen(())

@@ -26,15 +26,15 @@ from dbgrains.membership import codec as gossip_codec
 from dbgrains.membership.failure_detector import Contact
 from dbgrains.membership.heartbeat import GossipKeys, MemberHeartbeat, MemberState
 from dbgrains.membership.protocol import (
-    Ask,
-    AskOthers,
     BlockChanged,
     BlockedByOthers,
+    Exchange,
     GossipReply,
     GossipRequest,
     Membership,
+    ProbeIndirectly,
+    Push,
     Step,
-    Tell,
     ViewChanged,
 )
 from dbgrains.model.identity import ulid
@@ -168,7 +168,7 @@ class SimulatedMembers:
     def leave(self, process: GossipingMember) -> None:
         """Have a process announce that it leaves, and then leave."""
         machine = process.machine
-        self._do(process, machine.pulse(MemberHeartbeat(process.member, MemberState.LEAVING), self.now))
+        self._do(process, machine.publish_heartbeat(MemberHeartbeat(process.member, MemberState.LEAVING), self.now))
         self._do(process, machine.announcements())
         self._do(process, machine.register(None, self.now))
         self.registered.pop(process.id, None)
@@ -218,7 +218,7 @@ class SimulatedMembers:
     def _start(self, process: GossipingMember, *, joined: bool = True) -> None:
         machine, member = process.machine, process.member
         process.is_up = True
-        self._do(process, machine.pulse(MemberHeartbeat(member, MemberState.ACTIVE), self.now))
+        self._do(process, machine.publish_heartbeat(MemberHeartbeat(member, MemberState.ACTIVE), self.now))
         self._do(process, machine.register(member, self.now))
         if joined:
             self.registered[member.id] = member
@@ -244,7 +244,7 @@ class SimulatedMembers:
 
     def _pulse(self, process: GossipingMember, machine: Membership) -> None:
         def beat() -> None:
-            self._do(process, machine.pulse(MemberHeartbeat(process.member, MemberState.ACTIVE), self.now))
+            self._do(process, machine.publish_heartbeat(MemberHeartbeat(process.member, MemberState.ACTIVE), self.now))
             self.later(self.config.gossip.heartbeat_interval_s, lambda: self._pulse(process, machine))
 
         process.in_turn(machine, beat)
@@ -275,11 +275,11 @@ class SimulatedMembers:
         machine = process.machine
         for step in steps:
             match step:
-                case Ask():
+                case Exchange():
                     self._ask(process, machine, step)
-                case Tell():
+                case Push():
                     self._tell(process, step)
-                case AskOthers():
+                case ProbeIndirectly():
                     self._ask_others(process, machine, step)
                 case BlockChanged(member_id, entry):
                     if entry.blocked:
@@ -295,13 +295,13 @@ class SimulatedMembers:
                             self.later(REJOIN_S, lambda: self._become(process))
                     return
 
-    def _tell(self, process: GossipingMember, tell: Tell) -> None:
+    def _tell(self, process: GossipingMember, tell: Push) -> None:
         def arrive(target: GossipingMember) -> None:
             self._take(process, target, tell.request)
 
         self.network.send(process, tell.member, tell.request, arrive, None)
 
-    def _ask(self, process: GossipingMember, machine: Membership, ask: Ask) -> None:
+    def _ask(self, process: GossipingMember, machine: Membership, ask: Exchange) -> None:
         over = False
 
         def end(happens: Callable[[], list[Step]]) -> None:
@@ -312,20 +312,20 @@ class SimulatedMembers:
 
         def arrive(target: GossipingMember) -> None:
             reply = self.network.reply_as_received(target, process, self._take(process, target, ask.request))
-            self.network.back(target, process, lambda: end(lambda: machine.answered(ask, reply(), self.now)))
+            self.network.back(target, process, lambda: end(lambda: machine.on_reply(ask, reply(), self.now)))
 
         self.network.send(process, ask.member, ask.request, arrive, lambda: end(refused))
 
         def refused() -> list[Step]:
-            return machine.failed(ask.member, Contact.REFUSED, self.now)
+            return machine.on_no_reply(ask.member, Contact.REFUSED, self.now)
 
         def silent() -> list[Step]:
             is_open = self.network.is_connected(process, ask.member)
-            return machine.failed(ask.member, Contact.LATE if is_open else Contact.SILENT, self.now)
+            return machine.on_no_reply(ask.member, Contact.LATE if is_open else Contact.SILENT, self.now)
 
         self.later(ask.timeout_s, lambda: end(silent))
 
-    def _ask_others(self, process: GossipingMember, machine: Membership, step: AskOthers) -> None:
+    def _ask_others(self, process: GossipingMember, machine: Membership, step: ProbeIndirectly) -> None:
         said: dict[str, Contact] = {}
 
         def helped(helper: GossipingMember) -> None:
@@ -336,7 +336,7 @@ class SimulatedMembers:
                 nonlocal over
                 if not over:
                     over = True
-                    self._do(helper, helping.tried(step.target, contact, self.now))
+                    self._do(helper, helping.on_probe_for_peer(step.target, contact, self.now))
                     self.network.back(helper, process, lambda: said.setdefault(helper.id, contact))
 
             ping = GossipRequest("sim", helper.id)
@@ -353,12 +353,14 @@ class SimulatedMembers:
 
         def over() -> None:
             contacts = [said.get(helper.id) for helper in step.helpers]
-            process.in_turn(machine, lambda: self._do(process, machine.others_tried(step.target, contacts, self.now)))
+            process.in_turn(
+                machine, lambda: self._do(process, machine.on_indirect_probes(step.target, contacts, self.now))
+            )
 
         self.later(2 * step.timeout_s, over)
 
     def _take(self, sender: GossipingMember, target: GossipingMember, request: GossipRequest) -> GossipReply:
-        reply, steps = target.machine.asked(self.network.as_received(sender, target, request), self.now)
+        reply, steps = target.machine.on_request(self.network.as_received(sender, target, request), self.now)
         self._do(target, steps)
         return reply
 
@@ -479,7 +481,7 @@ class MemberNetwork:
     ) -> None:
         """Deliver a request to the address of `member`. None stands for the question to help with a ping."""
         if request is not None:
-            self._count(process, request.news, 0 if request.digest is None else len(request.digest.hashes))
+            self._count(process, request.deltas, 0 if request.digest is None else len(request.digest.hashes))
         target = self._by_address.get(member.address)
         if target is None or (process.number, target.number) in self._cut:
             return
@@ -515,7 +517,7 @@ class MemberNetwork:
         self, process: GossipingMember, to: GossipingMember, reply: GossipReply
     ) -> Callable[[], GossipReply]:
         """The reply as its receiver decodes it when it arrives."""
-        self._count(process, reply.news, len(reply.wanted))
+        self._count(process, reply.deltas, len(reply.wanted))
         if not self._through_wire:
             return lambda: reply
         data = gossip_codec.reply_to_wire(reply).SerializeToString()
@@ -525,10 +527,10 @@ class MemberNetwork:
     def _delay_s(self) -> float:
         return DELAY_S * (0.5 + self._random.random())
 
-    def _count(self, process: GossipingMember, news: Iterable[object], versions: int) -> None:
+    def _count(self, process: GossipingMember, deltas: Iterable[object], versions: int) -> None:
         traffic = process.traffic
         traffic.messages += 1
-        traffic.states += len(tuple(news))
+        traffic.states += len(tuple(deltas))
         traffic.digests += versions
 
     def __repr__(self) -> str:

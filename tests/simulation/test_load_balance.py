@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from dbgrains import ClusterConfig, Grain, Props, Reminders, State, atomic
-from dbgrains.membership.flapping import PROVEN_S
+from dbgrains.membership.flapping import PROBATION_S
 from dbgrains.rebalancing.rules import BUSY, JOINED_S, TRIED_FIRST, has_clearly_more
 from dbgrains.testing.simulation.simulation import Simulation, Stage, simulated_config
 from dbgrains.testing.simulation.storm import quiet
@@ -290,7 +290,7 @@ def test_a_member_that_was_lost_again_and_again_gets_no_grains_until_it_has_stay
 
         await steady.process.run(call(0))
         assert not flapping.active("plain")
-        await sim.sleep(PROVEN_S)
+        await sim.sleep(PROBATION_S)
         await steady.process.run(call(GRAINS))
         assert flapping.active("plain")
         assert "a member flaps" in events

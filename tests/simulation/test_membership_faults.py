@@ -579,9 +579,9 @@ def test_a_member_of_another_cluster_is_refused_by_name(seed):
     world = settled(2, seed)
     machine = world.members[0].machine
 
-    reply, steps = machine.asked(GossipRequest("other", "x.1"), world.now)
+    reply, steps = machine.on_request(GossipRequest("other", "x.1"), world.now)
 
-    assert reply.refused == f"{machine.my_id} is of cluster 'sim', x.1 is of 'other'"
+    assert reply.refused == f"{machine.my_id} belongs to cluster 'sim', x.1 to 'other'"
     assert steps == []
 
 

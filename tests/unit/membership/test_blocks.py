@@ -7,8 +7,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dbgrains.membership.blocks import (
+    ENTRIES_MAX,
     GOSSIPED_MAX,
-    KEPT_MAX,
     BlockEntry,
     blocked,
     cleared,
@@ -75,11 +75,11 @@ def test_what_was_forgotten_does_not_come_back_but_can_be_said_again():
 
 @pytest.mark.thorough
 def test_both_what_is_kept_and_what_is_told_are_bounded():
-    many = {f"m{number:06}": BlockEntry(1, True, float(number), "", "a") for number in range(20 * KEPT_MAX)}
+    many = {f"m{number:06}": BlockEntry(1, True, float(number), "", "a") for number in range(20 * ENTRIES_MAX)}
 
     kept = merged({}, many.items(), {})
 
-    assert len(kept) == KEPT_MAX
-    assert min(kept) == f"m{19 * KEPT_MAX:06}"
+    assert len(kept) == ENTRIES_MAX
+    assert min(kept) == f"m{19 * ENTRIES_MAX:06}"
     assert len(gossiped(kept)) == GOSSIPED_MAX
-    assert gossiped(kept)[-1][0] == f"m{20 * KEPT_MAX - 1:06}"
+    assert gossiped(kept)[-1][0] == f"m{20 * ENTRIES_MAX - 1:06}"

@@ -16,11 +16,11 @@ from dbgrains.membership.codec import UnknownEntry, Value, size_of
 from dbgrains.membership.failure_detector import Contact
 from dbgrains.membership.gossip_state import (
     NO_STATE,
+    Delta,
+    DeltaRequest,
     Digest,
     GossipReplica,
-    News,
     StateEntry,
-    Wanted,
     write,
 )
 from dbgrains.membership.heartbeat import ActorStatistics, GossipKeys, MemberHeartbeat, MemberState
@@ -74,16 +74,16 @@ def answered(reply: GossipReply) -> wire.GossipReply:
     return wire.GossipReply.FromString(gossip_codec.reply_to_wire(reply).SerializeToString())
 
 
-def news(*said: tuple[str, object], owner: str = "a.01") -> tuple[News, ...]:
+def deltas(*said: tuple[str, object], owner: str = "a.01") -> tuple[Delta, ...]:
     return (
-        News(owner, 0, tuple((key, StateEntry(number, value)) for number, (key, value) in enumerate(said, start=1))),
+        Delta(owner, 0, tuple((key, StateEntry(number, value)) for number, (key, value) in enumerate(said, start=1))),
     )
 
 
 @given(st.lists(entries, min_size=1, max_size=5), st.integers(0, 1 << 63))
 def test_what_is_told_is_heard(said, low):
-    request = GossipRequest("shop", "a.01", news(*said), Digest(low, 1 << 64, (low, low + 1), (7, 8)))
-    reply = GossipReply(news(*said), (Wanted(low, 3),), "why", True)
+    request = GossipRequest("shop", "a.01", deltas(*said), Digest(low, 1 << 64, (low, low + 1), (7, 8)))
+    reply = GossipReply(deltas(*said), (DeltaRequest(low, 3),), "why", True)
 
     assert gossip_codec.request_from_wire(told(request)) == request
     assert gossip_codec.reply_from_wire(answered(reply)) == reply
@@ -94,41 +94,41 @@ def test_an_entry_never_weighs_more_than_it_is_said_to(entry):
     key, value = entry
     empty = gossip_codec.request_to_wire(GossipRequest("shop", "a.01")).ByteSize()
 
-    size = gossip_codec.request_to_wire(GossipRequest("shop", "a.01", news((key, value)))).ByteSize() - empty
+    size = gossip_codec.request_to_wire(GossipRequest("shop", "a.01", deltas((key, value)))).ByteSize() - empty
 
     assert size <= size_of(value)
 
 
 def test_what_is_known_already_is_not_read_again():
     known = write(NO_STATE, "a.01", {"x": 1, "y": 2}, 0.0)
-    said = news(("x", Value("t", b"1")), ("y", Value("t", b"2")), ("z", Value("t", b"3")))
+    said = deltas(("x", Value("t", b"1")), ("y", Value("t", b"2")), ("z", Value("t", b"3")))
 
-    heard = gossip_codec.request_from_wire(told(GossipRequest("shop", "a.01", said)), known).news
+    heard = gossip_codec.request_from_wire(told(GossipRequest("shop", "a.01", said)), known).deltas
 
     assert [[key for key, _ in item.entries] for item in heard] == [["z"]]
-    assert gossip_codec.reply_from_wire(answered(GossipReply(said)), write(known, "a.01", {"z": 3}, 0.0)).news == ()
+    assert gossip_codec.reply_from_wire(answered(GossipReply(said)), write(known, "a.01", {"z": 3}, 0.0)).deltas == ()
 
 
 def test_of_more_states_than_a_message_may_have_a_beginning_is_read():
-    news = tuple(News(f"m.{number}", 0, (("key", StateEntry(1, 7)),)) for number in range(9))
-    data = gossip_codec.request_to_wire(GossipRequest("shop", "m.0", news))
-    reply = gossip_codec.reply_to_wire(GossipReply(news))
+    deltas = tuple(Delta(f"m.{number}", 0, (("key", StateEntry(1, 7)),)) for number in range(9))
+    data = gossip_codec.request_to_wire(GossipRequest("shop", "m.0", deltas))
+    reply = gossip_codec.reply_to_wire(GossipReply(deltas))
 
-    assert gossip_codec.request_from_wire(data, states_max=4).news == news[:4]
-    assert gossip_codec.reply_from_wire(reply, states_max=4).news == news[:4]
+    assert gossip_codec.request_from_wire(data, states_max=4).deltas == deltas[:4]
+    assert gossip_codec.reply_from_wire(reply, states_max=4).deltas == deltas[:4]
 
 
 def test_of_more_entries_than_members_ever_say_a_beginning_is_read():
     said = [(f"key {number}", 7) for number in range(GOSSIP_ENTRIES_MAX)]
-    request = GossipRequest("shop", "m.0", (*news(*said, ("one", 7), owner="m.0"), *news(("more", 7), owner="m.1")))
+    request = GossipRequest("shop", "m.0", (*deltas(*said, ("one", 7), owner="m.0"), *deltas(("more", 7), owner="m.1")))
 
-    assert gossip_codec.request_from_wire(told(request)).news == news(*said, owner="m.0")
+    assert gossip_codec.request_from_wire(told(request)).deltas == deltas(*said, owner="m.0")
 
 
 def test_of_more_owners_than_members_ever_compare_a_shorter_range_is_compared():
     count = GOSSIP_ENTRIES_MAX + 5
     digest = Digest(0, 1 << 64, tuple(range(count)), (1,) * count)
-    wanted = tuple(Wanted(number, 1) for number in range(count))
+    wanted = tuple(DeltaRequest(number, 1) for number in range(count))
 
     heard = gossip_codec.request_from_wire(told(GossipRequest("shop", "m.0", digest=digest))).digest
 
@@ -139,9 +139,9 @@ def test_of_more_owners_than_members_ever_compare_a_shorter_range_is_compared():
 def test_of_a_longer_block_list_than_members_publish_a_beginning_is_read():
     said = tuple((f"m.{number}", BlockEntry(1, True, 0.0, "", "m.0")) for number in range(GOSSIPED_MAX + 5))
 
-    heard = gossip_codec.request_from_wire(told(GossipRequest("shop", "m.0", news((GossipKeys.BLOCKED, said)))))
+    heard = gossip_codec.request_from_wire(told(GossipRequest("shop", "m.0", deltas((GossipKeys.BLOCKED, said)))))
 
-    assert heard.news == news((GossipKeys.BLOCKED, said[:GOSSIPED_MAX]))
+    assert heard.deltas == deltas((GossipKeys.BLOCKED, said[:GOSSIPED_MAX]))
 
 
 def test_what_a_later_version_says_is_passed_on_as_it_came():
@@ -153,7 +153,7 @@ def test_what_a_later_version_says_is_passed_on_as_it_came():
     heard = gossip_codec.request_from_wire(later)
     passed_on = told(heard)
 
-    assert [type(entry.value) for _, entry in heard.news[0].entries] == [UnknownEntry, UnknownEntry]
+    assert [type(entry.value) for _, entry in heard.deltas[0].entries] == [UnknownEntry, UnknownEntry]
     assert passed_on.news == later.news
 
 
@@ -163,14 +163,14 @@ def test_a_word_of_a_later_version_for_its_state_is_taken_for_a_member_that_runs
     request = wire.GossipRequest()
     request.news.add(owner="a.01").entries.add(key="k", sequence=1).heartbeat = data.SerializeToString()
 
-    heard = gossip_codec.request_from_wire(request).news[0].entries[0][1].value
+    heard = gossip_codec.request_from_wire(request).deltas[0].entries[0][1].value
 
     assert isinstance(heard, MemberHeartbeat)
     assert heard.state is MemberState.ACTIVE
 
 
 def test_a_heartbeat_is_passed_on_in_the_bytes_of_its_owner():
-    first = told(GossipRequest("shop", "a.01", news((GossipKeys.HEARTBEAT, MemberHeartbeat(ME)))))
+    first = told(GossipRequest("shop", "a.01", deltas((GossipKeys.HEARTBEAT, MemberHeartbeat(ME)))))
 
     heard = gossip_codec.request_from_wire(first)
     second = told(replace(heard, sender="b.01"))
@@ -183,8 +183,8 @@ def test_a_probe_and_its_answer_arrive(contact):
     probe = ProbeRequest("shop", "a.01", ME)
 
     assert gossip_codec.probe_from_wire(gossip_codec.probe_to_wire(probe)) == probe
-    assert gossip_codec.tried_from_wire(gossip_codec.tried_to_wire(ProbeReply(contact))) is contact
-    assert gossip_codec.tried_from_wire(wire.ProbeReply(contact="a later word")) is None
+    assert gossip_codec.probe_reply_from_wire(gossip_codec.probe_reply_to_wire(ProbeReply(contact))) is contact
+    assert gossip_codec.probe_reply_from_wire(wire.ProbeReply(contact="a later word")) is None
 
 
 class TestSize:
@@ -196,7 +196,7 @@ class TestSize:
         book = GossipReplica("me.01", self.config, size_of)
         book.write({"x": 1}, 0.0)
         for owner, written in said.items():
-            book.merge(news(*written.items(), owner=owner), 0.0)
+            book.merge(deltas(*written.items(), owner=owner), 0.0)
         found, _ = book.reply_to(Digest(0, 1 << 64, (), ()))
         assert found
         return gossip_codec.reply_to_wire(GossipReply(found)).ByteSize()

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dbgrains.membership.flapping import LOSSES_MIN, LOSSES_WITHIN_S, PROVEN_S, FlappingMembers
+from dbgrains.membership.flapping import LOSSES_MIN, LOSSES_WITHIN_S, PROBATION_S, FlappingMembers
 from dbgrains.model.topology import Member
 
 
@@ -19,17 +19,17 @@ def test_a_member_that_was_lost_often_has_to_stay_before_it_gets_grains():
     flapping = FlappingMembers()
     now = lose(flapping, LOSSES_MIN)
 
-    assert flapping.joined(Member("m.9", "10.0.0.1:1"), now) == PROVEN_S
+    assert flapping.joined(Member("m.9", "10.0.0.1:1"), now) == PROBATION_S
 
-    assert flapping.ids(now + PROVEN_S - 1) == {"m.9"}
-    assert flapping.ids(now + PROVEN_S) == frozenset()
+    assert flapping.ids(now + PROBATION_S - 1) == {"m.9"}
+    assert flapping.ids(now + PROBATION_S) == frozenset()
 
 
 def test_it_has_to_stay_longer_after_each_further_loss():
     flapping = FlappingMembers()
     now = lose(flapping, LOSSES_MIN + 1)
 
-    assert flapping.joined(Member("m.9", "10.0.0.1:1"), now) == 2 * PROVEN_S
+    assert flapping.joined(Member("m.9", "10.0.0.1:1"), now) == 2 * PROBATION_S
 
 
 def test_other_addresses_and_old_losses_do_not_count():

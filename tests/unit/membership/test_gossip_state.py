@@ -9,14 +9,14 @@ from hypothesis import strategies as st
 
 from dbgrains.membership.gossip_state import (
     HASHES_END,
+    Delta,
     GossipIndex,
-    News,
     State,
     StateEntry,
-    cut,
+    delta_of,
     hash_of,
     merge,
-    news_of,
+    truncate,
     write,
 )
 
@@ -38,8 +38,8 @@ def state_at(known: dict[str, int], now: float = 0.0) -> State:
     return state
 
 
-def all_of(state: State) -> list[News]:
-    return [news_of(owner, owned, 0) for owner, owned in state.items()]
+def all_of(state: State) -> list[Delta]:
+    return [delta_of(owner, owned, 0) for owner, owned in state.items()]
 
 
 def merged(one: State, other: State) -> State:
@@ -69,10 +69,10 @@ def test_merging_what_is_known_changes_nothing(known):
 
 @given(versions, versions)
 def test_merging_the_same_news_twice_changes_nothing(one, other):
-    state, news = state_at(one), all_of(state_at(other))
+    state, deltas = state_at(one), all_of(state_at(other))
 
-    first, _ = merge(state, news, 1.0)
-    second, updates = merge(first, news, 2.0)
+    first, _ = merge(state, deltas, 1.0)
+    second, updates = merge(first, deltas, 2.0)
 
     assert second is first
     assert updates == ()
@@ -130,8 +130,8 @@ def test_a_digest_finds_exactly_what_each_side_lacks(one, other, count_max):
         digest = index_a.digest(turn, count_max)
         assert len(digest.hashes) <= count_max
         ahead, wanted = index_b.compare(digest)
-        a, _ = merge(a, [news_of(owner, b[owner], since) for owner, since in ahead], 1.0)
-        b, _ = merge(b, [news_of(owner, a[owner], w.version)
+        a, _ = merge(a, [delta_of(owner, b[owner], since) for owner, since in ahead], 1.0)
+        b, _ = merge(b, [delta_of(owner, a[owner], w.version)
                          for w in wanted if (owner := index_a.owners.get(w.owner_hash))], 1.0)  # fmt: skip
         index_a, index_b = GossipIndex(a), GossipIndex(b)
 
@@ -140,7 +140,7 @@ def test_a_digest_finds_exactly_what_each_side_lacks(one, other, count_max):
 
 def test_news_that_begin_later_than_what_is_known_are_not_taken():
     state = state_at({"a": 2})
-    gap = News("a", 5, (("heart", StateEntry(6, "six")),))
+    gap = Delta("a", 5, (("heart", StateEntry(6, "six")),))
 
     assert merge(state, [gap], 1.0) == (state, ())
 
@@ -150,13 +150,13 @@ def test_a_message_that_is_cut_short_is_a_beginning_and_the_rest_follows(one, ot
     state, target = state_at(one), state_at(other)
     for _ in range(100):
         missing = [
-            news_of(owner, owned, since)
+            delta_of(owner, owned, since)
             for owner, owned in target.items()
             if owned.version > (since := state[owner].version if owner in state else 0)
         ]
         if not missing:
             break
-        message = cut(missing, count_max, bytes_max, lambda value: 10)
+        message = truncate(missing, count_max, bytes_max, lambda value: 10)
         assert message
         assert len(message) <= count_max
         entries = sum(len(item.entries) for item in message)
@@ -187,7 +187,7 @@ def test_an_index_is_told_who_comes_and_goes():
     state = state_at({"a": 1, "b": 1})
     index = GossipIndex(state)
 
-    index.held("a", 2)
+    index.set_version("a", 2)
     index.remove("b")
     index.remove("nobody")
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from dbgrains.membership.failure_detector import Watched
+from dbgrains.membership.failure_detector import ContactHistory
 from dbgrains.membership.heartbeat import STATE_CHANGES, MemberHeartbeat, MemberState
-from dbgrains.membership.protocol import members_of
+from dbgrains.membership.protocol import Peer, members_of
 from dbgrains.model.topology import Member, is_older
 
 ME = Member("me.01AAA", "me:1")
@@ -14,11 +14,10 @@ X, Y = Member("x.01BBB", "x:1"), Member("y.01CCC", "y:1")
 NOW, GRACE_S = 100.0, 2.0
 
 
-def seen(*, me=ME, listed=(), said=(), heard_at=None, suspected_at=None, proven=(), blocked=()):
-    watched = {m.member.id: Watched(NOW if heard_at is None else heard_at, suspected_at=suspected_at) for m in said}
-    members = members_of(
-        me, {m.id: m for m in listed}, said, watched, proven, blocked, now=NOW, grace_s=GRACE_S
-    )  # fmt: skip
+def seen(*, me=ME, listed=(), said=(), last_seen_at=None, suspected_at=None, proven=(), blocked=()):
+    contact = ContactHistory(NOW if last_seen_at is None else last_seen_at, suspected_at=suspected_at)
+    peers = {beat.member.id: Peer(contact, beat, is_confirmed=beat.member.id in proven) for beat in said}
+    members = members_of(me, {m.id: m for m in listed}, peers, blocked, now=NOW, grace_s=GRACE_S)
     return {m.id for m in members}
 
 
@@ -39,7 +38,7 @@ def test_a_blocked_incarnation_is_nowhere():
     ("options", "is_member"),
     [
         ({"proven": [X.id]}, True),
-        ({"proven": [X.id], "heard_at": NOW - GRACE_S - 0.1}, False),
+        ({"proven": [X.id], "last_seen_at": NOW - GRACE_S - 0.1}, False),
         ({"proven": [X.id], "suspected_at": NOW - 0.1}, False),
         ({"proven": []}, False),
     ],

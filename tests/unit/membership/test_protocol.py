@@ -9,17 +9,17 @@ import pytest
 from dbgrains.config import ClusterConfig
 from dbgrains.membership.codec import size_of
 from dbgrains.membership.failure_detector import SCORE_MAX, Contact
-from dbgrains.membership.gossip_state import HASHES_END, Digest, News, StateEntry, hash_of
+from dbgrains.membership.gossip_state import HASHES_END, Delta, Digest, StateEntry, hash_of
 from dbgrains.membership.heartbeat import GossipKeys, MemberHeartbeat, MemberState
 from dbgrains.membership.protocol import (
     UNLISTED_MAX,
-    Ask,
-    AskOthers,
     BlockChanged,
     BlockedByOthers,
+    Exchange,
     GossipReply,
     GossipRequest,
     Membership,
+    ProbeIndirectly,
     Step,
     SuspicionChanged,
 )
@@ -32,8 +32,8 @@ MEMBERS = [Member(f"{name}.01{number:024}", f"{name}:1") for number, name in enu
 ME, B, C, D, E = MEMBERS
 
 
-def said(member: Member, sequence: int, key: str, value: object) -> News:
-    return News(member.id, sequence - 1, ((key, StateEntry(sequence, value)),))
+def said(member: Member, sequence: int, key: str, value: object) -> Delta:
+    return Delta(member.id, sequence - 1, ((key, StateEntry(sequence, value)),))
 
 
 class Scene:
@@ -42,24 +42,24 @@ class Scene:
     def __init__(self, *others: Member) -> None:
         self.now = 0.0
         self.machine = Membership("shop", ME.id, CONFIG, draw=lambda below: below - 1, size_of=lambda value: 100)
-        self.machine.pulse(MemberHeartbeat(ME, MemberState.ACTIVE), self.now)
+        self.machine.publish_heartbeat(MemberHeartbeat(ME, MemberState.ACTIVE), self.now)
         self.machine.register(ME, self.now)
         self.machine.listed(others, self.now)
 
-    def hear(self, sender: Member, *news: News) -> list[Step]:
-        return self.machine.asked(GossipRequest("shop", sender.id, news), self.now)[1]
+    def hear(self, sender: Member, *deltas: Delta) -> list[Step]:
+        return self.machine.on_request(GossipRequest("shop", sender.id, deltas), self.now)[1]
 
     def tick(self, after_s: float = INTERVAL_S) -> list[Step]:
         self.now += after_s
         return self.machine.tick(self.now, 0.0)
 
     def miss(self, member: Member, contact: Contact = Contact.SILENT) -> list[Step]:
-        return self.machine.failed(member, contact, self.now)
+        return self.machine.on_no_reply(member, contact, self.now)
 
     def suspect(self, member: Member, contact: Contact = Contact.SILENT) -> None:
         """Nobody reaches it."""
         self.miss(member, contact)
-        steps = self.machine.others_tried(member, [Contact.SILENT], self.now)
+        steps = self.machine.on_indirect_probes(member, [Contact.SILENT], self.now)
         assert SuspicionChanged(member.id, True) in steps
 
     @property
@@ -114,7 +114,7 @@ class TestRefutation:
         scene = Scene(B, C)
         scene.hear(B, said(B, 1, GossipKeys.SUSPECTS, {ME.id: 0}))
 
-        scene.machine.pulse(MemberHeartbeat(ME, MemberState.ACTIVE), scene.now)
+        scene.machine.publish_heartbeat(MemberHeartbeat(ME, MemberState.ACTIVE), scene.now)
 
         assert scene.own_incarnation == 1
 
@@ -206,7 +206,7 @@ class TestReachability:
         steps: list[Step] = []
         for _ in range(round(seconds / INTERVAL_S)):
             scene.miss(B, contact)
-            scene.machine.others_tried(B, [Contact.SILENT], scene.now)
+            scene.machine.on_indirect_probes(B, [Contact.SILENT], scene.now)
             steps += scene.wait(INTERVAL_S, B, *alive)
         return steps
 
@@ -244,7 +244,7 @@ class TestReachability:
         scene = Scene(B, C)
         self.rounds(scene, 2 * CONFIG.failure_detection.unreachable_s, C)
 
-        scene.machine.answered(Ask(B, GossipRequest("shop", ME.id), PROBE_S), GossipReply(), scene.now)
+        scene.machine.on_reply(Exchange(B, GossipRequest("shop", ME.id), PROBE_S), GossipReply(), scene.now)
 
         assert scene.machine.published(ME.id, GossipKeys.UNREACHED) == {}
 
@@ -257,7 +257,7 @@ class TestReachability:
         for _ in range(100):
             for member in (B, C, D):
                 scene.miss(member, Contact.REFUSED)
-                scene.machine.others_tried(member, [Contact.SILENT], scene.now)
+                scene.machine.on_indirect_probes(member, [Contact.SILENT], scene.now)
             steps += scene.wait(INTERVAL_S, B, C, D)
 
         assert blocked_in(steps) == []
@@ -268,9 +268,9 @@ class TestSlowness:
         scene = Scene(B, C)
 
         def timeout_s(after_s: float) -> float:
-            steps = [step for step in scene.tick(after_s) if isinstance(step, Ask)]
+            steps = [step for step in scene.tick(after_s) if isinstance(step, Exchange)]
             for ask in steps:
-                scene.machine.answered(ask, GossipReply(), scene.now)
+                scene.machine.on_reply(ask, GossipReply(), scene.now)
             (same,) = {ask.timeout_s for ask in steps}
             return same
 
@@ -301,18 +301,18 @@ class TestSlowness:
         scene = Scene(B, C, D, E)
         scene.miss(B)
 
-        scene.machine.others_tried(B, contacts, scene.now)
+        scene.machine.on_indirect_probes(B, contacts, scene.now)
 
         assert scene.machine.health.score == 1
 
     def test_helpers_are_asked_before_anybody_is_suspected(self):
         scene = Scene(B, C, D, E)
 
-        (asked,) = [step for step in scene.miss(B) if isinstance(step, AskOthers)]
+        (asked,) = [step for step in scene.miss(B) if isinstance(step, ProbeIndirectly)]
 
         assert {helper.id for helper in asked.helpers} == {C.id, D.id, E.id}
         assert scene.suspects is None
-        assert SuspicionChanged(B.id, True) not in scene.machine.others_tried(B, [Contact.ANSWERED], scene.now)
+        assert SuspicionChanged(B.id, True) not in scene.machine.on_indirect_probes(B, [Contact.ANSWERED], scene.now)
 
 
 class TestAnswers:
@@ -320,12 +320,12 @@ class TestAnswers:
         scene = Scene(B, C)
         scene.machine.block(B.id, "by hand", scene.now, 0.0)
 
-        reply, steps = scene.machine.asked(GossipRequest("shop", B.id), scene.now)
+        reply, steps = scene.machine.on_request(GossipRequest("shop", B.id), scene.now)
 
         assert reply == GossipReply(refused=f"{B.id} was blocked by {ME.id}: by hand", blocked=True)
         assert steps == []
-        ask = Ask(C, GossipRequest("shop", ME.id), PROBE_S)
-        assert scene.machine.answered(ask, reply, scene.now) == [BlockedByOthers(reply.refused)]
+        ask = Exchange(C, GossipRequest("shop", ME.id), PROBE_S)
+        assert scene.machine.on_reply(ask, reply, scene.now) == [BlockedByOthers(reply.refused)]
 
     def test_late_news_of_a_member_that_is_blocked_brings_it_back_for_nobody(self):
         scene = Scene(B, C)
@@ -341,7 +341,7 @@ class TestAnswers:
         scene = Scene(B, C)
 
         for number in range(2 * UNLISTED_MAX):
-            scene.hear(B, News(f"stranger.{number}", 0, (("key", StateEntry(1, "value")),)))
+            scene.hear(B, Delta(f"stranger.{number}", 0, (("key", StateEntry(1, "value")),)))
         scene.hear(B, said(C, 1, "key", "value"))
 
         assert len(scene.machine.state) <= UNLISTED_MAX + len(scene.machine.view) + 1
@@ -353,24 +353,24 @@ class TestAnswers:
             scene.hear(C, said(member, 1, GossipKeys.HEARTBEAT, MemberHeartbeat(member, MemberState.ACTIVE)))
         other = Membership("shop", B.id, CONFIG, draw=lambda below: 0, size_of=lambda value: 100)
         other.listed([ME], 0.0)
-        (ask,) = [step for step in other.tick(0.0, 0.0) if isinstance(step, Ask)]
+        (ask,) = [step for step in other.tick(0.0, 0.0) if isinstance(step, Exchange)]
 
-        reply, _ = scene.machine.asked(ask.request, scene.now)
-        other.answered(ask, reply, 0.0)
-        (again,) = [step for step in other.tick(INTERVAL_S, 0.0) if isinstance(step, Ask) and step.member == ME]
-        second, _ = scene.machine.asked(again.request, scene.now)
+        reply, _ = scene.machine.on_request(ask.request, scene.now)
+        other.on_reply(ask, reply, 0.0)
+        (again,) = [step for step in other.tick(INTERVAL_S, 0.0) if isinstance(step, Exchange) and step.member == ME]
+        second, _ = scene.machine.on_request(again.request, scene.now)
 
-        assert reply.news[0].owner == ME.id
-        assert {item.owner for item in reply.news} == {ME.id, C.id, D.id, E.id}
-        assert second.news == ()
+        assert reply.deltas[0].owner == ME.id
+        assert {item.owner for item in reply.deltas} == {ME.id, C.id, D.id, E.id}
+        assert second.deltas == ()
 
     def test_a_client_is_told_what_it_lacks_and_asked_for_nothing(self):
         scene = Scene(B, C)
 
         unknown_here = Digest(0, HASHES_END, (hash_of(D.id),), (7,))
-        reply = scene.machine.asked_by_client(GossipRequest("shop", "client.1", digest=unknown_here))
+        reply = scene.machine.on_client_request(GossipRequest("shop", "client.1", digest=unknown_here))
 
-        assert [item.owner for item in reply.news] == [ME.id]
+        assert [item.owner for item in reply.deltas] == [ME.id]
         assert reply.wanted == ()
 
     def test_a_question_that_could_not_be_asked_is_asked_in_the_next_round(self):
@@ -381,7 +381,7 @@ class TestAnswers:
             scene.tick()
         scene.machine._gossip._size_of = question
 
-        asked = [step.member for step in scene.tick() if isinstance(step, Ask)]
+        asked = [step.member for step in scene.tick() if isinstance(step, Exchange)]
 
         assert asked == [B]
 
@@ -389,20 +389,20 @@ class TestAnswers:
         scene = Scene(B)
 
         def request() -> GossipRequest:
-            (ask,) = [step for step in scene.tick() if isinstance(step, Ask)]
+            (ask,) = [step for step in scene.tick() if isinstance(step, Exchange)]
             self.ask = ask
             return ask.request
 
-        assert request().news
-        scene.machine.answered(self.ask, GossipReply(), scene.now)
-        assert [item.entries for item in request().news if item.entries] == []
-        scene.machine.failed(B, Contact.SILENT, scene.now)
-        assert [item.since for item in request().news if item.entries] == [0]
+        assert request().deltas
+        scene.machine.on_reply(self.ask, GossipReply(), scene.now)
+        assert [item.entries for item in request().deltas if item.entries] == []
+        scene.machine.on_no_reply(B, Contact.SILENT, scene.now)
+        assert [item.since for item in request().deltas if item.entries] == [0]
 
     def test_an_own_word_reaches_everybody_at_once_when_it_is_a_farewell(self):
         scene = Scene(B, C, D)
         leaving = replace(MemberHeartbeat(ME), state=MemberState.LEAVING)
-        scene.machine.pulse(leaving, scene.now)
+        scene.machine.publish_heartbeat(leaving, scene.now)
 
         told = scene.machine.announcements()
 
@@ -416,9 +416,9 @@ class TestUnreachable:
 
         for _ in range(2):
             scene.miss(B)
-            scene.machine.others_tried(B, [Contact.ANSWERED], scene.now)
+            scene.machine.on_indirect_probes(B, [Contact.ANSWERED], scene.now)
             seen.append(scene.machine.unreachable)
-        scene.machine.answered(Ask(B, GossipRequest("shop", ME.id), PROBE_S), GossipReply(), scene.now)
+        scene.machine.on_reply(Exchange(B, GossipRequest("shop", ME.id), PROBE_S), GossipReply(), scene.now)
 
         assert seen == [frozenset(), {B.id}], "others reach it, so it is not suspected"
         assert scene.machine.unreachable == frozenset()
@@ -494,6 +494,6 @@ def test_a_member_passes_on_the_entries_of_one_that_is_gone_only_if_it_has_heard
     scene.hear(B, said(C, 1, GossipKeys.HEARTBEAT, MemberHeartbeat(C, MemberState.LEFT)))
     scene.wait(10, B)
 
-    reply, _ = scene.machine.asked(GossipRequest("shop", D.id, (), Digest(0, HASHES_END, (), ())), scene.now)
+    reply, _ = scene.machine.on_request(GossipRequest("shop", D.id, (), Digest(0, HASHES_END, (), ())), scene.now)
 
-    assert (C.id in [news.owner for news in reply.news]) is has_heard_it
+    assert (C.id in [deltas.owner for deltas in reply.deltas]) is has_heard_it
