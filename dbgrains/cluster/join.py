@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any, Final
 from dbgrains.activation.catalog import serve_grain_names
 from dbgrains.activation.delivery import Activate
 from dbgrains.cluster.health import LoopStalled, Watchdog
-from dbgrains.cluster.phase import JoinPolicy, Phase
+from dbgrains.cluster.phase import MEMBER_PHASES, JoinPolicy, Phase
 from dbgrains.errors import (
     AlreadyStartedError,
     ClusterNotRunningError,
@@ -249,7 +249,7 @@ class JoinProcedure:
     def _stop_expecting(self) -> None:
         node = self._node
         others = {member.address for member in node.topology.members if member.id != node.member.id}
-        if (reason := self._check.stop_expecting(others)) is not None and node.phase.is_member:
+        if (reason := self._check.stop_expecting(others)) is not None and node.phase in MEMBER_PHASES:
             node.cluster._lifecycle.incompatible(reason)
         else:
             self._expecting = None

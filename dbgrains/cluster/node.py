@@ -28,7 +28,7 @@ from dbgrains.cluster.health import HardFence, Heartbeat, MemberNotice
 from dbgrains.cluster.join import JoinProcedure
 from dbgrains.cluster.lapsed_registration import LapsedRegistration
 from dbgrains.cluster.leave import LeaveProcedure
-from dbgrains.cluster.phase import JoinPolicy, Phase
+from dbgrains.cluster.phase import MEMBER_PHASES, JoinPolicy, Phase
 from dbgrains.cluster.service import Service
 from dbgrains.cluster.topology import TopologyListener
 from dbgrains.errors import ClusterNotRunningError, UnreachableError
@@ -68,6 +68,8 @@ class Node:
 
     def __init__(self, cluster: CoreCluster, former_ids: frozenset[str]) -> None:
         self.cluster = cluster
+        self.cluster_name = cluster.name
+        self.is_client = cluster.is_client
         system = self.system = cluster.system
         config = self.config = cluster.config
         self.remote = cluster.remote
@@ -129,7 +131,7 @@ class Node:
         await self.leaving.run()
 
     def lost(self, reason: str) -> None:
-        if self.phase.is_member:
+        if self.phase in MEMBER_PHASES:
             self.phase, self.lost_reason = Phase.LOST, reason
             self.gossiper.machine.retire()
             if self.dispatcher is not None:  # before the fence, so that the calls it rejects are held for the rejoin
@@ -200,14 +202,6 @@ class Node:
     # --- ClusterServices, which documents these members ---------------------------------------------------
 
     @property
-    def cluster_name(self) -> str:
-        return self.cluster.name
-
-    @property
-    def is_client(self) -> bool:
-        return self.cluster.is_client
-
-    @property
     def clock(self) -> Clock:
         return self.system.clock
 
@@ -244,7 +238,7 @@ class Node:
         if self.registration is None:
             self.registration = Gate(self.clock.boottime)
         self.registration.extend(boottime)
-        if self._lapsed_registration is None and self.cluster.provider is not None and self.phase.is_member:
+        if self._lapsed_registration is None and self.cluster.provider is not None and self.phase in MEMBER_PHASES:
             self._lapsed_registration = LapsedRegistration(self, self.cluster.provider, self.registration)
         if self._hard_fence is not None and self.phase is not Phase.LOST:
             self._hard_fence.renewed(0, boottime)
@@ -303,7 +297,7 @@ class Node:
         return [owned.entries[key].value for owned in self.gossiper.machine.state.values() if key in owned.entries]
 
     def choose_member(self, kind: str, identity: str, avoid: frozenset[str] = frozenset()) -> Member | None:
-        is_stopping = not self.phase.is_member
+        is_stopping = self.phase not in MEMBER_PHASES
         chosen = self._member_chooser.choose(kind, identity, self.member, avoid, elsewhere=is_stopping)
         if chosen is None and is_stopping and kind in self.kinds:
             return self.member  # the last member: its grains may call each other while they are deactivated

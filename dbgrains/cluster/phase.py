@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from enum import Enum, auto
+from typing import Final
 
 
 class Phase(Enum):
@@ -17,9 +18,8 @@ class Phase(Enum):
     LOST = auto()
     """Evicted by the other members, or its lease is gone."""
 
-    @property
-    def is_member(self) -> bool:
-        return self in (Phase.JOINING, Phase.JOINED)
+
+MEMBER_PHASES: Final = (Phase.JOINING, Phase.JOINED)
 
 
 class JoinPolicy(Enum):
