@@ -42,7 +42,7 @@ DEFAULT_TIMEOUT_S = 5.0
 
 
 def use_transport(name: str | None) -> None:
-    """Set the default transport of this process and its children. Raises ConfigError if it is unknown or missing."""
+    """Set the default transport of this process and its children. Raises ConfigError if it is unknown."""
     selected = select_transport(name, "--transport")
     if name is not None:
         os.environ[TRANSPORT_VARIABLE] = selected

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import os
+from importlib.util import find_spec
 from typing import Final
 
 from dbgrains.config import RemoteConfig
-from dbgrains.config.checks import check_installed
 from dbgrains.errors import ConfigError
+from dbgrains.logger import get_logger
 from dbgrains.remote.transport import Transport
 from dbgrains.remote.transport.health import Health
 from dbgrains.remote.transport.http2.transport import Http2Transport
@@ -15,14 +16,14 @@ from dbgrains.remote.transport.http2.transport import Http2Transport
 TRANSPORT_VARIABLE: Final = "DBGRAINS_TRANSPORT"
 """Environment variable that selects the transport if `RemoteConfig.transport` is None."""
 
+log = get_logger(__name__)
+
 
 def select_transport(name: str | None, source: str = "remote.transport") -> str:
-    """Return `name`, or the default for None. Raises ConfigError if that transport is unknown or not installed."""
+    """Return `name`, or the default for None. Raises ConfigError if that transport is unknown."""
     if name is None:
         name, source = os.environ.get(TRANSPORT_VARIABLE) or "native", TRANSPORT_VARIABLE
-    if name == "grpcio":
-        check_installed("The grpcio transport", "grpc", extra="grpc")
-    elif name != "native":
+    if name not in ("native", "grpcio"):
         raise ConfigError(f"{source}: got {name!r}; expected 'native' or 'grpcio'")
     return name
 
@@ -30,6 +31,9 @@ def select_transport(name: str | None, source: str = "remote.transport") -> str:
 def create_transport(config: RemoteConfig, health: Health) -> Transport:
     """Create the selected transport. grpcio is imported only if it is selected."""
     if select_transport(config.transport) == "native":
+        return Http2Transport(config, health)
+    if find_spec("grpc") is None:  # 0.2.0 accepts the setting without grpcio, and the transports are wire-compatible
+        log.warning("grpcio is not installed, using the built-in transport", remedy="pip install 'dbgrains[grpc]'")
         return Http2Transport(config, health)
     from dbgrains.remote.transport.grpcio.transport import GrpcTransport  # an optional dependency
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 
 import pytest
+from structlog.testing import capture_logs
 
 from dbgrains import Cluster, ConfigError, RemoteConfig
 from dbgrains.remote.transport.factory import create_transport
@@ -37,9 +38,11 @@ def test_an_unknown_transport_is_rejected_with_its_source(monkeypatch: pytest.Mo
         Cluster("shop", remote=RemoteConfig())
 
 
-def test_a_missing_grpcio_names_the_extra(monkeypatch: pytest.MonkeyPatch):
+def test_a_missing_grpcio_falls_back_to_the_built_in_transport(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setitem(sys.modules, "grpc", None)
 
-    Cluster("shop", remote=RemoteConfig(transport="native"))
-    with pytest.raises(ConfigError, match=r"pip install 'dbgrains\[grpc\]'"):
-        Cluster("shop", remote=RemoteConfig(transport="grpcio"))
+    with capture_logs() as logs:
+        transport = create_transport(RemoteConfig(transport="grpcio"), Health())
+
+    assert type(transport) is Http2Transport
+    assert [(line["log_level"], line["remedy"]) for line in logs] == [("warning", "pip install 'dbgrains[grpc]'")]
