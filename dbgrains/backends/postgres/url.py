@@ -140,7 +140,7 @@ def _keywords(text: str) -> list[tuple[str, str]]:
 def _translate_tls(parameters: dict[str, str]) -> None:
     """Express the TLS parameters as `sslmode` and `sslrootcert`, at least as strictly as they were given."""
     modes = {parameters.pop(key).lower() for key in ("sslmode", "ssl", "requiressl") if key in parameters}
-    modes = {_SSL_FLAGS.get(mode, mode) for mode in modes}
+    modes = {_SSL_FLAGS.get(mode, mode.replace("_", "-")) for mode in modes}
     if not modes <= set(SSL_MODES):
         raise StorageConfigError(f"sslmode (or ssl) must be one of {', '.join(SSL_MODES)}")
     mode = max(modes, key=SSL_MODES.index, default=None)

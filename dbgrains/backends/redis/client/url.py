@@ -272,7 +272,7 @@ def is_loopback(deployment: Deployment) -> bool:
 
 def split_url(url: str) -> tuple[str, str, str]:
     """Scheme, credentials with hosts, and the rest. Errors show nothing that may be part of a password."""
-    scheme, mark, after = url.partition("://")
+    scheme, mark, after = url.lstrip().partition("://")
     if not mark:
         raise ConfigError("redis url: got no ://; expected redis://host:6379/0")
     base, plus, topology = scheme.lower().partition("+")

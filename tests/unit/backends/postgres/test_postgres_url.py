@@ -94,3 +94,7 @@ def test_a_bad_connection_string_is_rejected_without_quoting_it(store: type, tex
         store(text)
 
     assert "s3cret" not in "".join(traceback.format_exception(caught.value))
+
+
+def test_sslmode_may_have_an_underscore_as_in_asyncpg():
+    assert parse_url("postgresql://db/shop?sslmode=verify_full").sslmode == "verify-full"

@@ -183,3 +183,7 @@ def test_a_password_may_be_a_function_that_knows_the_present_one():
     with pytest.raises(StorageAuthError, match=r"password of redis://:\*\*\*@h:6379/0 failed: StopIteration"):
         target.options()
     assert target.without_secrets("AUTH one-secret, AUTH other-secret") == "AUTH ***, AUTH ***", "and asks for none"
+
+
+def test_whitespace_around_a_pasted_url_is_ignored():
+    assert RedisTarget.parse(" rediss://db:6380/1\n") == RedisTarget.parse("rediss://db:6380/1")
