@@ -259,7 +259,7 @@ def test_a_certificate_out_of_its_time_is_refused_with_its_dates(tmp_path: Path,
     with pytest.raises(ConfigError, match=r"expired; it is valid from .* to .* GMT"):
         CertificateFiles(config)
     write(config, authority, "127.0.0.1", not_before=now + day)
-    with pytest.raises(ConfigError, match=r"not yet valid; it is valid from"):
+    with pytest.raises(ConfigError, match=r"not yet valid.*; it is valid from"):
         CertificateFiles(config)
 
 

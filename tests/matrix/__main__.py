@@ -33,6 +33,7 @@ SUITES = [
 ]
 SMOKE_SUITES = [
     DOCUMENTATION,
+    "tests/simulation/test_timeline.py",
     "tests/unit/test_introspection.py",
     "tests/unit/actor/test_can_wait.py",
     "tests/unit/actor/test_workers.py",

@@ -19,6 +19,7 @@ import heapq
 import itertools
 import weakref
 from asyncio import events as asyncio_events
+from asyncio.tasks import _enter_task, _leave_task
 from collections.abc import Callable, Coroutine
 from contextvars import Context
 from typing import Any, Final, TypeVar
@@ -262,6 +263,9 @@ class SimulatedProcess:
         """Do all that can be done at this instant. False when there is no end to that."""
         loop = self.loop
         around = asyncio_events._get_running_loop()  # of an async test, or another simulation
+        caller = asyncio.current_task(around) if around is not None else None
+        if caller is not None:  # since Python 3.14, a thread has one current task for all of its loops
+            _leave_task(caller.get_loop(), caller)
         asyncio_events._set_running_loop(loop)
         try:
             loop.run_round()
@@ -271,6 +275,8 @@ class SimulatedProcess:
                 rounds += 1
         finally:
             asyncio_events._set_running_loop(around)
+            if caller is not None:
+                _enter_task(caller.get_loop(), caller)
             self._look_at_timers()
         return not loop._ready
 
