@@ -1,13 +1,11 @@
-"""Loggers of the package: each module logs events with fields under its own name, a child of the logger `dbgrains`.
+"""Structured logging. Each module logs events with fields to its own child of the `dbgrains` logger.
 
-An event goes to the standard library's `logging`, where levels and handlers are the application's. Nothing is
-configured here, so a program without any logging configuration sees warnings and errors on standard error, as it does
-with other libraries. If the application has configured structlog, its processors get the event and the fields instead;
-a level that is set on `dbgrains` or below holds there too. structlog takes long to import, so that is left to the
-application.
+Events go to the standard `logging` module. dbgrains configures no handlers, so by default only warnings and errors
+appear, on standard error. If the application has configured structlog, events go to its processors instead, and levels
+set on `dbgrains` or its children still apply. structlog is slow to import, so dbgrains never imports it first.
 
-To log never fails: what the application's processors, filters and handlers raise must end no turn and no renewal. Such
-an event is logged once more, as plain ASCII, or else is written to standard error.
+Logging never raises, because a faulty handler must not abort a turn or a lease renewal. A failed event is retried with
+ASCII-only values, and then written to standard error.
 """
 
 from __future__ import annotations
@@ -31,10 +29,10 @@ class LogMethod(Protocol):
 
 
 class Logger:
-    """The logger of one module, perhaps with fields that all its events have.
+    """A module's logger, optionally with fields that are added to every event.
 
-    Each level is a property that looks up the function to call. So an event that is not wanted costs no more than that,
-    and the place of the call is found where structlog and `logging` look for it: in the caller's frame.
+    Each level is a property that returns the function to call. Disabled levels are therefore cheap, and the caller's
+    frame stays where structlog and `logging` look for the source location.
     """
 
     __slots__ = ("_fields", "_standard")
@@ -49,22 +47,22 @@ class Logger:
 
     @property
     def debug(self) -> LogMethod:
-        """Log what helps to find a fault of dbgrains itself."""
+        """Log details for debugging dbgrains itself."""
         return self._method(logging.DEBUG)
 
     @property
     def info(self) -> LogMethod:
-        """Log what happens while all is well."""
+        """Log a normal event."""
         return self._method(logging.INFO)
 
     @property
     def warning(self) -> LogMethod:
-        """Log trouble that passes by itself, or that the application should know of."""
+        """Log a transient problem, or one that the application should know about."""
         return self._method(logging.WARNING)
 
     @property
     def error(self) -> LogMethod:
-        """Log trouble that needs an engineer."""
+        """Log a problem that needs an engineer's attention."""
         return self._method(logging.ERROR)
 
     def _method(self, level: int) -> LogMethod:
@@ -77,12 +75,12 @@ class Logger:
         return partial(_log_safely, lambda: getattr(self._structured(), _METHODS[level]))
 
     def _write(self, level: int, event: str, /, **fields: object) -> None:
-        """Pass an event on to `logging`. The text is put together when a handler wants it."""
+        """Pass an event to `logging`, which formats the message only if a handler needs it."""
         fields = {**self._fields, **fields}
         if not fields:
             self._standard.log(level, event, stacklevel=3)
             return
-        # A traceback has lines of its own, below those of the event.
+        # Put the traceback last, on its own lines.
         parts = [f"\n%({name})s" if name == "stack" else f" {name}=%({name})r" for name in fields]
         text = event + "".join(sorted(parts, key=lambda part: part[0] == "\n"))
         self._standard.log(level, text, fields, extra={"dbgrains": {"event": event, **fields}}, stacklevel=3)
@@ -90,15 +88,15 @@ class Logger:
     def _structured(self) -> BindableLogger:
         import structlog
 
-        # Only this factory takes a name for certain. Without one it would look for the module that asks: this one.
+        # Only this factory is known to accept a name. Without one, it would name the logger after this module.
         by_name = isinstance(structlog.get_config()["logger_factory"], structlog.stdlib.LoggerFactory)
         found: BindableLogger = structlog.get_logger(*([self._standard.name] if by_name else []), **self._fields)
         return found.bind()
 
     def _level_set(self) -> int:
-        """The level that is set on this logger or on one above it, up to `dbgrains`.
+        """The level set on this logger or its nearest ancestor, up to `dbgrains`.
 
-        The root's level is left out: it is WARNING unless set, and structlog has levels of its own.
+        The root logger is ignored, because it defaults to WARNING and structlog has its own level filter.
         """
         logger: logging.Logger | None = self._standard
         while logger is not None and logger.parent is not None:
@@ -125,7 +123,7 @@ def _log(find: Callable[[], LogMethod], event: str, /, **fields: object) -> None
     """Log an event by the method that `find` returns."""
     try:
         find()(event, **fields)
-    except Exception as error:  # noqa: BLE001  see the module's text
+    except Exception as error:  # noqa: BLE001  logging must never raise
         plain = {name: ascii(value) for name, value in fields.items()}
         try:
             find()(event, **plain, not_logged=type(error).__name__)
@@ -135,7 +133,7 @@ def _log(find: Callable[[], LogMethod], event: str, /, **fields: object) -> None
 
 
 _log_safely: Final = FunctionType(_log.__code__, {**globals(), "__name__": "structlog.dbgrains"})
-"""`_log` as a function of structlog: that takes the first frame outside of itself for the place of the call."""
+"""`_log` disguised as a structlog function, because structlog reports the first frame outside itself as the caller."""
 
 
 def _discard(event: str, /, **fields: object) -> None:

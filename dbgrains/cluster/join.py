@@ -228,7 +228,7 @@ class JoinProcedure:
     def _endpoint_refused(self, event: EndpointRefused) -> None:
         node, peer = self._node, event.peer
         if event.code is RefusalCode.SETTINGS and peer is not None and peer.is_member:
-            self._check.met_misfit(peer.address, peer.member_id, event.reason, node.clock.now())
+            self._check.met_misfit(peer.address, event.reason)
         if peer is None or event.about != node.member.id:
             return  # the other process is at fault
         if event.code is RefusalCode.BLOCKED and not peer.is_client:

@@ -1,15 +1,14 @@
-"""Settings: each with its default, its unit (last in the name) and the reason for it.
+"""Settings, as frozen dataclasses with one file per subject. Start with `cluster`, which refers to most of the others.
 
-Settings are plain values in frozen dataclasses, one file per subject; `cluster` holds the settings of a member and
-refers to most others. They are checked when they are built, so nothing starts with a combination that can't work. Class
-methods give profiles for typical situations: `ClusterConfig.for_lan` (the defaults), `for_wan` and `for_tests`, and
-those of `LeaseConfig`.
+Each name ends in its unit. Settings are validated on construction, so an invalid combination fails before anything
+starts. Class methods provide profiles, such as `ClusterConfig.for_wan` and `LeaseConfig.failover`.
 
-To add a setting: a field with a docstring, a check in `__post_init__`, and its test in `tests/unit/config`. Then
-`python -m tests.architecture.configuration_page` writes docs/configuration.md. Limits also stand in docs/limits.md.
+To add a setting, add a field with a docstring, a check in `__post_init__` and a test in `tests/unit/config`. Then
+regenerate docs/configuration.md with `python -m tests.architecture.configuration_page`. List limits in docs/limits.md.
 
-If all members need the same value, the handshake must compare it: add a setting of the lease to `LeaseConfig.describe`,
-one of a lookup to its `settings`. Name it there only if it is not the default: members of 0.1.0 compare the whole text.
+If all members must use the same value, the handshake has to compare it: add a lease setting to `LeaseConfig.describe`,
+and a lookup setting to the lookup's `settings`. Include it only if it differs from the default, because members of
+earlier releases compare the whole string.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""AccessPolicy: who may do what in a cluster, by the names in the certificates of the callers.
+"""The access policy: the permissions of members and callers, by the names in their TLS certificates.
 
-`AccessPolicy.refusal` decides, without I/O. Code that serves callers asks `Cluster.access` instead, which also writes
-refusals to the log and does nothing without a policy.
+`AccessPolicy.refusal` makes the decision, without I/O. Code that serves callers should use `Cluster.access` instead,
+which also logs denials, and allows everything if there is no policy.
 """
 
 from __future__ import annotations
@@ -17,34 +17,33 @@ from dbgrains.config.checks import check_flag, check_list, check_text, described
 from dbgrains.errors import ConfigError
 
 EVERY_KIND: Final = "*"
-"""Stands for all kinds in `AccessPolicy.callers`, and for actors that are no grains."""
+"""In `AccessPolicy.callers`, matches all kinds, and actors other than grains."""
 
 NAMES_SHOWN: Final = 5
-"""Names of one caller that an error shows. A certificate may have hundreds."""
+"""Limit on the names of a caller in an error message. A certificate can have hundreds."""
 
 Names: TypeAlias = str | Iterable[str] | None
-"""The names of one caller. A certificate may have several; each gives its rights. None: a caller without a name."""
+"""The names in a caller's certificate, or None for an anonymous caller. The permissions of all names are combined."""
 
 
 class Action(Enum):
-    """Action: what a caller wants to do."""
+    """An operation that `AccessPolicy` can permit."""
 
     JOIN = "join"
-    """Be a member: host grains, and do all that members do."""
+    """Join the cluster as a member. This implies all other permissions."""
 
     CALL = "call"
     """Call the grains of a kind."""
 
     LOOK = "look"
-    """See members and grains: where they are, what they do, and what waits."""
+    """Inspect members and grains: their location, activity and queues."""
 
     OPERATE = "operate"
-    """Change what runs: make a member leave, end an activation, run a failed reminder again. Also to read the states of
-    grains."""
+    """Drain a member, deactivate a grain, retry a failed reminder, or read grain state."""
 
 
 class Right(NamedTuple):
-    """Right: an action, and what it is for."""
+    """A permission: an action and its target."""
 
     action: Action
     what: str = ""
@@ -54,24 +53,26 @@ class Right(NamedTuple):
 @names_its_settings
 @dataclass(frozen=True, kw_only=True)
 class AccessPolicy:
-    """Rights of members and callers, by the names in their certificates: DNS names, addresses, e-mail addresses and
-    URIs such as `spiffe://shop/web`. `*` in a name or kind stands for any text."""
+    """The permissions of members and callers, by the names in their certificates. Names are DNS names, IP addresses,
+    email addresses, and URIs such as `spiffe://shop/web`. `*` in a name or kind is a wildcard.
+    """
 
     members: Sequence[str] = ()
-    """Names that may be members. A member may do everything: it runs grains, which call others."""
+    """Names that may join as members. Members have all permissions, because their grains call other grains."""
 
     callers: Mapping[str, Sequence[str]] = field(default_factory=dict)
-    """Kinds that a name may call: `{"web.shop": ["cart", "order"]}`. Topics are of kind `dbgrains.topic`. With "*" it
-    may call all kinds, and send messages to other actors."""
+    """The kinds that each name may call: `{"web.shop": ["cart", "order"]}`. Topics have the kind `dbgrains.topic`. The
+    kind "*" allows calling all kinds, and sending messages to other actors.
+    """
 
     viewers: Sequence[str] = ()
-    """Names that may look at members and grains."""
+    """Names that may inspect members and grains."""
 
     operators: Sequence[str] = ()
-    """Names that may also read the states of grains, and change what runs: make a member leave, end an activation."""
+    """Names that may inspect members and grains, read grain state, drain members and deactivate grains."""
 
     enforced: bool = True
-    """False: nothing is refused, and the log names what would be. For the first days of a policy."""
+    """If False, violations are logged but allowed. Use this to try out a new policy."""
 
     def __post_init__(self) -> None:
         for setting in ("members", "viewers", "operators"):
@@ -87,7 +88,7 @@ class AccessPolicy:
         check_flag("access.enforced", self.enforced)
 
     def allows(self, who: Names, action: Action, what: str = "") -> bool:
-        """True if a caller with these names may do it. `what` is the kind for `Action.CALL`."""
+        """True if a caller with these names may perform `action`. `what` is the kind for `Action.CALL`."""
         names = listed(who)
         if _any_matches(self.members, names):
             return True
@@ -102,14 +103,14 @@ class AccessPolicy:
                 return _any_matches(self.operators, names)
 
     def knows(self, who: Names) -> bool:
-        """True if a caller with these names may do anything at all."""
+        """True if a caller with these names has any permission."""
         names = listed(who)
         return bool(self._kinds_of(names)) or self.allows(names, Action.LOOK)
 
     def refusal(self, who: Names, action: Action, what: str = "") -> str | None:
-        """The reason why a caller with these names may not do it, and what it lacks; None if it may.
+        """Return a message that names the missing permission, or None if the caller may perform `action`.
 
-        `what` is the kind for `Action.CALL`. For other actions it only tells the reader what was asked.
+        `what` is the kind for `Action.CALL`. For other actions, it only describes the request in the message.
         """
         names = listed(who)
         if self.allows(names, action, what):
@@ -120,7 +121,7 @@ class AccessPolicy:
                 return f"{caller} may not be a member: AccessPolicy.members has none of its names"
             case Action.CALL:
                 own = ", ".join(map(repr, self._kinds_of(names))) or "none"
-                wanted = "actors that are no grains" if what == EVERY_KIND else f"kind {what!r:.200}"
+                wanted = "actors other than grains" if what == EVERY_KIND else f"kind {what!r:.200}"
                 return f"{caller} may not call {wanted}, only: {own}. AccessPolicy.callers must give it {what!r:.200}"
             case Action.LOOK:
                 return f"{caller} may not look{_at(what)}: AccessPolicy.viewers and .operators have none of its names"
@@ -133,14 +134,14 @@ class AccessPolicy:
 
 
 def listed(who: Names) -> tuple[str, ...]:
-    """The names of a caller, also if it is given one alone, or None for a caller without a name."""
+    """Normalize a caller's names to a tuple."""
     if who is None or isinstance(who, str):
         return (who,) if who else ()
     return tuple(check_text("a name of the caller", name) for name in check_list("names of the caller", who, "'ada'"))
 
 
 def name_of(who: Names) -> str:
-    """The names of a caller for a text."""
+    """Format a caller's names for a message."""
     names = listed(who)
     if not names:
         return "a caller without a name"

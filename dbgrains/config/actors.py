@@ -17,30 +17,28 @@ from dbgrains.config.checks import (
 @names_its_settings
 @dataclass(frozen=True, kw_only=True)
 class ActorSystemConfig:
-    """Settings of one process's actors."""
+    """Settings of the actor system in one process."""
 
     throughput: int = 300
-    """Messages that one actor may handle before other actors may run."""
+    """The number of messages that an actor may process before it yields to other actors."""
 
     request_timeout_s: float = 5.0
-    """Deadline of a request to an actor that names none."""
+    """The default timeout for a request to an actor."""
 
     seed: int | None = None
-    """Seed of the system's only random generator; None draws one (logged at start)."""
+    """The seed of the system's random number generator. None generates a seed and logs it at startup."""
 
     dead_letter_log_interval_s: float = 1.0
-    """Length of one interval for `dead_letter_log_count_max`. A storm of dead letters must not become a storm of log
-    lines."""
+    """The interval to which `dead_letter_log_count_max` applies."""
 
     dead_letter_log_count_max: int = 3
-    """Dead letters logged per interval; the rest are only counted."""
+    """The number of dead letters logged per interval. The rest are only counted, so that they cannot flood the log."""
 
     stop_timeout_s: float = 10.0
-    """Budget of `ActorSystem.shutdown`: actors that have not stopped by then are cancelled. So is each callback of
-    `on_shutdown` that takes longer."""
+    """The timeout for `ActorSystem.shutdown`. Actors and `on_shutdown` callbacks that take longer are cancelled."""
 
     diagnostics: Callable[[object], str] | None = None
-    """Renders a message for an error text or a log; None shows its type only, because messages hold secrets."""
+    """Formats a message for errors and logs. None shows only the type, because messages may contain secrets."""
 
     def __post_init__(self) -> None:
         check_count("throughput", self.throughput)

@@ -1,4 +1,4 @@
-"""Checks for settings, with errors that name the setting, its value and the rule."""
+"""Validators for settings. Their errors name the setting, its value and the expected values."""
 
 from __future__ import annotations
 
@@ -19,10 +19,9 @@ T = TypeVar("T")
 
 
 def names_its_settings(cls: type[T]) -> type[T]:
-    """Class decorator for settings: an unknown setting raises a ConfigError that suggests the name that was probably
-    meant.
+    """Class decorator that makes an unknown setting raise a ConfigError with a "did you mean" hint.
 
-    Units are part of the names, and are forgotten most often.
+    The most common mistake is to omit the unit suffix.
     """
     names = [field.name for field in fields(cls)]  # type: ignore[arg-type]
     build: Callable[..., None] = cls.__init__
@@ -41,8 +40,7 @@ def names_its_settings(cls: type[T]) -> type[T]:
 
 
 def check_positive(name: str, value: object, *, maximum: float = math.inf) -> float:
-    """Return `value` as a float if it is a number > 0 and <= `maximum`; raise a ConfigError that names the rule
-    otherwise."""
+    """Return `value` as a float if it is a number > 0 and <= `maximum`. Raise ConfigError otherwise."""
     if isinstance(value, bool) or not isinstance(value, int | float):
         raise ConfigError(f"{name}: got {value!r} ({type(value).__name__}); expected a number > 0")
     if not 0 < value <= maximum:  # false for nan as well
@@ -60,47 +58,48 @@ def check_count(name: str, value: object, *, minimum: int = 1, maximum: float = 
 
 
 def check_order(shorter: str, least_s: float, longer: str, most_s: float) -> None:
-    """Raise ConfigError unless pauses can grow from the one setting to the other."""
+    """Raise ConfigError if an initial backoff exceeds its limit."""
     if least_s > most_s:
-        raise ConfigError(f"{shorter}: got {least_s:g}; expected at most {most_s:g}, to which pauses grow ({longer})")
+        raise ConfigError(f"{shorter}: got {least_s:g}; expected at most {most_s:g}, the backoff limit ({longer})")
 
 
 def check_flag(name: str, value: object) -> None:
-    """Raise ConfigError for None, which would count as False, and for text and other objects, which would all count as
-    True: `"false"` does."""
+    """Raise ConfigError for a non-boolean value. The string `"false"`, for example, would be true."""
     if not isinstance(value, int):
         raise ConfigError(f"{name}: got {described(value)}; expected True or False")
 
 
 def check_part(name: str, part: object, method: str, example: str) -> None:
-    """Raise ConfigError unless `part` is an object with that method: a class or a URL would only fail much later."""
+    """Raise ConfigError unless `part` is an instance with this method. A class or a URL would otherwise fail much
+    later.
+    """
     if isinstance(part, type) or not callable(getattr(part, method, None)):
         raise ConfigError(f"{name}: got {described(part)}; expected an object such as {example}")
 
 
 def check_function(name: str, value: object, takes: str, *, may_wait: bool = True) -> None:
-    """Raise ConfigError unless `value` can be called. `takes` names its arguments and perhaps its result.
+    """Raise ConfigError unless `value` is callable. `takes` describes the expected signature.
 
-    With `may_wait=False` an `async def` is refused as well: the result is needed at once, so it would never run.
+    With `may_wait=False`, an `async def` is rejected too, because it would never be awaited.
     """
     if not callable(value):
         raise ConfigError(f"{name}: got {described(value)}; expected a function that takes {takes}")
-    behind = getattr(type(value), "__call__", None)  # noqa: B004 - the function itself is wanted
-    if not may_wait and (inspect.iscoroutinefunction(value) or inspect.iscoroutinefunction(behind)):
+    call_method = getattr(type(value), "__call__", None)  # noqa: B004 - the function itself is wanted
+    if not may_wait and (inspect.iscoroutinefunction(value) or inspect.iscoroutinefunction(call_method)):
         raise ConfigError(
-            f"{name}: got {value!r:.80}, an `async def`; write a `def`, because its result is needed at once"
+            f"{name}: got {value!r:.80}, an `async def`; write a `def`, because its result is not awaited"
         )
 
 
 def check_list(name: str, values: object, example: str) -> Iterable[Any]:
-    """Return `values` if they can be iterated over; raise ConfigError for a single one, and for text."""
+    """Return `values` if it is iterable. Raise ConfigError for a single value, including a string."""
     if isinstance(values, str | bytes | type) or not isinstance(values, Iterable):
         raise ConfigError(f"{name}: got {described(values)}; expected a list of them, such as {name}=[{example}]")
     return values
 
 
 def check_settings(name: str, value: object, cls: type[T]) -> T:
-    """Return `value` if it is a `cls`. Otherwise raise a ConfigError that says how to write what was probably meant."""
+    """Return `value` if it is a `cls`. Otherwise raise a ConfigError that suggests the correct form."""
     if isinstance(value, cls):
         return value
     example = f"{cls.__name__}(...)"
@@ -113,7 +112,7 @@ def check_settings(name: str, value: object, cls: type[T]) -> T:
 
 
 def described(value: object) -> str:
-    """`value` for an error text: classes and functions by their names, everything else shortened."""
+    """Format `value` for an error message: classes and functions by name, anything else as a truncated repr."""
     if isinstance(value, type):
         return f"the class {value.__qualname__}"
     if inspect.isroutine(value):
@@ -122,7 +121,7 @@ def described(value: object) -> str:
 
 
 def check_text(name: str, value: object) -> str:
-    """Return `value` if it is text that can be encoded; raise ConfigError otherwise."""
+    """Return `value` if it is a string of valid Unicode. Raise ConfigError otherwise."""
     if not isinstance(value, str):
         raise ConfigError(f"{name}: got {value!r:.80} ({type(value).__name__}); expected text")
     try:
@@ -135,8 +134,6 @@ def check_text(name: str, value: object) -> str:
 
 
 def check_installed(user: str, module: str, *, extra: str) -> None:
-    """Raise ConfigError with the command that helps when the optional dependency `module` is missing. Imports
-    nothing.
-    """
+    """Raise ConfigError with the install command if the optional dependency `module` is missing. Imports nothing."""
     if find_spec(module) is None:
         raise ConfigError(f"{user} needs {module}, which is not installed: pip install 'dbgrains[{extra}]'")

@@ -1,4 +1,4 @@
-"""Settings of one member of a cluster: limits, deadlines, and profiles that set everything."""
+"""The settings of one member or client: limits, timeouts and profiles."""
 
 from __future__ import annotations
 
@@ -32,14 +32,16 @@ _NODE_NAME: Final = re.compile(r"[A-Za-z0-9_-]{1,63}")
 @names_its_settings
 @dataclass(frozen=True, kw_only=True)
 class WaitingLineConfig:
-    """Calls that found a queue full and wait for room, each until its own deadline. These bounds hold for all of them
-    in one process; calls beyond them fail at once with OverloadedError."""
+    """Limits of the wait queue. A call that finds a mailbox or send queue full waits there until its deadline
+    (backpressure). The limits apply to all waiting calls in a process. Further calls fail immediately with
+    OverloadedError.
+    """
 
     count_max: int = 1_000_000
-    """Calls that may wait. Each takes about 1 KB, most of it at its caller."""
+    """The maximum number of waiting calls. Each takes about 1 KB, mostly in the caller's process."""
 
     bytes_max: int = 2 * 1024 * 1024 * 1024
-    """Bytes of their encoded arguments. Lower it where the process may have less memory than that."""
+    """The maximum total size of the waiting calls' serialized arguments. Lower it if the process has less memory."""
 
     def __post_init__(self) -> None:
         for name in ("count_max", "bytes_max"):
@@ -49,117 +51,129 @@ class WaitingLineConfig:
 @names_its_settings
 @dataclass(frozen=True, kw_only=True)
 class ClusterConfig:
-    """Plain values that steer a cluster. `Cluster(...)` takes everything that is not a plain value."""
+    """The settings of a member or client. Components such as the provider and lookup are arguments of `Cluster`."""
 
     request_timeout_s: float = 10.0
-    """Deadline of a request that names none. Above the lease's `ttl_s` it hides fail-overs from callers, and above its
-    `quarantine_s` the first call to a new Redis as well."""
+    """The default timeout for a grain call. Keep it above the lease's `ttl_s`, so that calls survive a failover, and
+    above its `quarantine_s`, so that the first call against an empty Redis succeeds.
+    """
 
     activation_timeout_s: float = 10.0
-    """Longest time for `on_started`; then the activation fails. Loading its states does not count while a caller waits.
-    A grain that needs longer than this to stop is cancelled."""
+    """The timeout for `on_started`, after which the activation fails. Time spent loading state is excluded while a
+    caller is waiting. A grain that takes longer than this to deactivate is cancelled.
+    """
 
     pid_cache_max: int = 100_000
-    """Remembered places of activations on other members; the least recently used goes first."""
+    """The capacity of the location cache for grains on other members. The least recently used entry is evicted."""
 
     pid_cache_ttl_s: float = 300.0
-    """A remembered place that is not used for this long is forgotten."""
+    """A cached location is evicted after this long without use."""
 
     waiting_line: WaitingLineConfig | None = field(default_factory=WaitingLineConfig)
-    """Calls that find a queue full wait for room, in order, until their deadlines. None: they fail at once with
-    OverloadedError, for programs that would rather drop load than be late."""
+    """The wait queue, in which calls to a full mailbox wait in order until their deadlines. With None, they fail
+    immediately with OverloadedError, which sheds load instead of adding latency.
+    """
 
     mailbox_count_max: int = 1_000
-    """Messages in the mailbox of one grain. Further calls stand in the waiting line."""
+    """The capacity of a grain's mailbox. Further calls enter the wait queue (`waiting_line`)."""
 
     activations_max: int = 1_000_000
-    """Activations of one member over all kinds. Calls that need another one are tried again until their deadlines."""
+    """The maximum number of activations on one member, across all kinds. Calls that need a new activation are retried
+    until their deadlines.
+    """
 
     parked_requests_max: int = 10_000
-    """Without a `waiting_line`: requests that may wait for their grain; more are refused with OverloadedError. Counted
-    separately: those for activations of one kind that start on this member, those whose grains are looked for, and
-    those that wait until this process has joined again. With a `waiting_line` its bounds hold for them."""
+    """Applies only if `waiting_line` is None: the maximum number of requests that wait for a grain to become available.
+    Further requests fail with OverloadedError. The limit applies separately to requests waiting for local activations
+    of one kind, for a location lookup, and for this process to rejoin.
+    """
 
     retry_min_s: float = 0.02
-    """First pause between attempts to send a request that certainly did not start; jittered."""
+    """The initial backoff, with jitter, before retrying a call that is known not to have started."""
 
     retry_max_s: float = 1.0
-    """Longest pause between attempts; the pauses double up to it. A caller may notice this much later that the grain
-    can start again."""
+    """The limit of the exponential retry backoff. After an outage, a call may be delayed by this much more."""
 
     idempotency_count_max: int = 1_024
-    """Remembered replies per activation, for callers that pass an idempotency key."""
+    """The number of replies that each activation caches for calls with an idempotency key."""
 
     idempotency_ttl_s: float = 60.0
-    """Time for which a reply is remembered; above the longest deadline of such callers."""
+    """The time that a reply is cached for its idempotency key. Keep it above the longest timeout of such calls."""
 
     shutdown_timeout_s: float = 15.0
-    """Budget of `Cluster.shutdown`: turns still running after it are cancelled. A day at most."""
+    """The timeout for a graceful `Cluster.shutdown`. Turns that are still running are cancelled. At most one day."""
 
     rejoin: bool = True
-    """True: a member that the cluster has removed joins again as a new incarnation. False: it stops."""
+    """If True, a member that was evicted from the cluster rejoins with a new id. If False, it stops."""
 
     rejoin_pause_s: float = 1.0
-    """Pause before a lost member joins again; doubles with each loss within `rejoin_window_s`, up to 30 s, jittered. A
-    member that others can't reach takes over grains each time it returns, and loses them again."""
+    """The backoff before an evicted member rejoins. It doubles with each eviction within `rejoin_window_s`, up to 30 s,
+    with jitter. Otherwise an unreachable member would repeatedly take over grains and lose them.
+    """
 
     rejoins_max: int = 5
-    """A member joins again at most this often within `rejoin_window_s`. After the next loss it stops, so that its
-    operator can decide."""
+    """The maximum number of rejoins within `rejoin_window_s`. After the next eviction, the member stops."""
 
     rejoin_window_s: float = 600.0
-    """Time for which a loss counts: older losses do not count towards `rejoins_max`."""
+    """The sliding window in which evictions count toward `rejoins_max`."""
 
     rejoin_attempts_max: int = 20
-    """Failed attempts to join again before the member stops; the pauses between them double up to 5 s, jittered. Those
-    that fail because of the database don't count: the member waits for it."""
+    """The number of failed attempts to rejoin after which the member stops. The backoff doubles up to 5 s, with jitter.
+    Failures caused by an unavailable database are not counted.
+    """
 
     can_spawn_timeout_s: float = 5.0
-    """Longest time for `can_spawn`; then the activation fails. Each first call to a grain waits for it."""
+    """The timeout for a kind's `can_spawn`, after which the activation fails. Each first call to a grain waits for it.
+    """
 
     node_name: str | None = None
-    """First half of the member id, for humans. None: the host's name."""
+    """The human-readable prefix of the member id. None uses the host name."""
 
     access: AccessPolicy | None = None
-    """Rights to be a member, to call kinds and to operate, by the names in certificates; needs mutual TLS. None: each
-    process with a certificate of `TlsConfig.ca_path` may do everything."""
+    """Permissions to join, call kinds and operate, by certificate name. Requires mutual TLS. With None, every process
+    with a certificate signed by `TlsConfig.ca_path` has all permissions.
+    """
 
     operator_drain: bool = True
-    """True if `dbgrains drain` may make this member leave. Without an `access` policy any process that passes the
-    handshake can ask; with TLS those are the ones that hold a certificate."""
+    """Allow `dbgrains drain` to shut down this member. Without an `access` policy, any process that passes the
+    handshake can do so. With TLS, that requires a valid certificate.
+    """
 
     operator_states: bool = True
-    """True if operators may read the states of grains on this member, by `dbgrains dashboard --states` and
-    `dbgrains why --state`. With an `access` policy they need the right to operate."""
+    """Allow operators to read grain state on this member, with `dbgrains dashboard --states` and `dbgrains why
+    --state`. With an `access` policy, they must be listed in `operators`.
+    """
 
     balance_per_s: float = 50.0
-    """Idle grains that this member hands over per second while another one has clearly fewer of their kind, as after a
-    member has joined. 0: it keeps them."""
+    """The rebalancing rate: idle grains migrated per second to members with clearly fewer of their kind, for example
+    after a member joins. 0 disables rebalancing from this member.
+    """
 
     labels: Mapping[str, str] = field(default_factory=dict)
-    """Text about this member, such as its zone, that the placement strategies of other members read; `weight` is its
-    share of grains."""
+    """Metadata for placement strategies, such as this member's zone. `weight` sets its relative number of grains."""
 
     lease: LeaseConfig = field(default_factory=LeaseConfig)
-    """Times of the database lookup's leases; equal on all members."""
+    """Lease timing for the database lookup. It must be the same on all members."""
 
     hard_fence: Literal["off", "kill"] | None = None
-    """"kill": the kernel ends the process if its event loop has not suspended its grains shortly before their lease
-    ends. With the partition and the consistent-hash lookup the registration of the member counts as the lease. This
-    uses SIGALRM. None: off; but `dbgrains.run` chooses "kill" when a kind is strict."""
+    """With "kill", the kernel kills the process (by SIGALRM) if its event loop has not suspended its grains shortly
+    before their lease expires. For the partition and consistent-hash lookups, the member's registration is the lease.
+    None means "off", except that `dbgrains.run` chooses "kill" if any kind is strict.
+    """
 
     process_lock_folder: str | None = None
-    """A folder that no other host shares, such as /run/dbgrains. Member processes keep locks there, so that other
-    members of this host can take over the grains of a killed member at once. None: after its lease."""
+    """A host-local directory, such as /run/dbgrains, in which members hold lock files. Other members on the host can
+    then take over a killed member's grains immediately. With None, they wait for its lease to expire.
+    """
 
     gossip: GossipConfig = field(default_factory=GossipConfig)
-    """Gossip: how members exchange what they know."""
+    """The gossip protocol, by which members exchange heartbeats and state."""
 
     failure_detection: FailureDetectionConfig = field(default_factory=FailureDetectionConfig)
-    """Rules for when a silent member is suspected, and when it is blocked."""
+    """Timeouts and votes for suspecting a silent member and declaring it dead."""
 
     activation_budget: ActivationBudgetConfig | None = field(default_factory=ActivationBudgetConfig)
-    """Rate at which the grains of a lost member are started elsewhere; None: as fast as they are called."""
+    """The rate limit for reactivating a crashed member's grains. None disables it."""
 
     def __post_init__(self) -> None:
         check_positive("request_timeout_s", self.request_timeout_s, maximum=REQUEST_TIMEOUT_S_MAX)
@@ -200,13 +214,15 @@ class ClusterConfig:
 
     @classmethod
     def for_lan(cls) -> ClusterConfig:
-        """The defaults: members in one data centre. A killed member is blocked within 3 s, a frozen one within 6 s in
-        clusters of up to 256."""
+        """The defaults, for members in one data center.
+
+        In clusters of up to 256 members, a killed member is declared dead within 3 s, and a frozen one within 6 s.
+        """
         return cls()
 
     @classmethod
     def for_wan(cls) -> ClusterConfig:
-        """Members in several places: slower rounds, and more patience with silence."""
+        """For members in several regions: slower gossip and longer failure-detection timeouts."""
         return cls(
             request_timeout_s=15.0,
             gossip=GossipConfig(interval_s=0.5, heartbeat_interval_s=2.0),
@@ -223,7 +239,7 @@ class ClusterConfig:
 
     @classmethod
     def for_tests(cls) -> ClusterConfig:
-        """Short leases and deadlines, so that a test of a fail-over takes two seconds."""
+        """Short leases and timeouts, so that a failover in a test takes about two seconds."""
         return cls(
             request_timeout_s=5.0,
             shutdown_timeout_s=5.0,

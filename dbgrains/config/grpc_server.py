@@ -1,4 +1,4 @@
-"""Settings of the gRPC server for programs that are not part of the cluster."""
+"""Settings of the gRPC server for clients outside the cluster."""
 
 from __future__ import annotations
 
@@ -11,33 +11,33 @@ from dbgrains.config.remote import TlsConfig, check_host, check_port
 @names_its_settings
 @dataclass(frozen=True, kw_only=True)
 class GrpcServerConfig:
-    """The port at which a `GrpcServer` serves grains as ordinary gRPC services."""
+    """Settings of a `GrpcServer`, which exposes grains as ordinary gRPC services."""
 
     host: str = "127.0.0.1"
-    """Address to listen on. Loopback by default: anything else needs `tls`, or `insecure=True`."""
+    """The address to listen on. Any address other than loopback requires `tls` or `insecure=True`."""
 
     port: int = 50051
-    """The port that gRPC's own examples use. 0 takes a free one."""
+    """The port to listen on. 0 picks a free port."""
 
     tls: TlsConfig | None = None
-    """None: plain text. With `require_peer_certificate`, its default, callers need a certificate of `ca_path`."""
+    """TLS settings, or None for plaintext. By default, clients need a certificate signed by `ca_path`."""
 
     insecure: bool = False
-    """Permit plain text on an address that is not loopback. Logged at start."""
+    """Allow plaintext on a non-loopback address. This is logged at startup."""
 
     message_bytes_max: int = 4 * 1024 * 1024
-    """Largest request, as in other gRPC servers. Larger ones fail with RESOURCE_EXHAUSTED."""
+    """The maximum request size. Larger requests fail with RESOURCE_EXHAUSTED."""
 
     calls_max: int = 1_000
-    """Calls that run at once. More fail with UNAVAILABLE, so that callers go to another member. One connection alone
-    cannot have that many: its further calls wait in the caller."""
+    """The maximum number of concurrent calls. Further calls fail with UNAVAILABLE, so that clients try another member.
+    A single connection has a lower limit, beyond which its calls queue in the client.
+    """
 
     connection_age_s: float = 300.0
-    """A connection is replaced after this time, without harm to its calls. Otherwise callers would stay for ever with
-    the members that were there first, and new ones would have nothing to do."""
+    """Connections are replaced gracefully at this age, so that long-lived clients also spread to new members."""
 
     reflection: bool = True
-    """Tell callers the .proto of the services, for tools such as grpcurl."""
+    """Enable gRPC server reflection, for tools such as grpcurl."""
 
     def __post_init__(self) -> None:
         check_host("grpc_server.host", self.host)

@@ -1,4 +1,4 @@
-"""Settings of the leases in the database."""
+"""Lease settings for the database lookup."""
 
 from __future__ import annotations
 
@@ -9,51 +9,57 @@ from dbgrains.config.checks import check_positive, names_its_settings
 from dbgrains.errors import ConfigError
 
 LAPSED_WAIT_S: Final = 1.0
-"""Time that requests wait for suspended activations after the lease has lapsed, while the database is away. If it is
-back within that, no caller notices. A web service must not collect requests for longer."""
+"""Time that requests wait for suspended grains after the lease has expired in a database outage.
+
+If the database recovers within it, no call fails. It is short so that requests do not pile up in a web service.
+"""
 
 RATE_ERROR: Final = 0.1
-"""Largest share by which the clocks of a member and of the database may differ in speed: chrony corrects one by up to
-8.3 %."""
+"""The largest tolerated difference in clock rate between a member and the database. chrony slews by up to 8.3%."""
 
 
 @names_its_settings
 @dataclass(frozen=True, kw_only=True)
 class LeaseConfig:
-    """Times of the DB identity lookup's leases. All members of a cluster must use the same values, except for
-    `storage_timeout_s`, `sweep_grace_s` and `available_s`."""
+    """Lease timing for the database lookup. All members of a cluster must use the same values, except for
+    `storage_timeout_s`, `sweep_grace_s` and `available_s`.
+    """
 
     ttl_s: float = 5.0
-    """Time that a renewal lasts on the database's clock, and so the longest time until the grains of a crashed member
-    can start elsewhere."""
+    """The lease duration, on the database's clock. A crashed member's grains are unavailable for up to this long."""
 
     renew_interval_s: float = 0.75
-    """Pause between renewals; several may be lost before the lease ends."""
+    """The interval between renewals. Several renewals can fail before the lease expires."""
 
     margin_s: float = 1.25
-    """A member stops acting this long before its lease ends: half a second for late scheduling, and a tenth of ttl_s
-    for clocks of different speed."""
+    """A member suspends its grains this long before its lease expires. The margin must cover 0.5 s of scheduling delay
+    plus a tenth of `ttl_s` for clock drift.
+    """
 
     gap_s: float = 1.1
-    """A pause in the database's history that counts as a break. Between renew_interval_s and margin_s: a
-    forward step of its clock that goes unnoticed is then smaller than the margin, hence harmless."""
+    """If the database sees no renewal for this long, it may have restarted or its clock may have jumped, and a
+    quarantine starts. It must be between `renew_interval_s` and `margin_s`, so that the margin covers any undetected
+    clock jump.
+    """
 
     quarantine_s: float = 8.0
-    """Time for which a shard grants nothing new after a break. At least ttl_s; where the database has replicas, plus
-    the time for which an isolated old primary may go on acknowledging writes."""
+    """Time that a shard grants no new activations after possible data loss (restart, flush or failover). At least
+    `ttl_s`. With replicas, add the time that an isolated old primary may keep acknowledging writes.
+    """
 
     storage_timeout_s: float = 0.6
-    """Deadline of one storage operation; shorter than renew_interval_s so that renewals never pile up."""
+    """The timeout for one database operation. It must be below `renew_interval_s`, so that renewals never pile up."""
 
     sweep_grace_s: float = 60.0
-    """Records of a dead member are removed this long after its lease ended. No caller waits for that."""
+    """A dead member's records are deleted this long after its lease has expired. Calls do not wait for this cleanup."""
 
     available_s: float = 60.0
-    """Time for which grains of kinds with guarantee="available" go on when the lease could not be renewed. Another
-    member may own them meanwhile."""
+    """Time that grains of kinds with `guarantee="available"` keep running after the lease could not be renewed. Another
+    member may activate them during this time.
+    """
 
     tight: bool = False
-    """Permit a smaller margin_s. For tests only: a late scheduler breaks the guarantee."""
+    """Allow a smaller `margin_s`. For tests only: a scheduling delay can then break the single-activation guarantee."""
 
     def __post_init__(self) -> None:
         for name in (
@@ -77,7 +83,7 @@ class LeaseConfig:
             (self.tight or self.ttl_s >= 2, "ttl_s >= 2"),
             (self.ttl_s <= 600, "ttl_s <= 600"),
         ]
-        broken = [text for holds, text in rules if not holds]
+        broken = [rule for is_met, rule in rules if not is_met]
         if broken:
             raise ConfigError(
                 f"lease: got ttl_s={self.ttl_s:g}, renew_interval_s={self.renew_interval_s:g}, "
@@ -87,12 +93,12 @@ class LeaseConfig:
 
     @classmethod
     def fast(cls) -> LeaseConfig:
-        """Quicker fail-over on a calm network."""
+        """Faster failover, for a reliable network."""
         return cls(ttl_s=3.0, renew_interval_s=0.4, margin_s=0.8, gap_s=0.7, quarantine_s=5.0, storage_timeout_s=0.35)
 
     @classmethod
     def failover(cls) -> LeaseConfig:
-        """Rides through a Sentinel fail-over without suspending grains; a crashed member's take 45 s to move."""
+        """Outlasts a Sentinel failover without suspending grains. Recovery from a member crash takes 45 s."""
         return cls(
             ttl_s=45.0,
             renew_interval_s=4.0,
@@ -105,7 +111,7 @@ class LeaseConfig:
 
     @classmethod
     def for_tests(cls) -> LeaseConfig:
-        """Quick and tight; do not use it for anything that matters."""
+        """Very short leases with unsafe margins. Do not use this in production."""
         return cls(
             ttl_s=1.0,
             renew_interval_s=0.15,
@@ -118,10 +124,10 @@ class LeaseConfig:
         )
 
     def left_after_break_s(self) -> float:
-        """Time that a member must have left when it learns that the database may have been replaced.
+        """The lease time that a member must have left when it learns that the database may have failed over.
 
-        The old primary may serve other members for `quarantine_s - ttl_s` more. If the lease ends there meanwhile, they
-        take the grains of this member, whatever the new primary says.
+        The old primary may serve other members for another `quarantine_s - ttl_s`. If the lease expires there during
+        that time, those members take over this member's grains, regardless of renewals on the new primary.
         """
         return max(0.0, self.quarantine_s - self.ttl_s - self.margin_s)
 

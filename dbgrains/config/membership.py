@@ -1,4 +1,4 @@
-"""Settings of gossip, of failure detection, and of the pace at which grains of a lost member start elsewhere."""
+"""Settings of gossip, failure detection, and the rate at which a crashed member's grains are reactivated."""
 
 from __future__ import annotations
 
@@ -9,35 +9,36 @@ from dbgrains.config.checks import check_count, check_positive, names_its_settin
 from dbgrains.errors import ConfigError
 
 GOSSIP_ENTRIES_MAX: Final = 10_000
-"""New entries, and owners to compare, that are read from one message. Members send much less at a time, and more would
-block the event loop."""
+"""Limit on the entries and digest rows read from one message, so that a faulty peer cannot block the event loop."""
 
 
 @names_its_settings
 @dataclass(frozen=True, kw_only=True)
 class GossipConfig:
-    """Gossip: how members exchange what they know."""
+    """Settings of the gossip protocol, by which members exchange heartbeats and state."""
 
     interval_s: float = 0.3
-    """Pause between rounds. Each round multiplies the members that know a new entry by about 1 + 2 * fanout."""
+    """The interval between gossip rounds. Each round spreads an update to about 1 + 2 * `fanout` times as many members.
+    """
 
     fanout: int = 3
-    """Members that are asked per round. An exchange goes both ways and is a sign of life, too."""
+    """The number of members contacted per round. Each exchange is bidirectional, and also serves as a liveness probe.
+    """
 
     max_send: int = 64
-    """Member states in one message. What does not fit goes with the next exchange, so bytes per round stay bounded."""
+    """The maximum number of members whose entries one message carries. The rest follow in later exchanges."""
 
     digest_max: int = 256
-    """Members that one message compares; in larger clusters each message compares the next ones."""
+    """The maximum number of members in one digest. In larger clusters, consecutive digests cover different members."""
 
     message_bytes_max: int = 256 * 1024
-    """Bytes of values in one message. One value may take a quarter of it."""
+    """The maximum total size of the values in one message. A single value may use a quarter of it."""
 
     heartbeat_interval_s: float = 1.0
-    """Interval at which a member publishes its state."""
+    """The interval at which a member publishes its heartbeat."""
 
     forget_after_s: float = 60.0
-    """The entries of a member that is gone are kept this long, so that late news of it is recognized as old."""
+    """Time that a departed member's entries are retained, so that late gossip about it is recognized as stale."""
 
     def __post_init__(self) -> None:
         for name in ("interval_s", "heartbeat_interval_s", "forget_after_s"):
@@ -50,47 +51,53 @@ class GossipConfig:
 @names_its_settings
 @dataclass(frozen=True, kw_only=True)
 class FailureDetectionConfig:
-    """Rules for when a silent member is suspected, and when it is blocked."""
+    """Settings that determine when a silent member is suspected, and when it is declared dead and blocked (evicted)."""
 
     probe_timeout_s: float = 0.5
-    """Time that one exchange may take before it counts as missed; grows with this member's own lag."""
+    """The timeout for one gossip exchange. It is extended while this member itself is lagging."""
 
     indirect_count: int = 3
-    """Other members that are asked to try before a member that missed is suspected."""
+    """The number of other members that probe a silent member before it is suspected."""
 
     suspicion_s: float = 2.0
-    """Time that a suspect has to answer once other members suspect it as well; plus the time that news takes to spread.
-    Above the longest pause you accept, or healthy members are blocked for one slow moment."""
+    """Time that a suspect has to refute a suspicion that other members share, in addition to the gossip propagation
+    time. Keep it above the longest process pause you accept, or healthy members will be evicted.
+    """
 
     suspicion_max_s: float = 4.0
-    """Time that a suspect has to answer while no other member can suspect it: in a cluster of two."""
+    """Replaces `suspicion_s` in a cluster of two, where no other member can confirm a suspicion."""
 
     refused_s: float = 0.6
-    """A member whose port refuses connections is blocked after this time: its process is gone, or a firewall rejects
-    the others."""
+    """A member whose port refuses connections is declared dead after this long. Either its process has exited, or a
+    firewall is rejecting all other members.
+    """
 
     unreachable_s: float = 5.0
-    """A member that speaks, while no member can connect to it, is blocked after this time: its grains can't be called.
-    Above the longest time for which a firewall or a change of an address may cut a member off."""
+    """A member that still sends messages but accepts no connections is evicted after this long, because its grains
+    cannot be called. Keep it above the longest interruption that a firewall or address change may cause.
+    """
 
     votes: int = 2
-    """Members that must suspect a member before it is blocked; fewer where there are not as many others."""
+    """The number of members that must suspect a member before it is declared dead. Smaller clusters need fewer."""
 
     heartbeat_expiry_s: float = 3.0
-    """A member that was not heard of for this long is asked in the next round, even if others would come first."""
+    """A member with no sign of life for this long is probed in the next round, ahead of the round-robin order."""
 
     list_grace_s: float = 2.0
-    """A member that the provider's list leaves out stays while it is not suspected and was heard of this recently; or
-    within two heartbeats and the time that news takes, where that is longer."""
+    """A member that the provider no longer lists stays in the view if it is not suspected and was seen this recently.
+    The effective value is at least two heartbeat intervals plus the gossip propagation time.
+    """
 
     loop_lag_s: float = 0.2
-    """A tick that is later than this says that this member is slow itself: it then waits longer for others."""
+    """If a gossip round starts this late, this member considers itself slow and extends its timeouts for others."""
 
     stalled_after_s: float = 0.5
     """A turn that blocks the event loop for this long is reported by name."""
 
     block_expiry_s: float = 24 * 3600.0
-    """Time for which a member keeps a block after it has heard of it. Ids never come back: it only bounds the list."""
+    """Time that a member retains a block list entry after receiving it. Ids are never reused, so this only limits the
+    size of the list.
+    """
 
     def __post_init__(self) -> None:
         for name in (
@@ -104,25 +111,27 @@ class FailureDetectionConfig:
             raise ConfigError(
                 f"failure_detection: got probe_timeout_s={self.probe_timeout_s:g}, suspicion_s={self.suspicion_s:g}, "
                 f"suspicion_max_s={self.suspicion_max_s:g}; expected probe_timeout_s < suspicion_s <= suspicion_max_s, "
-                "otherwise one lost answer ends a member"
+                "otherwise one lost response evicts a member"
             )
 
 
 @names_its_settings
 @dataclass(frozen=True, kw_only=True)
 class ActivationBudgetConfig:
-    """Rate at which a member starts the grains that a lost member leaves behind. Nothing is paced at other times."""
+    """The rate limit for reactivating grains after a member crashes. Activations are not limited at other times."""
 
     rate_per_s: float = 5_000.0
-    """Activations of one kind per second on one member: fewer than it could start if it did nothing else, so that the
-    grains that live there are answered meanwhile."""
+    """Activations per second, per kind and member. Keep it below the member's capacity, so that its existing grains
+    stay responsive.
+    """
 
     burst: int = 1_000
-    """Activations that may begin at once, so that the loss of a member with few grains delays no call."""
+    """The number of activations that may start immediately, so that the crash of a small member delays no calls."""
 
     window_s: float = 10.0
-    """Time for which starts are paced after the last suspicion or loss of a member. Above the time until its lease is
-    over and its grains may be started elsewhere."""
+    """Time that the limit applies after a member was last suspected or evicted. Keep it above the lease's `ttl_s`,
+    because reactivation starts only when the lease has expired.
+    """
 
     def __post_init__(self) -> None:
         check_positive("activation_budget.rate_per_s", self.rate_per_s)

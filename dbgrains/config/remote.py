@@ -1,4 +1,4 @@
-"""Settings of the member port: address, TLS, and limits for messages that wait."""
+"""Settings of the connections between processes: address, TLS, queue limits and timeouts."""
 
 from __future__ import annotations
 
@@ -19,32 +19,34 @@ from dbgrains.config.checks import (
 from dbgrains.errors import ConfigError
 
 FRAME_COUNT_MAX: Final = 16_384
-"""Largest allowed `frame_count_max`. A frame is handled in one step: a million messages would block a member for longer
-than it may be silent."""
+"""The largest allowed `frame_count_max`.
+
+A frame is processed in one event-loop iteration, so a huge frame could block a member until it is declared dead.
+"""
 
 STANDSTILL_FACTOR: Final = 1.5
-"""A process that stands still is given so many times as long as a host that is gone, unless a setting says how long."""
+"""The default timeout for a frozen process, as a multiple of the timeout for an unreachable host."""
 
 
 @names_its_settings
 @dataclass(frozen=True, kw_only=True)
 class TlsConfig:
-    """Certificates of the member port, as paths to PEM files; they are read again when they change."""
+    """TLS certificates, as paths to PEM files. The files are reloaded when they change."""
 
     certificate_path: str
-    """Certificate that this process shows to its peers, with the certificates between it and `ca_path`, if any."""
+    """The certificate that this process presents, followed by any intermediate certificates."""
 
     key_path: str
-    """The private key of `certificate_path`; readable by this process only."""
+    """The private key of the certificate. Make it readable only by this process."""
 
     ca_path: str
-    """Certificates of the authorities that may have signed a peer's certificate."""
+    """The CA certificates used to verify peers."""
 
     require_peer_certificate: bool = True
-    """Mutual TLS: refuse a peer without a certificate of `ca_path`."""
+    """Require mutual TLS: reject peers without a certificate signed by `ca_path`."""
 
     server_name: str | None = None
-    """The name that a peer's certificate must carry, when it isn't the host it is reached by."""
+    """The name to expect in a peer's certificate, if it differs from the host used to connect."""
 
     def __post_init__(self) -> None:
         for name in ("certificate_path", "key_path", "ca_path"):
@@ -59,84 +61,93 @@ class TlsConfig:
 @names_its_settings
 @dataclass(frozen=True, kw_only=True)
 class RemoteConfig:
-    """The member port and the links between members."""
+    """Settings of the member's listening port and its connections to other processes."""
 
     host: str = "127.0.0.1"
-    """Address to listen on. Loopback by default: anything else needs `tls`, or `insecure=True`."""
+    """The address to listen on. Any address other than loopback requires `tls` or `insecure=True`."""
 
     port: int = 0
-    """0 takes a free port."""
+    """The port to listen on. 0 picks a free port."""
 
     advertised_host: str | None = None
-    """Address that other members connect to; needed when `host` is a wildcard. None: `host`."""
+    """The address that other processes connect to. Defaults to `host`, and is required if `host` is a wildcard."""
 
     advertised_port: int | None = None
-    """None: the port that was bound."""
+    """The port that other processes connect to. Defaults to the bound port."""
 
     tls: TlsConfig | None = None
-    """Certificates for the connections between processes. With None they are not encrypted."""
+    """TLS settings for connections between processes. With None, connections are not encrypted."""
 
     insecure: bool = False
-    """Permit plain text on an address that is not loopback. Logged at start."""
+    """Allow plaintext on a non-loopback address. This is logged at startup."""
 
     transport: Literal["native", "grpcio"] | None = None
-    """The gRPC implementation: the built-in one, or grpcio (extra `grpc`). One cluster can use both. None: the
-    environment variable `DBGRAINS_TRANSPORT`, or else `"native"`."""
+    """The gRPC implementation: built-in or grpcio (extra `grpc`). A cluster can mix both. None uses the environment
+    variable `DBGRAINS_TRANSPORT`, or else `"native"`.
+    """
 
     message_bytes_max: int = 4 * 1024 * 1024
-    """Largest encoded message; checked when sending, together with the receiver's. Collections are decoded in parts,
-    between which other tasks of the receiver run. A large pydantic model holds up its event loop: 4 MiB for 0.2 s or
-    longer."""
+    """The maximum size of a serialized message. The sender checks both its own limit and the receiver's. Collections
+    are decoded incrementally, but a large pydantic model blocks the receiver's event loop: 0.2 s or more for 4 MiB.
+    """
 
     outbox_count_max: int = 50_000
-    """Messages waiting for one peer. Full: requests stand in the waiting line, other messages are dead letters."""
+    """The capacity of the send queue for one peer. When it is full, requests enter the wait queue (`waiting_line`), and
+    other messages become dead letters.
+    """
 
     outbox_bytes_max: int = 64 * 1024 * 1024
-    """Bytes waiting for one peer. Full: as with `outbox_count_max`."""
+    """The capacity of the send queue for one peer, in bytes. Overflow is handled as for `outbox_count_max`."""
 
     frame_count_max: int = 128
-    """Messages in one frame at most. Enough to share the price of a frame (some 50 µs a side), and so little
-    that both ends work at the same time: with one large frame the one waits while the other is busy."""
+    """The maximum number of messages per frame. The default amortizes the cost of a frame (about 50 µs per side), yet
+    keeps frames small enough for sender and receiver to work in parallel.
+    """
 
     frame_bytes_max: int = 128 * 1024
-    """Bytes in one frame, and never more than `message_bytes_max`; a larger message has a frame of its own."""
+    """The maximum size of a frame, capped at `message_bytes_max`. A larger message is sent in its own frame."""
 
     frame_wait_s: float = 0.003
-    """Longest time that requests wait until there are as many as in the last frame, while the peer has answered nothing
-    of that one. Less where the peer answers soon, and next to nothing where only some of its grains take long. Saves
-    processor time where many call several members. 0: they never wait."""
+    """The longest delay for batching requests. While the peer has not responded to the previous frame, requests wait
+    until there are as many as in that frame. The delay shrinks if the peer responds quickly, even if some of its grains
+    are slow. This saves CPU when many callers use several members. 0 disables it.
+    """
 
     connect_timeout_s: float = 2.0
-    """Time for one attempt to reach a peer. A host that is down does not answer at all, and callers wait meanwhile."""
+    """The timeout for one connection attempt. If the peer's host is down, callers wait this long."""
 
     reconnect_min_s: float = 0.1
-    """First pause between attempts to reach a peer; jittered, so that many don't come back at once."""
+    """The initial backoff between connection attempts, with jitter."""
 
     reconnect_max_s: float = 1.0
-    """Pauses double up to here: how late a peer that is back may be noticed."""
+    """The limit of the exponential reconnect backoff, and so the longest delay in noticing that a peer is back."""
 
     unreachable_after_s: float = 10.0
-    """A peer that could not be reached for this long is given up: watchers are told, queued messages fail. One whose
-    stream for messages works has ten times as long to accept the stream for watches."""
+    """A peer is declared unreachable after this long without a connection: watchers are notified, and queued messages
+    fail. If its data stream works, a peer has ten times as long to accept the system stream.
+    """
 
     idle_after_s: float = 600.0
-    """A stream that carried nothing for this long is closed; the next message opens it again."""
+    """A stream is closed after this long without traffic. The next message reopens it."""
 
     handshake_timeout_s: float = 5.0
-    """Time that the other side may take for its hello. Above the time in which a busy member gets to it."""
+    """The timeout for the peer's handshake. Allow enough time for a busy member to respond."""
 
     keepalive_interval_s: float = 1.5
-    """A silent connection is probed this often: with the timeout, how long a dead host goes unnoticed."""
+    """The interval between keepalive pings on a silent connection. A dead host is detected after this plus
+    `keepalive_timeout_s`.
+    """
 
     keepalive_timeout_s: float = 1.5
-    """A probe without an answer for this long ends the connection; what was under way may have run."""
+    """The connection is closed if a keepalive ping gets no response for this long. Calls in flight may have run."""
 
     standstill_timeout_s: float | None = None
-    """The connection of a process that stands still, on a host that answers, is ended after this silence. None: 1.5
-    times the two times above together, but no longer than a lease lasts. Never less than the two."""
+    """The connection to a frozen process whose host still responds is closed after this much silence. None uses 1.5
+    times the sum of the two keepalive settings, capped at the lease's `ttl_s`. It is never less than that sum.
+    """
 
     drain_timeout_s: float = 2.0
-    """Time to wait at shutdown for queued messages to arrive."""
+    """Time to wait at shutdown for queued messages to be delivered."""
 
     def __post_init__(self) -> None:
         check_port("remote.port", self.port, minimum=0)
@@ -171,32 +182,34 @@ class RemoteConfig:
 
     @property
     def standstill_s(self) -> float:
-        """Silence after which the connection of a process that stands still is ended."""
+        """The effective value of `standstill_timeout_s`."""
         if self.standstill_timeout_s is not None:
             return self.standstill_timeout_s
         return STANDSTILL_FACTOR * (self.keepalive_interval_s + self.keepalive_timeout_s)
 
     def for_lease(self, ttl_s: float) -> RemoteConfig:
-        """Copy the settings for members with leases of `ttl_s`: one that is silent for longer has lost its grains."""
+        """Return settings whose default `standstill_timeout_s` is capped at `ttl_s`, after which a peer's lease has
+        expired.
+        """
         if self.standstill_s <= ttl_s or self.standstill_timeout_s is not None:
             return self
         return replace(self, standstill_timeout_s=ttl_s)
 
     @classmethod
     def bind_to_localhost(cls, port: int = 0) -> RemoteConfig:
-        """Loopback only: for one machine, without TLS."""
+        """Listen on loopback without TLS, for a cluster on one machine."""
         return cls(host="127.0.0.1", port=port)
 
 
 def check_port(name: str, value: object, *, minimum: int) -> None:
-    """Raise ConfigError unless `value` is the number of a port."""
+    """Raise ConfigError unless `value` is a port number."""
     if isinstance(value, bool) or not isinstance(value, int) or not minimum <= value <= 65535:
         raise ConfigError(f"{name}: got {value!r}; expected {minimum} to 65535")
 
 
 def check_host(name: str, value: object) -> None:
-    """Raise ConfigError unless `value` is a host's name or address."""
-    # A name or an IPv4 address has no colon: what does is an IPv6 address, or has a port that belongs elsewhere.
+    """Raise ConfigError unless `value` is a host name or an IP address."""
+    # A value with a colon must be an IPv6 address. Otherwise it includes a port, which is a separate setting.
     host = value.strip("[]") if isinstance(value, str) else ""
     if re.fullmatch(r"[^\s:/@]+", host):
         return

@@ -1,15 +1,13 @@
-"""Identity lookups: how the activation of an identity is found, and which member may start one.
+"""Identity lookups: they locate the activation of an identity, and grant one member the right to activate it.
 
-    db/                records and leases in a database; `db/lease` says what happens when a lease ends
-    partition/         each member remembers where its share of the identities is active, in memory
-    consistent_hash    an identity is active on the member that owns it by computation, and nothing is remembered
-    single_node        one process without a cluster
-    handover           tells new owners what is active when members change, for the two lookups without a database;
-                       `handover_rules` decides, `handover_codec` has the messages, `handover_lookup` is their base
-    batching           many requests in one call, and long work in steps
+    db/                activation records and leases in a database; `db/lease` covers lease expiry
+    partition/         a distributed in-memory directory, partitioned among the members
+    consistent_hash    no directory: hashing determines the member that hosts an identity
+    single_node        one process, without a cluster
+    handover/          ownership transfer on membership changes, for `partition` and `consistent_hash`
+    batching           combines concurrent requests into batches
 
-To add a lookup, begin with the one that docs/identity-lookups.md shows whole ("A lookup of your own"). Write a class
-with the methods of `IdentityLookup` (`interfaces/plugins.py`, which has the types of their answers too), pass it as
-`Cluster(lookup=...)`, and run the suite `dbgrains.testing.conformance.identity_lookup` on it. One that ships with
-dbgrains is exported in `dbgrains/__init__`, used in `tests/typing`, and gets the suite in `tests/conformance`.
+To write a lookup, implement `IdentityLookup`, pass it as `Cluster(lookup=...)`, and check it with
+`dbgrains.testing.conformance.identity_lookup`. docs/identity-lookups.md has a complete example. A built-in lookup is
+also exported from `dbgrains`, and covered in `tests/typing` and `tests/conformance`.
 """

@@ -1,9 +1,4 @@
-"""Many small pieces of work on one event loop: sent together, or done in steps.
-
-`Batcher` joins the requests of one loop iteration into few calls to a database or a peer.
-`StopSignal` ends loops that mostly pause.
-`AwaitedAdmission` lets a caller await one answer of a `BulkLookup`.
-"""
+"""Combines the requests of one event-loop iteration into a few calls to a database or peer."""
 
 from __future__ import annotations
 
@@ -21,16 +16,14 @@ if TYPE_CHECKING:
     from dbgrains.interfaces.plugins import Admission
 
 CALLS_MAX: Final = 3
-"""Calls of one `Batcher` under way: enough to hide a round trip, few enough to keep batches large."""
+"""Concurrent calls per `Batcher`: enough to hide latency, few enough to keep batches large."""
 
 ANSWERS_PER_STEP: Final = 64
-"""Answers that are passed on before the event loop may do something else: each may start a grain."""
+"""Results delivered per event-loop iteration. Each may activate a grain."""
 
 
 ACTIVATIONS_PER_STEP: Final = 32
-"""Activations per step that begin to end, or to start: each may run a turn."""
-
-T = TypeVar("T")
+"""Activations or deactivations started per event-loop iteration. Each may run a turn."""
 
 Item = TypeVar("Item")
 
@@ -40,16 +33,15 @@ log = get_logger(__name__)
 
 
 class Batcher(Generic[Item, Answer]):
-    """Collects items, hands them to `perform` in batches, and passes on the answer for each item.
+    """Collects items, passes them to `perform` in batches, and delivers a result for each item.
 
-    Items that are added during one iteration of the event loop leave together at its end, at most `batch_max` in a call
-    and `CALLS_MAX` calls at a time. While those calls are under way, further items gather. So a slow database gets
-    fewer and larger calls without any timer, and a quick one adds no wait.
+    Items added during one event-loop iteration are sent together, in at most `CALLS_MAX` concurrent calls of up to
+    `batch_max` items. Further items queue while those calls are in flight. A slow database therefore gets fewer, larger
+    calls, and a fast one sees no added delay.
 
-    `perform` returns one answer per item, in their order, or raises a StorageError that holds for all of them.
-    `answered` or `failed` is called exactly once for each item, and must not raise. `name` appears in logs and errors.
-    `is_wanted` is asked just before an item is sent that had to wait for earlier calls; an item for which it returns
-    False is left out, without an answer.
+    `perform` returns one result per item, in order, or raises a StorageError for the whole batch. Either `answered` or
+    `failed` is called once per item, and must not raise. An item that had to queue behind earlier calls is dropped
+    without a callback if `is_wanted` returns False. `name` appears in logs and errors.
     """
 
     def __init__(
@@ -77,7 +69,7 @@ class Batcher(Generic[Item, Answer]):
         self._flush_due = False
 
     def add(self, item: Item) -> None:
-        """Send `item` with the next batch. Raises OverloadedError when `waiting_max` items wait already."""
+        """Queue `item` for the next batch. Raises OverloadedError if `waiting_max` items are already queued."""
         if len(self._waiting) >= self._waiting_max:
             raise OverloadedError(f"{self._name}: the queue is full: {len(self._waiting)} items wait to be sent")
         self._waiting.append(item)
@@ -86,7 +78,7 @@ class Batcher(Generic[Item, Answer]):
             asyncio.get_running_loop().call_soon(self._flush)
 
     def abandon(self, error: StorageError) -> None:
-        """Fail the items that were not sent yet. Calls under way go on."""
+        """Fail all queued items. Calls in flight are unaffected."""
         waiting, self._waiting = self._waiting, deque()
         for item in waiting:
             self._failed(item, error)
@@ -112,7 +104,7 @@ class Batcher(Generic[Item, Answer]):
                 raise RuntimeError(f"{self._name}: {len(answers)} answers to {len(batch)} items")
         except StorageError as error:
             self._fail(batch, error)
-        except Exception as error:  # noqa: BLE001 - a defect is logged, and must not leave callers waiting for ever
+        except Exception as error:  # noqa: BLE001 - a bug must not leave callers waiting forever
             log.error("storage call failed in an unexpected way", call=self._name, **failure_fields(error))
             self._fail(batch, StorageUnavailableError(f"{self._name}: {summary_of(error)}"))
         else:
@@ -128,33 +120,14 @@ class Batcher(Generic[Item, Answer]):
             self._failed(item, error)
 
     def _call_ended(self) -> None:
-        """Send the next batch before the answers of this one are passed on: the storage need not wait for that."""
+        """Send the next batch before delivering this batch's results, so that the database stays busy."""
         self._calls -= 1
         if self._waiting and not self._flush_due:
             self._flush(has_waited=True)
 
 
-class StopSignal:
-    """Ends the slow loops of a lookup, also in the middle of a pause."""
-
-    def __init__(self) -> None:
-        self._set = asyncio.Event()
-
-    def set(self) -> None:
-        self._set.set()
-
-    async def pause(self, seconds: float) -> bool:
-        """Wait, and return whether the loop goes on. Returns False as soon as the signal is set."""
-        try:
-            async with asyncio.timeout(seconds):
-                await self._set.wait()
-        except TimeoutError:
-            return True
-        return False
-
-
 class AwaitedAdmission:
-    """One answer of a `BulkLookup`, for a caller that awaits it."""
+    """Adapts the callbacks of a `BulkLookup` to a future."""
 
     __slots__ = ("answer",)
 
@@ -162,7 +135,7 @@ class AwaitedAdmission:
         self.answer: asyncio.Future[Admission] = asyncio.get_running_loop().create_future()
 
     def admitted(self, admission: Admission) -> bool:
-        """Give the answer. False when the caller has gone."""
+        """Deliver the result. Returns False if the caller was cancelled."""
         if self.answer.done():
             return False
         self.answer.set_result(admission)

@@ -1,9 +1,9 @@
-"""The consistent-hash lookup: a grain lives on the member that owns its identity, and no directory is kept.
+"""The consistent-hash lookup: each grain runs on the member that owns its identity, so no directory is needed.
 
-All members compute the owner alike from their list of members. So a first call costs one hop and no memory. The price
-is paid when members change: a grain whose identity has a new owner must end where it runs, and start again there. The
-new owner starts nothing before all members have told it that they ended what is no longer theirs (`handover`). So there
-are never two activations of one identity while lists of members have an order.
+Every process computes the owner from its view, so a first call takes one hop. The cost comes when the membership
+changes: grains with a new owner are deactivated, and reactivated there on their next call. The new owner activates
+nothing until every member has reported that it has deactivated the grains it no longer owns (`handover`). With ordered
+views, an identity therefore never has two activations.
 """
 
 from __future__ import annotations
@@ -24,24 +24,24 @@ from dbgrains.lookups.handover.rules import Ownership, Tenure, next_token
 from dbgrains.model.identity import ClusterIdentity
 from dbgrains.model.placement import SLOTS
 from dbgrains.model.topology import Member
+from dbgrains.util.periodic import wait_for_event
 from dbgrains.util.time_slice import in_steps
 
 DRAIN_TIMEOUT_S: Final = 5.0
-"""Time that a turn may go on when its grain must move; then it is cancelled."""
+"""Time that a running turn may continue when its grain has to move. It is then cancelled."""
 
-ENDING_MAX: Final = 256
+DEACTIVATING_MAX: Final = 256
 
-PAUSE_S: Final = 0.05
-"""Interval at which `prepare` checks whether a turn takes too long."""
+DRAIN_POLL_S: Final = 0.05
 
 log = get_logger(__name__)
 
 
 class ConsistentHashIdentityLookup(HandoverLookup):
-    """Places every grain on the owner of its identity. One instance serves one cluster.
+    """Places each grain on the member that owns its identity by rendezvous hashing. Use one instance per cluster.
 
-    `slots`: identities are folded into so many slots, and members own slots. All members need the same number; more
-    slots spread better and cost more memory. A member's label `weight` gives it a proportional share.
+    Identities are hashed into `slots` slots, which the members own. All members must use the same number. More slots
+    balance better and use more memory. A member's `weight` label sets its relative fraction of the slots.
     """
 
     owner_prepares = False
@@ -60,13 +60,13 @@ class ConsistentHashIdentityLookup(HandoverLookup):
         return new_handover(services, self._slots, self, pull=False)
 
     async def locate(self, identity: ClusterIdentity, avoid: frozenset[str]) -> Member | None:
-        """The owner by the newest view of this process. `avoid` changes nothing: no other member can be asked."""
+        """Return the owner in the latest view. `avoid` is ignored, because only the owner can host the grain."""
         if self._owners is None:
             raise ClusterNotRunningError(NOT_STARTED)
         return self._owners.owner_of(identity)
 
     async def admit(self, identity: ClusterIdentity) -> Admission:
-        """Grant the identity if this member owns it, and all members have ended what they had of its share."""
+        """Grant the identity if this member owns it and no previous owner can still be running it."""
         handover, services = self._handover, self._services
         if handover is None or services is None:
             raise ClusterNotRunningError(NOT_STARTED)
@@ -80,65 +80,67 @@ class ConsistentHashIdentityLookup(HandoverLookup):
         return Granted(token, services.registration)
 
     async def release(self, identity: ClusterIdentity, token: int) -> None:
-        """Let `prepare` go on, which may wait for this end. There is no record to release."""
+        """Notify a handover that may be waiting for this deactivation. There is no record to release."""
         self._progress.set()
 
-    # --- what this member holds (see Holdings) -------------------------------------------------------------
+    # --- Holdings ------------------------------------------------------------------------------------------
 
     def installed(self, tenure: Tenure, before: Ownership) -> None:
-        """Do nothing yet: activations go on until `prepare` ends them."""
+        """Do nothing: activations keep running until `prepare` deactivates them."""
 
     async def prepare(self, tenure: Tenure, before: Ownership) -> None:
-        """End the activations that have a new owner, each after its turn, some at a time."""
+        """Deactivate the grains that have a new owner, in batches, letting running turns finish."""
         services = self._services
         if services is None:
             return
-        foreign: list[Activation] = []
+        to_move: list[Activation] = []
         async for activations in in_steps(list(services.activations())):
             for activation in activations:
                 name = activation.cluster_identity
                 if not tenure.owns(name.kind, name.identity):
-                    foreign.append(activation)
-        if foreign:
+                    to_move.append(activation)
+        if to_move:
             log.info(
                 "grains move to their new owners",
                 cluster=services.cluster_name,
                 member=tenure.me,
                 view=str(tenure.now.view.tag),
-                count=len(foreign),
+                count=len(to_move),
             )
-        ending: dict[Activation, float] = {}
-        """The time at which each turn is cancelled. It counts from the moment at which the activation begins to end."""
-        while foreign or ending:
-            # Cleared first, so that the wait below notices every activation that ends from here on.
+        deactivating: dict[Activation, float] = {}
+        """The drain deadline of each activation, counted from the start of its deactivation."""
+        while to_move or deactivating:
+            # Clear first, so that the wait below cannot miss a deactivation.
             self._progress.clear()
             now = services.clock.now()
-            for _ in range(min(len(foreign), ENDING_MAX - len(ending), ACTIVATIONS_PER_STEP)):
-                activation = foreign.pop()
-                ending[activation] = now + DRAIN_TIMEOUT_S
+            for _ in range(min(len(to_move), DEACTIVATING_MAX - len(deactivating), ACTIVATIONS_PER_STEP)):
+                activation = to_move.pop()
+                deactivating[activation] = now + DRAIN_TIMEOUT_S
                 services.passivate(activation)
-            ending = {a: until for a, until in ending.items() if services.find_activation(a.cluster_identity) is a}
-            for activation in [a for a, until in ending.items() if until <= now]:
+            deactivating = {
+                a: until for a, until in deactivating.items() if services.find_activation(a.cluster_identity) is a
+            }
+            for activation in [a for a, until in deactivating.items() if until <= now]:
                 services.drop(activation, f"its turn did not end within {DRAIN_TIMEOUT_S:g} s, and it has to move")
-                ending[activation] = math.inf
-            if len(ending) == ENDING_MAX or (ending and not foreign):
-                await self._pause(PAUSE_S)
+                deactivating[activation] = math.inf
+            if len(deactivating) == DEACTIVATING_MAX or (deactivating and not to_move):
+                await wait_for_event(self._progress, DRAIN_POLL_S)
             else:
                 await asyncio.sleep(0)
 
     def held_for(self, member_id: str, *, everything: bool) -> Sequence[Activation]:
-        """Return nothing: activations that other members own have ended."""
+        """Return an empty report: `prepare` has deactivated all grains that other members own."""
         return ()
 
     def merge_report(self, source: str, rows: Sequence[HeldIdentity]) -> list[int]:
-        """Take over nothing: activations of our share have ended on other members."""
+        """Do nothing: reports are empty."""
         return []
 
     def deactivate_duplicates(self, activations: Sequence[Activation]) -> None:
-        """Do nothing: without a directory no member finds duplicates."""
+        """Do nothing: without a directory, duplicates are not detected."""
 
     def report_acknowledged(self, member_id: str) -> None:
-        """Do nothing: no list is kept for the member."""
+        """Do nothing: there is no report data to free."""
 
     def _active_here(self, identity: ClusterIdentity) -> Placement | None:
         services = self._services
@@ -146,10 +148,3 @@ class ConsistentHashIdentityLookup(HandoverLookup):
         if services is None or activation is None:
             return None
         return Placement(services.member.id, services.member.address, activation.token, live=True)
-
-    async def _pause(self, seconds: float) -> None:
-        try:
-            async with asyncio.timeout(seconds):
-                await self._progress.wait()
-        except TimeoutError:
-            return

@@ -24,11 +24,6 @@ The node reports handshake results to `JoinCheck` and acts on its verdict.
 from __future__ import annotations
 
 from collections.abc import Collection
-from typing import Final
-
-ASKS_AGAIN_S: Final = 0.5
-"""A process that asks again after so long is a member. One of e41f445 doesn't say that it still joins, but it gives up
-at its first refusal."""
 
 
 class JoinCheck:
@@ -42,8 +37,6 @@ class JoinCheck:
         self._is_accepted_by_member = False
         self._misfits: dict[str, str] | None = None
         """The mismatch of each member with different settings, by address. None outside the discovery period."""
-        self._met_at: dict[str, tuple[str, float]] = {}
-        """Address → id of the process with other settings there, and when it was first met."""
 
     @property
     def is_accepted(self) -> bool:
@@ -69,14 +62,9 @@ class JoinCheck:
         """Start the discovery period, in which existing members may still find this process."""
         self._misfits = {}
 
-    def met_misfit(self, address: str, member_id: str, reason: str, now: float) -> None:
+    def met_misfit(self, address: str, reason: str) -> None:
         """Record a member of this cluster with different settings, regardless of which process is newer."""
-        if self._misfits is None:
-            return
-        known_id, since = self._met_at.get(address, ("", now))
-        if known_id != member_id:
-            self._met_at[address] = member_id, now
-        elif now - since >= ASKS_AGAIN_S:
+        if self._misfits is not None:
             self._misfits[address] = reason
 
     def stop_expecting(self, addresses: Collection[str]) -> str | None:

@@ -1,1 +1,1 @@
-"""Values that all packages share: identities, topology, placement and contracts. Nothing here does I/O."""
+"""Value types shared by all packages: identities, topology, placement, contracts and token floors. No I/O."""

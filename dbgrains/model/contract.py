@@ -1,11 +1,10 @@
-"""Contracts of grain kinds, as values that members can compare.
+"""The contract of a grain kind (its method signatures) as a value that members can compare.
 
-Two members that host a kind, or one that hosts it and one that calls it, must mean the same by it: the same methods,
-with arguments and results of the same shape. `fingerprint` is equal exactly when everything is equal. `differences`
-lists only what does not fit. A method that only one side knows fits (calls of it fail when they arrive), and so do new
-arguments at the end that have a default.
+A caller and a host of a kind must agree on its methods' arguments and results. Fingerprints are equal only for
+identical contracts. `differences` lists only incompatible changes. Adding trailing arguments with defaults is
+compatible. Adding a method is compatible too, although calls to it fail on members that lack it.
 
-Shapes are JSON schemas, also for the messages of generated grains: their properties are the numbers of fields.
+Shapes are JSON schemas. For generated protobuf messages, the property names are the field numbers.
 """
 
 from __future__ import annotations
@@ -17,13 +16,11 @@ from dataclasses import dataclass
 from typing import Any, TypeAlias
 
 Shape: TypeAlias = str
-"""JSON schema as text in one canonical form; a name where there is no schema."""
+"""A JSON schema in canonical form, or a type name if there is no schema."""
 
 
 @dataclass(frozen=True, slots=True)
 class ParameterShape:
-    """Shape of one argument."""
-
     name: str
     shape: Shape
     required: bool = True
@@ -31,7 +28,7 @@ class ParameterShape:
 
 @dataclass(frozen=True, slots=True)
 class MethodShape:
-    """Shape of one method, as far as callers depend on it."""
+    """The parts of a method's signature that callers depend on."""
 
     name: str
     parameters: tuple[ParameterShape, ...]
@@ -46,7 +43,7 @@ class ContractShape:
     methods: tuple[MethodShape, ...]
 
     def plain(self) -> dict[str, Any]:
-        """Convert to a dict of plain values, to send it; `from_plain` reads it."""
+        """Convert to a dict of built-in types, for sending."""
         return {
             "kind": self.kind,
             "methods": {
@@ -62,7 +59,7 @@ class ContractShape:
 
     @classmethod
     def from_plain(cls, plain: Mapping[str, Any]) -> ContractShape:
-        """Read what `plain` returned."""
+        """The inverse of `plain`."""
         return cls(
             plain["kind"],
             tuple(
@@ -79,20 +76,20 @@ class ContractShape:
 
     @property
     def fingerprint(self) -> str:
-        """Hash that is equal in all processes that mean the same by this kind; 32 hexadecimal digits."""
+        """A hash of 32 hexadecimal digits that is equal for identical contracts in all processes."""
         text = json.dumps(self.plain(), sort_keys=True, separators=(",", ":"))
         return hashlib.blake2b(text.encode(), digest_size=16).hexdigest()
 
 
 @dataclass(frozen=True, slots=True)
 class Fingerprints:
-    """Fingerprints that a member publishes: of the kinds that it hosts and whose contracts are declared."""
+    """The contract fingerprints that a member gossips, for the hosted kinds that declare a contract."""
 
     by_kind: Mapping[str, str]
 
 
 def differences(ours: ContractShape, theirs: ContractShape) -> tuple[str, ...]:
-    """Differences that break calls between the two, one sentence each; empty if they fit."""
+    """Describe each incompatibility between two contracts. Empty if they are compatible."""
     others = {method.name: method for method in theirs.methods}
     return tuple(
         f"{ours.kind}.{method.name}: {text}"
@@ -120,9 +117,9 @@ def _method_differences(ours: MethodShape, theirs: MethodShape) -> Iterator[str]
 
 
 def mismatch(ours: Shape, theirs: Shape) -> str:
-    """Place and reason why values of one shape can't be read as the other; empty if they can.
+    """Describe the first incompatibility between two shapes, or return an empty string.
 
-    Names of classes don't matter, and neither do properties that only one side has and does not require.
+    Class names are ignored, as are optional properties that only one side has.
     """
     if ours == theirs:
         return ""
@@ -142,7 +139,7 @@ def _definitions(schema: Any) -> Iterator[tuple[str, Any]]:
 
 
 class _Comparison:
-    """Comparison of two schemas; references are followed on both sides."""
+    """Compares two schemas, resolving references on both sides."""
 
     def __init__(self, ours: dict[str, Any], theirs: dict[str, Any]) -> None:
         self._ours = ours
@@ -150,7 +147,7 @@ class _Comparison:
         self._compared: set[tuple[str, str]] = set()
 
     def mismatch(self, ours: Any, theirs: Any, at: str) -> str:
-        """First mismatch; `at` is the path to these parts."""
+        """Describe the first incompatibility. `at` is the path to these subschemas."""
         mine, other = self._ours.get(ours.get("$ref"), ours), self._theirs.get(theirs.get("$ref"), theirs)
         if mine is not ours and other is not theirs:
             pair = ours["$ref"], theirs["$ref"]

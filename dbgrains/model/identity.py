@@ -1,9 +1,7 @@
-"""Names of grains, kinds, clusters, members and topics, and how a name becomes a part of a Redis key.
+"""Validation and encoding of the names of grains, kinds, clusters and topics.
 
-A grain is addressed by kind and identity. Both are free text with few rules. So everything that is built from them
-(keys, PIDs, shard numbers) goes through the functions here, which give different names different results.
-
-No clock and no random numbers: a ULID is built from a time and random bits that the caller passes.
+Kinds and identities are almost arbitrary strings. Keys, PIDs and shard numbers must therefore be derived from them only
+through these functions, which never map two names to the same key.
 """
 
 from __future__ import annotations
@@ -18,7 +16,7 @@ import msgspec
 from dbgrains.errors import InvalidIdentityError, InvalidTopicError
 
 NAME_BYTES_MAX: Final = 1024
-"""Longest kind or identity, in UTF-8 bytes (not characters: 256 emoji are 1024 bytes)."""
+"""Maximum length of a kind or identity in UTF-8 bytes. For example, 256 emoji take 1024 bytes."""
 
 TOPIC_BYTES_MAX: Final = 255
 
@@ -30,7 +28,7 @@ _CROCKFORD: Final = "0123456789ABCDEFGHJKMNPQRSTVWXYZ"
 
 
 class ClusterIdentity(msgspec.Struct, frozen=True, gc=False):
-    """Address of a grain: `kind/identity`. It does not say where, or whether, the grain is active."""
+    """The address of a grain, `kind/identity`, regardless of where or whether it is active."""
 
     kind: str
     identity: str
@@ -40,12 +38,12 @@ class ClusterIdentity(msgspec.Struct, frozen=True, gc=False):
 
 
 def check_name(what: str, value: object, bytes_max: int = NAME_BYTES_MAX) -> str:
-    """Return `value` if it may be a kind or an identity (`what` says which); raise otherwise.
+    """Validate and return a kind or identity. `what` names it in the error.
 
-    Allowed: 1 to `bytes_max` bytes of UTF-8 without control characters. Braces, slashes, spaces and any other
-    Unicode are fine. Raises TypeError for anything but str, InvalidIdentityError for a broken rule.
+    A valid name has 1 to `bytes_max` bytes of UTF-8 and no control characters. Braces, slashes and spaces are allowed.
+    Raises TypeError for a non-string, and InvalidIdentityError for an invalid name.
     """
-    if type(value) is str and 0 < 4 * len(value) <= bytes_max and value.isprintable():  # as nearly every name
+    if type(value) is str and 0 < 4 * len(value) <= bytes_max and value.isprintable():  # fast path
         return value
     if not isinstance(value, str):
         raise TypeError(f"{what} must be str, got {type(value).__name__}: {value!r:.80}")
@@ -72,7 +70,7 @@ def check_name(what: str, value: object, bytes_max: int = NAME_BYTES_MAX) -> str
 
 
 def check_cluster_name(name: object) -> str:
-    """Return `name` if it may name a cluster: 1 to 48 of a-z 0-9 . _ - beginning with a letter or digit."""
+    """Validate and return a cluster name: 1 to 48 of a-z 0-9 . _ - starting with a letter or digit."""
     if not isinstance(name, str):
         raise TypeError(f"cluster name must be str, got {type(name).__name__}: {name!r:.80}")
     if not _CLUSTER_NAME.fullmatch(name):
@@ -85,31 +83,29 @@ def check_cluster_name(name: object) -> str:
 
 
 def key_form(kind: str, identity: str) -> str:
-    """Percent-encode to `kind/identity`: different names give different texts, without braces and spaces.
+    """Encode a grain's address as `kind/identity` with both parts percent-encoded. Distinct addresses give distinct
+    strings.
 
-    Names go into Redis keys only in this form. So an identity can't choose its cluster slot (there is no raw brace),
-    nor look like another one (the only raw slash stands between kind and identity).
+    Redis keys contain names only in this form. Without raw braces, an identity cannot choose its hash slot. With only
+    one raw slash, it cannot impersonate another identity.
     """
     return f"{encoded(kind)}/{encoded(identity)}"
 
 
 def encoded(text: str) -> str:
-    """Percent-encode a name; `urllib.parse.unquote` gives it back."""
-    # Most names need nothing, and finding that out is ten times cheaper than quoting.
+    """Percent-encode a name. `urllib.parse.unquote` reverses it."""
+    # Most names need no quoting, and the check is ten times cheaper than `quote`.
     return text if _UNRESERVED.fullmatch(text) else quote(text, safe="")
 
 
 def from_key_form(text: str) -> ClusterIdentity:
-    """Identity from which `key_form` made the text."""
+    """The inverse of `key_form`."""
     kind, _, identity = text.partition("/")
     return ClusterIdentity(unquote(kind), unquote(identity)) if "%" in text else ClusterIdentity(kind, identity)
 
 
 def read_grain_name(text: str) -> tuple[str, str]:
-    """Kind and identity of the grain that a person or a URL calls `KIND/ID`, where a slash in the kind is written %2F.
-
-    Raises InvalidIdentityError.
-    """
+    """Parse `KIND/ID` from user input or a URL. A slash in the kind is written %2F. Raises InvalidIdentityError."""
     kind, slash, identity = text.partition("/")
     if not slash:
         raise InvalidIdentityError(f"got {text!r:.80}; expected KIND/ID, such as counter/click-counter")
@@ -117,22 +113,22 @@ def read_grain_name(text: str) -> tuple[str, str]:
 
 
 def shard_of(key: str, shards: int) -> int:
-    """Number of the shard, below `shards`, of the identity with this `key_form`; the same in every process."""
+    """The shard of an identity, given its `key_form`. It is stable across processes."""
     if shards == 1:
         return 0
     return int.from_bytes(hashlib.blake2b(key.encode(), digest_size=8).digest()) % shards
 
 
 def ulid(now_ms: int, random_bits: int) -> str:
-    """ULID (https://github.com/ulid/spec): 48 bits of time, 80 random bits of the caller, 26 characters."""
+    """Build a ULID (https://github.com/ulid/spec): 26 characters that encode 48 bits of time and 80 random bits."""
     value = (now_ms & (1 << 48) - 1) << 80 | random_bits & (1 << 80) - 1
     return "".join(_CROCKFORD[value >> shift & 31] for shift in range(125, -1, -5))
 
 
 def check_topic(topic: object) -> str:
-    """Return `topic` if it may name a topic: 1 to 255 bytes of UTF-8 without control characters and braces.
+    """Validate and return a topic name: 1 to 255 bytes of UTF-8 without control characters or braces.
 
-    Raises TypeError for anything but str, InvalidTopicError for a broken rule.
+    Raises TypeError for a non-string, and InvalidTopicError for an invalid name.
     """
     try:
         name = check_name("topic", topic, TOPIC_BYTES_MAX)
@@ -145,5 +141,5 @@ def check_topic(topic: object) -> str:
 
 
 def is_system_kind(name: str) -> bool:
-    """True if dbgrains itself registers the kind. For lists of other members' kinds, which carry only names."""
+    """True if dbgrains itself registers the kind. Use this for other members' kinds, which are known only by name."""
     return name.startswith("dbgrains.")

@@ -1,13 +1,11 @@
-"""Placement: the member on which a new activation is started, chosen among those that host the kind.
+"""Placement strategies, which choose the member for a new activation among those that host its kind.
 
-Start reading with `MemberStrategy`; the classes below it are the strategies that come with the package. A strategy gets
-everything that it may decide from as a value; it reads no clock and draws no random numbers. Its answer is a proposal:
-the identity lookup decides which member may activate.
+A `MemberStrategy` gets all its inputs in a `PlacementRequest`, and uses no clock or randomness. Its choice is only a
+proposal: the identity lookup decides which member may activate the grain.
 
-`Rendezvous` finds the owner of a key, for strategies and for lookups without a database, by highest random weight
-("rendezvous") hashing. Each member gets a score for each key, and the highest score owns it. So a member that leaves
-moves only the keys that it owned, a member that joins takes only those that it now owns, and the order in which members
-came does not matter.
+`Rendezvous` implements rendezvous (highest random weight) hashing, for the default strategy and for the lookups without
+a database. Each member gets a score for each key, and the best score wins. When a member joins or leaves, only its own
+keys move, and the result does not depend on the order of joins.
 """
 
 from __future__ import annotations
@@ -28,34 +26,35 @@ SLOTS: Final = 1 << 15
 NO_RELIEFS: Final[Mapping[str, float]] = MappingProxyType({})
 
 _FOLD: Final = hashlib.blake2b(digest_size=4)
-"""Empty hasher, to be copied: making a new one takes a fifth of the time that finding an owner takes."""
+"""An empty hasher to copy. Constructing one would take a fifth of the time of an owner lookup."""
 
 
 @dataclass(frozen=True, slots=True)
 class PlacementRequest:
-    """Facts that a strategy may use to place one identity."""
+    """The inputs from which a strategy places one identity."""
 
     kind: str
     identity: str
     hosts: tuple[Member, ...]
-    """Members to choose from, sorted by id; never empty."""
+    """The candidate members, sorted by id. Never empty."""
 
     requester: Member
-    """Member that asks for the placement. It need not host the kind."""
+    """The member or client that is placing the grain. It need not host the kind."""
 
     counter: int
-    """Number of earlier placements of this kind by the requester."""
+    """The number of earlier placements of this kind by the requester."""
 
     loads: Mapping[str, int] = field(default_factory=lambda: MappingProxyType({}))
-    """Member id → activations of this kind there, by its last heartbeat, so some rounds old. Only for strategies with
-    `needs_loads = True`."""
+    """The number of activations of this kind by member id, as of the latest heartbeats, so slightly stale. Empty unless
+    the strategy sets `needs_loads = True`.
+    """
 
     reliefs: Mapping[str, float] = field(default_factory=lambda: NO_RELIEFS)
-    """Member id → part of its usual share that a member doesn't want now, because it is much busier than others."""
+    """By member id, the fraction of its usual grains that an overloaded member is shedding."""
 
 
 class MemberStrategy(Protocol):
-    """Strategy that chooses one of `request.hosts`. `choose` must not wait and must not raise."""
+    """Chooses one of `request.hosts` for a new activation. `choose` must not block or raise."""
 
     def choose(self, request: PlacementRequest) -> Member: ...
 
@@ -67,10 +66,10 @@ def _checked(strategy: MemberStrategy | None) -> MemberStrategy | None:
 
 
 class RendezvousStrategy:
-    """Default strategy: an identity goes to the same member, whichever member asks, while the members stay.
+    """The default strategy: hashes the identity, so that all callers with the same view choose the same member.
 
-    So callers on different members that meet an unknown identity at the same time ask the same member, and only one of
-    them has to wait for the activation. A label `weight` on a member gives it a proportional share.
+    Concurrent first calls from different members therefore do not compete for the activation. A member's `weight` label
+    sets its relative fraction of the grains.
     """
 
     __slots__ = ("_reliefs", "_ring")
@@ -88,7 +87,7 @@ class RendezvousStrategy:
 
 
 class RoundRobinStrategy:
-    """Strategy that takes each member in turn; each requester counts for itself."""
+    """Chooses each member in turn. Each requester has its own counter."""
 
     __slots__ = ()
 
@@ -97,9 +96,9 @@ class RoundRobinStrategy:
 
 
 class LocalAffinityStrategy:
-    """Strategy that takes the requester if it hosts the kind, otherwise the choice of `otherwise`.
+    """Chooses the requester if it hosts the kind, and delegates to `otherwise` if not.
 
-    For grains that are called mostly from the member that needed them first.
+    Use it for grains that are mostly called from the member that calls them first.
     """
 
     __slots__ = ("otherwise",)
@@ -115,11 +114,10 @@ class LocalAffinityStrategy:
 
 
 class LeastActivationsStrategy:
-    """Strategy that takes the member with the fewest activations of the kind; among equal ones, as
-    `RendezvousStrategy`.
+    """Chooses the member with the fewest activations of the kind, breaking ties with `RendezvousStrategy`.
 
-    Heartbeats are some rounds old, so placements that a requester has made in the meantime are added. A member whose
-    heartbeat has not arrived yet counts as empty.
+    The counts come from heartbeats, plus the requester's own placements since then. A member whose first heartbeat has
+    not arrived is treated as empty.
     """
 
     __slots__ = ("_loads", "_placed", "_ties")
@@ -147,7 +145,7 @@ class LeastActivationsStrategy:
 
 @dataclass(frozen=True, slots=True)
 class MemberFilter:
-    """Filter for members that carry all of these labels."""
+    """Selects the members that have all of these labels."""
 
     labels: Mapping[str, str]
 
@@ -157,9 +155,9 @@ class MemberFilter:
 
 
 class LabelledStrategy:
-    """Strategy that takes only members with these labels, chosen by `otherwise`; any member while none has them.
+    """Restricts placement to members with these labels, and lets `otherwise` choose among them.
 
-    For kinds that belong near something else: `LabelledStrategy({"zone": "a"})`.
+    If no member matches, all members are candidates. Example: `LabelledStrategy({"zone": "a"})`.
     """
 
     __slots__ = ("_filter", "otherwise")
@@ -176,12 +174,11 @@ class LabelledStrategy:
 
 
 class NearCallerStrategy:
-    """Strategy that takes only members that have the same label as the requester, chosen by `otherwise`; any member
-    while there is none.
+    """Restricts placement to members whose `label` has the same value as the requester's, and lets `otherwise` choose.
 
-    For traffic that costs money or time, `NearCallerStrategy("zone")`: a grain starts in the zone of its first caller.
-    Members and clients say theirs in `ClusterConfig(labels={"zone": "a"})`. Clients need not have the kind to use it,
-    but those that haven't take the default for `otherwise`.
+    If no member matches, all members are candidates. `NearCallerStrategy("zone")` activates a grain in the zone of its
+    first caller, which saves cross-zone traffic. Members and clients set their zone with `ClusterConfig(labels={"zone":
+    "a"})`. Clients that have not registered the kind follow this strategy too, but use the default for `otherwise`.
     """
 
     __slots__ = ("label", "otherwise")
@@ -191,13 +188,13 @@ class NearCallerStrategy:
         self.otherwise: MemberStrategy = _checked(otherwise) or RendezvousStrategy()
 
     def choose(self, request: PlacementRequest) -> Member:
-        place = request.requester.labels.get(self.label)
-        near = () if place is None else MemberFilter({self.label: place}).choose(request.hosts)
+        value = request.requester.labels.get(self.label)
+        near = () if value is None else MemberFilter({self.label: value}).choose(request.hosts)
         return self.otherwise.choose(replace(request, hosts=near or request.hosts))
 
 
 def weights_of(members: Sequence[Member], reliefs: Mapping[str, float] = NO_RELIEFS) -> dict[str, float]:
-    """Shares by the members' label `weight`, less their reliefs; a label that is not a number >= 0 counts as 1."""
+    """Each member's `weight` label, reduced by its relief. A label that is not a number >= 0 is treated as 1."""
     weights = {}
     for member in members:
         try:
@@ -210,29 +207,29 @@ def weights_of(members: Sequence[Member], reliefs: Mapping[str, float] = NO_RELI
 
 
 def candidates(hosts: tuple[Member, ...], avoid: Collection[str]) -> tuple[Member, ...]:
-    """Hosts without the ids to `avoid`; all hosts if none is left."""
+    """The hosts that are not in `avoid`, or all hosts if that leaves none."""
     if not avoid:
         return hosts
     return tuple(h for h in hosts if h.id not in avoid) or hosts
 
 
 def slot_of(key: str, slots: int = SLOTS) -> int:
-    """Slot of a key; the same in every process."""
+    """The slot of a key. It is stable across processes."""
     return int.from_bytes(hashlib.blake2b(key.encode(), digest_size=4).digest()) % slots
 
 
 class Rendezvous:
-    """Owners of all keys for one fixed set of members.
+    """Assigns keys to a fixed set of members by weighted rendezvous hashing.
 
-    A score costs one hash per member, too much for each request. So one hash maps keys to a fixed number of slots,
-    slots have the scores, and the owner of a slot is computed when it is first needed. Shares then differ from the
-    ideal by about sqrt(members / SLOTS): 2 % at 16 members, 6 % at 100.
+    Scoring takes one hash per member, which is too slow to do per request. Keys are therefore hashed into a fixed
+    number of slots, and each slot's owner is computed on first use and cached. This skews the distribution by about
+    sqrt(members / SLOTS): 2% with 16 members, 6% with 100.
 
-    `weights` (by member id, default 1) give a member a proportional share; 0 gives it nothing. All members must use the
-    same set, weights and slots to get the same answer.
+    `weights` maps member ids to relative weights. The default is 1, and a member with weight 0 owns nothing. All
+    processes must use the same members, weights and slots to agree on owners.
 
-    `base` is an earlier object that has most of the members; it changes only the cost. Scores of members that stay do
-    not change, so only new members are scored, and all members only for the slots of those that left.
+    `base` is an instance for an earlier, similar set of members. It only saves work: scores never change, so a cached
+    owner that is still a member needs to be compared only with the new members.
     """
 
     __slots__ = ("_joined", "_known", "_owners", "_scorers", "_staying", "_weights", "members", "slots")
@@ -249,7 +246,7 @@ class Rendezvous:
         self.slots = slots
         weights = weights or {}
         self._weights = {m.id: weights.get(m.id, 1.0) for m in self.members}
-        # The member's half of each hash, done once; a score continues a copy of it with the slot.
+        # Hash each member id once. Scoring copies that hasher and appends the slot.
         self._scorers = [
             (hashlib.blake2b(f"{m.id}\n".encode(), digest_size=8), weight, m)
             for m in self.members
@@ -289,6 +286,3 @@ class Rendezvous:
             if best is None or (cost, member.id) < (best[0], best[1].id):
                 best = (cost, member)
         return best
-
-    def __repr__(self) -> str:
-        return f"Rendezvous({', '.join(m.id for m in self.members)})"

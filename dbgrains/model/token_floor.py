@@ -1,12 +1,11 @@
-"""Token floors: fencing tokens that must not be granted again, for a database that lost its data.
+"""Token floors: lower bounds that keep fencing tokens increasing after the database has lost its data.
 
-A database that lost everything, and whose clock was set back as well, would grant tokens that are smaller than tokens
-in use. So with each renewal a member tells it the largest token that it has seen, and a shard stays closed until all
-live members have renewed: it is enough that one of them knows the token. Members gossip the largest tokens, because
-one may have been granted to a member that is gone by now, while other members were cut off.
+If the database loses everything and its clock is also set back, it would issue tokens smaller than those in use. Each
+lease renewal therefore carries the largest token that the member has seen, and a shard issues no grants until all live
+members have renewed. One member that has seen the token is enough. Members also gossip their largest tokens, because
+the largest may have gone to a member that has since crashed, while the others were cut off from the database.
 
-A member publishes only tokens that are new to the others: of all members that see a shard's answer, one or two publish
-it.
+A member publishes a token only if no other member has, so usually only one or two members publish each.
 """
 
 from __future__ import annotations
@@ -16,27 +15,27 @@ from dataclasses import dataclass
 from typing import Final
 
 TOKEN_MAX: Final = 2**53 - 2**50
-"""Largest valid token. Redis scripts must be able to count on from it: their numbers are exact below 2^53."""
+"""The largest valid token. Redis scripts must be able to increment it, and Lua numbers are exact only below 2^53."""
 
 
 @dataclass(frozen=True, slots=True)
 class TokenFloors:
-    """Largest tokens that a member has seen, one per shard."""
+    """The largest token that a member has seen, per shard."""
 
     by_shard: tuple[int, ...]
 
 
-def learned(told: Iterable[object], shards: int) -> tuple[int, ...]:
-    """Largest token of each shard among all that members have published; 0 for a shard without any."""
+def learned(published: Iterable[object], shards: int) -> tuple[int, ...]:
+    """The largest published token of each shard, or 0 for a shard without any."""
     floors = (0,) * shards
-    for said in told:
-        if isinstance(said, TokenFloors) and len(said.by_shard) == shards:
-            floors = tuple(map(max, floors, (token if token <= TOKEN_MAX else 0 for token in said.by_shard)))
+    for value in published:
+        if isinstance(value, TokenFloors) and len(value.by_shard) == shards:
+            floors = tuple(map(max, floors, (token if token <= TOKEN_MAX else 0 for token in value.by_shard)))
     return floors
 
 
-def news(seen: Sequence[int], told: Sequence[int]) -> TokenFloors | None:
-    """Floors to publish, for a member that has seen these tokens; None if others have published as much."""
-    if all(ours <= theirs for ours, theirs in zip(seen, told, strict=True)):
+def news(seen: Sequence[int], published: Sequence[int]) -> TokenFloors | None:
+    """The floors that a member should publish, or None if the published ones already cover what it has seen."""
+    if all(ours <= theirs for ours, theirs in zip(seen, published, strict=True)):
         return None
     return TokenFloors(tuple(seen))

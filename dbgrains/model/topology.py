@@ -1,9 +1,8 @@
-"""Topology: the members of a cluster as one immutable value that is equal in every process.
+"""The members of a cluster as immutable values that compare equal across processes.
 
-A `Topology` says which members there are; it does not say whether another topology is older. Lookups that keep no
-records must know that: if two members disagree about the owner of an identity, the one with the older topology is
-wrong. So a `View` is a topology with a number. Providers that can put their lists into one order for all members number
-them. Where a provider can't, the number is 0, and two views can only be compared for equality.
+A `Topology` is a set of members. A `View` adds a number, which the lookups without a database need: if two members
+disagree about the owner of an identity, the one with the older view is wrong. An *ordered* provider numbers its lists
+consistently for all members. With an unordered provider the number is 0, and views can only be tested for equality.
 """
 
 from __future__ import annotations
@@ -18,21 +17,21 @@ from types import MappingProxyType
 
 @dataclass(frozen=True, slots=True)
 class Member:
-    """One incarnation of one member process.
+    """One incarnation of a member process.
 
-    `id` is `<node name>.<ULID>`, drawn at process start and never reused; `address` is host:port and may come back with
-    another id. `kinds` are the grain kinds that the member hosts; empty for a member that only calls grains.
+    `id` is `<node name>.<ULID>`. It is generated on each join and never reused. `address` is host:port, and may be
+    reused by a later incarnation. `kinds` are the grain kinds that the member hosts, if any.
     """
 
     id: str
     address: str
     kinds: frozenset[str] = frozenset()
     labels: Mapping[str, str] = field(default_factory=lambda: MappingProxyType({}), compare=False)
-    """Free text for member filters and strategies, such as zone or version."""
+    """Arbitrary metadata for placement strategies and member filters, such as a zone or version."""
 
 
 class Topology:
-    """Live members, sorted by id. Immutable; equal sets have equal hashes in every process."""
+    """An immutable set of live members, sorted by id. Equal sets have equal hashes in every process."""
 
     __slots__ = ("_by_id", "_by_kind", "hash", "members")
 
@@ -46,7 +45,7 @@ class Topology:
             for kind in member.kinds:
                 self._by_kind[kind] = (*self._by_kind.get(kind, ()), member)
         self.hash: int = int.from_bytes(digest.digest())
-        """Hash of the member ids; independent of the order in which they were learned."""
+        """A hash of the member ids, independent of their order."""
 
     def hosting(self, kind: str) -> tuple[Member, ...]:
         """Members that host `kind`, sorted by id."""
@@ -73,7 +72,7 @@ class Topology:
 
 @dataclass(frozen=True, slots=True)
 class TopologyDelta:
-    """Difference between one topology and the next."""
+    """The members that joined and left between two topologies."""
 
     joined: tuple[Member, ...]
     left: tuple[Member, ...]
@@ -91,31 +90,30 @@ def delta(old: Topology, new: Topology) -> TopologyDelta:
 
 @dataclass(frozen=True, slots=True, order=True)
 class ViewTag:
-    """Short name of a view, for messages."""
+    """Identifies a view in messages."""
 
     number: int
-    """Place in the order of the provider's lists; 0 if the provider can't order them."""
+    """The view number, or 0 if the provider is unordered."""
 
     hash: int
-    """Hash of the members with their kinds and weights."""
+    """A hash of the members with their kinds and weights."""
 
     def __str__(self) -> str:
         return f"{self.number}:{self.hash:016x}"
 
 
 class Age(Enum):
-    """Relation of another process's view to our own."""
+    """The age of another process's view relative to ours."""
 
     SAME = "same"
     OLDER = "older"
     NEWER = "newer"
     DIFFERENT = "different"
-    """Unknown: either of the two may be newer."""
+    """The views differ, and either may be newer."""
 
 
 def age(other: ViewTag, own: ViewTag) -> Age:
-    """Relation of `other` to `own`. Two different lists never have the same number, so hashes decide only without
-    numbers."""
+    """Compare `other` with `own`. Different views that are unnumbered or have the same number cannot be ordered."""
     if other == own:
         return Age.SAME
     if not other.number or not own.number or other.number == own.number:
@@ -125,7 +123,7 @@ def age(other: ViewTag, own: ViewTag) -> Age:
 
 @dataclass(frozen=True)
 class View:
-    """Topology with its place in the provider's order. Equal tags mean equal owners in every process."""
+    """A topology with its number in the provider's order. Views with equal tags assign the same owners."""
 
     number: int
     topology: Topology
@@ -137,7 +135,7 @@ class View:
 
     @cached_property
     def tag(self) -> ViewTag:
-        """Short name of the view in messages."""
+        """The identifier of this view in messages."""
         digest = hashlib.blake2b(digest_size=8)
         for member in self.topology.members:
             row = "\t".join([member.id, member.labels.get("weight", ""), *sorted(member.kinds)])
@@ -155,7 +153,7 @@ class View:
 
 
 NO_VIEW = View(0, Topology())
-"""View before the first list of the provider."""
+"""The view before the provider's first list."""
 
 
 def is_older(one_id: str, other_id: str) -> bool:
@@ -163,5 +161,5 @@ def is_older(one_id: str, other_id: str) -> bool:
 
 
 def by_age(member_id: str) -> str:
-    """Sort key of an incarnation, smaller for older ones: the ULIDs of ids sort by time."""
+    """A sort key that puts older incarnations first. ULIDs sort by creation time."""
     return member_id.rpartition(".")[2]

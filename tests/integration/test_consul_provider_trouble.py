@@ -209,7 +209,7 @@ async def test_an_agent_without_answers_is_said_at_start_and_holds_up_no_end(sce
     with pytest.raises(StorageUnavailableError, match=r"/v1/kv/.*no answer within.*attempt 3/3"):
         await ConsulProvider(consul.url).start(scene.services("b"))
 
-    assert "registration not taken back" in logs[-1]["event"]
+    assert "failed to deregister" in logs[-1]["event"]
 
 
 async def test_a_start_survives_an_agent_that_is_just_starting(scene: ProviderScene, consul: FakeConsul):
@@ -251,13 +251,13 @@ async def test_each_refusal_says_what_to_change_and_shows_no_token():
 async def test_a_proxy_that_answers_for_consul_is_named_at_start(scene: ProviderScene, consul: FakeConsul):
     consul.trouble = "proxy"
 
-    with pytest.raises(StorageConfigError, match=r"Please log in.*no answer of this API.*proxy"):
+    with pytest.raises(StorageConfigError, match=r"Please log in.*not a response of this API.*proxy"):
         await ConsulProvider(consul.url).start(scene.services("a"))
 
 
 async def test_a_proxy_that_knows_no_such_page_is_not_taken_for_an_empty_list(scene: ProviderScene):
     async with TestServer(web.Application()) as proxy:
-        with pytest.raises(StorageConfigError, match=r"status 404.*no answer of this API.*proxy"):
+        with pytest.raises(StorageConfigError, match=r"status 404.*not a response of this API.*proxy"):
             await scene.start(scene.services("client", is_client=True), ConsulProvider(str(proxy.make_url(""))))
 
 

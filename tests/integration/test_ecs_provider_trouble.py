@@ -98,7 +98,7 @@ async def test_of_the_tasks_that_ecs_stops_those_count_whose_containers_may_run(
     [
         ("ThrottlingException", StorageUnavailableError, "ThrottlingException"),
         ("AccessDeniedException", StorageConfigError, "task role needs ecs:ListTasks, ecs:DescribeTasks"),
-        ("UnrecognizedClientException", StorageAuthError, "Has the task a role"),
+        ("UnrecognizedClientException", StorageAuthError, "Does the task have a role"),
         ("ClusterNotFoundException", StorageConfigError, f"cluster {CLUSTER}"),
     ],
 )

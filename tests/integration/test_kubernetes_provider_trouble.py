@@ -143,7 +143,7 @@ async def test_in_a_pod_the_provider_and_the_commands_need_no_argument(tmp_path:
 def test_outside_of_a_pod_the_missing_settings_are_named(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.delenv("KUBERNETES_SERVICE_HOST", raising=False)
 
-    with pytest.raises(ConfigError, match=r"runs in no pod.*give url, namespace, token_path and ca_path"):
+    with pytest.raises(ConfigError, match=r"is not in a pod.*give url, namespace, token_path and ca_path"):
         KubernetesProvider()
     with pytest.raises(ConfigError, match=r"no namespace.*Give namespace="):
         KubernetesProvider("https://127.0.0.1:1")

@@ -233,7 +233,7 @@ async def test_a_graceful_stop_without_redis_ends_in_time(scene: ProviderScene, 
         async with asyncio.timeout(15):
             await provider.stop(graceful=True)
 
-    assert "registration not taken back" in logs[-1]["event"]
+    assert "failed to deregister" in logs[-1]["event"]
     server.resume()
 
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 import pytest
 
 from dbgrains import errors
@@ -12,3 +14,13 @@ from dbgrains import errors
 )
 def test_the_copy_of_an_error_for_another_caller_has_its_text(cls):
     assert str(cls("the queue was full").again()) == "the queue was full"
+
+
+def test_the_documented_hierarchy_shows_every_error_under_its_first_base_class():
+    documented, path = {}, ["DbgrainsError"]
+    for indent, name in re.findall(r"^    ([│ ]*)[├└]── (\w+)", errors.__doc__, re.MULTILINE):
+        path[len(indent) // 4 + 1 :] = [name]
+        documented[name] = path[-2]
+
+    classes = [one for one in vars(errors).values() if isinstance(one, type) and issubclass(one, errors.DbgrainsError)]
+    assert documented == {one.__name__: one.__bases__[0].__name__ for one in classes if one is not errors.DbgrainsError}

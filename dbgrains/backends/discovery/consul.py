@@ -1,8 +1,8 @@
-"""ConsulProvider: members find each other through Consul's key-value store.
+"""Member discovery through Consul's key-value store.
 
-The keys are `dbgrains/<cluster>/members/<member id>` and `dbgrains/<cluster>/members/list`. What they hold, and when a
-member is dead, is in `dbgrains.registry`. There are no Consul sessions, whose shortest time to live is 10 s, and no
-services, so nothing appears in the catalogue or in DNS.
+The keys are `dbgrains/<cluster>/members/<member id>` and `dbgrains/<cluster>/members/list`. `kv_rules` describes their
+contents and expiry. Consul sessions are not used, because their minimum TTL is 10 s. No services are registered, so
+members do not appear in the catalog or in DNS.
 """
 
 from __future__ import annotations
@@ -31,45 +31,45 @@ if TYPE_CHECKING:
 DEFAULT_ADDRESS: Final = "127.0.0.1:8500"
 
 Token: TypeAlias = str | Callable[[], str]
-"""A token, or a function that returns the present one for each call. It must not block."""
+"""An ACL token, or a non-blocking function that returns the current token for each request."""
 
 
 @names_its_settings
 @dataclass(frozen=True, kw_only=True)
 class ConsulTls:
-    """TLS settings for `https://`. Paths name PEM files, which are read when the member starts."""
+    """TLS settings for an `https://` Consul URL. The paths name PEM files, which are read when the member starts."""
 
     ca_path: str | None = None
-    """Certificates of the authorities that may have signed the server's certificate, or a folder of such files; None
-    for those of the system."""
+    """A file or directory of trusted CA certificates. None uses the system's."""
 
     certificate_path: str | None = None
-    """Our certificate, with its key in `key_path`, if the server wants one."""
+    """The client certificate, if the server requires one. Its key is in `key_path`."""
 
     key_path: str | None = None
 
     check_hostname: bool = True
-    """True if the certificate must name the host, or `server_name`."""
+    """Verify that the server's certificate matches the host, or `server_name` if set."""
 
     server_name: str | None = None
-    """Name in the server's certificate if it isn't the host. Consul's own authority issues certificates for
-    `server.<datacenter>.consul`."""
+    """The name in the server's certificate, if it differs from the host. Consul's built-in CA issues certificates for
+    `server.<datacenter>.consul`.
+    """
 
 
 class ConsulProvider(RegistryProvider):
-    """The provider for Consul: registers this member and reports the list of members.
+    """A cluster provider that stores the member list in Consul.
 
-    `url` is the agent on this host, or a server. None: CONSUL_HTTP_ADDR, else http://127.0.0.1:8500.
+    `url` points to the local agent or a server. It defaults to CONSUL_HTTP_ADDR, then to http://127.0.0.1:8500.
 
-    `token` needs the right to write below `dbgrains/<cluster>/members/`; that of a client, to read. None: the content
-    of CONSUL_HTTP_TOKEN_FILE, else CONSUL_HTTP_TOKEN, else no token.
+    `token` needs write permission on `dbgrains/<cluster>/members/`; a client needs only read permission. It defaults to
+    the contents of CONSUL_HTTP_TOKEN_FILE, then to CONSUL_HTTP_TOKEN.
 
-    `datacenter` is the one that keeps the list, the same for all members. None: that of the agent.
+    `datacenter` stores the list and must be the same for all members. It defaults to the agent's datacenter.
 
-    `tls` is for https. None: CONSUL_CACERT or CONSUL_CAPATH, CONSUL_CLIENT_CERT, CONSUL_CLIENT_KEY and
-    CONSUL_TLS_SERVER_NAME, as far as they are set.
+    `tls` defaults to the variables CONSUL_CACERT or CONSUL_CAPATH, CONSUL_CLIENT_CERT, CONSUL_CLIENT_KEY and
+    CONSUL_TLS_SERVER_NAME.
 
-    Renewal interval, ttl and timeout are those of the cluster's `LeaseConfig`.
+    The cluster's `LeaseConfig` sets the renewal interval, TTL and timeout.
     """
 
     def __init__(
@@ -84,7 +84,7 @@ class ConsulProvider(RegistryProvider):
 
 
 class ConsulRegistry:
-    """The keys of one cluster, as a `Registry`. The arguments are those of `ConsulProvider`."""
+    """A `Registry` on Consul keys. It takes the same arguments as `ConsulProvider`."""
 
     def __init__(
         self,
@@ -95,7 +95,7 @@ class ConsulRegistry:
         tls: ConsulTls | None = None,
     ) -> None:
         check_installed("ConsulProvider", "aiohttp", extra="consul")
-        # Now, and not in `open`: the port of the member is open then, and an import holds up the event loop.
+        # Import now. In `open`, the member is already serving, and the import would block the event loop.
         importlib.import_module("dbgrains.backends.discovery.http")
         self._url = _checked_url(url or _url_of_environment())
         if tls is not None and not self._url.startswith("https:"):
@@ -125,7 +125,7 @@ class ConsulRegistry:
         path = f"/v1/kv/{quote(self._prefix)}"
         answer = await self._call("GET", path, recurse="true", consistent="true")
         if answer.status == 404:
-            # There is nothing, or nothing that the token may read. Only for a single key does Consul say which.
+            # Either no keys exist or the token cannot read them. Consul distinguishes these only for a single key.
             if (await self._call("GET", f"{path}{LIST}", consistent="true")).status == 404:
                 return {}
             raise StorageUnavailableError(f"{answer.call}: the list appeared while it was read")
@@ -144,13 +144,13 @@ class ConsulRegistry:
         return await self._change(_Operation("delete-cas", self._prefix + name, int(version))) is not None
 
     async def check_rights(self) -> None:
-        """Raise StorageError if the token may not write, as members must. Changes nothing: there is no such version."""
+        """Raise StorageError if the token lacks write permission. The test deletes a version that does not exist."""
         await self._change(_Operation("delete-cas", f"{self._prefix}{LIST}", 1))
 
     async def _change(self, operation: _Operation) -> list[_Result] | None:
-        """Carry out one operation; None when the key has another version.
+        """Execute one operation, or return None on a version conflict.
 
-        This is a transaction, because only its answer has the new version of a key.
+        It uses the transaction API, because only that returns the key's new version.
         """
         answer = await self._call("PUT", "/v1/txn", [{"KV": operation}])
         if answer.status == 409:
@@ -174,7 +174,7 @@ class ConsulRegistry:
             if "ACL not found" in answer.text:
                 raise StorageAuthError(f"consul {self._url}: it does not know the token: {answer.text}")
             raise self._lacks_permission(answer.text)
-        is_missing = answer.status == 404 and method == "GET" and not answer.body  # that of a proxy has a text
+        is_missing = answer.status == 404 and method == "GET" and not answer.body  # a proxy's 404 has a body
         if not answer.is_success and not is_missing and answer.status != 409:
             raise answer.unexpected()
         return answer
@@ -200,7 +200,7 @@ class ConsulRegistry:
 
 
 class _KeyValue(msgspec.Struct, frozen=True):
-    """A key in an answer. msgspec decodes the base64 of the value."""
+    """A key in a response. msgspec decodes the base64 value."""
 
     Key: str
     ModifyIndex: int
@@ -224,7 +224,7 @@ class _Refused(msgspec.Struct, frozen=True):
 
 
 class _Operation(msgspec.Struct, frozen=True, omit_defaults=True):
-    """One operation of a transaction. `Index` is the version that the key must have; 0: there must be no key."""
+    """One operation of a transaction. `Index` is the expected version, or 0 if the key must not exist."""
 
     Verb: str
     Key: str
@@ -237,7 +237,7 @@ def _checked_url(url: str) -> str:
         raise ConfigError(f"ConsulProvider: got a url of type {type(url).__name__}; expected str")
     if "@" in url:  # not shown: it has a password
         raise ConfigError("ConsulProvider: got a url with credentials; expected http://host:8500, and token=...")
-    if "://" not in url:  # as Consul's own programs permit
+    if "://" not in url:  # the Consul CLI accepts this form too
         url = f"{'https' if _wants_tls() else 'http'}://{url}"
     parts = urlsplit(url)
     if parts.scheme not in ("http", "https") or not parts.hostname or parts.query or parts.fragment:
@@ -245,7 +245,7 @@ def _checked_url(url: str) -> str:
     return url.rstrip("/")
 
 
-# The variables mean here what they mean to Consul's own programs.
+# These environment variables have the same meaning as in the Consul CLI.
 
 
 def _wants_tls() -> bool:

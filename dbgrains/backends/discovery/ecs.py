@@ -1,22 +1,23 @@
-"""EcsProvider: members find each other by tags on their tasks in Amazon ECS.
+"""Member discovery through tags on Amazon ECS tasks.
 
-A member writes its data into tags of its own task, once, and lists the running tasks again and again. ECS ends a task
-whose process has ended, so nothing has to be renewed. Answers of ECS are some seconds old and have no order, so this is
-no `OrderedProvider`: use it with the database lookup. Gossip finds out who is dead, long before ECS tells.
+A member writes its data to its task's tags once, and then polls the running tasks. ECS stops a task when its process
+exits, so nothing needs renewing. ECS is eventually consistent, so this provider is unordered: use it with the database
+lookup. Gossip detects a crash long before ECS reports it.
 
-Tasks that start together don't find each other at first. So where the lookup decides by views, a member that hears of
-no other one that runs waits until ECS shows its own tags, and for one more look: then it shows those of earlier members
-as well. Tags alone prove nothing: their member may be gone. A task that hears of a running member joins at once, and
-lists the other tasks that this member has heard of.
+Tasks that start together do not see each other at first. With a view-based lookup, a member that finds no running peer
+therefore waits until ECS shows its own tags, and then for one more poll, by which time earlier members' tags are
+visible too. Tags alone prove nothing, because their member may be gone. A task that receives a running member's
+heartbeat joins immediately, and lists the other tasks that it learns of by gossip.
 
-A task that ECS stops is no longer listed as running, but behind a load balancer it runs for minutes more. Its member
-goes on looking, and the others keep it for as long as gossip hears of it. Listing it would keep a dead one as long.
+A stopping task is no longer listed as running, but behind a load balancer it can run for minutes more. Its member keeps
+polling, and the others keep it in their view as long as it gossips. Listing such tasks would keep dead members that
+long.
 
-    dbgrains:cluster          the name of the cluster
-    dbgrains:member           the id of the member, and the number of the next tags
-    dbgrains:data:00, ...     its address, kinds and labels: JSON in base64, 256 characters per tag
+    dbgrains:cluster          the cluster name
+    dbgrains:member           the member id and the number of data tags
+    dbgrains:data:00, ...     address, kinds and labels as base64 JSON, 256 characters per tag
 
-A task has room for one member. `TaskMetadata` says which task this is, `Ecs` makes the calls.
+A task can hold only one member. `TaskMetadata` identifies this task, and `Ecs` calls the API.
 """
 
 from __future__ import annotations
@@ -53,7 +54,7 @@ from dbgrains.membership.heartbeat import GossipKeys, MemberHeartbeat, MemberSta
 from dbgrains.model.topology import Member
 
 METADATA_VARIABLE: Final = "ECS_CONTAINER_METADATA_URI_V4"
-"""Names the address at which a task finds out about itself. It is set by ECS, and there is no other way."""
+"""The variable in which ECS passes the task metadata endpoint. The endpoint cannot be configured otherwise."""
 
 METADATA_TIMEOUT_S: Final = 2.0
 
@@ -61,16 +62,16 @@ CONNECT_TIMEOUT_S: Final = 2.0
 READ_TIMEOUT_S: Final = 5.0
 
 START_ATTEMPTS: Final = 6
-"""The API refuses calls when all programs of the account make too many: 10 tasks in a second can register."""
+"""ECS throttles calls per account: about 10 tasks can register per second."""
 
 START_PAUSE_S: Final = 0.5
-"""Longest pause after the first attempt. Each following one is twice as long."""
+"""The initial backoff between attempts to start. It doubles each time, with jitter."""
 
 HEARD_WITHIN_ROUNDS: Final = 5
-"""Rounds of gossip in which a task that starts expects the heartbeat of a member that ECS shows."""
+"""The gossip rounds that a starting task waits for the heartbeat of a member that ECS lists."""
 
 CALLS_PER_S: Final = 10
-"""Calls that all members together make to look for others: half of what ECS permits an account in a region."""
+"""The polling budget of all members together: half of the ECS rate limit per account and region."""
 
 CLUSTER: Final = "dbgrains:cluster"
 MEMBER: Final = "dbgrains:member"
@@ -78,18 +79,18 @@ DATA: Final = "dbgrains:data:"
 
 TAG_CHARACTERS_MAX: Final = 256
 DATA_TAGS_MAX: Final = 40
-"""A task may have 50 tags, and others may need some."""
+"""A task can have 50 tags, and other tools may need some."""
 
 TASKS_PER_CALL: Final = 100
 
 ENDED: Final = ("DEPROVISIONING", "STOPPED", "DELETED")
-"""Values of a task's `lastStatus` in which its containers have ended."""
+"""The values of a task's `lastStatus` in which its containers have exited."""
 
 MISSED_MAX: Final = 3
-"""Looks in a row in which the own registration may be missing. ECS answers from the past."""
+"""Consecutive polls in which this member's tags may be missing, because ECS returns stale data."""
 
 SHOWN_WITHIN_S: Final = 15.0
-"""Time for which a registration that ECS has not shown yet may be missing, however often a member looks."""
+"""Time that new tags may take to become visible, regardless of the number of polls."""
 
 T = TypeVar("T")
 
@@ -97,15 +98,15 @@ log = get_logger(__name__)
 
 
 class EcsProvider:
-    """The provider for Amazon ECS: registers this member with its task, and reports the members among all tasks.
+    """A cluster provider that discovers members through tags on their Amazon ECS tasks.
 
-    In a task it needs no argument: ECS tells each task its address and its cluster, and gives it the credentials of the
-    task role. `poll_interval_s` is the shortest pause between two looks; see `look_interval_s`.
+    In a task, it needs no arguments: ECS supplies the address, the ECS cluster and the task role's credentials.
+    `poll_interval_s` is the minimum interval between polls. Large clusters poll less often; see `look_interval_s`.
     """
 
     def __init__(self, *, poll_interval_s: float = 5.0) -> None:
         check_installed("EcsProvider", "botocore", extra="ecs")
-        importlib.import_module("botocore.session")  # now, because an import holds up the event loop
+        importlib.import_module("botocore.session")  # import now, so that it does not block the event loop later
         self._interval_s = check_positive("EcsProvider: poll_interval_s", poll_interval_s, maximum=60)
         self._metadata = TaskMetadata()
         self._services: ClusterServices | None = None
@@ -116,16 +117,16 @@ class EcsProvider:
         self._ecs: Ecs | None = None
         self._tags: dict[str, str] = {}
         self._shown_by = 0.0
-        """Time until which ECS may not have shown the own registration yet; 0 once it has."""
+        """The deadline for this member's tags to become visible, or 0 once they have."""
         self._missed = 0
-        """Looks in a row in which the own registration was missing."""
+        """Consecutive polls in which this member's tags were missing."""
         self._are_all_missing = False
-        """True if those of all other members were missing as well, in one of these looks."""
+        """True if all other members' tags were missing too in one of those polls."""
         self._reported: Mapping[str, Member] | None = None
-        self._pause_s = self._interval_s
+        self._next_interval_s = self._interval_s
 
     async def start(self, services: ClusterServices) -> None:
-        """Register and report the members once, then go on in the background. Raises subclasses of StorageError."""
+        """Register, report the members, and continue in the background. Raises a StorageError on failure."""
         if self._services is not None:
             raise AlreadyStartedError(f"the provider of cluster {services.cluster_name!r} is already started")
         self._reset()
@@ -137,7 +138,7 @@ class EcsProvider:
         except BaseException:
             await self.stop(graceful=True)
             raise
-        self._refreshing.start(services, lambda: self._look(services), interval_s=lambda: self._pause_s)
+        self._refreshing.start(services, lambda: self._poll(services), interval_s=lambda: self._next_interval_s)
 
     async def stop(self, *, graceful: bool) -> None:
         await self._refreshing.stop()
@@ -149,7 +150,9 @@ class EcsProvider:
             if graceful and self._tags:
                 await ecs.untag(self._tags)
         except StorageError as error:
-            log.warning("registration not taken back, it ends with the task", **log_fields(services), error=str(error))
+            log.warning(
+                "failed to deregister, the registration ends with the task", **log_fields(services), error=str(error)
+            )
         finally:
             ecs.close()
 
@@ -164,11 +167,11 @@ class EcsProvider:
                 if self._ecs is None:
                     self._ecs = await Ecs.open(self._metadata)
                 if tags:
-                    self._tags = tags  # also when the answer gets lost
+                    self._tags = tags  # set first: the call may succeed even if it raises
                     await self._ecs.tag(tags)
                     self._shown_by = services.clock.now() + SHOWN_WITHIN_S
                     tags = {}
-                await self._look(services, until_shown=until_shown)
+                await self._poll(services, until_shown=until_shown)
             except StorageUnavailableError as error:
                 if attempt == START_ATTEMPTS:
                     text = f"{error} (attempt {attempt}/{START_ATTEMPTS})"
@@ -178,23 +181,23 @@ class EcsProvider:
                 return
 
     async def _find_members(self, services: ClusterServices) -> None:
-        """Wait until this task knows all members that may run grains. No longer: once its tags show, it has a share."""
+        """Wait until this task knows every member that may run grains. No longer: once listed, it owns identities."""
         heard_within_s = HEARD_WITHIN_ROUNDS * services.config.gossip.interval_s
-        if services.topology.members and await self._hears_of_a_member(services, heard_within_s):
+        if services.topology.members and await self._wait_for_heartbeat(services, heard_within_s):
             return
         await self._join(services, until_shown=True)
-        # A member that ECS doesn't show finds this one at its next look, and is then heard by gossip.
-        wait_s = self._pause_s + heard_within_s
-        log.warning("no member found, looks once more", **log_fields(services), for_s=wait_s)
-        await self._look_for_stopping(services)
-        await self._hears_of_a_member(services, wait_s)
+        # A member that ECS does not show yet finds this one on its next poll, and then gossips with it.
+        wait_s = self._next_interval_s + heard_within_s
+        log.warning("no member found, polling once more", **log_fields(services), for_s=wait_s)
+        await self._report_stopping_tasks(services)
+        await self._wait_for_heartbeat(services, wait_s)
         await self._join(services, until_shown=True)
 
-    async def _hears_of_a_member(self, services: ClusterServices, within_s: float) -> bool:
-        """True as soon as gossip brings the heartbeat of a member that has joined. That one knows the others.
+    async def _wait_for_heartbeat(self, services: ClusterServices, within_s: float) -> bool:
+        """Return True once gossip delivers the heartbeat of an established member, which knows all the others.
 
-        Tasks of which only gossip tells are reported first, until the next look, and get a round of gossip: otherwise
-        they and this one would not find each other if that member ended.
+        Tasks known only through gossip are first reported, until the next poll, and given one gossip round. Otherwise
+        they and this task would lose sight of each other if the established member exited.
         """
         interval_s = services.config.gossip.interval_s
         for _ in range(round(within_s / interval_s)):
@@ -210,11 +213,11 @@ class EcsProvider:
             self._report(services, {**reported, **unknown})
         return False
 
-    async def _look(self, services: ClusterServices, *, until_shown: bool = False) -> bool:
-        """Read the tags of all tasks, and report the members. Returns whether this member is still registered.
+    async def _poll(self, services: ClusterServices, *, until_shown: bool = False) -> bool:
+        """Read the tags of all tasks and report the members. Returns False if this member was evicted.
 
-        With `until_shown` it raises StorageUnavailableError while its own tags are missing. Otherwise they count as
-        missing only if the task is listed: one that ECS stops stays a member until it gets its signal.
+        With `until_shown`, raises StorageUnavailableError while this member's tags are not visible. Otherwise, missing
+        tags matter only if the task is listed: a stopping task stays a member until it receives its signal.
         """
         ecs = self._ecs
         if ecs is None:
@@ -230,11 +233,11 @@ class EcsProvider:
                 own_tags, is_listed = tags, True
             if tags.get(CLUSTER) == services.cluster_name and (found := data_of(tags)) is not None:
                 described[found[0]] = found[1]
-        self._pause_s = max(self._interval_s, look_interval_s(tasks, registered_tasks))
+        self._next_interval_s = max(self._interval_s, look_interval_s(tasks, registered_tasks))
         registered = (data_of(own_tags) or ("",))[0] if own_tags.get(CLUSTER) == services.cluster_name else ""
         if services.is_client or registered == services.member.id:
             self._missed, self._shown_by = 0, 0.0
-            if self._are_all_missing:  # it has registered again, and the others may need one more look
+            if self._are_all_missing:  # we have re-registered; give the others one more poll to do so
                 self._are_all_missing = False
                 return True
         elif until_shown:
@@ -243,17 +246,18 @@ class EcsProvider:
                 "one, so it is unknown whether others run its grains"
             )
         elif is_listed and self._reported is not None:  # at first ECS may not show it yet
-            return await self._miss(services, ecs, described, registered)
+            return await self._handle_missing_tags(services, ecs, described, registered)
         members, _ = read_members(described)
         if not services.is_client:
             members[services.member.id] = services.member
         self._report(services, members)
         return True
 
-    async def _look_for_stopping(self, services: ClusterServices) -> None:
-        """Report the members of tasks that ECS stops as well, until the next look: gossip then hears those that run.
+    async def _report_stopping_tasks(self, services: ClusterServices) -> None:
+        """Also report the members of stopping tasks, until the next poll, so that gossip finds those that still run.
 
-        Done once, because ECS names tasks for an hour after their end. If it fails, these members still find this one.
+        This is done only once, because ECS lists tasks for an hour after they stop. If it fails, those members still
+        find us.
         """
         assert self._ecs is not None
         described: dict[str, msgspec.Raw] = {}
@@ -270,12 +274,13 @@ class EcsProvider:
             self._reported = members
             services.members_seen([members[id] for id in sorted(members)])
 
-    async def _miss(
+    async def _handle_missing_tags(
         self, services: ClusterServices, ecs: Ecs, described: Mapping[str, msgspec.Raw], registered: str
     ) -> bool:
-        """Decide what a missing registration means, once it was missing for long enough. The last list stays meanwhile.
+        """Keep the last list until this member's tags have been missing for too long, then re-register or report an
+        eviction.
 
-        Returns whether this member is still registered. `registered` is another member with the same task.
+        `registered` is the id of another member found in this task's tags. Returns False if this member was evicted.
         """
         self._missed += 1
         others = (self._reported or {}).keys() - {services.member.id}
@@ -300,9 +305,9 @@ class EcsProvider:
 
 
 def ecs_address() -> str:
-    """The IP address of this task, for `RemoteConfig(advertised_host=...)`. Raises ConfigError outside of a task.
+    """Return this task's IP address, for `RemoteConfig(advertised_host=...)`. Raises ConfigError outside of a task.
 
-    Tasks have an address of their own in the network mode `awsvpc`, which Fargate always uses.
+    The task must use the `awsvpc` network mode, as Fargate tasks always do.
     """
     for network in TaskMetadata().read("").get("Networks") or ():
         for address in (*network.get("IPv4Addresses", ()), *network.get("IPv6Addresses", ())):
@@ -312,17 +317,15 @@ def ecs_address() -> str:
 
 
 def look_interval_s(tasks: int, members: int) -> float:
-    """Pause between two looks of a member, so that all of them keep to `CALLS_PER_S`: the quota belongs to the account,
-    and its deployments need some of it.
-    """
+    """The poll interval that keeps all members within `CALLS_PER_S`. Deployments need the rest of the quota."""
     return members * 2 * math.ceil(tasks / TASKS_PER_CALL) / CALLS_PER_S
 
 
-# --- what is in the tags --------------------------------------------------------------------------------------
+# --- tag format -----------------------------------------------------------------------------------------------
 
 
 def tags_of(cluster: str, member: Member) -> dict[str, str]:
-    """The tags that register a member. Raises ConfigError if they can't hold its data."""
+    """The tags that register a member. Raises ConfigError if its data does not fit."""
     if not re.fullmatch(r"[\w .:/=+@-]{1,256}", cluster):
         raise ConfigError(
             f"cluster name {cluster!r:.80}: EcsProvider writes it into a tag; expected at most 256 letters, digits, "
@@ -340,9 +343,9 @@ def tags_of(cluster: str, member: Member) -> dict[str, str]:
 
 
 def data_of(tags: Mapping[str, str]) -> tuple[str, msgspec.Raw] | None:
-    """Id and data of the member that has written these tags; None if there is none, or not all tags are there yet.
+    """Return the id and data of the member in these tags, or None if there is none or the tags are incomplete.
 
-    A process that was started again in the same task may have left more tags than the present one has.
+    Surplus data tags, left by an earlier process in the same task, are ignored.
     """
     id, _, count = tags.get(MEMBER, "").rpartition(" ")
     try:
@@ -356,21 +359,21 @@ def data_of(tags: Mapping[str, str]) -> tuple[str, msgspec.Raw] | None:
 
 
 class TaskMetadata:
-    """The data that ECS gives to the containers of a task. Its address is in an environment variable, nowhere else."""
+    """A client for the ECS task metadata endpoint."""
 
     def __init__(self) -> None:
         self._url = os.environ.get(METADATA_VARIABLE, "")
         parts = urlsplit(self._url)
         if not self._url:
-            raise ConfigError(f"ecs: {METADATA_VARIABLE} is not set, so this process runs in no task of Amazon ECS")
+            raise ConfigError(f"ecs: {METADATA_VARIABLE} is not set, so this process is not in an Amazon ECS task")
         if parts.scheme != "http" or not parts.hostname:
             raise ConfigError(f"ecs: {METADATA_VARIABLE} is {self._url!r:.200}; expected http://...")
         self._host, self._port, self._path = parts.hostname, parts.port, parts.path.rstrip("/")
 
     def read(self, what: str) -> dict[str, Any]:
-        """The metadata of this container, or with `/task` of its task. Waits up to 2 s. Raises StorageErrors."""
+        """Return the container's metadata, or the task's for `/task`. Blocks for up to 2 s. Raises a StorageError."""
         call = f"ecs: GET {self._url}{what}"
-        # No proxy and no redirect: nothing but the task's own address may answer.
+        # No proxies or redirects: only the task's own metadata endpoint may respond.
         connection = HTTPConnection(self._host, self._port, timeout=METADATA_TIMEOUT_S)
         try:
             connection.request("GET", self._path + what)
@@ -385,11 +388,11 @@ class TaskMetadata:
         try:
             return msgspec.json.decode(body, type=dict[str, Any])
         except (msgspec.MsgspecError, UnicodeDecodeError) as error:
-            raise StorageConfigError(f"{call}: got {body[:80]!r}, which is no metadata of a task") from error
+            raise StorageConfigError(f"{call}: got {body[:80]!r}, which is not task metadata") from error
 
 
 class Ecs:
-    """Calls to ECS for the tasks of one cluster. botocore blocks, so they are made in a thread of their own."""
+    """The ECS API for one ECS cluster. botocore blocks, so calls run in a dedicated thread."""
 
     def __init__(self, client: Any, cluster: str, task_arn: str, thread: ThreadPoolExecutor) -> None:
         self.task_arn = task_arn
@@ -399,7 +402,7 @@ class Ecs:
 
     @classmethod
     async def open(cls, metadata: TaskMetadata) -> Ecs:
-        """Find out which task this is, and make a client with the credentials of its role."""
+        """Identify this task, and create a client with the credentials of its role."""
         thread = ThreadPoolExecutor(1, thread_name_prefix="ecs provider")
         try:
             return await asyncio.wrap_future(thread.submit(cls._open, metadata, thread))
@@ -416,7 +419,7 @@ class Ecs:
         cluster, arn = str(about.get("Cluster", "")), str(about.get("TaskARN", ""))
         if not cluster or arn.count(":") < 5:
             raise StorageConfigError(f"ecs: the metadata of the task names no Cluster and TaskARN: {about!r:.200}")
-        # Calls are repeated here, after a pause, and not by botocore.
+        # The provider retries with its own backoff.
         config = Config(
             connect_timeout=CONNECT_TIMEOUT_S, read_timeout=READ_TIMEOUT_S, retries={"total_max_attempts": 1}
         )
@@ -427,7 +430,7 @@ class Ecs:
         return cls(client, cluster, arn, thread)
 
     def close(self) -> None:
-        """Forget the thread. A call that is under way ends by its own timeout."""
+        """Shut down the thread without waiting. A call in progress ends by its own timeout."""
         self._thread.shutdown(wait=False, cancel_futures=True)
 
     async def tag(self, tags: Mapping[str, str]) -> None:
@@ -438,11 +441,11 @@ class Ecs:
         await self._call("untag_resource", resourceArn=self.task_arn, tagKeys=list(tags))
 
     def tasks(self) -> AsyncIterator[tuple[str, dict[str, str]]]:
-        """ARN and tags of all tasks that run or start. Raises if only a part can be read."""
+        """Yield the ARN and tags of each running or starting task. Raises if any page cannot be read."""
         return self._tasks("RUNNING")
 
     def stopping_tasks(self) -> AsyncIterator[tuple[str, dict[str, str]]]:
-        """ARN and tags of the tasks that ECS stops, and whose containers may still run."""
+        """Yield the ARN and tags of each stopping task whose containers may still be running."""
         return self._tasks("STOPPED")
 
     async def _tasks(self, desired: str) -> AsyncIterator[tuple[str, dict[str, str]]]:
@@ -454,7 +457,7 @@ class Ecs:
             if not page.get("nextToken"):
                 break
             more = {"nextToken": page["nextToken"]}
-        for some in _in_parts(arns, TASKS_PER_CALL):
+        for some in _batched(arns, TASKS_PER_CALL):
             page = await self._call("describe_tasks", cluster=self._cluster, tasks=some, include=["TAGS"])
             for task in page["tasks"]:
                 if task.get("desiredStatus", desired) == desired and task.get("lastStatus") not in ENDED:
@@ -465,12 +468,9 @@ class Ecs:
         done = self._thread.submit(lambda: _translated(lambda: call(**arguments), self._cluster))
         return await asyncio.wrap_future(done)
 
-    def __repr__(self) -> str:
-        return f"Ecs({self.task_arn})"
-
 
 def _translated(call: Callable[[], T], cluster: str) -> T:
-    """Make a call, and turn the errors of botocore into StorageErrors."""
+    """Run a call, translating botocore errors to StorageErrors."""
     from botocore import exceptions
 
     try:
@@ -483,7 +483,9 @@ def _translated(call: Callable[[], T], cluster: str) -> T:
                 f"ecs:UntagResource for cluster {cluster}; a client needs the first two"
             ) from error
         if code in ("UnrecognizedClientException", "InvalidSignatureException", "IncompleteSignatureException"):
-            raise StorageAuthError(f"ecs: the credentials are not accepted: {error}. Has the task a role?") from error
+            raise StorageAuthError(
+                f"ecs: the credentials are not accepted: {error}. Does the task have a role?"
+            ) from error
         if code in ("ClusterNotFoundException", "InvalidParameterException"):
             raise StorageConfigError(f"ecs: {error} (cluster {cluster})") from error
         raise StorageUnavailableError(f"ecs: {error}") from error
@@ -493,5 +495,5 @@ def _translated(call: Callable[[], T], cluster: str) -> T:
         raise StorageUnavailableError(f"ecs: {error}") from error
 
 
-def _in_parts(items: list[str], size: int) -> Iterator[list[str]]:
+def _batched(items: list[str], size: int) -> Iterator[list[str]]:
     return (items[start : start + size] for start in range(0, len(items), size))

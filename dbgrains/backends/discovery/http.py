@@ -1,6 +1,6 @@
-"""HttpApi: calls to the HTTP API of a registry, with one deadline, and errors that say what helps.
+"""A small HTTP client for registry APIs, with one timeout per call and actionable errors.
 
-The only module that imports aiohttp, which is an optional dependency: import it when a provider is made, not before.
+This is the only module that imports aiohttp, an optional dependency. Import it only when a provider is constructed.
 """
 
 from __future__ import annotations
@@ -21,17 +21,17 @@ from dbgrains.remote.transport.dialing import addresses_of
 from dbgrains.util.reading_timeout import ReadingTimeout
 
 ANSWER_BYTES_MAX: Final = 64 * 1024 * 1024
-"""Largest answer that is read. Thousands of members need a few megabytes."""
+"""Limit on the size of a response. Thousands of members need only a few megabytes."""
 
 SHOWN_CHARACTERS: Final = 200
-"""Largest part of an unexpected answer that an error text shows."""
+"""Length of the excerpt of an unexpected response in an error message."""
 
 T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
 class Answer:
-    """The answer to a call. `call` names the call, for error texts."""
+    """An HTTP response. `call` describes the request, for error messages."""
 
     call: str
     status: int
@@ -42,29 +42,29 @@ class Answer:
         return 200 <= self.status < 300
 
     def read(self, type: type[T]) -> T:
-        """The decoded JSON; StorageConfigError if it is something else, such as the page of a proxy."""
+        """Decode the JSON body. Raises StorageConfigError for anything else, such as a proxy's error page."""
         try:
             return msgspec.json.decode(self.body, type=type)
         except (msgspec.MsgspecError, UnicodeDecodeError) as error:
             raise self.unexpected() from error
 
     def unexpected(self) -> StorageConfigError:
-        """The error for an answer that the API does not give."""
+        """Create the error for a response that this API would not send."""
         return StorageConfigError(
-            f"{self.call}: got status {self.status} with {self.text!r}, which is no answer of this API. Is the address "
-            "right, and is there a proxy or a login page in between?"
+            f"{self.call}: got status {self.status} with {self.text!r}, which is not a response of this API. Check "
+            "the address, and whether a proxy or a login page is in between"
         )
 
     @property
     def text(self) -> str:
-        """The beginning of the body, on one line."""
+        """The start of the body, on one line."""
         return " ".join(self.body[: 4 * SHOWN_CHARACTERS].decode(errors="replace").split())[:SHOWN_CHARACTERS]
 
 
 class HttpApi:
-    """One server. `headers` are asked for with each call, because tokens change; they are never shown.
+    """A client for one server. `headers` is called for each request, because tokens rotate. Headers are never logged.
 
-    `server_name` is the name in its certificate if that isn't the host of the URL.
+    `server_name` is the name in the server's certificate, if it differs from the host in the URL.
     """
 
     def __init__(
@@ -81,8 +81,8 @@ class HttpApi:
         self._headers = headers
         self._timeout_s = timeout_s
         self._session = aiohttp.ClientSession(
-            connector=aiohttp.TCPConnector(limit=2, ssl=True if tls is None else tls, resolver=_Names(timeout_s)),
-            timeout=aiohttp.ClientTimeout(total=None),  # `call` has the limit
+            connector=aiohttp.TCPConnector(limit=2, ssl=True if tls is None else tls, resolver=_Resolver(timeout_s)),
+            timeout=aiohttp.ClientTimeout(total=None),  # `call` applies the timeout
             cookie_jar=aiohttp.DummyCookieJar(),
         )
 
@@ -90,10 +90,7 @@ class HttpApi:
         await self._session.close()
 
     async def call(self, method: str, path: str, body: object = None, **query: str) -> Answer:
-        """Any answer of the server, except that it is not able to answer now.
-
-        Raises StorageUnavailableError when there is no answer, and for the statuses 429 and 5xx.
-        """
+        """Send a request. Raises StorageUnavailableError for connection errors, timeouts, and statuses 429 and 5xx."""
         call = f"{method} {self._url}{path}"
         data = None if body is None else msgspec.json.encode(body)
         headers = self._headers()
@@ -129,9 +126,6 @@ class HttpApi:
             raise StorageUnavailableError(f"{call}: status {answer.status}: {answer.text}")
         return answer
 
-    def __repr__(self) -> str:
-        return f"HttpApi({self._url})"
-
 
 async def _read_body(response: aiohttp.ClientResponse, call: str) -> bytes:
     body = bytearray()
@@ -142,8 +136,8 @@ async def _read_body(response: aiohttp.ClientResponse, call: str) -> bytes:
     return bytes(body)
 
 
-class _Names(AbstractResolver):
-    """Looks names up in threads of the members' own; aiohttp would wait for the application's."""
+class _Resolver(AbstractResolver):
+    """Resolves names in dedicated threads. aiohttp uses the default executor, which the application may saturate."""
 
     def __init__(self, timeout_s: float) -> None:
         self._timeout_s = timeout_s
@@ -155,7 +149,7 @@ class _Names(AbstractResolver):
         return [_result(host, port, of, address) for of, address in found if family in (of, socket.AF_UNSPEC)]
 
     async def close(self) -> None:
-        """Do nothing: lookups end by themselves."""
+        """Do nothing: pending lookups time out."""
 
 
 def _result(host: str, port: int, family: socket.AddressFamily, address: Any) -> ResolveResult:

@@ -1,8 +1,8 @@
-"""KubernetesProvider: members find each other through Lease objects of a Kubernetes namespace.
+"""Member discovery through Kubernetes Lease objects.
 
-There is one Lease per member and one for the list: `kubectl get leases -l dbgrains.io/cluster=shop`. What they hold,
-and when a member is dead, is in `dbgrains.registry`. Pods are neither read nor changed. A Lease has no owner reference:
-Kubernetes would delete it with its pod, and a pod that is deleted on a node that can't be reached may still run.
+There is one Lease per member and one for the list: `kubectl get leases -l dbgrains.io/cluster=shop`. `kv_rules`
+describes their contents and expiry. Pods are neither read nor changed. Leases have no owner reference, because
+Kubernetes would delete a Lease with its pod, and a deleted pod on an unreachable node may still be running.
 """
 
 from __future__ import annotations
@@ -27,30 +27,29 @@ if TYPE_CHECKING:
     from dbgrains.backends.discovery.http import Answer, HttpApi
 
 SERVICE_ACCOUNT: Final = Path("/var/run/secrets/kubernetes.io/serviceaccount")
-"""Folder in which a pod finds the token of its service account."""
 
 LABEL: Final = "dbgrains.io/cluster"
 
 DATA: Final = "dbgrains.io/data"
-"""Annotation with the data of an entry."""
+"""The annotation that holds an entry's data."""
 
 NAME: Final = "dbgrains.io/name"
-"""Annotation with the name of an entry. Names of objects can't hold upper case."""
+"""The annotation that holds an entry's name, because object names cannot contain upper case."""
 
 VERBS: Final = ("list", "create", "update", "delete")
-"""Rights on leases that members need. Clients only list them."""
+"""The permissions on leases that members need. Clients need only `list`."""
 
 NAMESPACED: Final = "/apis/coordination.k8s.io/v1/namespaces"
 
 
 class KubernetesProvider(RegistryProvider):
-    """The provider for Kubernetes: registers this member and reports the list of members.
+    """A cluster provider that stores the member list in Kubernetes Lease objects.
 
-    In a pod it needs no argument: Kubernetes gives each pod the address of its API, a token and the name of the
-    namespace. Members of one cluster must use the same `namespace`. The token in `token_path` is read for each call,
-    because Kubernetes replaces it; `ca_path` has the authority of the API server. None: those of the service account.
+    In a pod, it needs no arguments: the API address, namespace, token and CA certificate come from the environment and
+    the service account. All members of a cluster must use the same `namespace`. The token in `token_path` is reread for
+    each request, because Kubernetes rotates it. `ca_path` is the API server's CA certificate.
 
-    Renewal interval, ttl and timeout are those of the cluster's `LeaseConfig`.
+    The cluster's `LeaseConfig` sets the renewal interval, TTL and timeout.
     """
 
     def __init__(
@@ -65,7 +64,7 @@ class KubernetesProvider(RegistryProvider):
 
 
 class LeaseRegistry:
-    """The leases of one cluster, as a `Registry`. The arguments are those of `KubernetesProvider`."""
+    """A `Registry` on Lease objects. It takes the same arguments as `KubernetesProvider`."""
 
     def __init__(
         self,
@@ -76,7 +75,7 @@ class LeaseRegistry:
         ca_path: str | Path | None = None,
     ) -> None:
         check_installed("KubernetesProvider", "aiohttp", extra="kubernetes")
-        # Now, and not in `open`: the port of the member is open then, and an import holds up the event loop.
+        # Import now. In `open`, the member is already serving, and the import would block the event loop.
         importlib.import_module("dbgrains.backends.discovery.http")
         self._url = _url_in_pod() if url is None else url.rstrip("/")
         if not re.match(r"https?://[^/@]+(/.*)?$", self._url):
@@ -96,7 +95,7 @@ class LeaseRegistry:
         if not re.fullmatch(r"[a-z0-9]([a-z0-9.-]{0,61}[a-z0-9])?", cluster) or re.search(r"\.[.-]|-\.", cluster):
             raise ConfigError(
                 f"cluster name {cluster!r}: KubernetesProvider names objects after it; expected at most 63 of a-z 0-9 "
-                ". -, with a letter or digit at both ends and beside each dot"
+                ". -, with a letter or digit at both ends and around each dot"
             )
         self._cluster = cluster
         self._api = HttpApi(self._url, timeout_s=timeout_s, headers=self._headers, tls=self._tls())
@@ -130,7 +129,7 @@ class LeaseRegistry:
             "spec": {"holderIdentity": name},
         }
         if version:
-            # PUT would create a Lease that is gone, although a resourceVersion is given. With the uid it is a conflict.
+            # PUT recreates a deleted Lease even with a resourceVersion. Passing the uid makes that a conflict.
             metadata["uid"], metadata["resourceVersion"] = version.split("/")
             answer = await self._call("PUT", f"{self._leases}/{metadata['name']}", lease)
         else:
@@ -150,7 +149,7 @@ class LeaseRegistry:
         return (await self._call("DELETE", f"{self._leases}/{self._object_name(name)}", options)).is_success
 
     async def check_rights(self) -> None:
-        """Raise StorageError if the service account lacks a right that members need. Changes nothing."""
+        """Raise StorageError if the service account lacks a permission that members need. Changes nothing."""
         about = {"namespace": self._namespace, "group": "coordination.k8s.io", "resource": "leases"}
         for verb in VERBS:
             review = {
@@ -163,7 +162,7 @@ class LeaseRegistry:
                 raise self._lacks_right(f"the service account may not {verb} leases")
 
     def _object_name(self, name: str) -> str:
-        """The last part of a member's id is unique."""
+        """The Lease name for an entry. The ULID in a member id is unique without the node name."""
         return f"dbgrains-{self._cluster}" + ("" if name == LIST else f"-{name.rpartition('.')[2].lower()}")
 
     async def _call(self, method: str, path: str, body: object = None, **query: str) -> Answer:
@@ -190,7 +189,7 @@ class LeaseRegistry:
             token = self._token_path.read_text(encoding="utf-8").strip()
         except OSError as error:
             raise StorageConfigError(
-                f"kubernetes: no token: {error}. Does the pod mount that of its service account?"
+                f"kubernetes: no token: {error}. Does the pod mount its service account token?"
             ) from error
         return {"Authorization": f"Bearer {token}", "Content-Type": "application/json"}
 
@@ -200,7 +199,7 @@ class LeaseRegistry:
         try:
             return trusting(self._ca_path)
         except (OSError, ValueError) as error:  # ssl.SSLError is an OSError
-            raise StorageConfigError(f"kubernetes: the authority in {self._ca_path} can't be used: {error}") from error
+            raise StorageConfigError(f"kubernetes: the CA file {self._ca_path} can't be used: {error}") from error
 
     def __repr__(self) -> str:
         return f"{self._url}, namespace {self._namespace}"
@@ -213,7 +212,7 @@ class _Metadata(msgspec.Struct, frozen=True, rename="camel"):
 
     @property
     def version(self) -> str:
-        """The uid changes when an object is made anew, the other number with each change."""
+        """The uid changes when the object is recreated, and the resource version on every update."""
         return f"{self.uid}/{self.resource_version}"
 
 
@@ -230,13 +229,13 @@ class _Allowed(msgspec.Struct, frozen=True):
 
 
 class _Review(msgspec.Struct, frozen=True):
-    """Answer to the question whether a call is permitted."""
+    """The response to a SelfSubjectAccessReview."""
 
     status: _Allowed
 
 
 class _Status(msgspec.Struct, frozen=True):
-    """Object that the API sends instead of an answer."""
+    """The body of an error response."""
 
     message: str
 
@@ -245,7 +244,7 @@ def _url_in_pod() -> str:
     host = os.environ.get("KUBERNETES_SERVICE_HOST")
     if not host:
         raise ConfigError(
-            "KubernetesProvider: KUBERNETES_SERVICE_HOST is not set, so this process runs in no pod. Outside of "
+            "KubernetesProvider: KUBERNETES_SERVICE_HOST is not set, so this process is not in a pod. Outside of "
             "Kubernetes give url, namespace, token_path and ca_path"
         )
     port = os.environ.get("KUBERNETES_SERVICE_PORT", "443")

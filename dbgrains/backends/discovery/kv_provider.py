@@ -1,24 +1,25 @@
-"""RegistryProvider: members find each other through a registry that can compare and swap.
+"""An ordered cluster provider on any key-value store with compare-and-swap (a *registry*).
 
-Every `renew_interval_s` a member writes its registration, reads all entries, and repairs the list (`_beat`). There are
-no watches: a poll that fails is noticed, a watch that hangs is not, and gossip spreads news sooner anyway.
+Every `renew_interval_s`, a member writes its registration, reads all entries and repairs the shared list (`_beat`). It
+polls instead of watching, because a failed poll is noticed and a stuck watch is not. Gossip spreads changes faster
+anyway.
 
-    what is found                               what happens
-    ------------------------------------------  --------------------------------------------------------------
-    the registry is away, slow, or refuses      the last list stays, and no registration runs out meanwhile; where the
-                                                lookup decides by views, members stop when their own time is over
-    no list could be read for a long time       if the lookup decides by views, we don't renew: our entry runs out
-    data was deleted, or is older than before   members register again under their ids; the last list stays for one ttl
-    our registration is gone, the list is not   this incarnation is lost: `services.lost`; if it had run out, and the
-                                                lookup doesn't decide by views, it registers again
-    another member's registration was deleted   if the lookup decides by views, that member stays listed for one ttl
-    another process registered with our id      this process doesn't start, or is lost as above
-    a newer member has our address              as above; if we come back while the newer one lives, we are refused
-    the majority has blocked this member       as above; others take its place when its registration has run out
-    this process was lost, and joins again      it registers when the majority reaches it
+    situation                                 behavior
+    ----------------------------------------  ----------------------------------------------------------------------
+    the registry is unavailable               The last list stays, and the outage does not age registrations. With a
+                                              view-based lookup, members suspend grains when their own TTL expires.
+    the list has long been unreadable         With a view-based lookup, this member lets its registration expire.
+    data was deleted or rolled back           Members re-register under their ids. The last list stays for one TTL.
+    our registration is gone, the list not    This member was evicted (`services.lost`). If the registration had simply
+                                              expired and the lookup is not view-based, it re-registers instead.
+    another registration was deleted          With a view-based lookup, that member stays listed for one TTL.
+    another process uses our id               This process fails to start, or is evicted.
+    a newer member has our address            This member is evicted, and cannot rejoin while the newer one is alive.
+    a majority has blocked this member        It is evicted. Others take over when its registration has expired.
+    this process rejoins after an eviction    It registers once a majority of the members can reach it.
 
-The decisions are in `rules`. Clients only read, and repair nothing: they can't tell dead members from a registry that
-takes no writes.
+`kv_rules` has the decisions. Clients only read and never repair, because a reader cannot tell dead members from a
+registry that rejects writes.
 """
 
 from __future__ import annotations
@@ -26,6 +27,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Mapping
+from dataclasses import dataclass, field
 from typing import Final, Protocol
 
 import msgspec
@@ -34,9 +36,9 @@ from dbgrains.backends.discovery import kv_rules as rules
 from dbgrains.backends.discovery.kv_rules import (
     LIST,
     UNREAD_TTLS,
+    DataLoss,
     Duplicate,
     Entry,
-    Forgotten,
     LateWrite,
     OwnRegistration,
     Removed,
@@ -50,17 +52,18 @@ from dbgrains.logger import get_logger
 from dbgrains.model.topology import Member
 
 START_ATTEMPTS: Final = 3
-"""The server may be starting, or busy."""
 
 REPAIRS_MAX: Final = 20
-"""Attempts to put the list right in one beat. Each failed one means that another member has changed something."""
+"""Attempts to repair the list per renewal. Each conflict means that another member has made progress."""
 
-KEPT_TTLS: Final = 1.5
-"""For how many ttls members that are missing in a list that was made anew are still reported. It gets its number after
-one, when all had the time to register again; the rest is for a slow observer."""
+MISSING_GRACE_TTLS: Final = 1.5
+"""Time, in TTLs, that members missing from a recreated list are still reported.
+
+The list settles after one TTL, when all members have had time to re-register. The rest allows for a slow reader.
+"""
 
 GENERATION: Final = "generation"
-"""Name under which the age of the list's generation is kept, beside those of the entries."""
+"""The pseudo-entry under which `EntryAges` tracks the age of the list's generation."""
 
 REPORTED_UNREADABLE_MAX: Final = 100
 
@@ -68,80 +71,94 @@ log = get_logger(__name__)
 
 
 class Registry(Protocol):
-    """A few entries on a server that can be read together, and replaced one by one if they are still the same.
+    """A small set of entries on a server, which can be read together and replaced individually by compare-and-swap.
 
-    All methods raise subclasses of StorageError and nothing else. Each call has `timeout_s`.
+    Methods may raise only subclasses of StorageError, and each must finish within `timeout_s`.
     """
 
     async def open(self, cluster: str, timeout_s: float) -> None:
-        """Get ready for the entries of this cluster."""
+        """Prepare to access the entries of this cluster."""
 
     async def close(self) -> None: ...
 
     async def read(self) -> Mapping[str, Entry]:
-        """All entries by name, including everything that was written before the call by any member.
+        """Return all entries by name, including every write that completed before the call.
 
-        Must raise when the entries can't be seen, and not return none.
+        Raise if the entries are inaccessible. An empty result would be taken for data loss.
         """
 
     async def write(self, name: str, data: bytes, version: str) -> str:
-        """Replace this version of an entry, or create it ('') if there is none, and return the new version.
+        """Replace this version of an entry and return the new version. An empty `version` creates the entry.
 
-        Returns '' and changes nothing when the entry has another version, or is gone.
+        On a conflict, or if the entry was deleted, change nothing and return an empty string.
         """
 
     async def delete(self, name: str, version: str) -> bool:
-        """Delete this version of an entry; False when it has another version, or is gone."""
+        """Delete this version of an entry. Return False on a conflict, or if the entry does not exist."""
 
 
 class _LostError(Exception):
-    """This incarnation is over; the text says why."""
+    """This member was evicted, for the reason in the message."""
+
+
+@dataclass(slots=True)
+class _RegistrationState:
+    """This member's registration. `kv_rules.OwnRegistration` describes `acknowledged` and `found`."""
+
+    version: str = ""
+    """The entry's version after the last acknowledged write."""
+    beats: int = 0
+    """The number of attempted writes."""
+    acknowledged: int = 0
+    found: int = 0
+    valid_until: float = math.inf
+    has_withdrawn: bool = False
+
+
+@dataclass(slots=True)
+class _ListState:
+    """This process's history of the shared list."""
+
+    generation: str = ""
+    outdated: str | None = None
+    """The generation of a list that must be recreated because the registry has lost data."""
+    largest_seen: int = 0
+    """The largest list number so far, including those of unsettled lists."""
+    largest_reported: int = 0
+    reported: Mapping[str, Member] | None = None
+    previous: Snapshot = field(default_factory=Snapshot)
+    """The previous read, for detecting a registry that was restored from a backup."""
+    deleted: set[str] = field(default_factory=set)
+    """Listed members whose registration this member deleted, and therefore knows to be dead."""
 
 
 class RegistryProvider:
-    """An `OrderedProvider` over any `Registry`. Interval, ttl and timeout are those of the cluster's `LeaseConfig`."""
+    """An `OrderedProvider` on any `Registry`. The cluster's `LeaseConfig` sets its interval, TTL and timeout."""
 
     def __init__(self, registry: Registry) -> None:
         self._registry = registry
         self._services: ClusterServices | None = None
-        self._yields_to = ""
+        self._displaced_by = ""
         self._reset(ttl_s=math.inf)
 
     @property
     def registry(self) -> Registry:
-        """The entries themselves."""
+        """The underlying registry."""
         return self._registry
 
     def _reset(self, ttl_s: float) -> None:
         self._ages = rules.EntryAges(ttl_s)
         self._refreshing = RefreshLoop()
-        self._beating = asyncio.Lock()
-        # Our registration.
-        self._version = ""
-        self._beats = 0
-        self._acknowledged = 0
-        self._found = 0
-        self._registered_until = math.inf
-        self._has_withdrawn = False
-        # The list.
-        self._generation = ""
-        self._outdated: str | None = None
-        """Generation of a list that must be made anew, because the registry has lost data."""
-        self._newest = 0
-        """Largest number that a list had, also while it did not count."""
-        self._last = 0
-        """Largest number that was reported."""
-        self._reported: Mapping[str, Member] | None = None
-        self._found_last = Snapshot()
-        self._deleted: set[str] = set()
-        """Members of the list whose registration this one has deleted, so that it knows them to be dead."""
+        self._lock = asyncio.Lock()
+        self._own = _RegistrationState()
+        self._list = _ListState()
         self._unreadable: set[str] = set()
 
     async def start(self, services: ClusterServices) -> None:
-        """Register and report the list once, then go on in the background.
+        """Register, report the first list, and continue in the background.
 
-        Raises subclasses of StorageError when the registry can't be used, and ConfigError when this process was
-        displaced by a live member with the same address.
+        Raises a StorageError if the registry is unusable, and ConfigError if a newer live member has this process's
+        address.
         """
         if self._services is not None:
             raise AlreadyStartedError(f"the provider of cluster {services.cluster_name!r} is already started")
@@ -151,7 +168,7 @@ class RegistryProvider:
         try:
             await self._registry.open(services.cluster_name, lease.storage_timeout_s)
             if services.uses_views and not services.is_client:
-                services.on_block(lambda _: self._refreshing.refresh_soon())  # the others must learn of our vote soon
+                services.on_block(lambda _: self._refreshing.refresh_soon())  # publish our vote promptly
             await self._join(services)
         except BaseException:
             await self.stop(graceful=True)
@@ -164,16 +181,16 @@ class RegistryProvider:
         if services is None:
             return
         try:
-            if graceful and self._beats:
+            if graceful and self._own.beats:
                 await self._leave(services)
         except StorageError as error:
-            log.warning("registration not taken back, it will run out", **log_fields(services), error=str(error))
+            log.warning("failed to deregister, the registration will expire", **log_fields(services), error=str(error))
         finally:
             await self._registry.close()
 
     async def withdraw(self) -> None:
         if self._services is not None:
-            self._has_withdrawn = True
+            self._own.has_withdrawn = True
             await self._beat(self._services)
 
     def refresh(self) -> None:
@@ -186,12 +203,12 @@ class RegistryProvider:
     # --- joining and leaving ---
 
     async def _join(self, services: ClusterServices) -> None:
-        """Register and read the list, a few times if the registry is away."""
+        """Register and read the list, retrying a few times if the registry is unavailable."""
         for attempt in range(1, START_ATTEMPTS + 1):
             try:
                 if not services.is_client:
                     await self._wait_before_joining(services)
-                    # It has only read so far, so it can't tell dead members from a registry that took no writes.
+                    # Restart the expiry timers: a reader cannot tell dead members from a read-only registry.
                     self._ages = rules.EntryAges(services.config.lease.ttl_s)
                 await self._beat(services)
             except StorageUnavailableError as error:
@@ -203,23 +220,23 @@ class RegistryProvider:
                 return
 
     async def _wait_before_joining(self, services: ClusterServices) -> None:
-        """Read the list before joining it, and wait while this process must not be a member.
+        """Poll the registry until this process may register.
 
-        A member that had to yield its address finds out whether the newer one is still alive. One that was lost waits
-        until members reach it: if listed before, it would own grains and not answer.
+        A member that was displaced from its address waits to see whether the newer member is alive. An evicted member
+        waits until the others can reach it. If it were listed earlier, it would own grains that no caller can reach.
         """
         lease, first = services.config.lease, await self._read(services)
         if first.list is not None:
-            self._found, self._generation = first.list.number, first.list.generation
+            self._own.found, self._list.generation = first.list.number, first.list.generation
         snapshot, waits = first, False
         while True:
-            alive = {id: one for id, one in snapshot.registrations.items() if not self._has_run_out(id, one)}
-            holder = alive.get(self._yields_to)
+            alive = {id: one for id, one in snapshot.registrations.items() if not self._has_expired(id, one)}
+            holder = alive.get(self._displaced_by)
             if holder is not None and holder.address == services.member.address:
-                if holder.beats != first.registrations[self._yields_to].beats:
+                if holder.beats != first.registrations[self._displaced_by].beats:
                     raise ConfigError(
-                        f"address {holder.address} is advertised by member {self._yields_to} as well, which is alive. "
-                        "Give each member an address of its own: RemoteConfig(advertised_host=..., advertised_port=...)"
+                        f"address {holder.address} is also advertised by the live member {self._displaced_by}. "
+                        "Give each member a unique address: RemoteConfig(advertised_host=..., advertised_port=...)"
                     )
             else:
                 members, _ = rules.read_members({id: one.member for id, one in alive.items()})
@@ -238,27 +255,24 @@ class RegistryProvider:
 
     async def _leave(self, services: ClusterServices) -> None:
         member = services.member
-        if not (self._version and await self._registry.delete(member.id, self._version)):
-            # The answer to the last write may have been lost.
+        if not (self._own.version and await self._registry.delete(member.id, self._own.version)):
+            # Our version may be stale if the response to the last write was lost.
             entry = (await self._registry.read()).get(member.id)
             if entry is not None:
                 await self._registry.delete(member.id, entry.version)
-        # Others can't tell this from a deletion by hand, and would keep this member on the list for one ttl.
+        # Update the list too. Others cannot tell this from a manual deletion, and would keep us listed for one TTL.
         for _ in range(REPAIRS_MAX):
             snapshot = await self._read(services)
             if member.id not in rules.vanished(snapshot):
                 return
-            self._deleted.add(member.id)
+            self._list.deleted.add(member.id)
             await self._replace_list(services, snapshot)
 
     # --- being a member ---
 
     async def _beat(self, services: ClusterServices) -> bool:
-        """Renew the registration, read everything, repair what is wrong, and report the list.
-
-        Returns whether this member is still registered.
-        """
-        async with self._beating:
+        """Renew the registration, repair the list and report it. Returns False if this member was evicted."""
+        async with self._lock:
             try:
                 snapshot = await self._read(services) if services.is_client else await self._renew_and_repair(services)
             except _LostError as error:
@@ -269,19 +283,19 @@ class RegistryProvider:
 
     async def _renew_and_repair(self, services: ClusterServices) -> Snapshot:
         member_id, lease = services.member.id, services.config.lease
-        is_unread = services.clock.boottime() >= self._registered_until + UNREAD_TTLS * lease.ttl_s
+        is_unread = services.clock.boottime() >= self._own.valid_until + UNREAD_TTLS * lease.ttl_s
         if services.uses_views and self.trouble and is_unread:
-            await self._registry.read()  # not `_read`: entries must not get older while the registry takes no writes
+            await self._registry.read()  # not `_read`: entries must not age while the registry is read-only
         began = services.clock.boottime()
         is_written = await self._write_registration(services)
         for _ in range(REPAIRS_MAX):
             snapshot = await self._read(services)
             if not is_written or member_id not in snapshot.registrations:
-                self._take_change(services, snapshot)
-                if snapshot.list is not None and snapshot.list.generation == self._outdated:
-                    # Before we are back: the next member must not take its own missing registration for a removal.
+                self._handle_changed_registration(services, snapshot)
+                if snapshot.list is not None and snapshot.list.generation == self._list.outdated:
+                    # Recreate the list first, or the next member would mistake its lost registration for an eviction.
                     await self._replace_list(services, snapshot)
-                self._version = snapshot.versions.get(member_id, "")
+                self._own.version = snapshot.versions.get(member_id, "")
                 began = services.clock.boottime()
                 is_written = await self._write_registration(services)
                 continue
@@ -289,55 +303,57 @@ class RegistryProvider:
                 raise _LostError("the majority of the members does not reach it, and has blocked it")
             if services.uses_views and self._is_too_late(services, snapshot):
                 raise _LostError("the list of members was lost, and it could not register again in time")
-            self._registered_until = began + lease.ttl_s - lease.margin_s
-            services.registered_until(self._registered_until)
+            self._own.valid_until = began + lease.ttl_s - lease.margin_s
+            services.registered_until(self._own.valid_until)
             if not await self._repair(services, snapshot):
                 return snapshot
         raise StorageUnavailableError(f"the member list changed {REPAIRS_MAX} times while it was read")
 
     @property
     def _known_generation(self) -> str:
-        """Generation of the last list that was reported; empty when the registry has lost data since."""
-        return "" if self._generation == self._outdated else self._generation
+        """The generation of the last reported list, or an empty string if the registry has lost data since."""
+        return "" if self._list.generation == self._list.outdated else self._list.generation
 
     def _is_too_late(self, services: ClusterServices, snapshot: Snapshot) -> bool:
-        """True if the list was made anew, and others may have gone on without this member before or since."""
+        """True if the list was recreated and our registration has expired, so others may have taken over our grains."""
         is_new = snapshot.list is None or snapshot.list.generation != self._known_generation
-        return is_new and self._reported is not None and services.clock.boottime() >= self._registered_until
+        return is_new and self._list.reported is not None and services.clock.boottime() >= self._own.valid_until
 
     async def _write_registration(self, services: ClusterServices) -> bool:
-        """Write our entry; False when it is not as we left it."""
+        """Write our entry. Returns False if it has changed since our last acknowledged write."""
         member = services.member
-        blocked = services.blocked & (self._reported or {}).keys() if services.uses_views else ()
-        self._beats += 1
-        data = rules.describe(member, withdrawn=self._has_withdrawn)
+        blocked = services.blocked & (self._list.reported or {}).keys() if services.uses_views else ()
+        self._own.beats += 1
+        data = rules.describe(member, withdrawn=self._own.has_withdrawn)
         registration = rules.Registration(
-            member.address, data, self._found, self._beats, tuple(sorted(blocked)), services.config.lease.ttl_s
+            member.address, data, self._own.found, self._own.beats, tuple(sorted(blocked)), services.config.lease.ttl_s
         )
-        version = await self._registry.write(member.id, msgspec.json.encode(registration), self._version)
+        version = await self._registry.write(member.id, msgspec.json.encode(registration), self._own.version)
         if not version:
             return False
-        self._version, self._acknowledged = version, self._beats
+        self._own.version, self._own.acknowledged = version, self._own.beats
         return True
 
-    def _take_change(self, services: ClusterServices, snapshot: Snapshot) -> None:
-        """Decide whether our registration may be written again; raises _LostError if not."""
+    def _handle_changed_registration(self, services: ClusterServices, snapshot: Snapshot) -> None:
+        """Return if our registration may be rewritten. Raises _LostError if this member was evicted."""
         member = services.member
-        own = OwnRegistration(member.id, member.address, self._found, self._acknowledged, self._known_generation)
+        own = OwnRegistration(
+            member.id, member.address, self._own.found, self._own.acknowledged, self._known_generation
+        )
         match rules.explain_change(snapshot, own):
             case LateWrite():
                 return
             case Duplicate():
-                if self._acknowledged:
+                if self._own.acknowledged:
                     raise _LostError(rules.used_twice(member))
-                self._beats = 0  # there is no registration of ours to delete
+                self._own.beats = 0  # there is no registration of ours to delete
                 raise ConfigError(rules.used_twice(member))
             case Removed(by=""):
-                if services.uses_views or services.clock.boottime() < self._registered_until:
+                if services.uses_views or services.clock.boottime() < self._own.valid_until:
                     raise _LostError("its registration was removed by others")
                 log.warning("the registration had run out; this member registers again", **log_fields(services))
             case Removed(by=newer):
-                self._yields_to = newer
+                self._displaced_by = newer
                 log.error(
                     "two members advertise one address: the newer one stays",
                     **log_fields(services),
@@ -345,36 +361,36 @@ class RegistryProvider:
                     newer=newer,
                 )
                 raise _LostError(f"member {newer} registered the same address {member.address}")
-            case Forgotten():
-                if self._acknowledged:
+            case DataLoss():
+                if self._own.acknowledged:
                     log.warning("the member list may have lost members; they register again", **log_fields(services))
-                if snapshot.list is not None and snapshot.list.generation == self._generation:
-                    self._outdated = self._generation
+                if snapshot.list is not None and snapshot.list.generation == self._list.generation:
+                    self._list.outdated = self._list.generation
 
     async def _repair(self, services: ClusterServices, snapshot: Snapshot) -> bool:
-        """Repair what is wrong with the entries. True if something was, so that the snapshot is outdated."""
-        dead = {id for id, one in snapshot.registrations.items() if self._has_run_out(id, one)} - {services.member.id}
+        """Delete dead registrations, or else update the list. Returns True if that made `snapshot` stale."""
+        dead = {id for id, one in snapshot.registrations.items() if self._has_expired(id, one)} - {services.member.id}
         dead.update(rules.displaced_by(snapshot, services.member.id))
         for id in sorted(dead):
             if await self._registry.delete(id, snapshot.versions[id]):
-                self._deleted.add(id)
+                self._list.deleted.add(id)
         return bool(dead) or await self._replace_list(services, snapshot)
 
-    def _has_run_out(self, member_id: str, registration: rules.Registration) -> bool:
-        return self._ages.is_over(member_id) and self._ages.of(member_id) >= registration.ttl_s
+    def _has_expired(self, member_id: str, registration: rules.Registration) -> bool:
+        return self._ages.has_expired(member_id) and self._ages.of(member_id) >= registration.ttl_s
 
     async def _replace_list(self, services: ClusterServices, snapshot: Snapshot) -> bool:
         vanished = rules.vanished(snapshot) if services.uses_views else []
-        self._deleted.intersection_update(vanished)
+        self._list.deleted.intersection_update(vanished)
         new = rules.next_list(
             snapshot,
-            last=self._newest,
-            own_generation=self._generation,
+            last=self._list.largest_seen,
+            own_generation=self._list.generation,
             new_generation=f"{services.random.getrandbits(64):016x}",
-            has_settled=self._ages.is_over(GENERATION),
+            has_settled=self._ages.has_expired(GENERATION),
             now_ms=int(services.clock.wall() * 1000),
-            outdated=self._outdated,
-            kept=[id for id in vanished if id not in self._deleted and not self._ages.is_over(id)],
+            outdated=self._list.outdated,
+            kept=[id for id in vanished if id not in self._list.deleted and not self._ages.has_expired(id)],
         )
         if new is None:
             return False
@@ -389,9 +405,9 @@ class RegistryProvider:
         generation = snapshot.list.generation if snapshot.list is not None else ""
         versions = {**dict.fromkeys(rules.vanished(snapshot), ""), **snapshot.versions, GENERATION: generation}
         self._ages.observe(versions, asked=asked, answered=services.clock.boottime())
-        if rules.is_older(snapshot, self._found_last):
-            self._outdated = generation
-        self._found_last = snapshot
+        if rules.is_older(snapshot, self._list.previous):
+            self._list.outdated = generation
+        self._list.previous = snapshot
         self._log_unreadable(services, snapshot.unreadable)
         return snapshot
 
@@ -403,21 +419,21 @@ class RegistryProvider:
         if services.is_client and not snapshot.registrations.keys() >= members.keys():
             # The last member that has left may still be on the list.
             members, number = {id: one for id, one in members.items() if id in snapshot.registrations}, 0
-        if not shared.settled and self._reported is not None:
+        if not shared.settled and self._list.reported is not None:
             ttl_s = services.config.lease.ttl_s
-            if self._ages.of(GENERATION) < KEPT_TTLS * ttl_s:
+            if self._ages.of(GENERATION) < MISSING_GRACE_TTLS * ttl_s:
                 addresses = {member.address for member in members.values()}
                 missing = {
                     id: member
-                    for id, member in self._reported.items()
+                    for id, member in self._list.reported.items()
                     if id not in members and member.address not in addresses
                 }
                 members = dict(sorted((members | missing).items()))
-        self._generation, self._newest = shared.generation, max(self._newest, shared.number)
-        if members != self._reported or number > self._last:
-            if number < self._last:
-                number = 0  # a client can't tell members which numbers it has seen
-            self._reported, self._last = members, max(self._last, number)
+        self._list.generation, self._list.largest_seen = shared.generation, max(self._list.largest_seen, shared.number)
+        if members != self._list.reported or number > self._list.largest_reported:
+            if number < self._list.largest_reported:
+                number = 0  # the numbering went back, and a client cannot correct it
+            self._list.reported, self._list.largest_reported = members, max(self._list.largest_reported, number)
             services.members_seen(tuple(members.values()), number)
 
     def _log_unreadable(self, services: ClusterServices, unreadable: Mapping[str, str]) -> None:
@@ -427,5 +443,5 @@ class RegistryProvider:
                 log.error("a row of the member list is not readable", **log_fields(services), row=name, error=reason)
 
     def __repr__(self) -> str:
-        seen = "not started" if self._services is None else f"{len(self._reported or ())} members"
+        seen = "not started" if self._services is None else f"{len(self._list.reported or ())} members"
         return f"{type(self).__name__}({self._registry}, {seen})"

@@ -1,25 +1,26 @@
-"""Rules of a member for the entries of a registry. No I/O, no clock.
+"""The rules for maintaining an ordered member list in a key-value registry. No I/O and no clock.
 
-A registry holds one registration per member, written by that member alone, and one list, which any member may replace
-that has seen its latest version. Registrations say which members are alive; the list says which members there are, in
-one order for all of them:
+The registry holds one *registration* per member, which only that member writes, and one shared *list*, which any member
+can replace by compare-and-swap. Registrations are heartbeats. The list gives all members the same sequence of views.
 
-    a registration changes                its member lives
-    it has not changed for one ttl        its member is dead: any other one deletes it, if it is still the same
-    registrations and list differ         the list is replaced, under a larger number
-    there is no list                      it is new, or was lost: it is made anew
-    the data is older than before         the registry was restored from a backup: the list is made anew
-    several registrations are gone        they were deleted: the list is made anew
-    one is gone that had not run out      it was deleted: its member is lost, and stays on the list for one ttl
+    observation                              conclusion
+    ---------------------------------------  ---------------------------------------------------------------
+    a registration changes                   its member is alive
+    it is unchanged for one TTL              its member is dead; any member deletes that version
+    registrations and list differ            replace the list, with a larger number
+    there is no list                         new cluster or data loss; recreate the list
+    data is older than on the last read      restored from a backup; recreate the list
+    several registrations are gone           data loss; recreate the list
+    one is gone before it expired            its member is evicted, but stays listed for one TTL
 
-A list that is made anew has another generation, so that members whose registration is missing register again instead
-of being lost. It has no number for one ttl, in which all have the time for that.
+A recreated list has a new *generation*, which tells members without a registration to re-register instead of
+considering themselves evicted. For one TTL it is *unsettled* and reported without a number, so that all can do so.
 
-No member is left out of a numbered list while it may still act: it stops acting before its registration is one ttl old,
-only later is that deleted, and only then does the list follow. A registration that was deleted can't come back, because
-each write names the version that it replaces.
+Safety: a numbered list never omits a member that may still run grains. A member suspends its grains before its
+registration is one TTL old, others delete the registration only after that, and the list changes only after the
+deletion. A delayed write cannot resurrect a deleted registration, because it names the version that it replaces.
 
-Start reading with `decode` and `next_list`.
+Start with `decode` and `next_list`.
 """
 
 from __future__ import annotations
@@ -36,46 +37,48 @@ from dbgrains.membership.protocol import is_majority
 from dbgrains.model.topology import Member
 
 UNREAD_TTLS: Final = 4
-"""Time without a list, in `ttl_s`, after which a member renews only if it has just read one: otherwise it would stay
-listed while its grains are suspended. It is long, because a provider that fails now and then must cost no member."""
+"""After this many TTLs without reading the list, a member renews only following a successful read.
+
+Otherwise it would stay listed while its grains are suspended. The limit is generous so that a flaky registry evicts no
+members.
+"""
 
 LIST: Final = "list"
-"""Name of the list among the entries of a registry. The names of the others are member ids, which contain a dot."""
+"""The name of the list's entry. It cannot collide with a member id, which always contains a dot."""
 
 
 class Registration(msgspec.Struct, frozen=True):
-    """The entry of one member. Releases may add fields with a default; all of them must be able to read these."""
+    """One member's entry. Later releases may add fields, but only with defaults."""
 
     address: str
     member: msgspec.Raw
-    """The `MemberData` of the member. Copied into the list byte for byte, so that releases that know different fields
-    of it write the same list."""
+    """The encoded `MemberData`. It is copied into the list verbatim, so that all releases write identical lists."""
 
     found: int
-    """Number of the list that the member found when it came: of two members with one address the larger is newer."""
+    """The list number when the member joined. Of two members with one address, the larger number is the newer member.
+    """
 
     beats: int
-    """Counted up with each write, because a registry does not take an equal value for a change."""
+    """Incremented on each write, because a registry may not give an unchanged value a new version."""
 
     blocked: tuple[str, ...] = ()
-    """Ids of the members that this one has blocked. The majority decides."""
+    """The ids that this member has blocked: its votes for their eviction."""
 
     ttl_s: float = 0.0
-    """Time for which the member counts on this registration. A process with a shorter ttl must wait for as long."""
+    """The TTL that the member relies on. A process with a shorter TTL must still wait this long to delete the entry."""
 
 
 class SharedList(msgspec.Struct, frozen=True):
-    """The list of members, which all of them share."""
+    """The member list that all members share."""
 
     generation: str
-    """Drawn when the list is made anew. A change tells that the registry has lost its data."""
+    """A random id chosen when the list is created. A change indicates data loss."""
 
     number: int
-    """Grows with each change: the time in milliseconds since 1970, or one more than the last number where that is
-    larger."""
+    """The view number: Unix time in milliseconds, or the previous number plus one if that is larger."""
 
     settled: bool
-    """True if all members had the time to register since the list was made anew. Before, its number does not count."""
+    """True once all members have had time to register in this generation. Until then, `number` is not reported."""
 
     members: dict[str, msgspec.Raw]
 
@@ -89,14 +92,14 @@ class MemberData(msgspec.Struct, frozen=True):
 
 
 class _Withdrawn(MemberData, frozen=True):
-    """The data of a member that leaves. It hosts no kinds, but its grains act until it takes itself off the list."""
+    """A leaving member. It accepts no new grains, but may run existing ones until it removes itself from the list."""
 
     withdrawn: bool = True
 
 
 @dataclass(frozen=True, slots=True)
 class Entry:
-    """An entry of a registry as it was read. Equal versions have equal data."""
+    """A registry entry as read. Equal versions imply equal data."""
 
     version: str
     data: bytes
@@ -104,19 +107,19 @@ class Entry:
 
 @dataclass(frozen=True, slots=True)
 class Snapshot:
-    """All entries of a cluster at one moment."""
+    """All of a cluster's entries from one read."""
 
     registrations: Mapping[str, Registration] = field(default_factory=dict)
     versions: Mapping[str, str] = field(default_factory=dict)
-    """Version of each entry, also of those that can't be read."""
+    """The version of each entry, including unreadable ones."""
 
     list: SharedList | None = None
     unreadable: Mapping[str, str] = field(default_factory=dict)
-    """Entries that can't be read, with the reason. They belong to no member, and are never deleted."""
+    """The decoding error of each unreadable entry. Such entries are ignored and never deleted."""
 
 
 def decode(entries: Mapping[str, Entry]) -> Snapshot:
-    """Read the entries of a registry. An unreadable list counts as none."""
+    """Decode the entries of a registry. An unreadable list is treated as missing."""
     registrations: dict[str, Registration] = {}
     unreadable: dict[str, str] = {}
     shared: SharedList | None = None
@@ -138,7 +141,7 @@ def describe(member: Member, *, withdrawn: bool = False) -> msgspec.Raw:
 
 
 def read_members(described: Mapping[str, msgspec.Raw]) -> tuple[dict[str, Member], dict[str, str]]:
-    """The members by id, and why others can't be read."""
+    """Return the valid members by id, and the error for each invalid one."""
     members: dict[str, Member] = {}
     unreadable: dict[str, str] = {}
     for id, raw in sorted(described.items()):
@@ -156,27 +159,24 @@ def read_members(described: Mapping[str, msgspec.Raw]) -> tuple[dict[str, Member
 
 
 class EntryAges:
-    """Time for which each entry has been the same, on the clock of the observer.
-
-    The clocks of the registry and of other members don't matter.
-    """
+    """Tracks how long each entry has been unchanged. Only the reader's clock is used, so clock skew is irrelevant."""
 
     def __init__(self, ttl_s: float) -> None:
         self._ttl_s = ttl_s
         self._seen: dict[str, tuple[str, float]] = {}
-        """The version of each entry, and when it was first seen."""
-        self._asked = self._answered = -1.0
+        """Each entry's version, and the time at which that version was first read."""
+        self._read_started = self._read_ended = -1.0
 
     def observe(self, versions: Mapping[str, str], *, asked: float, answered: float) -> None:
-        """Take the versions that were read between two times.
+        """Record the versions from a read that started at `asked` and finished at `answered`.
 
-        While the observer could not use the registry, the others probably couldn't either: such a gap counts for no
-        entry.
+        A long gap between reads does not age any entry: if the registry was down for us, it probably was for the others
+        too.
         """
-        gap_s = asked - self._answered if self._answered >= 0 else 0.0
+        gap_s = asked - self._read_ended if self._read_ended >= 0 else 0.0
         if gap_s > self._ttl_s / 2:
             self._seen = {name: (version, since + gap_s) for name, (version, since) in self._seen.items()}
-        self._asked, self._answered = asked, answered
+        self._read_started, self._read_ended = asked, answered
         seen = self._seen
         self._seen = {
             name: seen[name] if name in seen and seen[name][0] == version else (version, answered)
@@ -184,16 +184,16 @@ class EntryAges:
         }
 
     def of(self, name: str) -> float:
-        """Seconds for which an entry has certainly been the same, when it was read last; 0 for an unknown one."""
-        return max(0.0, self._asked - self._seen[name][1]) if name in self._seen else 0.0
+        """A lower bound for how long the entry had been unchanged at the last read, or 0 for an unknown entry."""
+        return max(0.0, self._read_started - self._seen[name][1]) if name in self._seen else 0.0
 
-    def is_over(self, name: str) -> bool:
-        """True if an entry has been the same for one ttl."""
+    def has_expired(self, name: str) -> bool:
+        """True if the entry has been unchanged for one TTL."""
         return self.of(name) >= self._ttl_s
 
 
 def is_older(snapshot: Snapshot, before: Snapshot) -> bool:
-    """True if the registry has gone back to data that is older than what it had before."""
+    """True if the registry's data was rolled back since `before`."""
     now, then = snapshot.list, before.list
     if now is not None and then is not None and now.generation == then.generation and now.number < then.number:
         return True
@@ -204,8 +204,7 @@ def is_older(snapshot: Snapshot, before: Snapshot) -> bool:
 
 
 def displaced_by(snapshot: Snapshot, member_id: str) -> list[str]:
-    """Members with the address of `member_id` that came before it. A port has one owner, so they are dead, or
-    configured wrongly."""
+    """The older members with the same address as `member_id`. They are either dead or misconfigured."""
     own = snapshot.registrations[member_id]
     return [
         id
@@ -215,10 +214,9 @@ def displaced_by(snapshot: Snapshot, member_id: str) -> list[str]:
 
 
 def vanished(snapshot: Snapshot) -> list[str]:
-    """Members of the list that may run grains, and have no registration.
+    """The listed members that have no registration but may still be running grains.
 
-    A member that leaves takes itself off the list. One of e41f445 doesn't, but hosts no kinds by then, and is not
-    marked as withdrawn. A member whose address another one has registered is dead.
+    That excludes members that never hosted a kind, and members whose address another member has registered.
     """
     listed, registered = snapshot.list.members if snapshot.list else {}, snapshot.registrations
     addresses = {registration.address for registration in registered.values()}
@@ -231,7 +229,7 @@ def vanished(snapshot: Snapshot) -> list[str]:
 
 
 def is_blocked(snapshot: Snapshot, member_id: str) -> bool:
-    """True if the majority has blocked a member. There is none until all had the time to register in a new list."""
+    """True if a majority has blocked the member. Always False in an unsettled list, whose electorate is incomplete."""
     if snapshot.list is None or not snapshot.list.settled:
         return False
     voters = {id for id, other in snapshot.registrations.items() if member_id in other.blocked and id != member_id}
@@ -240,80 +238,80 @@ def is_blocked(snapshot: Snapshot, member_id: str) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class OwnRegistration:
-    """Facts that a member remembers of its registration."""
+    """A member's record of its own registration."""
 
     member_id: str
     address: str
     found: int
+    """See `Registration.found`."""
     acknowledged: int
-    """Largest `beats` whose write was acknowledged."""
+    """The largest `beats` whose write was acknowledged."""
 
     generation: str
-    """Generation of the last list that was reported; '' before the first one, and when the registry has gone back to
-    older data since."""
+    """The generation of the last reported list. Empty before the first list, and after a rollback of the registry."""
 
 
 @dataclass(frozen=True, slots=True)
 class LateWrite:
-    """An own write has arrived whose answer has not: go on from there."""
+    """One of our writes succeeded although its response was lost. Continue from that version."""
 
 
 @dataclass(frozen=True, slots=True)
-class Forgotten:
-    """The registry has lost data, or has older data than before: register again, and make the list anew."""
+class DataLoss:
+    """The registry has lost data or was rolled back. Re-register and recreate the list."""
 
 
 @dataclass(frozen=True, slots=True)
 class Removed:
-    """The registration is gone: others removed it, and went on without this member."""
+    """Other members have deleted the registration and continued without this member."""
 
     by: str = ""
-    """Id of a newer member with the same address; '' when there is none."""
+    """The id of a newer member with the same address, or an empty string."""
 
 
 @dataclass(frozen=True, slots=True)
 class Duplicate:
-    """Another process has registered under the id of this member."""
+    """Another process has registered with this member's id."""
 
 
-RegistrationChange: TypeAlias = LateWrite | Forgotten | Removed | Duplicate
+RegistrationChange: TypeAlias = LateWrite | DataLoss | Removed | Duplicate
 
 
 def used_twice(member: Member) -> str:
-    """The reason for a process whose id another one has registered, with another address."""
+    """The error message for a member id that is registered at two addresses."""
     return (
         f"another process is registered as {member.id}, and not at {member.address}: one was copied while it ran, or "
-        "both were given this id. Start this one again, so that it draws its own"
+        "both were given this id. Restart this process to generate a new id"
     )
 
 
 def explain_change(snapshot: Snapshot, own: OwnRegistration) -> RegistrationChange:
-    """Return the reason why the registration of a member is not as that member left it."""
+    """Classify why a member's registration differs from what the member last wrote."""
     found = snapshot.registrations.get(own.member_id)
     if found is not None:
         if found.address != own.address:
             return Duplicate()
-        return LateWrite() if found.beats > own.acknowledged else Forgotten()
+        return LateWrite() if found.beats > own.acknowledged else DataLoss()
     if snapshot.list is not None and snapshot.list.generation != own.generation:
-        # Numbers of different lists don't tell who is newer. A newer member that lives removes this one again.
-        return Forgotten()
+        # Numbers of different generations are not comparable. If a newer member is alive, it will displace us again.
+        return DataLoss()
     rank = (own.found, own.member_id)
     newer = [
         id for id, other in snapshot.registrations.items() if other.address == own.address and (other.found, id) > rank
     ]
     if newer:
         return Removed(by=max(newer))
-    if not own.acknowledged:  # it never had one: the first write is still to come
-        return Forgotten()
+    if not own.acknowledged:  # it has not registered yet
+        return DataLoss()
     if snapshot.list is None:
-        return Forgotten()
-    # Others take one member off the list after the other, and stay on it themselves.
+        return DataLoss()
+    # Evictions remove one member at a time, and the evicting member stays registered.
     missing = snapshot.list.members.keys() - snapshot.registrations.keys()
-    return Forgotten() if len(missing) > 1 or not snapshot.registrations else Removed()
+    return DataLoss() if len(missing) > 1 or not snapshot.registrations else Removed()
 
 
 class Standing(Enum):
-    """Fate of a member whose own time was over, or nearly so, before it could renew its registration."""
+    """The outcome for a member whose TTL expired, or nearly did, before it could renew its registration."""
 
     GOES_ON = "goes on"
     WAITS = "waits"
@@ -321,14 +319,16 @@ class Standing(Enum):
 
 
 def standing(*, is_anew: bool, waited: bool, number: int, last: int, largest_before: int) -> Standing:
-    """Decide about a member whose time was over, from the list that it is on again.
+    """Decide whether a member whose TTL expired may continue, now that it is listed again.
 
-    `is_anew`: the list was made anew since the member had one. `number` is that of this list, 0 while it has none, and
-    `last` the largest that the member has had. `largest_before` is the largest that any member had before the list was
-    made anew. `waited`: it registered while this list had no number, so no list without it has had one.
+    It may not if any numbered list could have omitted it. `is_anew` is true if the list was recreated since the
+    member's last one. `number` is this list's number, or 0 while it is unsettled. `last` is the largest number that
+    this member has seen, and `largest_before` the largest that any member saw before the list was recreated. `waited`
+    is true if the member registered while this list was unsettled, so that every numbered list of this generation
+    includes it.
     """
     if not is_anew and not waited:
-        return Standing.GOES_ON  # the registration was there all the time
+        return Standing.GOES_ON  # the registration never disappeared
     if number == 0:
         return Standing.WAITS
     was_left_out = is_anew or largest_before > last
@@ -346,15 +346,15 @@ def next_list(
     outdated: str | None = None,
     kept: Collection[str] = (),
 ) -> SharedList | None:
-    """The list that must replace the one that was found; None while that one is right.
+    """Return the list that should replace the current one, or None if it is up to date.
 
-    `last` is the largest number that this member has seen, in a list of `own_generation`. A smaller one, and one of the
-    generation `outdated`, come from a registry that has lost data: they count as none. `has_settled`: the list was made
-    anew at least one ttl ago. The members in `kept` stay on the list without a registration.
+    `last` is the largest number that this member has seen, in `own_generation`. A list with a smaller number, or of the
+    generation `outdated`, indicates data loss and is recreated. `has_settled` is true if the generation is at least one
+    TTL old. Members in `kept` stay listed without a registration.
     """
     members = {id: registration.member for id, registration in sorted(snapshot.registrations.items())}
     old = snapshot.list
-    # A list that was made anew must not have the last number of the one before.
+    # A recreated list must not reuse the previous list's last number.
     smallest = last if old is not None and old.generation == own_generation else last + 1
     if old is None or old.number < smallest or old.generation == outdated:
         largest = max(last, 0 if old is None else old.number)

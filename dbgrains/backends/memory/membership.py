@@ -1,9 +1,7 @@
-"""InMemoryProvider: members of one process find each other through an object that they share.
+"""A cluster provider for members in one process, which share an in-memory registry. For tests and small applications.
 
-    agent = InMemoryAgent()
-    Cluster(provider=InMemoryProvider(agent), ...)    # each member has its own provider, all with the same agent
-
-For tests and small programs.
+agent = InMemoryAgent()
+Cluster(provider=InMemoryProvider(agent), ...)    # one provider per member, all with the same agent
 """
 
 from __future__ import annotations
@@ -20,28 +18,28 @@ from dbgrains.model.topology import Member
 from dbgrains.state.memory import MemoryStateStore
 
 REACHED_AGAIN_S: Final = 0.25
-"""Interval at which a process that was lost checks whether the members reach it again."""
+"""Interval at which an evicted process checks whether the members can reach it again."""
 
 
 @dataclass(slots=True)
 class _MemberTable:
-    """The members, listeners and grain states of one cluster."""
+    """The members, listeners and grain state of one cluster."""
 
     members: dict[str, Member] = field(default_factory=dict)
     view: int = 0
-    """Number of the list; it grows with each change."""
+    """The view number, which increases with each change."""
     listeners: dict[int, ClusterServices] = field(default_factory=dict)
     states: MemoryStateStore = field(default_factory=MemoryStateStore)
 
     def changed(self) -> None:
-        """Give the list its next number: see `OrderedProvider`."""
+        """Advance the view number, as `OrderedProvider` requires."""
         self.view = max(self.view + 1, int(time.time() * 1000))
 
 
 class InMemoryAgent:
-    """The list of members that providers share, and the states of their grains.
+    """The registry that the `InMemoryProvider` of each member shares. It also stores their grains' state.
 
-    Clusters with different names on one agent don't see each other.
+    Clusters with different names are isolated from each other.
     """
 
     __slots__ = ("_clusters",)
@@ -50,26 +48,26 @@ class InMemoryAgent:
         self._clusters: dict[str, _MemberTable] = {}
 
     def members(self, cluster: str) -> tuple[Member, ...]:
-        """The members that are registered under this cluster name now."""
+        """The members currently registered in this cluster."""
         table = self._clusters.get(cluster)
         return tuple(table.members.values()) if table else ()
 
     def register(self, cluster: str, member: Member) -> None:
-        """Add a member, or change the kinds that it hosts, and report the list to all listeners."""
+        """Add or update a member, and notify all listeners."""
         table = self._table(cluster)
         table.members[member.id] = member
         table.changed()
         self._report(cluster)
 
     def deregister(self, cluster: str, member_id: str) -> None:
-        """Remove a member and report the list. Its own provider does so, and tests do."""
+        """Remove a member, and notify all listeners."""
         table = self._table(cluster)
         if table.members.pop(member_id, None) is not None:
             table.changed()
             self._report(cluster)
 
     def evict(self, cluster: str, member_id: str) -> None:
-        """Remove a member that the others hold for dead, and tell it that it is lost."""
+        """Remove a member as if it had been declared dead, and notify it of its eviction."""
         table = self._table(cluster)
         lost = [s for s in table.listeners.values() if s.member.id == member_id]
         self.deregister(cluster, member_id)
@@ -77,7 +75,7 @@ class InMemoryAgent:
             services.lost("its registration was removed")
 
     def count_votes(self, cluster: str) -> None:
-        """Evict the members that the majority has blocked, where lookups decide by this list."""
+        """Evict the members that a majority has blocked. Only members with a view-based lookup vote."""
         table = self._table(cluster)
         voters = [s for s in table.listeners.values() if s.uses_views and s.member.id in table.members]
         for member_id in list(table.members):
@@ -95,7 +93,7 @@ class InMemoryAgent:
         self._table(cluster).listeners.pop(id(services), None)
 
     def states_of(self, cluster: str) -> MemoryStateStore:
-        """The states of the grains of a cluster whose lookup keeps no records in a database."""
+        """The state store for a cluster whose lookup has no database."""
         return self._table(cluster).states
 
     def _table(self, cluster: str) -> _MemberTable:
@@ -110,9 +108,9 @@ class InMemoryAgent:
 
 
 class InMemoryProvider:
-    """The connection of one member or client to an `InMemoryAgent`.
+    """Connects one member or client to an `InMemoryAgent`.
 
-    All listeners learn of a change in the same step, so the lists are views in one order.
+    All listeners are notified of a change synchronously, so views are ordered.
     """
 
     __slots__ = ("_agent", "_services")

@@ -147,7 +147,7 @@ class RedisProvider:
             if graceful and not services.is_client:
                 await client.run(_SCRIPTS["leave"], self._keys, (services.member.id,), lease=True)
         except StorageError as error:
-            log.warning("registration not taken back, it will run out", **log_fields(services), error=str(error))
+            log.warning("failed to deregister, the registration will expire", **log_fields(services), error=str(error))
         finally:
             await self._redis.close()
 

@@ -16,11 +16,11 @@ from typing import Final
 from dbgrains.errors import ConfigError, StorageError
 from dbgrains.interfaces.plugins import ClusterServices
 from dbgrains.logger import get_logger
-from dbgrains.lookups.batching import StopSignal
 from dbgrains.lookups.db.lease import refusal
 from dbgrains.lookups.db.process_lock import DeadProcess, ProcessLock
 from dbgrains.lookups.db.shard import Shard
 from dbgrains.lookups.db.storage import IdentityStorage, SweepCode
+from dbgrains.util.periodic import StopSignal
 
 SWEPT_PER_S_MAX: Final = 2_000
 """Records that a member deletes per second, so that the records of a large member are no burst."""

@@ -28,7 +28,6 @@ from dbgrains.errors import (
 )
 from dbgrains.interfaces.plugins import Admission, Asker, ClusterServices, Placement
 from dbgrains.logger import Logger, get_logger
-from dbgrains.lookups.batching import StopSignal
 from dbgrains.lookups.db import lease as decide
 from dbgrains.lookups.db.claim_rules import closed_for
 from dbgrains.lookups.db.claims import Claims, RecordReads, Releases, questions_waiting_max
@@ -40,6 +39,7 @@ from dbgrains.lookups.db.storage import IdentityStorage, LeaseTerms, Record
 from dbgrains.lookups.db.token_floor import TokenExchange
 from dbgrains.model.identity import ClusterIdentity, key_form, shard_of
 from dbgrains.model.topology import Member
+from dbgrains.util.periodic import StopSignal
 from dbgrains.util.tasks import TaskSet, new_task
 
 log = get_logger(__name__)

@@ -17,7 +17,6 @@ from dbgrains.actor.fence import Gate
 from dbgrains.errors import StorageError, StorageUnavailableError
 from dbgrains.interfaces.plugins import Activation, ClusterServices
 from dbgrains.logger import get_logger
-from dbgrains.lookups.batching import StopSignal
 from dbgrains.lookups.db import lease as decide
 from dbgrains.lookups.db.claims import Claims, Releases
 from dbgrains.lookups.db.lease import Era, Forfeited, Mode, ReassertCode, Unconfirmed, Verdict, mode_of, verdict
@@ -25,6 +24,7 @@ from dbgrains.lookups.db.shard import Shard
 from dbgrains.lookups.db.storage import IdentityStorage, KeyListing, Record
 from dbgrains.model.identity import ClusterIdentity, from_key_form, key_form
 from dbgrains.util.log_summary import LogSummary
+from dbgrains.util.periodic import StopSignal
 from dbgrains.util.tasks import TaskSet
 from dbgrains.util.time_slice import in_steps
 

@@ -1,4 +1,4 @@
-"""Translates between the values of the lookups and their protobuf messages: identities as columns, views as tags."""
+"""Protobuf encoding of the messages of the lookups without a database."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ from dbgrains.wire.lookup_pb2 import Chunk, Identities
 from dbgrains.wire.lookup_pb2 import ViewTag as WireTag
 
 SERVICE: Final = "@lookup"
-"""The name under which lookups of different members call each other."""
+"""The service name under which the lookups of different members call each other."""
 
 RPC_TIMEOUT_S: Final = 1.0
 
 
 class HeldIdentity(NamedTuple):
-    """An identity, and the token of its activation (0 if it has none)."""
+    """An identity and the fencing token of its activation, or 0 if it has none."""
 
     kind: str
     identity: str
@@ -26,7 +26,7 @@ class HeldIdentity(NamedTuple):
 
 
 def identities_to_wire(rows: Iterable[HeldIdentity]) -> Identities:
-    """Write identities as columns. Each kind's name is sent once."""
+    """Encode identities in columns, sending each kind name once."""
     kinds: dict[str, int] = {}
     wire = Identities()
     kind_rows, names, tokens = [], [], []
@@ -42,15 +42,15 @@ def identities_to_wire(rows: Iterable[HeldIdentity]) -> Identities:
 
 
 def identities_from_wire(wire: Identities) -> Sequence[HeldIdentity]:
-    """Read identities.
+    """Decode identities.
 
-    Raises SerializationError when the columns don't fit together, or are longer than members send them: the event loop
-    does nothing else while they are taken over.
+    Raises SerializationError if the columns are inconsistent, or so long that processing them would block the event
+    loop.
     """
     longest = max(len(wire.kinds), len(wire.kind_rows), len(wire.names), len(wire.tokens))
     if longest > CHUNK_COUNT_MAX:
         raise SerializationError(
-            f"a message of the identity lookup names {longest} identities; at most {CHUNK_COUNT_MAX} travel together"
+            f"a message of the identity lookup names {longest} identities; the limit is {CHUNK_COUNT_MAX}"
         )
     kinds = list(wire.kinds)
     try:

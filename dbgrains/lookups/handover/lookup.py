@@ -1,8 +1,4 @@
-"""HandoverLookup: the part that the lookups without a database share.
-
-Each member of theirs has a `Handover`, which ends with the member id. The lookup stays, and tells health checks whether
-new activations can start (`StoredLookup`).
-"""
+"""The base class of the lookups without a database, and the search for an identity's owner."""
 
 from __future__ import annotations
 
@@ -25,7 +21,7 @@ NOT_STARTED: Final = "the identity lookup is not started; start the cluster it w
 
 
 class HandoverLookup:
-    """Base of these lookups. They make the handover, and know what is active on this member."""
+    """Manages one `Handover` per member id, and reports to health checks whether grains can be activated."""
 
     strict_only = True
 
@@ -34,7 +30,7 @@ class HandoverLookup:
         self._services: ClusterServices | None = None
         self._owners: OwnerLookup | None = None
         self._handover: Handover | None = None
-        """None for a client, and before the start."""
+        """None on a client, and before `start`."""
         self._had_opened = False
 
     def _new_handover(self, services: ClusterServices) -> Handover:
@@ -44,7 +40,7 @@ class HandoverLookup:
         raise NotImplementedError
 
     async def start(self, services: ClusterServices) -> None:
-        """Follow the views of `services`. A client needs nothing else to find owners."""
+        """Start following the views of `services`. A client only computes owners, and has no handover."""
         if self._services is not None:
             raise AlreadyStartedError(f"the identity lookup of cluster {services.cluster_name!r} is already started")
         self._services = services
@@ -69,39 +65,36 @@ class HandoverLookup:
 
     @property
     def trouble(self) -> str:
-        """Reason why new activations may have to wait now; empty when they don't."""
+        """The reason why new activations may be delayed, or an empty string."""
         return "it has not joined" if self._handover is None else self._handover.trouble
 
     @property
     def has_opened(self) -> bool:
-        """True if new activations could start at any time so far, also under an earlier member id."""
+        """True if this process has ever been able to activate grains, including under an earlier member id."""
         return self._had_opened or (self._handover is not None and self._handover.has_opened)
 
     @property
     def told_bytes(self) -> int:
-        """Bytes that this incarnation has sent to new owners."""
+        """The bytes of handover reports that this member has sent under its current id."""
         return 0 if self._handover is None else self._handover.bytes_sent
 
 
 class OwnerLookup:
-    """Computes the owner of an identity by the newest view, and asks it where the identity is active. Changes nothing.
-
-    Members and clients use it alike.
-    """
+    """Computes the owner of an identity and queries it for the activation. Read-only; used by members and clients."""
 
     def __init__(
         self, services: ClusterServices, slots: int, here: Callable[[ClusterIdentity], Placement | None]
     ) -> None:
-        """`here` returns what this member knows of an identity that it owns."""
+        """`here` returns the location of an identity that this member owns."""
         self._services = services
         self._ownership = Ownership(services.view, slots)
         self._active_here = here
 
     def owner_of(self, identity: ClusterIdentity) -> Member | None:
-        """The owner by the newest view, or by the plain list of members until there is a view.
+        """Return the owner in the latest view, or in the unnumbered topology while there is no view.
 
-        A client also goes by the plain list when all members of its view are gone: a registry that was set up anew
-        knows nothing of that view, and may give smaller numbers.
+        A client also falls back to the topology when all members of its view are gone. A recreated registry may use
+        smaller view numbers, which the client would never accept.
         """
         view, topology = self._services.view, self._services.topology
         members = view.topology.members
@@ -113,7 +106,7 @@ class OwnerLookup:
         return ownership.owner_of(identity.kind, identity.identity)
 
     async def find(self, identity: ClusterIdentity) -> Placement | None:
-        """Ask the owner where the identity is active."""
+        """Query the owner for the location of the activation."""
         owner = self.owner_of(identity)
         if owner is None:
             return None
@@ -127,7 +120,7 @@ class OwnerLookup:
         return Placement(answer.member_id, answer.address, answer.token, live=True)
 
     def serve(self, handover: Handover) -> None:
-        """Answer other processes that ask this member as the owner."""
+        """Respond to such queries from other processes."""
         handover.serve(Find, self._on_find)
 
     def _on_find(self, find: Any) -> Found:

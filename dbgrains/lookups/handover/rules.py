@@ -1,38 +1,35 @@
-"""Rules for changing owners without a database. Functions on values, without I/O; `handover` sends the messages.
+"""The rules of the handover, as pure functions.
 
-**Ownership and tenure.** Rendezvous hashing names one owner of an identity per view. That alone does not allow the
-owner to act: until every member has told it what it holds (or has ended), a former owner may still run the identity, or
-may just be granting it. So an owner must have the *tenure* of the identity, in one of two ways:
+**Tenure.** Rendezvous hashing assigns each identity one owner per view. That alone does not let the owner grant it: a
+previous owner may still be running the identity, or be about to grant it. The owner also needs *tenure*, which it has
+if
 
-    * all members have told it what they hold, as of its present view; or
-    * it has owned the identity in every view that it installed since that was last so.
+* it has received every member's report for its current view, or
+* it has owned the identity in every view it installed since the last view with complete reports.
 
-The second way spares an owner a pause when other members come and go. It is safe to skip views: a member that became
-owner in a skipped view waits for us to tell what we hold by that view, and we never did. Two laws follow:
+The second rule lets an owner keep serving while other members come and go. Skipping views is safe: a member that became
+the owner in a view we skipped is waiting for our report for that view, which we never send. Two invariants follow:
 
-    law 1   of two members, at most one has the tenure of an identity by views that have an order
-    law 2   a member that keeps an identity through a change of views keeps its tenure through it
+1. With ordered views, at most one member has tenure of an identity.
+2. A member that remains the owner across a view change keeps its tenure.
 
-**Handover.** A member tells another one what it holds of the other's share, over a network that loses messages. A
-session sends numbered pieces one at a time. Each piece is acknowledged before the next one leaves, and the last one is
-marked. Pieces name the view that they were made for, so that late ones do no harm.
+**Transfer.** A report is sent as a session of numbered chunks over a lossy network. Each chunk is acknowledged before
+the next is sent, and the last one is marked. Chunks carry their view, so late ones are harmless.
 
-    what arrives                                  answer
-    --------------------------------------------  -----------------------------------------------------------
-    a piece for an older view                     OLDER: the sender must look for the newer one
-    a piece for a newer view                      NEWER: the receiver must look for it, and the sender repeats
-    neither older nor newer, but another view     DIFFERENT: repeated until both agree
-    a piece from a process that is no member      STRANGER
-    the piece that is expected                    ACCEPTED, and taken over
-    a piece that was taken over before            REPEATED, and ignored
-    a piece after a gap, or of an unknown         GAP, with the number that is expected
-    session
-    "only changes" since a view that is not the   INCOMPLETE: the sender must begin again with everything
-    one before, or as of which the sender had
-    not told everything
+    the chunk                                     verdict
+    --------------------------------------------  ---------------------------------------------------------
+    is for an older view                          OLDER: the sender refreshes its view
+    is for a newer view                           NEWER: the receiver refreshes its view; the sender resends
+    is for a different, unordered view            DIFFERENT: the sender resends until the views agree
+    comes from a non-member                       NOT_MEMBER
+    is the next in its session                    ACCEPTED
+    was already accepted                          DUPLICATE: ignored
+    skips a number, or its session is unknown     GAP: the reply has the expected number
+    is incremental, but the receiver lacks the    INCOMPLETE: the sender restarts with a full report
+    complete report that it builds on
 
-Only the changes since a view are enough only if *both* members went from that view straight to the present one. An
-identity that had a third owner in between would be on neither side's list.
+An incremental report is valid only if *both* members went directly from its base view to the current one. Otherwise, an
+identity that had a third owner in between would be missed.
 """
 
 from __future__ import annotations
@@ -48,26 +45,26 @@ from dbgrains.model.placement import SLOTS, Rendezvous, weights_of
 from dbgrains.model.topology import NO_VIEW, Age, Member, View, ViewTag, age
 
 VIEWS_MAX: Final = 16
-"""Views that a tenure may span before it counts as broken. It spans several while members join faster than they can
-tell each other what they hold."""
+"""Limit on the views that a tenure can span. It spans several while members join faster than handovers complete."""
 
 TOKEN_BITS: Final = 20
-"""The bits of a token that count within one view; the others are the view's number. Numbers of views are milliseconds,
-so a million tokens for each are enough, also if the member that granted them is gone. 63 bits last until the year 2248.
+"""The low bits of a fencing token, which count grants within one view. The high bits are the view number.
+
+View numbers are millisecond timestamps, so this allows a million grants per millisecond of a view's lifetime, even if
+the granting member is gone by the next view. 63 bits last until the year 2248.
 """
 
 CHUNK_COUNT_MAX: Final = 250
-"""Identities in one piece, or in any other message. They take some 8 kB, and the event loop needs a millisecond or two
-to take them over."""
+"""Limit on the identities in one message: about 8 kB, which takes a millisecond or two to process."""
 
 
 class Ownership:
-    """The owner of every identity in one view: one of the members that host its kind."""
+    """Maps each identity to its owner in one view, among the members that host its kind."""
 
     __slots__ = ("_base", "_by_hosts", "_rings", "slots", "view")
 
     def __init__(self, view: View, slots: int = SLOTS, base: Ownership | None = None) -> None:
-        """`base` is the ownership in an earlier view. It makes the new one cheaper, and changes nothing else."""
+        """`base` is the ownership of an earlier view. It only speeds up the computation."""
         self.view = view
         self.slots = slots
         self._rings: dict[str, Rendezvous] = {}
@@ -91,22 +88,18 @@ class Ownership:
         self._rings[kind] = ring
         return ring
 
-    def __repr__(self) -> str:
-        return f"Ownership({self.view!r})"
-
 
 @dataclass(frozen=True, slots=True)
 class Tenure:
-    """The identities that one member may act on as their owner."""
+    """Determines which identities one member may grant."""
 
     me: str
     now: Ownership
     spanned: tuple[Ownership, ...] = ()
-    """The views installed since all members had last told what they hold, including that one and the present one. Empty
-    if that was never so."""
+    """The views from the last one with complete reports through the current one. Empty if there was none."""
 
     missing: frozenset[str] = frozenset()
-    """Members that have not told yet what they hold, as of the present view."""
+    """The members whose report for the current view is outstanding."""
 
     previous: View = NO_VIEW
 
@@ -119,7 +112,7 @@ class Tenure:
         return owner is not None and owner.id == self.me
 
     def settled(self, kind: str, identity: str) -> bool:
-        """True if this member owns the identity and may act on that."""
+        """True if this member owns the identity and has tenure of it."""
         if not self.owns(kind, identity):
             return False
         if not self.missing:
@@ -135,7 +128,7 @@ class Tenure:
 
 
 def install(tenure: Tenure, view: View, waits_for: frozenset[str]) -> Tenure:
-    """The tenure under a new view. The members of `waits_for` have yet to tell what they hold."""
+    """Return the tenure in a new view, with the reports of `waits_for` outstanding."""
     now = Ownership(view, tenure.now.slots, base=tenure.now)
     spanned = (*tenure.spanned, now) if tenure.spanned and len(tenure.spanned) < VIEWS_MAX else ()
     installed = Tenure(tenure.me, now, spanned, waits_for, tenure.now.view)
@@ -143,12 +136,12 @@ def install(tenure: Tenure, view: View, waits_for: frozenset[str]) -> Tenure:
 
 
 def with_report_from(tenure: Tenure, member_id: str) -> Tenure:
-    """The tenure after `member_id` has told everything that it holds of our share, as of the present view."""
+    """Return the tenure after receiving the complete report of `member_id` for the current view."""
     if member_id not in tenure.missing:
         return tenure
     missing = tenure.missing - {member_id}
-    heard = replace(tenure, missing=missing)
-    return heard if missing else _complete(heard)
+    updated = replace(tenure, missing=missing)
+    return updated if missing else _complete(updated)
 
 
 def _complete(tenure: Tenure) -> Tenure:
@@ -159,9 +152,9 @@ def _complete(tenure: Tenure) -> Tenure:
 
 
 def next_token(last: int, view: View, wall: Callable[[], float]) -> int:
-    """A token that is larger than `last`, and than all tokens that were granted by older views.
+    """Return a fencing token larger than `last` and than all tokens granted in older views.
 
-    A view without a number goes by the time of day, in milliseconds. Then tokens grow as far as clocks agree.
+    Unordered views use the wall clock in milliseconds instead, so their tokens increase only as far as clocks agree.
     """
     return max(last, (view.number or int(wall() * 1000)) << TOKEN_BITS) + 1
 
@@ -196,7 +189,7 @@ class ChunkHeader:
     number: int
     last: bool
     since: ViewTag | None
-    """The piece has only identities that changed their owner since this view. None: it has all."""
+    """The base view of an incremental report, which lists only identities with a new owner. None for a full one."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -211,14 +204,14 @@ NO_PROGRESS: Final = SourceProgress()
 
 @dataclass(frozen=True, slots=True)
 class Receipt:
-    """The answer to a piece, and the progress of its source after it."""
+    """The verdict on a chunk, and its sender's resulting progress."""
 
     verdict: Verdict
     progress: SourceProgress
 
 
 def check_view(tenure: Tenure, view: ViewTag, source: str) -> Verdict:
-    """Compare the view by which `source` decided something with ours. ACCEPTED: it may be acted upon."""
+    """Compare the view of a message from `source` with ours. Only an ACCEPTED message may be acted on."""
     verdict = BY_AGE[age(view, tenure.now.view.tag)]
     if verdict is Verdict.ACCEPTED and source not in tenure.now.view:
         return Verdict.NOT_MEMBER
@@ -228,10 +221,10 @@ def check_view(tenure: Tenure, view: ViewTag, source: str) -> Verdict:
 def receive_chunk(
     tenure: Tenure, progress: SourceProgress, header: ChunkHeader, *, reported_in: ViewTag | None
 ) -> Receipt:
-    """Decide about a piece. `had_all` is the last view as of which this source had told us everything."""
+    """Decide on a chunk. `reported_in` is the latest view for which its sender's report arrived completely."""
     verdict = check_view(tenure, header.view, header.source)
     if verdict is Verdict.NOT_MEMBER and header.source in tenure.missing:
-        # The member left a cluster without numbered views, and tells what it still holds.
+        # With unordered views, a departed member reports what it still runs.
         verdict = Verdict.ACCEPTED
     if verdict is not Verdict.ACCEPTED:
         return Receipt(verdict, progress)
@@ -255,33 +248,33 @@ def receive_chunk(
 
 @dataclass(frozen=True, slots=True)
 class SendChunk:
-    """Send piece `number` next."""
+    """Send chunk `number` next."""
 
     number: int
 
 
 @dataclass(frozen=True, slots=True)
 class SendAll:
-    """Begin a new session that sends everything."""
+    """Start a new session with a full report."""
 
 
 @dataclass(frozen=True, slots=True)
 class Resend:
-    """Send the piece again after a pause. `refresh`: look for a newer view first."""
+    """Resend the chunk after a backoff. If `refresh`, refresh the view first."""
 
     refresh: bool
 
 
 @dataclass(frozen=True, slots=True)
 class Finished:
-    """The receiver has everything."""
+    """The receiver has the whole report."""
 
 
 NextStep: TypeAlias = SendChunk | SendAll | Resend | Finished
 
 
 def next_step(verdict: Verdict, number: int, expected: int, *, last: bool) -> NextStep:
-    """The next step of the sender after the answer to piece `number`."""
+    """The sender's next step after the verdict on chunk `number`."""
     match verdict:
         case Verdict.ACCEPTED | Verdict.DUPLICATE:
             return Finished() if last else SendChunk(number + 1)
@@ -299,8 +292,7 @@ def next_step(verdict: Verdict, number: int, expected: int, *, last: bool) -> Ne
 
 
 class DirectoryEntry(msgspec.Struct, frozen=True, gc=False):
-    """The member where an identity is active. There are as many entries as identities, so the garbage collector is told
-    to skip them."""
+    """The location and token of an activation. There is one per identity, so the garbage collector skips them."""
 
     member_id: str
     token: int
@@ -308,17 +300,17 @@ class DirectoryEntry(msgspec.Struct, frozen=True, gc=False):
 
 @dataclass(frozen=True, slots=True)
 class Merged:
-    """The entry to keep, and the entry whose activation must end."""
+    """The entry to keep, and the entry of a duplicate to deactivate, if any."""
 
     keep: DirectoryEntry
     end: DirectoryEntry | None = None
 
 
 def merge(known: DirectoryEntry | None, offered: DirectoryEntry) -> Merged:
-    """Choose between two entries of one identity. The older activation stays, with what it has in memory.
+    """Resolve two entries for one identity. The older activation wins, so that its in-memory state survives.
 
-    Entries with the same member are about one activation, because a member never runs two of one identity. Then the
-    larger token is the later news.
+    A member never runs an identity twice, so of two entries for the same member, the larger token is simply more
+    recent.
     """
     if known is None or known == offered:
         return Merged(offered)

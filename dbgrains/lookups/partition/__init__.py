@@ -1,5 +1,4 @@
-"""The partition lookup: each member keeps the directory of its share of the identities, in memory.
+"""The partition lookup: an in-memory directory of activations, partitioned among the members.
 
-Start reading with `lookup`, which puts the parts together. `directory` has the entries and grants of an owner, and
-`claims` the messages by which other members ask for them.
+Start with `lookup`. `directory` holds an owner's entries and issues grants. `claims` requests grants from other owners.
 """

@@ -1,8 +1,8 @@
-"""`ClaimService`: members ask the owner of an identity for a grant, and give it back.
+"""Requests grants from the owners of identities, releases them, and serves those requests as an owner.
 
-All claims for one owner in one iteration of the event loop travel in one message. A grant is valid only in the view by
-which it was made. A reply that arrives after the next view is not used, because other members may have been told by
-then that this member does not run the identity. The same holds when an owner has asked to be told again meanwhile.
+Claims for one owner are batched per event-loop iteration. A grant is valid only in the view in which it was issued. A
+reply that arrives after a view change is discarded, because this member may already have reported to the new owner that
+it does not run the identity. With unordered views, a repeated report invalidates grants in flight in the same way.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from typing import Final
 from dbgrains.errors import DbgrainsError, RequestError, StorageError, StorageUnavailableError, UnreachableError
 from dbgrains.interfaces.plugins import Admission, Asker, Elsewhere, Granted, Later
 from dbgrains.logger import get_logger
-from dbgrains.lookups.batching import Batcher, StopSignal
+from dbgrains.lookups.batching import Batcher
 from dbgrains.lookups.handover.codec import (
     RPC_TIMEOUT_S,
     SERVICE,
@@ -30,26 +30,29 @@ from dbgrains.lookups.handover.rules import Verdict, check_view
 from dbgrains.lookups.handover.sender import rows_max
 from dbgrains.lookups.partition.directory import Directory
 from dbgrains.model.topology import NO_VIEW, Member
+from dbgrains.util.periodic import StopSignal
 from dbgrains.util.tasks import TaskSet
 from dbgrains.wire.lookup_pb2 import ELSEWHERE, GRANTED, LATER, Claims, ClaimsReply, Releases, ReleasesReply
 
 WAITING_MAX: Final = 100_000
 
-OWNER_AWAY_S: Final = 0.25
-"""Pause before an owner is asked again that did not answer."""
+OWNER_RETRY_S: Final = 0.25
+"""Delay before retrying an owner that did not respond."""
 
-OWNER_GONE_S: Final = 2 * OWNER_AWAY_S
-"""Time without an answer after which callers are sent to other members: those may reach the owner."""
+OWNER_UNREACHABLE_S: Final = 2 * OWNER_RETRY_S
+"""After this long without a response, callers are redirected to other members, which may still reach the owner."""
 
 UNRELEASED_MAX: Final = 100_000
-"""Grants that wait to be given back while their owners don't answer. Beyond that the oldest are forgotten: their owners
-go on naming this member, which is granted them again with the next request for the identity."""
+"""Limit on pending releases, beyond which the oldest are dropped.
+
+Their owners keep pointing to this member, which is granted the identity again on the next request.
+"""
 
 RELEASES_MAX: Final = 1_000
-"""Grants that are given back in one round of messages."""
+"""Limit on the releases sent in one round."""
 
 RELEASE_PAUSE_S: Final = 0.25
-"""Pause after a round in which no owner answered."""
+"""Backoff after a round in which no owner responded."""
 
 STOP_TIMEOUT_S: Final = 1.0
 
@@ -57,8 +60,6 @@ log = get_logger(__name__)
 
 
 class ClaimService:
-    """Claims identities from other owners, and answers other members as the owner of our share."""
-
     def __init__(self, handover: Handover, directory: Directory) -> None:
         self._handover = handover
         self._directory = directory
@@ -66,28 +67,25 @@ class ClaimService:
         self._tasks = TaskSet(log)
         self._batchers: dict[str, Batcher[_Claim, Admission | UnreachableError]] = {}
         self._silent_since: dict[str, float] = {}
-        """Times since which owners have not answered, in the present view."""
+        """The first failure of each owner that is not responding, in the current view."""
         self._unreleased: dict[HeldIdentity, asyncio.Future[None] | None] = {}
-        """Grants to give back, each with the future of the caller that waits for it."""
+        """Pending releases, each with the future of a caller that waits for it."""
         self._releasing = False
         self._stop = StopSignal()
         handover.serve(Claims, self._on_claims)
         handover.serve(Releases, self._on_releases)
 
-    # --- asking -------------------------------------------------------------------------------------------
+    # --- claiming -----------------------------------------------------------------------------------------
 
     def ask(self, owner: Member, kind: str, identity: str, asker: Asker) -> None:
-        """Ask `owner` for a grant, by the present view.
-
-        The answer is `Later` if the view has changed when the reply comes.
-        """
+        """Request a grant from `owner`. The result is `Later` if the view changes before the reply arrives."""
         try:
             self._batcher(owner).add(_Claim(HeldIdentity(kind, identity), asker))
         except DbgrainsError as error:
             asker.refused(error)
 
     def installed(self) -> None:
-        """Drop the claims to members that have left."""
+        """Switch to a new view, failing the queued claims for owners that have left."""
         self._silent_since.clear()
         view = self._handover.tenure.now.view
         for member_id in [id for id in self._batchers if id not in view]:
@@ -98,20 +96,20 @@ class ClaimService:
         if batcher is None:
 
             async def perform(batch: list[_Claim]) -> Sequence[Admission | UnreachableError]:
-                return await self._perform(owner, batch)
+                return await self._send_claims(owner, batch)
 
             batcher = self._batchers[owner.id] = Batcher(
                 f"claims of {owner.id}",
                 self._tasks,
                 perform,
-                self._answered,
+                self._deliver,
                 _failed,
                 batch_max=rows_max(self._services),
                 waiting_max=WAITING_MAX,
             )
         return batcher
 
-    async def _perform(self, owner: Member, batch: list[_Claim]) -> Sequence[Admission | UnreachableError]:
+    async def _send_claims(self, owner: Member, batch: list[_Claim]) -> Sequence[Admission | UnreachableError]:
         view = self._handover.tenure.now.view
         for claim in batch:
             claim.view, claim.report_epoch = view, self._handover.report_epoch
@@ -123,7 +121,7 @@ class ClaimService:
         try:
             reply = await self._services.ask(owner, SERVICE, claims, RPC_TIMEOUT_S)
         except RequestError as error:
-            return [self._unanswered(owner, error)] * len(batch)
+            return [self._on_claim_failed(owner, error)] * len(batch)
         self._silent_since.pop(owner.id, None)
         if not isinstance(reply, ClaimsReply):
             raise StorageUnavailableError(f"{owner.id} answered a claim with {type(reply).__name__}")
@@ -138,11 +136,11 @@ class ClaimService:
             ] * len(batch)
         return [self._admission(reply, row) for row in range(len(batch))]
 
-    def _unanswered(self, owner: Member, error: RequestError) -> Later | UnreachableError:
+    def _on_claim_failed(self, owner: Member, error: RequestError) -> Later | UnreachableError:
         now = self._services.clock.now()
         why = f"its owner {owner.id} does not answer {self._handover.tenure.me}: {error}"
-        if now - self._silent_since.setdefault(owner.id, now) < OWNER_GONE_S:
-            return Later(OWNER_AWAY_S, why)
+        if now - self._silent_since.setdefault(owner.id, now) < OWNER_UNREACHABLE_S:
+            return Later(OWNER_RETRY_S, why)
         return UnreachableError(why)
 
     def _admission(self, reply: ClaimsReply, row: int) -> Admission:
@@ -157,50 +155,47 @@ class ClaimService:
             case _:
                 return Later(self._handover.retry_after_s, reply.reason)
 
-    def _answered(self, claim: _Claim, admission: Admission | UnreachableError) -> None:
+    def _deliver(self, claim: _Claim, admission: Admission | UnreachableError) -> None:
         if isinstance(admission, UnreachableError):
             claim.asker.refused(admission.again())
             return
-        # Checked for each answer: they are passed on in steps, and members may change in between.
+        # Check per result: a batch is delivered over several event-loop iterations, and the view may change.
         is_outdated = not self._handover.is_current(claim.view) or claim.report_epoch != self._handover.report_epoch
         if isinstance(admission, Granted) and is_outdated:
             admission = Later(self._handover.retry_after_s, "members changed while its owner was asked")
         admission = self.checked(claim.held.kind, claim.held.identity, admission)
         if not claim.asker.admitted(admission) and isinstance(admission, Granted):
             held = claim.held._replace(token=admission.token)
-            self._tasks.spawn(self.release(held), "give an unwanted grant back")
+            self._tasks.spawn(self.release(held), "release unused grant")
 
     def checked(self, kind: str, identity: str, admission: Admission) -> Admission:
-        """Return `admission`, or `Later` for a grant that equals one which is still to be given back.
+        """Return `admission`, or `Later` if it is a grant whose token matches a pending release.
 
-        Where views have no order, two owners may give the same token. The old release would then free the new grant.
+        With unordered views, two owners can issue the same token. The old release would then free the new grant.
         """
         if isinstance(admission, Granted) and HeldIdentity(kind, identity, admission.token) in self._unreleased:
             return Later(self._handover.retry_after_s, "its last activation had the same token")
         return admission
 
-    # --- giving back --------------------------------------------------------------------------------------
+    # --- releasing ----------------------------------------------------------------------------------------
 
     async def release(self, held: HeldIdentity) -> None:
-        """Tell the owner that the activation has ended. Waits for the first answer.
-
-        If an owner does not answer, the release is repeated in the background.
-        """
+        """Release a grant. Waits for the first attempt; a failed release is retried in the background."""
         if len(self._unreleased) >= UNRELEASED_MAX:
             self._released(next(iter(self._unreleased)))
         done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._unreleased[held] = done
         if not self._releasing:
             self._releasing = True
-            self._tasks.spawn(self._release_all(), "give grants back")
+            self._tasks.spawn(self._release_all(), "release grants")
         await done
 
     async def _release_all(self) -> None:
-        """Give back all grants, each to its present owner."""
-        go_on, count = True, rows_max(self._services)
+        """Send all pending releases to the identities' current owners."""
+        is_running, count = True, rows_max(self._services)
         try:
-            await asyncio.sleep(0)  # activations that end in this iteration are included
-            while self._unreleased and go_on:
+            await asyncio.sleep(0)  # batch the releases of this event-loop iteration
+            while self._unreleased and is_running:
                 by_owner: dict[Member, list[HeldIdentity]] = {}
                 for held in list(itertools.islice(self._unreleased, RELEASES_MAX)):
                     owner = self._handover.tenure.now.owner_of(held.kind, held.identity)
@@ -214,15 +209,15 @@ class ClaimService:
                 asked = sum(map(len, by_owner.values()))
                 known = sum(await asyncio.gather(*(self._release_some(*some) for some in by_owner.items())))
                 if known < asked:
-                    self._wait_no_longer()
+                    self._wake_releasers()
                 if asked and not known:
-                    go_on = await self._stop.pause(RELEASE_PAUSE_S)
+                    is_running = await self._stop.pause(RELEASE_PAUSE_S)
         finally:
             self._releasing = False
-            self._wait_no_longer()
+            self._wake_releasers()
 
     async def _release_some(self, owner: Member, rows: list[HeldIdentity]) -> int:
-        """Give grants back to one owner. Returns how many it has taken note of."""
+        """Send releases to one owner, and return how many it accepted."""
         releases = Releases(member_id=self._handover.tenure.me, ended=identities_to_wire(rows))
         try:
             reply = await self._services.ask(owner, SERVICE, releases, RPC_TIMEOUT_S)
@@ -241,9 +236,8 @@ class ClaimService:
         if done is not None and not done.done():
             done.set_result(None)
 
-    def _wait_no_longer(self) -> None:
-        """Let callers go on although an owner did not answer. The grants are given back later, or may be claimed again
-        before."""
+    def _wake_releasers(self) -> None:
+        """Unblock the callers of `release` after a failed attempt. The identities may be reclaimed before the retry."""
         for held, done in self._unreleased.items():
             if done is not None:
                 self._unreleased[held] = None
@@ -251,13 +245,13 @@ class ClaimService:
                     done.set_result(None)
 
     async def stop(self) -> None:
-        """End claims and releases. Grants that are left over do no harm: this member leaves the view."""
+        """Stop claiming and releasing. Unreleased grants are harmless, because this member is leaving the view."""
         self._stop.set()
         for batcher in self._batchers.values():
             batcher.abandon(StorageUnavailableError("this member is stopping"))
         await self._tasks.idle(RPC_TIMEOUT_S + STOP_TIMEOUT_S)
 
-    # --- answering ----------------------------------------------------------------------------------------
+    # --- as an owner --------------------------------------------------------------------------------------
 
     def _on_claims(self, claims: Claims) -> ClaimsReply:
         verdict = check_view(self._handover.tenure, tag_from_wire(claims.view), claims.member_id)
@@ -294,7 +288,7 @@ class ClaimService:
 
 
 class _Claim:
-    """One identity that is to be started here."""
+    """A pending request for a grant."""
 
     __slots__ = ("asker", "held", "report_epoch", "view")
 
@@ -306,4 +300,4 @@ class _Claim:
 
 
 def _failed(claim: _Claim, error: StorageError) -> None:
-    claim.asker.admitted(Later(OWNER_AWAY_S, str(error)))
+    claim.asker.admitted(Later(OWNER_RETRY_S, str(error)))

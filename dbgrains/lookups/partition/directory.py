@@ -1,11 +1,11 @@
-"""The directory of one member's share: which member runs an identity, and which may start it.
+"""One member's partition of the directory: the location of each activation whose identity it owns.
 
-This is the only place where an identity is granted, so simultaneous requests from any members make one activation. The
-directory is kept in memory only. When members change, the new owners learn it from the members that run the grains.
+Grants are issued only here, so concurrent requests from any members produce one activation. The directory is in memory.
+After a membership change, new owners rebuild it from the reports of the members that run the grains.
 
-Installing a new view moves no entries. Those that were made by an older view stay in a *layer* below the new one. They
-count as long as this member has owned the identity in every view since. In the background they are moved to the newest
-layer, or dropped, some at a time.
+A view change moves no entries, so that it never blocks the event loop. Entries of earlier views stay in older *layers*.
+Such an entry is valid if this member has owned the identity in every view since. A background task migrates valid
+entries to the newest layer and drops the rest.
 """
 
 from __future__ import annotations
@@ -24,14 +24,14 @@ log = get_logger(__name__)
 
 
 class Superseded(NamedTuple):
-    """An activation that must end, because there is an older one of its identity."""
+    """A duplicate activation that must be deactivated because an older one exists."""
 
     member_id: str
     held: HeldIdentity
 
 
 class _Layer:
-    """The entries that were made by one view."""
+    """The entries created in one view."""
 
     __slots__ = ("by_kind", "ownership")
 
@@ -53,11 +53,9 @@ class _Layer:
 
 
 class Directory:
-    """The entries and grants of this member as an owner."""
-
     def __init__(self, handover: Handover) -> None:
         self.duplicates = 0
-        """Activations that had to end because there was an older one."""
+        """The number of duplicate activations found."""
         self._handover = handover
         self._layers = [_Layer(handover.tenure.now)]
         self._last_token = 0
@@ -65,7 +63,7 @@ class Directory:
     # --- granting -----------------------------------------------------------------------------------------
 
     def claim(self, member_id: str, kind: str, identity: str) -> Admission:
-        """Decide whether `member_id`, which has no activation of the identity, may start one."""
+        """Decide whether `member_id`, which does not run the identity, may activate it."""
         handover = self._handover
         tenure = handover.tenure
         if not handover.is_registered or not handover.settled(kind, identity):
@@ -84,7 +82,7 @@ class Directory:
         return Granted(token, None)
 
     def release(self, member_id: str, held: HeldIdentity) -> bool:
-        """Remove the entry of an activation that has ended. False: another member owns the identity now."""
+        """Remove the entry of a deactivated grain. Returns False if this member no longer owns the identity."""
         if not self._handover.tenure.owns(held.kind, held.identity):
             return False
         entry = self._get(held.kind, held.identity)
@@ -94,20 +92,20 @@ class Directory:
         return True
 
     def find(self, kind: str, identity: str) -> Placement | None:
-        """Return where an identity is active. None while other members may go on without this one."""
+        """Return the location of an activation. Returns None while this member's registration has expired."""
         entry = self._get(kind, identity) if self._handover.is_registered else None
         member = None if entry is None else self._handover.tenure.now.view.topology.get(entry.member_id)
         if entry is None or member is None:
             return None
         return Placement(member.id, member.address, entry.token, live=True)
 
-    # --- a change of members --------------------------------------------------------------------------------
+    # --- view changes --------------------------------------------------------------------------------------
 
     def install(self, tenure: Tenure) -> None:
         self._layers.append(_Layer(tenure.now))
 
     async def update_entries(self) -> None:
-        """Move entries that still count from older layers to the newest one."""
+        """Migrate the valid entries of older layers to the newest one."""
         while len(self._layers) > 1:
             layer, newest = self._layers[-2], self._layers[-1]
             view = newest.ownership.view
@@ -123,7 +121,7 @@ class Directory:
             self._layers.remove(layer)
 
     def merge_report(self, source: str, rows: Sequence[HeldIdentity]) -> list[Superseded]:
-        """Take over the activations of `source` in our share. Returns the duplicates that must end."""
+        """Record the activations that `source` runs in our partition. Returns the duplicates to deactivate."""
         superseded, view = [], self._handover.tenure.now.view
         for held in rows:
             kind, identity, token = held
@@ -132,9 +130,9 @@ class Directory:
             self._last_token = max(self._last_token, token)
             known, offered = self._get(kind, identity), DirectoryEntry(source, token)
             if known is not None and known.member_id not in view and source in view:
-                known = None  # its activation has ended, or is about to: a member that has left releases nothing
+                known = None  # a stale entry: departed members do not release their grants
             if known is not None and known.member_id != source and self._is_complete_for(kind, identity):
-                # The row is late, and its activation has ended since. If not, its member ends it and logs that.
+                # A late row whose activation should have stopped. If it has not, its member deactivates and logs it.
                 superseded.append(Superseded(source, held))
                 continue
             merged = merge(known, offered)
@@ -154,13 +152,13 @@ class Directory:
         return superseded
 
     def _is_complete_for(self, kind: str, identity: str) -> bool:
-        """True if the directory knows the activation of an identity without being told."""
+        """True if the directory is authoritative for this identity without further reports."""
         return self._handover.is_ordered and self._handover.tenure.settled(kind, identity)
 
     # --- layers -------------------------------------------------------------------------------------------
 
     def _get(self, kind: str, identity: str) -> DirectoryEntry | None:
-        """The newest entry, if this member has owned the identity in every view since it was made."""
+        """The newest entry, if this member has owned the identity in every view since the entry was created."""
         newest = self._layers[-1]
         entry = newest.get(kind, identity)
         if entry is not None or len(self._layers) == 1:
@@ -178,9 +176,6 @@ class Directory:
         return sum(len(entries) for layer in self._layers for entries in layer.by_kind.values())
 
     def entries(self) -> Iterable[tuple[str, str, DirectoryEntry]]:
-        """All entries that count now, for tests and reports."""
+        """All valid entries, for tests and diagnostics."""
         seen = {(k, i) for layer in self._layers for k, entries in layer.by_kind.items() for i in entries}
         return [(k, i, entry) for k, i in sorted(seen) if (entry := self._get(k, i)) is not None]
-
-    def __repr__(self) -> str:
-        return f"Directory({len(self)} entries)"

@@ -1,9 +1,9 @@
-"""The partition lookup: a grain lives where its kind's strategy puts it, and the owner of its identity remembers where.
+"""The partition lookup: the kind's strategy places a grain, and the owner of its identity records the location.
 
-The owner is a member that all members compute alike from their list. A member that is asked for an identity it does not
-run asks the owner, where the database lookup would ask the database. When members change, grains stay where they are
-and only the directory moves: each member tells the new owners which activations of their share it has (`handover`).
-Until all members have done so, requests for identities with a new owner wait.
+Every process computes the owner from its view. To activate a grain, a member claims it from the owner, just as the
+database lookup claims it from the database. When the membership changes, grains stay in place and only the directory
+moves: each member reports its activations to their new owners (`handover`). Requests for identities with a new owner
+wait until all reports have arrived.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from typing import Final, Literal
 from dbgrains.errors import ClusterNotRunningError, ConfigError, RequestError
 from dbgrains.interfaces.plugins import Activation, Admission, Asker, ClusterServices, Granted, Later, Placement
 from dbgrains.logger import get_logger
-from dbgrains.lookups.batching import AwaitedAdmission, StopSignal
+from dbgrains.lookups.batching import AwaitedAdmission
 from dbgrains.lookups.handover.codec import (
     RPC_TIMEOUT_S,
     SERVICE,
@@ -30,12 +30,13 @@ from dbgrains.lookups.partition.directory import Directory, Superseded
 from dbgrains.model.identity import ClusterIdentity
 from dbgrains.model.placement import SLOTS
 from dbgrains.model.topology import Member
+from dbgrains.util.periodic import StopSignal
 from dbgrains.util.tasks import TaskSet
 from dbgrains.util.time_slice import in_steps
 from dbgrains.wire.lookup_pb2 import Supersede, SupersedeReply
 
 SUPERSEDE_ATTEMPTS: Final = 60
-"""Attempts to tell a member of its duplicate. One that no member reaches is out of the list long before."""
+"""Attempts to notify a member of its duplicate. An unreachable member is evicted long before they are used up."""
 
 SUPERSEDE_PAUSE_S: Final = 1.0
 
@@ -43,11 +44,12 @@ log = get_logger(__name__)
 
 
 class PartitionIdentityLookup(HandoverLookup):
-    """Finds and admits activations by the directories of their owners. One instance serves one cluster.
+    """Tracks activations in an in-memory directory that is partitioned among the members. Use one instance per cluster.
 
-    `slots`: identities are folded into so many slots, and members own slots; all members need the same number.
-    `transfer`: after a change of members, either each member tells the new owners at once ("push"), or the new owners
-    ask each member ("pull"). Pushing is faster; pulling leaves the pace to the receivers.
+    Identities are hashed into `slots` slots, which the members own. All members must use the same number.
+
+    `transfer` selects how the directory moves after a membership change. With "push", members report to the new owners
+    immediately, which is faster. With "pull", the new owners request the reports, and so control the pace.
     """
 
     def __init__(self, *, slots: int = SLOTS, transfer: Literal["push", "pull"] = "push") -> None:
@@ -67,14 +69,13 @@ class PartitionIdentityLookup(HandoverLookup):
         return self._member.handover
 
     async def locate(self, identity: ClusterIdentity, avoid: frozenset[str]) -> Member | None:
-        """The member that the kind's strategy chooses. That member asks the owner, or names the member that runs the
-        grain."""
+        """Return the member that the kind's strategy chooses. That member activates the grain or redirects the call."""
         if self._services is None:
             raise ClusterNotRunningError(NOT_STARTED)
         return self._services.choose_member(identity.kind, identity.identity, avoid)
 
     async def admit(self, identity: ClusterIdentity) -> Admission:
-        """Ask the owner for a grant. Takes no message if this member is the owner."""
+        """Claim the identity from its owner. No message is sent if this member is the owner."""
         waiter = AwaitedAdmission()
         self.ask(identity, waiter)
         member = self._member
@@ -85,15 +86,14 @@ class PartitionIdentityLookup(HandoverLookup):
         return admission
 
     def ask(self, identity: ClusterIdentity, asker: Asker) -> None:
-        """Do as `admit`, but pass the answer to `asker`."""
+        """Claim the identity like `admit`, but deliver the result to `asker`."""
         if self._member is None:
             asker.refused(ClusterNotRunningError(NOT_STARTED))
         else:
             self._member.ask(identity.kind, identity.identity, asker)
 
     async def release(self, identity: ClusterIdentity, token: int) -> None:
-        """Tell the owner that the activation has ended. Waits for its first answer; failures are repeated in the
-        background."""
+        """Release the grant. Waits for the first attempt; a failed release is retried in the background."""
         if self._member is not None:
             await self._member.release(HeldIdentity(identity.kind, identity.identity, token))
 
@@ -105,11 +105,11 @@ class PartitionIdentityLookup(HandoverLookup):
 
     @property
     def duplicates(self) -> int:
-        """Duplicate activations that this member has found as an owner. Always 0 where views have an order."""
+        """The number of duplicate activations that this member has found as an owner. Always 0 with ordered views."""
         return 0 if self._member is None else self._member.directory.duplicates
 
     def entries(self) -> Iterable[tuple[str, str, str]]:
-        """The kind, identity and member of all entries that this member has as owner."""
+        """The kind, identity and member id of each entry in this member's partition."""
         return [] if self._member is None else [(k, i, e.member_id) for k, i, e in self._member.directory.entries()]
 
     def _active_here(self, identity: ClusterIdentity) -> Placement | None:
@@ -117,10 +117,7 @@ class PartitionIdentityLookup(HandoverLookup):
 
 
 class _PartitionMember:
-    """The lookup of one member under one member id, from its start to its end.
-
-    As `Holdings`, it tells the new owners about the activations of this member.
-    """
+    """The state of the lookup under one member id. Implements `Holdings` for the handover."""
 
     owner_prepares = True
 
@@ -163,21 +160,20 @@ class _PartitionMember:
             await self._claims.release(held)
 
     async def stop(self) -> None:
-        """End what is left when the handover has ended."""
+        """Stop the remaining work, after the handover has stopped."""
         self._stop.set()
         await self._claims.stop()
         await self._tasks.idle(RPC_TIMEOUT_S)
 
-    # --- what this member holds (see Holdings) -------------------------------------------------------------
+    # --- Holdings ------------------------------------------------------------------------------------------
 
     def installed(self, tenure: Tenure, before: Ownership) -> None:
-        """Begin a new view. From here on nothing is granted by the view before."""
         self.directory.install(tenure)
         self._claims.installed()
         self._by_owner.clear()
 
     async def prepare(self, tenure: Tenure, before: Ownership) -> None:
-        """Sort the activations of this member by their new owners, and take over our own share first."""
+        """Group the local activations by their new owners, and record those that this member owns itself."""
         await self._by_owner.sort(tenure.now, before)
         async for own in in_steps(self._by_owner.share_of(tenure.me, everything=True)):
             names = [(a, a.cluster_identity) for a in own if self._runs(a)]
@@ -186,32 +182,27 @@ class _PartitionMember:
         await self.directory.update_entries()
 
     def held_for(self, member_id: str, *, everything: bool) -> Sequence[Activation]:
-        """The activations here that `member_id` owns."""
         return self._by_owner.share_of(member_id, everything=everything)
 
     def merge_report(self, source: str, rows: Sequence[HeldIdentity]) -> list[int]:
-        """Remember where the identities are active.
-
-        Of two activations the younger must end. Returns those of `source`; other members get a message.
-        """
+        """Record a report. Returns the duplicates on `source`; those on other members are notified separately."""
         numbers = {held: row for row, held in enumerate(rows)}
-        ending: list[int] = []
+        own_duplicates: list[int] = []
         for duplicate in self.directory.merge_report(source, rows):
             if duplicate.member_id == source:
-                ending.append(numbers[duplicate.held])
+                own_duplicates.append(numbers[duplicate.held])
             else:
-                self._tasks.spawn(self._supersede(duplicate), "end a duplicate")
+                self._tasks.spawn(self._supersede(duplicate), "deactivate duplicate")
         if source == self.handover.tenure.me:
-            self.deactivate_duplicates([a for row in ending if (a := self._activation(rows[row])) is not None])
-        return ending
+            self.deactivate_duplicates([a for row in own_duplicates if (a := self._activation(rows[row])) is not None])
+        return own_duplicates
 
     def deactivate_duplicates(self, activations: Sequence[Activation]) -> None:
-        """End activations after their turn, because there are older ones."""
         for activation in activations:
             if self._runs(activation):
                 name = activation.cluster_identity
                 log.error(
-                    "this activation ends, an older one was found",
+                    "deactivating duplicate, an older activation exists",
                     cluster=self._services.cluster_name,
                     member=self.handover.tenure.me,
                     kind=name.kind,
@@ -226,9 +217,10 @@ class _PartitionMember:
     # --- duplicates ---------------------------------------------------------------------------------------
 
     async def _supersede(self, duplicate: Superseded) -> None:
-        """Tell a member that its activation is the younger one of two.
+        """Notify a member that its activation is a duplicate.
 
-        Repeated if it fails: the directory has only the older one, so the duplicate would not be found again.
+        Failures are retried. The directory holds only the older activation, so the duplicate would not be detected
+        again.
         """
         tenure = self.handover.tenure
         if duplicate.member_id == tenure.me:
@@ -271,10 +263,9 @@ class _PartitionMember:
 
 
 class _ActivationsByOwner:
-    """The activations of this member, by the owners that must know of them in the present view.
+    """The local activations, grouped by their owners in the current view.
 
-    With each view all activations are gone through once, some at a time. Activations that had the same owner before are
-    kept apart: that owner knows them, unless it says otherwise.
+    Activations whose owner is unchanged are stored separately, because incremental reports omit them.
     """
 
     def __init__(self, services: ClusterServices) -> None:
@@ -283,7 +274,6 @@ class _ActivationsByOwner:
         self._kept: dict[str, list[Activation]] = {}
 
     def clear(self) -> None:
-        """Begin again: the owners have changed."""
         self._moved, self._kept = {}, {}
 
     async def sort(self, now: Ownership, before: Ownership) -> None:
@@ -298,7 +288,7 @@ class _ActivationsByOwner:
                     shares.setdefault(owner.id, []).append(activation)
 
     def share_of(self, member_id: str, *, everything: bool) -> Sequence[Activation]:
-        """The activations that `member_id` must know of. Not `everything`: only those with another owner before."""
+        """The activations that `member_id` owns. Unless `everything`, only those whose owner has changed."""
         moved = self._moved.get(member_id, [])
         return [*moved, *self._kept.get(member_id, [])] if everything else moved
 

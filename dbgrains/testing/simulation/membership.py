@@ -1,8 +1,7 @@
-"""A simulated registry of members: what a cluster provider would be connected to.
+"""A simulated unordered, eventually consistent member registry.
 
-A member registers and sends heartbeats; the registry forgets members that were silent for too long, rightly or
-not, and tells the others after a while. So a list is always a little old, a paused member is gone from it and comes
-back, and one that left stays listed for a moment.
+Members send heartbeats. The registry unlists silent members, alive or not, and notifies the others after a delay. Lists
+are therefore always slightly stale, a paused member drops out and returns, and a member that left stays listed briefly.
 """
 
 from __future__ import annotations
@@ -16,7 +15,7 @@ from dbgrains.testing.simulation.timeline import SimulatedProcess, Timeline
 
 
 class SimulatedRegistry:
-    """Registered members, and the listeners that are told of changes."""
+    """The registered members, and the providers to notify of changes."""
 
     def __init__(
         self, timeline: Timeline, *, beat_interval_s: float = 0.25, expiry_s: float = 1.0, news_s: float = 0.005
@@ -24,18 +23,18 @@ class SimulatedRegistry:
         self.timeline = timeline
         self.beat_interval_s = beat_interval_s
         self.expiry_s = expiry_s
-        """A member not heard of for this long is no longer listed."""
+        """A member is unlisted after this long without a heartbeat."""
         self.news_s = news_s
-        """Time that news need to arrive."""
+        """One-way network latency."""
         self.is_cut_off: Callable[[SimulatedProcess], bool] = lambda process: False
         """True if a process cannot reach the registry, nor be reached by it."""
         self.evicted: set[str] = set()
-        """Names of processes that are not listed, whatever they say."""
+        """Names of processes whose heartbeats are ignored."""
         self.version = 0
-        """Counts changes of the list."""
+        """Incremented on each change of the list."""
         self._members: dict[str, tuple[Member, float]] = {}
-        self._ended: dict[str, Member] = {}
-        """Name of a machine → its last member that was taken off the list."""
+        self._unlisted: dict[str, Member] = {}
+        """The member that was last unlisted, by machine name."""
         self._listeners: dict[SimulatedProvider, None] = {}
 
     def provider(self, process: SimulatedProcess) -> SimulatedProvider:
@@ -48,18 +47,18 @@ class SimulatedRegistry:
     def beat(self, process: SimulatedProcess, member: Member) -> None:
         """Register a member, or renew its registration."""
         if not self.is_cut_off(process) and process.name not in self.evicted:
-            self.timeline.after(self.news_s, lambda: self._heard(member))
+            self.timeline.after(self.news_s, lambda: self._on_heartbeat(member))
 
     def remove(self, process: SimulatedProcess, member: Member) -> None:
         """Remove a member that leaves."""
         if not self.is_cut_off(process):
-            self.timeline.after(self.news_s, lambda: self._forget(member.id))
+            self.timeline.after(self.news_s, lambda: self._unlist(member.id))
 
     def evict(self, name: str) -> None:
-        """Take the members on a machine off the list, now and until they are `evicted` no more: a wrong opinion."""
+        """Unlist a machine's members regardless of their health, until its name is removed from `evicted`."""
         self.evicted.add(name)
         for member_id in [one for one in self._members if one.partition(".")[0] == name]:
-            self._forget(member_id)
+            self._unlist(member_id)
 
     def listen(self, provider: SimulatedProvider) -> None:
         self._listeners[provider] = None
@@ -68,7 +67,7 @@ class SimulatedRegistry:
     def ignore(self, provider: SimulatedProvider) -> None:
         self._listeners.pop(provider, None)
 
-    def _heard(self, member: Member) -> None:
+    def _on_heartbeat(self, member: Member) -> None:
         is_new = member.id not in self._members
         now = self.timeline.now
         self._members[member.id] = (member, now)
@@ -76,19 +75,19 @@ class SimulatedRegistry:
         if is_new:
             self._report()
 
-    def _expire(self, member_id: str, heard_at: float) -> None:
+    def _expire(self, member_id: str, beat_at: float) -> None:
         known = self._members.get(member_id)
-        if known is not None and known[1] <= heard_at:
-            self._forget(member_id)
+        if known is not None and known[1] <= beat_at:
+            self._unlist(member_id)
 
     def list_again(self, name: str) -> None:
-        """List the last member of a machine that was taken off, as a registry does that was restored from a backup."""
-        if (member := self._ended.get(name)) is not None:
-            self._heard(member)
+        """Relist a machine's last unlisted member, as a registry restored from a backup would."""
+        if (member := self._unlisted.get(name)) is not None:
+            self._on_heartbeat(member)
 
-    def _forget(self, member_id: str) -> None:
+    def _unlist(self, member_id: str) -> None:
         if (row := self._members.pop(member_id, None)) is not None:
-            self._ended[member_id.partition(".")[0]] = row[0]
+            self._unlisted[member_id.partition(".")[0]] = row[0]
             self._report()
 
     def _report(self) -> None:
@@ -97,13 +96,13 @@ class SimulatedRegistry:
             self.tell(provider)
 
     def tell(self, provider: SimulatedProvider) -> None:
-        """Let a listener have the list."""
+        """Send the current list to a provider."""
         if not self.is_cut_off(provider.process):
             self.timeline.after(self.news_s, lambda: provider.told(self.version, self.members))
 
 
 class SimulatedProvider:
-    """One member's or client's side of a `SimulatedRegistry`."""
+    """Connects one member or client to a `SimulatedRegistry`."""
 
     def __init__(self, registry: SimulatedRegistry, process: SimulatedProcess) -> None:
         self.process = process
@@ -114,7 +113,7 @@ class SimulatedProvider:
         self._first: asyncio.Future[None] | None = None
 
     def told(self, version: int, members: tuple[Member, ...]) -> None:
-        """Take the present list. Called by the registry."""
+        """Receive a list from the registry."""
         if not self.process.has_crashed:
             self.process.loop.call_soon(self._report, version, members)
 
@@ -149,7 +148,7 @@ class SimulatedProvider:
             self._first.set_result(None)
 
     async def _beat(self, services: ClusterServices) -> None:
-        """Heartbeats, and a look at the list now and then for those whose news got lost."""
+        """Send heartbeats, and refetch the list if a notification was lost."""
         while True:
             await asyncio.sleep(self._registry.beat_interval_s)
             if not services.is_client:

@@ -1,17 +1,15 @@
-"""A simulated registry that numbers its lists and gives its members leases, for lookups that decide by views.
+"""A simulated ordered member registry with leases, for the lookups without a database.
 
     Stage(registry=OrderedRegistry, lookup=lambda sim, process, storage: PartitionIdentityLookup(), ...)
 
-All members see one list, as in Redis: each renewal is a question and its answer, and either may get lost. A member that
-did not renew in time is left out of the next list, and cannot come back under the same id. A member that the majority
-has blocked may not renew.
+As with Redis, all members see one sequence of lists, and the request or response of any renewal can be lost. A member
+whose lease expires is unlisted, and cannot return under the same id. A member that a majority has blocked cannot renew.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from contextlib import suppress
 from typing import Final
 
 from dbgrains.interfaces.plugins import ClusterServices
@@ -19,22 +17,23 @@ from dbgrains.membership.protocol import is_majority
 from dbgrains.model.topology import Member
 from dbgrains.testing.simulation.timeline import SimulatedProcess, Timeline
 from dbgrains.testing.virtual_clock import EPOCH_S
+from dbgrains.util.periodic import PeriodicTask
 
 ANSWER_TIMEOUT_S: Final = 0.2
 
 
 class OrderedRegistry:
-    """The list, and until when each member is on it."""
+    """The numbered list, and each member's lease."""
 
     def __init__(self, timeline: Timeline, *, news_s: float = 0.005) -> None:
         self.timeline = timeline
         self.news_s = news_s
-        """Time that a question or an answer needs to arrive."""
+        """One-way network latency."""
         self.is_cut_off: Callable[[SimulatedProcess], bool] = lambda process: False
         self._rows: dict[str, tuple[Member, float]] = {}
         self._known: set[str] = set()
         self._votes: dict[str, frozenset[str]] = {}
-        """Members that each member has blocked."""
+        """The ids that each member has blocked."""
         self._revoked: set[str] = set()
         self._number = 0
         self._members: tuple[Member, ...] = ()
@@ -43,7 +42,7 @@ class OrderedRegistry:
         return LeasedProvider(self, process)
 
     def renew(self, member: Member, ttl_s: float, blocked: frozenset[str] = frozenset()) -> bool:
-        """Have it on the list; False when it was left out, or will be. `blocked`: the members that it has blocked."""
+        """Renew a lease and record the member's `blocked` votes. Returns False if it has expired or been revoked."""
         self.look()
         if member.id in self._revoked or (member.id in self._known and member.id not in self._rows):
             return False
@@ -61,10 +60,10 @@ class OrderedRegistry:
         self._rows.pop(member_id, None)
 
     def list_again(self, name: str) -> None:
-        """Do nothing: a list in one order never has a member again that was left out."""
+        """Do nothing: an ordered registry never relists a member."""
 
     def look(self) -> tuple[int, tuple[Member, ...]]:
-        """The list of this moment, with its number."""
+        """Return the current list with its number."""
         now = self.timeline.now
         self._rows = {id: row for id, row in self._rows.items() if row[1] > now}
         members = tuple([self._rows[id][0] for id in sorted(self._rows)])
@@ -75,33 +74,32 @@ class OrderedRegistry:
 
 
 class LeasedProvider:
-    """One member's or client's side of an `OrderedRegistry`."""
+    """Connects one member or client to an `OrderedRegistry`."""
 
     def __init__(self, registry: OrderedRegistry, process: SimulatedProcess) -> None:
         self._registry = registry
         self._process = process
         self._services: ClusterServices | None = None
-        self._renewing: asyncio.Task[None] | None = None
-        self._due = asyncio.Event()
+        self._renewals = PeriodicTask()
         self._reported = asyncio.Event()
 
     async def start(self, services: ClusterServices) -> None:
         self._services = services
         if services.uses_views and not services.is_client:
-            services.on_block(lambda _: self._due.set())
+            services.on_block(lambda _: self._renewals.run_soon())
             while not await self._is_reached(services):
                 await asyncio.sleep(services.config.lease.renew_interval_s)
         self._reported.clear()
-        self._renewing = asyncio.get_running_loop().create_task(self._renew_on(services), name="simulated renewals")
+        interval_s = services.config.lease.renew_interval_s
+        self._renewals.start(lambda: self._renew(services), lambda: interval_s, name="simulated renewals")
+        self._renewals.run_soon()
         await self._reported.wait()
 
     async def stop(self, *, graceful: bool) -> None:
         services, self._services = self._services, None
         if services is None:
             return
-        if self._renewing is not None:
-            self._renewing.cancel()
-            await asyncio.wait((self._renewing,))
+        await self._renewals.stop()
         if graceful and not services.is_client:
             await self._ask(lambda: self._registry.remove(services.member.id))
 
@@ -110,7 +108,7 @@ class LeasedProvider:
             await self._renew(self._services)
 
     def refresh(self) -> None:
-        self._due.set()
+        self._renewals.run_soon()
 
     async def _is_reached(self, services: ClusterServices) -> bool:
         lists: list[tuple[Member, ...]] = []
@@ -118,15 +116,8 @@ class LeasedProvider:
             return False
         return await services.is_reached_by(lists[0])
 
-    async def _renew_on(self, services: ClusterServices) -> None:
-        while await self._renew(services):
-            with suppress(TimeoutError):
-                async with asyncio.timeout(services.config.lease.renew_interval_s):
-                    await self._due.wait()
-            self._due.clear()
-
     async def _renew(self, services: ClusterServices) -> bool:
-        """Renew once. False when others go on without this member."""
+        """Renew once. Returns False if this member was evicted."""
         lease, began = services.config.lease, services.clock.boottime()
         answers: list[tuple[int, tuple[Member, ...]] | None] = []
 
@@ -149,7 +140,7 @@ class LeasedProvider:
         return True
 
     async def _ask(self, act: Callable[[], object]) -> bool:
-        """Have the registry do something; False when no answer came. It may be done all the same."""
+        """Run `act` on the registry. Returns False on a timeout, in which case it may still have run."""
         registry, process, loop = self._registry, self._process, asyncio.get_running_loop()
         done: asyncio.Future[None] = loop.create_future()
 

@@ -68,7 +68,7 @@ WRONG: list[tuple[Callable[[], Any], str]] = [
     (lambda: AccessPolicy(members=["*"], enforced=None), "access.enforced: got None; expected True or False"),
     (
         lambda: ClusterConfig(retry_min_s=3),
-        "retry_min_s: got 3; expected at most 1, to which pauses grow (retry_max_s)",
+        "retry_min_s: got 3; expected at most 1, the backoff limit (retry_max_s)",
     ),
     (lambda: TopicsConfig(retry_min_s=30, retry_max_s=1), "topics.retry_min_s: got 30; expected at most 1"),
     (lambda: ClusterConfig(node_name=5), "node_name: got 5 (int); expected text"),

@@ -53,7 +53,7 @@ def test_each_grain_that_moves_has_its_own_time_for_it(
             one.crash()
             await one.lookup.stop()
 
-    monkeypatch.setattr(consistent_hash, "ENDING_MAX", 2)
+    monkeypatch.setattr(consistent_hash, "DEACTIVATING_MAX", 2)
     monkeypatch.setattr(SimulatedMember, "_end", end_slowly)
     monkeypatch.setattr(SimulatedMember, "drop", drop_and_tell)
     virtual_clock.run(story())

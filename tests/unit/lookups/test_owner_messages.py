@@ -296,7 +296,7 @@ def test_more_identities_than_members_send_at_once_are_refused_unread(column: st
         owner, one = members[:2]
         columns: dict[str, Any] = {column: ["x" if column in ("kinds", "names") else 0] * 251}
 
-        with pytest.raises(SerializationError, match="names 251 identities; at most 250 travel together"):
+        with pytest.raises(SerializationError, match="names 251 identities; the limit is 250"):
             owner.answer(SERVICE, Releases(member_id=one.id, ended=Identities(**columns)))
 
     in_a_cluster(story)

@@ -8,9 +8,9 @@ import pytest
 from dbgrains.backends.discovery import kv_rules as rules
 from dbgrains.backends.discovery.kv_rules import (
     LIST,
+    DataLoss,
     Entry,
     EntryAges,
-    Forgotten,
     LateWrite,
     OwnRegistration,
     Registration,
@@ -85,14 +85,14 @@ C = registration("h:3")
     ("found", "expected"),
     [
         (snapshot(listing(4), a_1=registration("h:1", beats=6)), LateWrite()),
-        (snapshot(listing(4), a_1=registration("h:1", beats=5)), Forgotten()),
+        (snapshot(listing(4), a_1=registration("h:1", beats=5)), DataLoss()),
         (snapshot(listing(4), a_1=registration("h:9", beats=6)), rules.Duplicate()),
         (snapshot(listing(4, a_1=A, b_2=B), b_2=B), Removed()),  # the list follows soon
         (snapshot(listing(4, b_2=B), b_2=B), Removed()),
-        (snapshot(listing(4, a_1=A, b_2=B, c_3=C), b_2=B), Forgotten()),
-        (snapshot(listing(4)), Forgotten()),  # nobody is there who could have removed it
-        (snapshot(listing(4, generation="other")), Forgotten()),
-        (snapshot(None), Forgotten()),
+        (snapshot(listing(4, a_1=A, b_2=B, c_3=C), b_2=B), DataLoss()),
+        (snapshot(listing(4)), DataLoss()),  # nobody is there who could have removed it
+        (snapshot(listing(4, generation="other")), DataLoss()),
+        (snapshot(None), DataLoss()),
         (snapshot(listing(4), b_2=registration("h:1", found=4)), Removed(by="b.2")),
         (snapshot(None, b_2=registration("h:1", found=3)), Removed(by="b.2")),
         (snapshot(listing(4, b_2=B), b_2=registration("h:1", found=2)), Removed()),
@@ -208,7 +208,7 @@ def test_time_in_which_the_registry_was_away_makes_no_entry_older():
     assert ages.of("a") == 2.0
     for now in (104.0, 105.0):
         ages.observe({"a": "1"}, asked=now, answered=now)
-    assert ages.is_over("a")
+    assert ages.has_expired("a")
 
 
 def test_what_cannot_be_read_belongs_to_no_member():
