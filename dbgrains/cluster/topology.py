@@ -180,12 +180,16 @@ class TopologyListener:
         node = self._node
         if peer.member_id not in node.blocked:
             node.lost(reason)
-        elif self.partition_side() and node.gossiper.machine.gives_way_to(peer.part):
+        elif self.partition_side() and node.gossiper.machine.loses_split_to(peer.part):
             node.lost(f"it and {peer.member_id} have blocked each other, and the other side of the partition survives")
 
     def partition_side(self) -> frozenset[str]:
         """The members on this side of a partition. Empty if a database or the provider decides which side survives."""
-        return self._node.gossiper.machine.part if self._node.policy is JoinPolicy.UNORDERED_VIEWS else frozenset()
+        return (
+            self._node.gossiper.machine.partition_side
+            if self._node.policy is JoinPolicy.UNORDERED_VIEWS
+            else frozenset()
+        )
 
 
 def _is_loopback(member: Member) -> bool:

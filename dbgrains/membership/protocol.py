@@ -255,7 +255,7 @@ class Membership:
         )
 
     @property
-    def part(self) -> frozenset[str]:
+    def partition_side(self) -> frozenset[str]:
         """This member's side of a network partition: itself and the members it can reach. Empty for a non-member."""
         if self._me is None or self._role is Role.EVICTED:
             return frozenset()
@@ -268,7 +268,7 @@ class Membership:
         found = [self._listed[id_] for id_ in sorted(self._listed.keys() & self.block_list.ids)]
         return [member for member in found if all(member.address != other.address for other in self.view.members)]
 
-    def gives_way_to(self, part: Collection[str]) -> bool:
+    def loses_split_to(self, part: Collection[str]) -> bool:
         """Resolve a split brain in which two sides have blocked each other. True if this member must rejoin.
 
         The smaller side loses, or in a tie the side without the oldest member. When in doubt this member stays, and the

@@ -25,7 +25,7 @@ class TokenFloors:
     by_shard: tuple[int, ...]
 
 
-def learned(published: Iterable[object], shards: int) -> tuple[int, ...]:
+def merge_floors(published: Iterable[object], shards: int) -> tuple[int, ...]:
     """The largest published token of each shard, or 0 for a shard without any."""
     floors = (0,) * shards
     for value in published:
@@ -34,7 +34,7 @@ def learned(published: Iterable[object], shards: int) -> tuple[int, ...]:
     return floors
 
 
-def news(seen: Sequence[int], published: Sequence[int]) -> TokenFloors | None:
+def floors_to_publish(seen: Sequence[int], published: Sequence[int]) -> TokenFloors | None:
     """The floors that a member should publish, or None if the published ones already cover what it has seen."""
     if all(ours <= theirs for ours, theirs in zip(seen, published, strict=True)):
         return None

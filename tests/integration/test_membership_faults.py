@@ -285,7 +285,7 @@ class TestLists:
         rounds = member._node.gossiper.machine
         others = {other.member_id for other in cluster.members[1:]}
         # Who was never heard, or has not said yet that it has joined, is only as good as the list.
-        await until(lambda: others <= rounds.part and all(map(rounds.heartbeat_of, others)))
+        await until(lambda: others <= rounds.partition_side and all(map(rounds.heartbeat_of, others)))
         member.system.event_stream.subscribe(TopologyChanged, changes.append)
 
         member._node.members_seen(())

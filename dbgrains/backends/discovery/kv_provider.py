@@ -235,8 +235,9 @@ class RegistryProvider:
             if holder is not None and holder.address == services.member.address:
                 if holder.beats != first.registrations[self._displaced_by].beats:
                     raise ConfigError(
-                        f"address {holder.address} is also advertised by the live member {self._displaced_by}. "
-                        "Give each member a unique address: RemoteConfig(advertised_host=..., advertised_port=...)"
+                        f"address {holder.address} is also advertised by member {self._displaced_by}, which is "
+                        "alive. Give each member a unique address: "
+                        "RemoteConfig(advertised_host=..., advertised_port=...)"
                     )
             else:
                 members, _ = rules.read_members({id: one.member for id, one in alive.items()})

@@ -29,9 +29,9 @@ class TokenExchange:
         if now < self._due:
             return
         self._due = now + self._interval_s / 2  # renewals come a little early now and then
-        told = decide.learned(self._services.said(GossipKeys.TOKENS), len(self._shards))
+        told = decide.merge_floors(self._services.said(GossipKeys.TOKENS), len(self._shards))
         for shard, token in zip(self._shards, told, strict=True):
             shard.observe(token)
-        news = decide.news([shard.lease.token_seen for shard in self._shards], told)
-        if news is not None:
-            self._services.say(GossipKeys.TOKENS, news)
+        floors_to_publish = decide.floors_to_publish([shard.lease.token_seen for shard in self._shards], told)
+        if floors_to_publish is not None:
+            self._services.say(GossipKeys.TOKENS, floors_to_publish)

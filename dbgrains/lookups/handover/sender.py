@@ -90,7 +90,7 @@ class ReportSender:
         self._sessions.clear()
 
     def send_to(self, member: Member, tenure: Tenure) -> None:
-        """Start a session unless one is running. With ordered views, an acknowledged report is not sent again."""
+        """Start a session unless one is running. With ordered views, an acknowledged report is not resent."""
         task = self._sessions.get(member.id)
         is_done = self._is_ordered and self._acknowledged_in.get(member.id) == tenure.now.view.tag
         if not is_done and (task is None or task.done()):

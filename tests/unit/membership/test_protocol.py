@@ -461,7 +461,7 @@ class TestUnreachable:
     ],
 )  # fmt: skip
 def test_of_two_parts_that_block_each_other_the_smaller_one_gives_way(own, other, gives_way: bool):
-    assert Scene(*own).machine.gives_way_to({member.id for member in other}) is gives_way
+    assert Scene(*own).machine.loses_split_to({member.id for member in other}) is gives_way
 
 
 def test_a_member_counts_only_those_for_its_part_that_it_has_heard_and_reaches():
@@ -471,7 +471,7 @@ def test_a_member_counts_only_those_for_its_part_that_it_has_heard_and_reaches()
 
     scene.miss(C)
 
-    assert scene.machine.part == {ME.id, B.id}
+    assert scene.machine.partition_side == {ME.id, B.id}
 
 
 def test_the_blocks_that_a_member_publishes_fit_into_a_small_message():
