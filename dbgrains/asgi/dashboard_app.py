@@ -53,7 +53,7 @@ from dbgrains.management.member.operator import (
 )
 from dbgrains.model.identity import read_grain_name
 from dbgrains.reminders.messages import RetryReminder
-from dbgrains.state.search.find import FindTyped, find_for_people
+from dbgrains.state.search.find import FindTyped, find_identities
 
 Login: TypeAlias = Callable[[Scope], str | Awaitable[str | None] | None]
 """Returns the name by which the application knows who sent a request, or None to refuse it."""
@@ -239,7 +239,7 @@ class DashboardApp:
                 asked = parse_qs(scope["query_string"].decode("latin-1")).get("name", [""])[-1]
                 kind, _, place = asked.partition("/")
                 search = FindTyped(unquote(kind), [], GRAINS_SHOWN, _entry_at(place))
-                names, last = await find_for_people(cluster, search, self._timeout_s)
+                names, last = await find_identities(cluster, search, self._timeout_s)
                 after = urlsafe_b64encode(last).decode()
                 return {"cluster": cluster.name, "kind": search.kind, "grains": names, "after": after}
             case "topic":

@@ -37,7 +37,7 @@ from dbgrains.reminders.schedule import NEVER_US
 from dbgrains.reminders.store import ReminderChange, StoredReminder
 from dbgrains.state.declaration import DECLARED
 from dbgrains.state.reader import StateReader
-from dbgrains.state.session import IMPORTED, check_whole, is_partial
+from dbgrains.state.session import IMPORTED, check_complete, is_partial
 
 BATCH_SIZE: Final = 100
 """Grains that are read or written concurrently."""
@@ -129,7 +129,7 @@ async def _parts(backend: ExportBackend, name: str, program: Any) -> AsyncIterat
         earlier, reminders = reminders, await _reminders_of(backend, name)
         if earlier == reminders:
             break
-    check_whole(str(identity), stored)
+    check_complete(str(identity), stored)
     found = [ExportedReminder(one.name, one.due_us, one.plan, one.progress) for one in reminders]
     values = {key: value for key, value in stored.values.items() if key != IMPORTED}
     readable = {} if program is None else await _readable(identity, program)

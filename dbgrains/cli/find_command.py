@@ -14,7 +14,7 @@ from dbgrains.cli.options import AsJson, looks_at_cluster
 from dbgrains.cli.output import EXIT_BAD_NEWS, EXIT_GOOD, carry_out, say, show_json
 from dbgrains.interfaces.state_index import IndexProgress
 from dbgrains.json_api.host_service import ask_host
-from dbgrains.state.search.find import AddToIndexes, FindTyped, find_entries, find_for_people
+from dbgrains.state.search.find import AddToIndexes, FindTyped, find_entries, find_identities
 
 SHOWN: int = 100
 
@@ -76,7 +76,7 @@ async def _find(address: Address, asked: FindTyped, limit: int) -> tuple[list[st
         while not found or (after and (not limit or len(found) < limit)):
             count = min(limit - len(found), PAGE) if limit else PAGE
             page = FindTyped(asked.kind, asked.conditions, count, after, asked.descending)
-            names, after = await find_for_people(observer.cluster, page, address.timeout_s)
+            names, after = await find_identities(observer.cluster, page, address.timeout_s)
             found += names
             if not names:
                 break

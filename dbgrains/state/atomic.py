@@ -73,7 +73,7 @@ class AtomicBlock(Block):
         return transaction
 
     async def _end_nested(self, error: BaseException | None) -> None:
-        """Hand the changes to the outer block, or drop them."""
+        """Pass the changes to the outer block, or drop them."""
         assert self._outer is not None
         if self._transaction is not None:
             try:
@@ -81,14 +81,14 @@ class AtomicBlock(Block):
             finally:
                 self._outer._connecting.release()
         if error is None and self._changes.size:
-            if self._session.step is None:  # this block has outlived the outer one
-                await self._changes.change_elsewhere()
+            if self._session.block is None:  # this block has outlived the outer one
+                await self._changes.apply_external()
             await self._session.save(self._changes)
 
     def _failed(self, error: BaseException, saves: list[ValueSave[Any]]) -> None:
         super()._failed(error, saves)
         is_message = any(block._message_calls for block in (self, *self._open_blocks()))
-        self._session.restore_after(error, saves, always=is_message and bool(saves))
+        self._session.roll_back_after(error, saves, always=is_message and bool(saves))
         if self._outer is not None:
             *_, outermost = self._blocks()
             outermost._failed_saves += saves
@@ -97,7 +97,7 @@ class AtomicBlock(Block):
             is_retried = is_message or (self._turn is not None and is_queue_call(self._turn))
             self._warn_of_mutations([*saves, *self._failed_saves], is_retried=is_retried)
         if is_message:  # now, or the next call in this turn would save these changes
-            self._session.restore_values()
+            self._session.roll_back_values()
 
     def _warn_of_mutations(self, saves: list[ValueSave[Any]], *, is_retried: bool) -> None:
         """Warn of mutations that survive the failure.
@@ -112,7 +112,7 @@ class AtomicBlock(Block):
         mutated: list[ValueInMemory[Any]] = [
             value
             for value in values_used(self._session)
-            if (is_late or not value.goes_back) and value.has_unsaved_changes
+            if (is_late or not value.needs_rollback) and value.has_unsaved_changes
         ]
         for value in mutated + [save.of for save in saves if save.is_overtaken]:
             self._warn_once(

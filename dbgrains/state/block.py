@@ -27,7 +27,7 @@ from dbgrains.interfaces.state_store import ReminderWrite, StateTransaction
 from dbgrains.pubsub.messages import TopicMessage
 from dbgrains.reminders.calls import is_acknowledged, is_called_by_queue, is_method, mark_acknowledged
 from dbgrains.state.changes import Changes
-from dbgrains.state.message_notes import MessageCall
+from dbgrains.state.message_dedup import MessageCall
 from dbgrains.state.session import session_of
 from dbgrains.state.value_in_memory import ValueSave
 from dbgrains.state.workflows.step_function import TRANSACTION_TYPE
@@ -72,7 +72,7 @@ class Block:
         self._state = BlockState.CLOSED
         self._changes = Changes()
         self._corrections: int | None = None
-        """`StateSession.corrections` when the block saved its first value."""
+        """`StateWriter.corrections` when the block saved its first value."""
         self._reset_token: Token[AtomicStep | None] | None = None
         self._turn: Turn | None = None
         self._outer: Self | None = None
@@ -80,7 +80,7 @@ class Block:
         """The database transaction, once `connection()` has started it."""
         self._connecting = asyncio.Lock()
         """Serializes `connection()` calls and savepoints, which cannot overlap."""
-        self._notes_message = self._has_message_lock = False
+        self._records_message = self._has_message_lock = False
         self._message_calls: list[MessageCall] = []
         """The calls of `on_receive` that take effect with this block."""
         self._deduplication_size: int | None = None
@@ -94,15 +94,15 @@ class Block:
         blocks = list(self._open_blocks())
         if self.forgets:
             raise StateFencedError(
-                f"states of {self._session.what}: this {self.noun} forgets the grain, so nothing can be saved after "
-                "that. Let `await self.forget()` be its last change"
+                f"Cannot save {self._session.what}: this {self.noun} deletes the grain. Make `await self.forget()` "
+                "its last change"
             )
         if sum(block._changes.size for block in blocks) + changes.size > CHANGES_MAX:
-            raise ValueError(f"states of {self._session.what}: more than {CHANGES_MAX:,} changes in one {self.noun}")
+            raise ValueError(f"Cannot save {self._session.what}: more than {CHANGES_MAX:,} changes in one {self.noun}")
         blocks[-1 if self.is_isolated else 0]._changes.add(changes)
         for block in blocks:
             if changes.saves and block._corrections is None:
-                block._corrections = self._session.corrections
+                block._corrections = self._session.writer.corrections
 
     @property
     def forgets(self) -> bool:
@@ -110,7 +110,7 @@ class Block:
         return any(block._changes.forgets for block in self._open_blocks())
 
     def draft_of(self, value: SavedValue[T]) -> Draft[T] | None:
-        """Note that the block reads or assigns `value`. Returns the block's uncommitted version, if it keeps one."""
+        """Record that the block uses `value`. Returns the block's uncommitted version, if it has one."""
         raise NotImplementedError
 
     def pending(self, name: str, key: bytes, stored: bytes | None) -> bytes | None:
@@ -138,8 +138,8 @@ class Block:
         if any(block._state is BlockState.FAILED for block in self._blocks()):
             self._warn(f"save of a failed {self.noun} refused")  # usually no caller awaits the task any more
             raise StateError(
-                f"states of {self._session.what}: the {self.noun} that started this task has failed; nothing written. "
-                "If the task must outlive the block, start it before or after the block"
+                f"Cannot save {self._session.what}: the {self.noun} that started this task has failed. Nothing was "
+                "written. If the task must outlive the block, start it before or after the block"
             )
 
     def _warn(self, event: str, **details: str) -> None:
@@ -156,7 +156,7 @@ class Block:
         context = self._session.context
         is_new = True
         if (message := TopicMessage.of(context)) is not None and is_method(type(grain), "on_receive", method):
-            is_new = await self._note_message(message, arguments)
+            is_new = await self._record_message(message, arguments)
         elif is_called_by_queue(grain, method):
             await context.system.cluster.reminders.of(context).acknowledge()
         self._deduplication_size = self._changes.size
@@ -165,17 +165,17 @@ class Block:
     @property
     def handles_message(self) -> bool:
         """True if this block, or one around it, records that a topic message is handled."""
-        return any(block._notes_message for block in self._open_blocks())
+        return any(block._records_message for block in self._open_blocks())
 
-    async def _note_message(self, message: TopicMessage, arguments: object) -> bool:
+    async def _record_message(self, message: TopicMessage, arguments: object) -> bool:
         if self.handles_message:
             return True
-        self._notes_message = True
+        self._records_message = True
         call = self._session.messages.count_call(arguments)
         for block in self._open_blocks():
             block._message_calls.append(call)
         if self._outer is None:
-            await self._session.messages.one_at_a_time.acquire()
+            await self._session.messages.lock.acquire()
             self._has_message_lock = True
         return await self._session.messages.begin(message, call.number, is_inner=self._outer is not None)
 
@@ -187,7 +187,7 @@ class Block:
 
     @property
     def unanswered_reminders(self) -> Collection[str]:
-        return self._session.unanswered_reminders
+        return self._session.writer.reminders_in_doubt
 
     @property
     def transaction(self) -> StateTransaction | None:
@@ -199,7 +199,7 @@ class Block:
         return self._session.context is context and any(one._state is not BlockState.CLOSED for one in self._blocks())
 
     def keeps(self, reminders: Any) -> bool:
-        """True if the reminders in this ReminderStore can be written with the states."""
+        """True if one write can change both the state and this ReminderStore."""
         return self._session.keeps(reminders)
 
     def change_reminder(self, name: str, change: ReminderWrite, saved: Callable[[], None]) -> None:
@@ -217,12 +217,12 @@ class Block:
 
     async def _database_transaction(self) -> StateTransaction:
         if self._state is not BlockState.OPEN:
-            raise RuntimeError(f"states of {self._session.what}: the {self.noun} is not open")
+            raise RuntimeError(f"state of {self._session.what}: the {self.noun} is not open")
         if self._outer is not None:
             return await self._outer._database_transaction()
         async with self._connecting:
             if self._transaction is None:
-                self._transaction = await self._session.begin(self._corrections, is_locked=self.is_isolated)
+                self._transaction = await self._session.writer.begin_sql(self._corrections, is_locked=self.is_isolated)
         return self._transaction
 
     # --- entry and exit -----------------------------------------------------------------------------------
@@ -231,14 +231,14 @@ class Block:
         session = self._session
         if self._state is BlockState.OPEN:
             raise RuntimeError(
-                f"states of {session.what}: this {self.noun} is open already; write {self.keyword}(self) for each block"
+                f"state of {session.what}: this {self.noun} is open already; write {self.keyword}(self) for each block"
             )
-        outer = session.step
+        outer = session.block
         if outer is not None:
             outer._check_not_failed()
             if not isinstance(outer, type(self)):
                 raise StateError(
-                    f"states of {session.what}: `{self.keyword}` cannot be nested in `{outer.keyword}`. Use "
+                    f"state of {session.what}: `{self.keyword}` cannot be nested in `{outer.keyword}`. Use "
                     "`transaction` for both"
                 )
         self._outer = outer
@@ -276,7 +276,7 @@ class Block:
             session.open_changes.pop(self._changes, None)
             if self._has_message_lock:
                 self._has_message_lock = False
-                session.messages.one_at_a_time.release()
+                session.messages.lock.release()
             if self._turn is not None:
                 self._turn.cancel_shields -= 1
             if error is not None:
@@ -302,28 +302,28 @@ class Block:
             if self._turn is not None and (attempt := self._turn.job) is not None and changes.size:
                 attempt.check_not_suspended()
                 attempt.record_effect(f"committed `{self.keyword}`")
-            await changes.change_elsewhere()
+            await changes.apply_external()
         except BaseException:
             self._state = BlockState.FAILED
             await self._roll_back_database()
             raise
         if self._transaction is not None:
             with Operation(responsible_turns(session.context)):
-                await session.finish(self._transaction, changes, is_locked=self.is_isolated)
-        elif changes.size == self._deduplication_size and session.has_no_record:
+                await session.writer.finish_sql(self._transaction, changes, is_locked=self.is_isolated)
+        elif changes.size == self._deduplication_size and session.writer.has_no_record:
             # A late delivery to a deleted grain must not recreate it. It changed nothing, so a duplicate is harmless.
             self.acknowledges = False
         elif changes.size:
-            await session.write(changes, self._corrections, is_locked=self.is_isolated)
+            await session.writer.write(changes, self._corrections, is_locked=self.is_isolated)
 
     async def _roll_back_database(self) -> None:
         if self._transaction is not None:
             with Operation(responsible_turns(self._session.context), is_repeatable=True):
-                await self._session.finish(self._transaction, None, is_locked=self.is_isolated)
+                await self._session.writer.finish_sql(self._transaction, None, is_locked=self.is_isolated)
 
     def _failed(self, error: BaseException, saves: list[ValueSave[Any]]) -> None:
         """Handle a failure of the block's body or of its commit."""
-        self._session.messages.note_failed(self._message_calls)
+        self._session.messages.record_failed(self._message_calls)
         if self._outer is None and is_acknowledged(self._turn) and isinstance(error, ReminderOutdatedError):
             self._warn(
                 f"{self.noun} not saved, because another one has acknowledged its call",

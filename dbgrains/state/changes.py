@@ -1,6 +1,6 @@
-"""Changes: what one write changes of a grain's states, collected from one save or from a whole block.
+"""Changes: the content of one write, collected from a single save or from a whole block.
 
-`write` makes bytes of them. `saved` lets the states show them, as soon as it is known that the write has taken effect.
+`write` builds the `Write` for the store. `saved` applies the changes to memory, once the write is known to be applied.
 """
 
 from __future__ import annotations
@@ -19,13 +19,13 @@ from dbgrains.state.value_in_memory import ValueSave
 
 
 class AppendableList(Protocol):
-    """A list whose items get their keys when they are written: after those that are stored by then."""
+    """A list whose new items get their keys only when they are written, after the items that are stored by then."""
 
     def written(self, change: ListChange) -> MapWrite:
         """The write for `change`."""
 
     def saved(self, change: ListChange) -> None:
-        """Show `change`, which has taken effect."""
+        """Apply a written `change` to memory."""
 
 
 @dataclass(slots=True)
@@ -34,16 +34,16 @@ class ListChange:
     items: list[Any] = field(default_factory=list)
     payloads: list[bytes] = field(default_factory=list)
     clears: bool = False
-    """All earlier items are removed."""
+    """True if all earlier items are removed."""
 
 
 class Changes:
-    """Changes that take effect together. Of two for the same value or entry the later one counts."""
+    """Changes that are applied atomically. For the same value or entry, the later change wins."""
 
     __slots__ = (
         "_saved",
         "done_calls",
-        "elsewhere",
+        "external",
         "forgets",
         "handled",
         "index",
@@ -67,7 +67,7 @@ class Changes:
         forgets: bool = False,
         saved: Callable[[], None] | None = None,
     ) -> None:
-        """`saved` is called when the changes have taken effect. `forgets`: all that is stored for the grain goes."""
+        """`saved` is called when the changes are known to be applied. `forgets` deletes the grain's stored data."""
         self.forgets = forgets
         self.values = dict(values or {})
         self.maps = {name: MapChange(write) for name, write in (maps or {}).items()}
@@ -75,10 +75,10 @@ class Changes:
         self.reminders = dict(reminders or {})
         self.index = dict(index or {})
         self.saves = list(saves)
-        self.elsewhere: list[Callable[[], Awaitable[None]]] = []
-        """Changes in other places, which an atomic step makes just before its write. They can't be taken back."""
+        self.external: list[Callable[[], Awaitable[None]]] = []
+        """Changes in other databases, which a block makes just before its write. They cannot be rolled back."""
         self.handled: list[tuple[str, Position, int]] = []
-        """The calls of `on_receive` that these changes note: name of the note, message, and number of the call."""
+        """The `on_receive` calls that these changes record: the record's name, the message, and the call's number."""
         self.done_calls: Sequence[tuple[str, str]] = ()
         """See `Write.done_calls`."""
         self._saved = [] if saved is None else [saved]
@@ -91,17 +91,17 @@ class Changes:
         )
 
     def add(self, later: Changes) -> None:
-        """Make changes on top of these. Costs what `later` has, however many there are already."""
+        """Merge later changes into these. The cost depends only on the size of `later`."""
         if later.forgets:
             self._forget()
             self.done_calls = later.done_calls
         self.values.update(later.values)
         self.index.update(later.index)
         for name, of_map in later.maps.items():
-            if (known := self.maps.get(name)) is None:
+            if (existing := self.maps.get(name)) is None:
                 self.maps[name] = of_map
             else:
-                known.add(of_map)
+                existing.add(of_map)
         for name, of_list in later.lists.items():
             earlier = self.lists.get(name)
             if earlier is None or of_list.clears:
@@ -116,26 +116,26 @@ class Changes:
             )
         self.saves += later.saves
         self.handled += later.handled
-        self.elsewhere += later.elsewhere
+        self.external += later.external
         self._saved += later._saved
         self.size += later.size
 
-    async def change_elsewhere(self) -> None:
-        for change in self.elsewhere:
+    async def apply_external(self) -> None:
+        for change in self.external:
             await change()
 
     def _forget(self) -> None:
-        """Leave out what was to be stored for the grain.
+        """Drop the changes that would store data for the grain.
 
-        Calls of its outbox stay: a grain may tell others in the same step that it is gone. So do the ends of reminders
-        and calls, which the step may depend on.
+        Outbox calls stay, so that a grain can announce its deletion. Removals of reminders and jobs stay too, because
+        the commit may depend on their version checks.
         """
         self.forgets = True
         self.values, self.maps, self.lists, self.saves, self.index = {}, {}, {}, [], {}
         self.reminders = {name: one for name, one in self.reminders.items() if one.at_us is None or is_call(one.plan)}
 
     def write(self, index: IndexWrite | None) -> Write:
-        """The write of these changes, on top of what the states know to be stored. `index` is what the indexes lack."""
+        """Build the write. `index` has the index entries that the grain lacks."""
         self._drop_overtaken()
         maps = {name: MapWrite(change.entries, clears=change.clears) for name, change in self.maps.items()}
         maps |= {name: change.of.written(change) for name, change in self.lists.items()}
@@ -146,33 +146,33 @@ class Changes:
         return Write(self.values, maps, self.reminders, forgets=self.forgets, index=index, done_calls=self.done_calls)
 
     def _drop_overtaken(self) -> None:
-        """Leave out a value that was changed in place if a later save has its change too.
+        """Drop the save of a mutated value if a later save includes that mutation.
 
-        A save fixes its bytes at once, but blocks that run beside each other end in any order.
+        A save encodes its value immediately, but concurrent blocks commit in any order.
         """
         newest: dict[str, ValueSave[Any]] = {}
         saves, self.saves = self.saves, []
         for save in saves:
-            if not save.is_part_of(newest.get(save.place, save).number):
-                newest[save.place] = save
+            if not save.is_part_of(newest.get(save.storage_key, save).number):
+                newest[save.storage_key] = save
                 self.saves.append(save)
-        for place, save in newest.items():
+        for storage_key, save in newest.items():
             if save.is_overtaken:
-                del self.values[place]
-                self.saves = [one for one in self.saves if one.place != place]
+                del self.values[storage_key]
+                self.saves = [one for one in self.saves if one.storage_key != storage_key]
                 self.index = {name: key for name, key in self.index.items() if name not in save.index}
             else:
-                self.values[place] = save.payload
+                self.values[storage_key] = save.payload
                 self.index.update(save.index)
 
     def additions(self) -> set[object]:
-        """The parts that would count twice if they were written again: the items for each list, and stored calls."""
+        """The changes that are not idempotent: list appends and outbox calls."""
         items = [(name, *one.payloads) for name, one in self.lists.items() if one.payloads and not one.clears]
         calls = [one.asked for one in self.reminders.values() if one.at_us is not None and is_call(one.plan)]
         return {*items, *calls}
 
     def saved(self) -> None:
-        """Let the states show the changes: they have taken effect."""
+        """Apply the changes to memory, after the store has applied them."""
         for save in self.saves:
             save.saved()
         for change in self.lists.values():
@@ -182,13 +182,11 @@ class Changes:
 
 
 def is_call(plan: str) -> bool:
-    """True if a reminder with this plan is a call of the outbox."""
+    """True if an entry with this plan is an outbox call, not a reminder."""
     return msgspec.json.decode(plan, type=Plan).call is not None
 
 
 class MapChange:
-    """The changes of one map."""
-
     __slots__ = ("clears", "entries")
 
     def __init__(self, write: MapWrite) -> None:
@@ -202,10 +200,10 @@ class MapChange:
             self.entries.update(later.entries)
 
 
-def is_repeated(earlier: Write, later: Write) -> bool:
-    """True if `later` asks for the same changes as `earlier`.
+def is_retry_of(earlier: Write, later: Write) -> bool:
+    """True if `later` requests the same changes as `earlier`.
 
-    Reminders and calls that are stored again have a later time, and calls another number.
+    Reminders and outbox calls are compared by their arguments, because a retry gives them a new time and number.
     """
 
     def asked(write: Write) -> tuple[object, ...]:
@@ -215,11 +213,11 @@ def is_repeated(earlier: Write, later: Write) -> bool:
     return asked(earlier) == asked(later)
 
 
-def leaves_a_half(earlier: Write, later: Write) -> bool:
-    """True if `later` replaces a part of what `earlier` has written, and leaves the rest.
+def partially_overwrites(earlier: Write, later: Write) -> bool:
+    """True if `later` replaces some of what `earlier` wrote, but not all.
 
-    Then it was worked out without knowledge of `earlier`. A note that a call or a message was handled counts as a part:
-    it would stay, and what they have changed would be gone. Other notes, which come with each value, don't count.
+    A deduplication record is part of a write: it must not outlive the changes of its call or message. The metadata that
+    accompanies each value is ignored.
     """
     if later.forgets:
         return False

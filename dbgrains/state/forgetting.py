@@ -25,9 +25,10 @@ from dbgrains.reminders.jobs import remove_job
 from dbgrains.reminders.store import Place
 from dbgrains.state.changes import Changes, is_call
 from dbgrains.state.declaration import declarations_of, new_session
+from dbgrains.state.expiry import confirm_expiry, postpone_expiry
 from dbgrains.state.session import StateSession, session_of
-from dbgrains.state.unused import confirm_expiry, postpone_expiry
 from dbgrains.state.workflows.journal import PAGE_MAX
+from dbgrains.state.writer import Ended
 
 if TYPE_CHECKING:
     from dbgrains.state.block import Block
@@ -71,13 +72,13 @@ async def _delete(context: Any, cls: Any, session: StateSession | None, on_delet
     cluster = context.system.cluster
     if session is not None and not (isinstance(session.store, ForgetsGrains) and session.store.forgets_grains):
         raise ConfigError(
-            f"states of {session.what}: {session.store!r} can't forget a grain; expected `forgets_grains`, and a "
-            "`write` that knows `Write.forgets`"
+            f"state of {session.what}: {session.store!r} cannot delete a grain; expected `forgets_grains`, and a "
+            "`write` that supports `Write.forgets`"
         )
 
-    async def forget_elsewhere(own_calls: set[str], other_calls: list[CallId]) -> None:
+    async def delete_external(own_calls: set[str], other_calls: list[CallId]) -> None:
         context.check_gate()
-        for topic in () if session is None else session.topics | session.topics_of_steps:
+        for topic in () if session is None else session.topics | session.topics_of_blocks:
             await cluster.pubsub.unsubscribe(context.cluster, topic, context.cluster_identity)
         await _cancel_calls(context, other_calls)
         await _cancel_reminders(context, session, own_calls)
@@ -85,13 +86,12 @@ async def _delete(context: Any, cls: Any, session: StateSession | None, on_delet
     def forgotten() -> None:
         on_deleted()
         if session is not None:
-            session.end(
-                StateFencedError(f"states of {session.what}: this activation has forgotten the grain; nothing written")
-            )
+            error = StateFencedError(f"Cannot save {session.what}: the grain was deleted. Nothing was written")
+            session.writer.enter(Ended(error))
         context.deactivate()
 
     if session is None:
-        await forget_elsewhere(set(), [])
+        await delete_external(set(), [])
         forgotten()
         return
     declarations = () if cls is None else declarations_of(cls)
@@ -103,18 +103,18 @@ async def _delete(context: Any, cls: Any, session: StateSession | None, on_delet
     keeps_calls = bool(done_calls or own_calls or other_calls) and session.keeps(cluster.reminders.store)
     if keeps_calls:
         changes.reminders |= dict.fromkeys(own_calls, ReminderWrite())
-    if keeps_calls and session.step is not None and session.step.transaction is not None:
+    if keeps_calls and session.block is not None and session.block.transaction is not None:
         # Transactions that each wait for a second connection would exhaust the pool.
         # That write deletes by name, which could hit a new job with a reused key.
         changes.done_calls = [call for call in (*done_calls, *other_calls) if not call.has_key]
         other_calls = [call for call in (*done_calls, *other_calls) if call.has_key]
     else:
         await _cancel_calls(context, done_calls)
-    if session.step is None:
-        await forget_elsewhere(own_calls, other_calls)
+    if session.block is None:
+        await delete_external(own_calls, other_calls)
     else:
-        _warn_if_it_may_count_twice(context, session.step)
-        changes.elsewhere.append(partial(forget_elsewhere, own_calls, other_calls))  # the block may still raise
+        _warn_of_duplicates(context, session.block)
+        changes.external.append(partial(delete_external, own_calls, other_calls))  # the block may still raise
     await session.save(changes)
 
 
@@ -151,15 +151,16 @@ def _running_calls(context: Any) -> set[CallId]:
     return {job for job in jobs if job is not None}
 
 
-def _warn_if_it_may_count_twice(context: Any, step: Block) -> None:
-    """Warn if the step stores calls and may run again: `forget` removes the note that its call or message is done."""
+def _warn_of_duplicates(context: Any, block: Block) -> None:
+    """Warn if the block stores outbox calls and may run again: `forget` deletes its deduplication record."""
     call = calling_outbox(context)
     is_of_other_outbox = call is not None and call.grain != key_form(context.kind, context.identity)
-    if not is_of_other_outbox and not step.handles_message:
+    if not is_of_other_outbox and not block.handles_message:
         return
-    if any(one.at_us is not None and is_call(one.plan) for one in step.reminders.values()):
+    if any(one.at_us is not None and is_call(one.plan) for one in block.reminders.values()):
         context.system.summary.warning(
-            "forget in a topic's message or another grain's stored call: the step's calls may be lost or made twice",
+            "forget in a topic handler or another grain's job: the transaction's outbox calls may be lost or "
+            "duplicated",
             {"identity": context.identity},
             kind=context.kind,
             help="move these calls and `forget` into another @transaction method, and call that by `self.outbox.call`",
@@ -171,11 +172,11 @@ async def _cancel_reminders(context: Any, session: StateSession | None, unfinish
     try:
         store = context.system.cluster.reminders.store
     except ConfigError:
-        return  # the cluster keeps none
+        return  # the cluster has no reminders
     if session is None or not session.keeps(store):
         grain = key_form(context.kind, context.identity)
         reminders = await store.of_grain(grain)
-        # `due` is asked only for its time: by `store.now_us`, which may be behind, a new call would not seem due.
+        # `due` is called only for the store's exact time. `store.now_us` may lag, so a new call would not seem due.
         now_us = (await store.due(shard_of(grain, store.queues), Place(), 1)).now_us if reminders else 0
         for reminder in reminders:
             if reminder.name in unfinished or not reminder.is_due_call(now_us):

@@ -1,4 +1,4 @@
-"""StateList: the last items of a list that grows, declared on a grain class. Each item is saved by itself.
+"""StateList: a bounded, append-only list that is declared on a grain class. Each item is stored separately.
 
     class Room(Grain):
         lines = StateList(str, maxlen=200)
@@ -9,8 +9,8 @@
         async def last(self) -> list[str]:
             return self.lines[-10:]
 
-In the store an item is an entry of a map, whose key is the item's number. `StateList` is the declaration, `SavedList`
-what the attribute is on a grain's object.
+The store holds the list as a map from sequence numbers to items. `StateList` is the declaration. On a grain object, the
+attribute is a `SavedList`.
 """
 
 from __future__ import annotations
@@ -30,11 +30,11 @@ from dbgrains.state.session import StateSession
 T = TypeVar("T")
 
 MAXLEN_MAX: Final = 10_000
-"""Largest bound: a grain that starts loads all items."""
+"""The largest `maxlen`. Each activation loads all items."""
 
 
 class SavedList(Sequence[T], Generic[T]):
-    """The last items of a declared list, the oldest first. They are in memory, and what is there is stored."""
+    """The items of a `StateList`, oldest first. Reads come from memory, and each change is persisted."""
 
     def __init__(self, session: StateSession, name: str, codec: VersionedCodec, maxlen: int) -> None:
         self._session = session
@@ -46,11 +46,11 @@ class SavedList(Sequence[T], Generic[T]):
         self._next = 0
 
     async def append(self, item: T) -> None:
-        """Save one more item. The oldest one goes when there are more than `maxlen`."""
+        """Persist one more item. If the list is full, the oldest item is removed."""
         await self.extend([item])
 
     async def extend(self, items: Iterable[T]) -> None:
-        """Save several more items in one step."""
+        """Persist several items atomically."""
         encoded = [self._codec.encode_and_copy(item) for item in list(items)[-self._maxlen :]]
         if encoded:
             await self._save(ListChange(self, [copy for _, copy in encoded], [payload for payload, _ in encoded]))
@@ -65,13 +65,12 @@ class SavedList(Sequence[T], Generic[T]):
     # --- for the session ----------------------------------------------------------------------------------
 
     def written(self, change: ListChange) -> MapWrite:
-        """The write for `change`. Items get the numbers after those that are stored, so the same ones, written again
-        after a lost answer, are the same write."""
+        """The write for `change`. Keys continue after the stored ones, so a retry produces an identical write."""
         payloads = change.payloads[-self._maxlen :]
         entries = {_key(number): payload for number, payload in enumerate(payloads, self._next)}
-        known = [] if change.clears else self._numbers
-        gone = len(known) + len(payloads) - self._maxlen
-        first = _key(known[gone] if gone < len(known) else self._next) if gone > 0 else None
+        existing = [] if change.clears else self._numbers
+        dropped = len(existing) + len(payloads) - self._maxlen
+        first = _key(existing[dropped] if dropped < len(existing) else self._next) if dropped > 0 else None
         return MapWrite(entries, first, clears=change.clears)
 
     def saved(self, change: ListChange) -> None:
@@ -84,7 +83,6 @@ class SavedList(Sequence[T], Generic[T]):
         del self._items[: -self._maxlen], self._numbers[: -self._maxlen]
 
     async def load(self) -> None:
-        """Read the last items."""
         found: list[tuple[bytes, bytes]] = []
         while len(found) < self._maxlen:
             count = min(SCAN_MAX, self._maxlen - len(found))
@@ -117,7 +115,7 @@ class SavedList(Sequence[T], Generic[T]):
         return len(self._visible)
 
     def __iter__(self) -> Iterator[T]:
-        """The items as they are now. An append to a full list moves the others, also while a loop waits."""
+        """Iterate over a snapshot, because a concurrent append to a full list would shift the items."""
         return iter(self._visible.copy())
 
     def __reversed__(self) -> Iterator[T]:
@@ -137,10 +135,13 @@ class SavedList(Sequence[T], Generic[T]):
 
 
 class StateList(Declaration[SavedList[T]], Generic[T]):
-    """Declares a list of `item`, of which the last `maxlen` are kept.
+    """Declares a persistent list that retains its last `maxlen` items.
 
-    Items are anything that a method may take. The type may stand in the annotation instead:
-    `lines: StateList[str | Picture] = StateList(maxlen=200)`. For `name`, `version` and `upgrade` see `State`.
+        lines = StateList(str, maxlen=200)
+        posts: StateList[str | Picture] = StateList(maxlen=200)
+
+    An item can have any type that a grain method accepts. All items are loaded at activation. For `name`, `version` and
+    `upgrade`, see `State`.
     """
 
     @overload
@@ -184,5 +185,5 @@ class StateList(Declaration[SavedList[T]], Generic[T]):
 
 
 def _key(number: int) -> bytes:
-    """The key of an item: their order is that of the numbers."""
+    """Keys are big-endian, so that they sort by number."""
     return number.to_bytes(8, "big")

@@ -1,4 +1,4 @@
-"""StateMap: a map that a grain keeps, of which each entry is saved and read by itself.
+"""StateMap: a persistent map whose entries are read and written individually.
 
     class Hall(Grain):
         seats = StateMap(str, Seat)
@@ -8,8 +8,7 @@
                 raise GrainError(f"seat {number} is taken")
             await self.seats.put(number, Seat(name))
 
-The entries stay in the store. So a map may have millions of them, and a grain that starts loads none. Entries are in
-the order of their keys. `StateMap` is the declaration, `SavedMap` what the attribute is on a grain's object.
+`StateMap` is the declaration. On a grain object, the attribute is a `SavedMap`.
 """
 
 from __future__ import annotations
@@ -39,30 +38,29 @@ D = TypeVar("D")
 _Page = Sequence[tuple[bytes, bytes]]
 
 _PAGE: Final = 200
-"""Number of entries that are read or written at once: a few milliseconds for the event loop, and one for Redis."""
+"""Entries per read or write. A page takes a few milliseconds on the event loop, and one in Redis."""
 
 _PAGE_BYTES: Final = 8_000_000
-"""Size of the values after which a write is sent. Others of the same member wait for it."""
+"""A write is split at this size, because it delays the member's other writes."""
 
 _INCOMPLETE_MAX: Final = 1_000
-"""Entries with unknown fields that a map remembers; the oldest are forgotten."""
+"""Entries with unknown fields that a map caches. The oldest is evicted first."""
 
 
 class SavedMap(Generic[K, V]):
-    """The entries of a declared map. What a method returns or puts is stored; nothing is kept in memory."""
+    """The entries of a `StateMap`, ordered by key. Every operation goes to the store; no entry is cached."""
 
     def __init__(
-        self, session: StateSession, name: str, keys: KeyCodec, values: VersionedCodec, notes: Mapping[str, bytes]
+        self, session: StateSession, name: str, keys: KeyCodec, values: VersionedCodec, metadata: Mapping[str, bytes]
     ) -> None:
-        """`notes` are stored with the next change."""
+        """`metadata` is stored with the next change."""
         self._session = session
         self._name = name
         self._keys = keys
         self._values = values
-        self._notes = notes
+        self._metadata = metadata
         self._incomplete: dict[bytes, bytes] = {}
-        """Stored values that were read here and have fields which this version of their class doesn't know. They are
-        kept when the entry is put again."""
+        """The stored bytes of entries that were read and have unknown fields. A `put` preserves those fields."""
 
     @overload
     async def get(self, key: K) -> V | None: ...
@@ -74,27 +72,27 @@ class SavedMap(Generic[K, V]):
     async def get(self, key: K, default: D) -> V | D: ...
 
     async def get(self, key: K, default: Any = None) -> Any:
-        """The value of `key`, or `default`. To change it, put it again."""
+        """Return the value of `key`, or `default`. The value is a copy: `put` it to persist a mutation."""
         return (await self.get_many([key])).get(key, default)
 
     async def get_many(self, keys: Iterable[K]) -> dict[K, V]:
-        """The values of those of `keys` that have one."""
+        """Return the entries for `keys`. Missing keys are omitted."""
         wanted = {self._keys.encode(key): key for key in keys}
         found: dict[K, V] = {}
-        step = self._session.step
+        block = self._session.block
         for batch in _batches(wanted, _PAGE):
             for data, stored in (await self._read(batch)).items():
-                payload = stored if step is None else step.pending(self._name, data, stored)
+                payload = stored if block is None else block.pending(self._name, data, stored)
                 if payload is not None:
                     found[wanted[data]] = self._decode(data, payload)
         return found
 
     async def put(self, key: K, value: V) -> None:
-        """Save one entry."""
+        """Persist one entry."""
         await self.put_many({key: value})
 
     async def put_many(self, entries: Mapping[K, V]) -> None:
-        """Save several entries: up to 200 or 8 MB in one step, more in several, one after the other."""
+        """Persist several entries. Outside a transaction, only each batch of 200 entries or 8 MB is atomic."""
         part: dict[bytes, bytes | None] = {}
         size = 0
         for key, value in list(entries.items()):
@@ -110,7 +108,7 @@ class SavedMap(Generic[K, V]):
             await self._save(MapWrite(part))
 
     async def remove(self, *keys: K) -> None:
-        """Remove entries, as far as they are there."""
+        """Remove entries. Missing keys are ignored."""
         for part in _batches(map(self._keys.encode, keys), _PAGE):
             for data in part:
                 self._incomplete.pop(data, None)
@@ -124,10 +122,10 @@ class SavedMap(Generic[K, V]):
     def items(
         self, first: K | None = None, until: K | None = None, *, backwards: bool = False
     ) -> AsyncIterator[tuple[K, V]]:
-        """The entries from key `first` to before key `until`, in the order of the keys, or the last one first.
+        """Iterate in key order over the entries with `first <= key < until`, or in reverse with `backwards`.
 
-        They are read in pages while the loop goes on, so it may also see changes that are made meanwhile. After an
-        error or a timeout the iterator goes on where it was, or behind an entry that is corrupt.
+        Entries are read in pages, so the iteration may see concurrent changes. After an error or a timeout, the same
+        iterator resumes where it stopped, or after a corrupt entry.
         """
         return _Cursor(self, self._range(first, until), backwards=backwards)
 
@@ -149,7 +147,7 @@ class SavedMap(Generic[K, V]):
         return page, rest
 
     async def count(self, first: K | None = None, until: K | None = None) -> int:
-        """The number of entries, or of those from key `first` to before key `until`."""
+        """Count all entries, or those with `first <= key < until`."""
         session, key_range, pending = self._session, self._range(first, until), self._pending
         changed = {} if pending is None else _within(key_range, pending.entries)
         count = sum(value is not None for value in changed.values())
@@ -198,16 +196,16 @@ class SavedMap(Generic[K, V]):
 
     async def _save(self, write: MapWrite) -> None:
         def saved() -> None:
-            self._notes = {}
+            self._metadata = {}
 
-        await self._session.save(Changes(values=self._notes, maps={self._name: write}, saved=saved))
+        await self._session.save(Changes(values=self._metadata, maps={self._name: write}, saved=saved))
 
     def __repr__(self) -> str:
         return f"SavedMap({self._name!r})"
 
 
 class _Cursor(AsyncIterator[tuple[K, V]]):
-    """Iterator over entries of a map. It is not a generator, because a generator ends after an error."""
+    """Iterates over a map. It is not a generator, because a generator cannot resume after an error."""
 
     def __init__(self, entries: SavedMap[K, V], key_range: KeyRange, *, backwards: bool) -> None:
         self._map = entries
@@ -226,7 +224,7 @@ class _Cursor(AsyncIterator[tuple[K, V]]):
         key, payload = self._page.popleft()
         try:
             return self._map._keys.decode(key), self._map._decode(key, payload)
-        except StorageUnavailableError:  # a newer version has written it. A reader that tries again must not skip it
+        except StorageUnavailableError:  # written by a newer version; a retry must not skip the entry
             self._page.appendleft((key, payload))
             await asyncio.sleep(0)
             raise
@@ -237,11 +235,14 @@ class _Cursor(AsyncIterator[tuple[K, V]]):
 
 
 class StateMap(Declaration[SavedMap[K, V]], Generic[K, V]):
-    """Declares a map from `key` to `value`, with entries that are saved by themselves.
+    """Declares a persistent map whose entries are read and written individually.
 
-    Keys are `str`, `int`, `bytes`, `UUID`, `date` or `datetime`; values are anything that a method may take. The types
-    may stand in the annotation instead: `seats: StateMap[str, Seat | None] = StateMap()`. For `name`, `version` and
-    `upgrade` see `State`; `upgrade` is called for an entry when it is read.
+        seats = StateMap(str, Seat)
+        holds: StateMap[str, Seat | None] = StateMap()
+
+    Activation loads no entries, so a map can have millions. Keys are `str`, `int`, `bytes`, `UUID`, `date` or
+    `datetime`. A value can have any type that a grain method accepts. For `name`, `version` and `upgrade`, see `State`.
+    `upgrade` runs when an entry is read.
     """
 
     @overload
@@ -260,7 +261,7 @@ class StateMap(Declaration[SavedMap[K, V]], Generic[K, V]):
         upgrade: Upgrade | Mapping[int, Upgrade] | None = None,
     ) -> None:
         if (key is None) != (value is None):
-            raise ConfigError("StateMap: got one type; expected that of the keys and that of the values")
+            raise ConfigError("StateMap: got one type; expected a key type and a value type")
         super().__init__(() if key is None else (key, value), name)
         self.history = TypeHistory(version, upgrade)
 
@@ -273,11 +274,11 @@ class StateMap(Declaration[SavedMap[K, V]], Generic[K, V]):
         key, value = self.types
         keys = KeyCodec(f"{self.what} of {session.what}", key)
         values = VersionedCodec(self.what, value, self.history, session.context, grain=session.what)
-        note = f"@{self.name}"  # the version of the newest entry, because no entry is read now
-        version = int(stored.values.get(note, b"1"))
+        version_key = f"@{self.name}"  # holds the newest version of any entry, since none is read now
+        version = int(stored.values.get(version_key, b"1"))
         values.check_known(version)
-        notes = {note: b"%d" % self.history.version} if self.history.version > version else {}
-        return SavedMap(session, self.name, keys, values, notes)
+        metadata = {version_key: b"%d" % self.history.version} if self.history.version > version else {}
+        return SavedMap(session, self.name, keys, values, metadata)
 
     async def look(self, reader: StateReader, stored: StoredValues | None) -> StateSeen:
         key, value = self.types

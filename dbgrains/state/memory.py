@@ -1,8 +1,7 @@
-"""MemoryStateStore: the states of grains in the memory of one process.
+"""MemoryStateStore: grain state in the memory of one process.
 
-`StateRecord` is what is kept for one identity, and the rules by which it changes. The database of the simulation
-(`dbgrains/backends/memory/database`) uses it too. It has the rules of `write.lua`, in Python; a test runs both on the
-same operations.
+`StateRecord` is the record of one grain. It implements the same rules as `write.lua` in Redis, and a differential test
+compares the two. The simulator's database (`dbgrains/backends/memory/database`) uses it too.
 """
 
 from __future__ import annotations
@@ -31,7 +30,7 @@ from dbgrains.model.identity import ClusterIdentity, encoded, key_form
 
 
 class MapRecord:
-    """The entries of one map, in the order of their keys."""
+    """The entries of one map, ordered by key."""
 
     __slots__ = ("_keys", "entries")
 
@@ -61,10 +60,10 @@ class MapRecord:
             keys = self._keys[max(first, until - count) : until][::-1]
         else:
             keys = self._keys[first : min(until, first + count)]
-        return list(zip(keys, self.read(keys), strict=False))  # type: ignore[arg-type]  # all of them are there
+        return list(zip(keys, self.read(keys), strict=False))  # type: ignore[arg-type]  # every key exists
 
     def read(self, keys: Sequence[bytes]) -> list[bytes | None]:
-        """The values of the first `keys`: a page of them."""
+        """Read the values of `keys` until `PAGE_BYTES` is reached."""
         found, size = [], 0
         for key in keys:
             found.append(value := self.entries.get(key))
@@ -78,9 +77,9 @@ class MapRecord:
         return max(0, until - first)
 
     def copy(self) -> MapRecord:
-        twin = MapRecord()
-        twin.entries, twin._keys = dict(self.entries), list(self._keys)
-        return twin
+        clone = MapRecord()
+        clone.entries, clone._keys = dict(self.entries), list(self._keys)
+        return clone
 
     def _bounds(self, key_range: KeyRange) -> tuple[int, int]:
         until = len(self._keys) if key_range.until is None else bisect_left(self._keys, key_range.until)
@@ -93,29 +92,29 @@ class StateRecord:
 
     version: int = 0
     token: int = 0
-    """Token of the last writer."""
+    """The fencing token of the last writer."""
     write_id: str = ""
     values: dict[str, bytes] = field(default_factory=dict)
     maps: dict[str, MapRecord] = field(default_factory=dict)
     index: dict[str, bytes] = field(default_factory=dict)
-    """The values that it has in the indexes of its kind."""
+    """The grain's key in each index."""
     index_versions: str = ""
-    """The indexes that the last writer has kept."""
+    """The index versions that the last writer maintained."""
 
     def opened(self) -> StoredValues:
         return StoredValues(self.version, dict(self.values), self.write_id, self.index_versions, tuple(self.maps))
 
     def write(self, token: int, version: int, write: Write, remind: Callable[[], bool]) -> SaveReply:
-        """Write values and maps in one step. The caller changes the indexes, if the version is another one then.
+        """Check token and version, and write values and maps atomically.
 
-        `remind` makes the changes of reminders. It returns False, and has changed nothing, when one is outdated. After
-        a write that forgets the grain, the caller drops this record.
+        `remind` applies the reminder changes. If one is outdated, it changes nothing and returns False. The caller
+        updates the indexes if the version has changed, and drops this record after a write with `forgets`.
         """
         if self.token > token:
             return SaveReply(SaveCode.FENCED)
         if self.version != version:
-            is_repeated = self.version == version + 1 and self.write_id == write.id
-            return SaveReply(SaveCode.OK if is_repeated else SaveCode.CONFLICT, version=self.version)
+            is_retry = self.version == version + 1 and self.write_id == write.id
+            return SaveReply(SaveCode.OK if is_retry else SaveCode.CONFLICT, version=self.version)
         if (write.reminders or write.forgets) and not remind():
             return SaveReply(SaveCode.OUTDATED, version=version)
         if write.forgets:
@@ -146,12 +145,12 @@ class MemoryIndexes:
 
     def __init__(self) -> None:
         self.entries = MapRecord()
-        """The entries are its keys."""
+        """The index entries are the keys of this map."""
         self.complete: dict[tuple[str, str], str] = {}
         """The versions of complete indexes by kind and name."""
 
     def change(self, grain: str, record: StateRecord, write: IndexWrite | None) -> None:
-        """Replace values of a record, and note which indexes its writer keeps: none if `write` is None."""
+        """Update a record's index entries, and the versions that its writer maintains: none if `write` is None."""
         record.index_versions = "" if write is None else write.versions
         changes: dict[bytes, bytes | None] = {}
         for name, value in () if write is None else write.values.items():
@@ -179,34 +178,34 @@ class MemoryIndexes:
         return self.complete.get((index.kind, index.name)) == index.version
 
     def keep(self, kind: str, versions: str) -> None:
-        """Forget that indexes of a kind are complete if a program comes that doesn't keep them."""
+        """Mark a kind's indexes as incomplete, except the `versions` that a new writer maintains."""
         kept = versions_in(versions)
-        for known, version in list(self.complete.items()):
-            if known[0] == kind and version not in kept:
-                del self.complete[known]
+        for existing, version in list(self.complete.items()):
+            if existing[0] == kind and version not in kept:
+                del self.complete[existing]
 
     def copy(self) -> MemoryIndexes:
-        twin = MemoryIndexes()
-        twin.entries, twin.complete = self.entries.copy(), dict(self.complete)
-        return twin
+        clone = MemoryIndexes()
+        clone.entries, clone.complete = self.entries.copy(), dict(self.complete)
+        return clone
 
 
 class RemindersInMemory(Protocol):
-    """Reminders that are kept in the memory of this process as well."""
+    """A reminder store in the memory of this process."""
 
     def write(self, grain: str, changes: Mapping[str, ReminderWrite], *, clears: bool = False) -> bool:
-        """Change reminders of a grain at once. False when one of them is outdated; then nothing has changed.
+        """Change a grain's reminders atomically. Returns False, and changes nothing, if one is outdated.
 
-        `clears`: all others are removed.
+        `clears` also removes the grain's other reminders.
         """
 
 
 class MemoryStateStore:
-    """Keeps states in the memory of this process, for as long as the object lives.
+    """Stores grain state in the memory of this process, for the lifetime of this object.
 
-    There are no records of activations here: an activation may write until one with a larger token has read the state.
+    It has no activation records. An activation is fenced once another one with a larger token has loaded the state.
 
-    Each read and write yields to the event loop, as a database round trip does. So a test sees the same races.
+    Each read and write yields to the event loop, as a database round trip does, so tests see the same races.
     """
 
     forgets_grains = True
@@ -214,7 +213,7 @@ class MemoryStateStore:
     def __init__(self) -> None:
         self._records: dict[ClusterIdentity, StateRecord] = {}
         self._tokens: dict[ClusterIdentity, int] = {}
-        """The largest token that has read each state."""
+        """The largest token that has loaded each grain."""
         self._indexes = MemoryIndexes()
 
     async def open(self, activation: FencedContext) -> StoredValues:
@@ -226,7 +225,7 @@ class MemoryStateStore:
 
     async def write(self, activation: FencedContext, version: int, write: Write) -> SaveReply:
         await asyncio.sleep(0)
-        if self._is_late(activation):
+        if self._is_fenced(activation):
             return SaveReply(SaveCode.FENCED)
         record = self._record(activation)
         before = record.version
@@ -291,7 +290,7 @@ class MemoryStateStore:
         try:
             reminders: RemindersInMemory = activation.system.cluster.reminders.store
         except (AttributeError, ConfigError):
-            return True  # the cluster keeps none
+            return True  # the cluster has no reminders
         if not self.keeps(reminders):
             return True
         return reminders.write(_grain(activation), write.reminders, clears=write.forgets)
@@ -301,7 +300,7 @@ class MemoryStateStore:
         self._tokens[identity] = max(self._tokens.get(identity, 0), activation.token)
         return self._records.get(identity) or StateRecord()
 
-    def _is_late(self, activation: FencedContext) -> bool:
+    def _is_fenced(self, activation: FencedContext) -> bool:
         return activation.token < self._tokens.get(activation.cluster_identity, 0)
 
     def _record(self, activation: FencedContext) -> StateRecord:
@@ -321,7 +320,7 @@ def _grain(activation: FencedContext) -> str:
 
 @runtime_checkable
 class SharesStates(Protocol):
-    """A provider whose members live in one process, so that it can keep the states of their grains."""
+    """A cluster provider whose members all run in one process, so that they can share a store in memory."""
 
     def states_of(self, cluster: str) -> MemoryStateStore:
         """The store that all members of `cluster` share."""

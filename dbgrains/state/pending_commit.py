@@ -21,7 +21,7 @@ class PendingCommit:
     """A write that stores calls or reminders. Enter it while the write is in flight."""
 
     def __init__(self, turns: RunningTurns, settle: Callable[[], Awaitable[None]]) -> None:
-        """`settle` finds out whether the write was applied, if it got no reply."""
+        """`settle` determines whether the write was applied, if it got no reply."""
         self._turns = turns
         self._settle = settle
         self._returned = asyncio.Event()

@@ -1,7 +1,7 @@
-"""StateReader: reads the declared states of one grain for operators.
+"""StateReader: reads the declared state of one grain for operators.
 
-Values of an active grain are in its memory. The entries of its maps, and everything of a grain that is not active, come
-from the store. Nothing is written, and no turn is waited for.
+The values of an active grain come from its memory. Map entries, and all state of an inactive grain, come from the
+store. The reader writes nothing, and does not wait for a turn.
 """
 
 from __future__ import annotations
@@ -20,28 +20,28 @@ if TYPE_CHECKING:
     from dbgrains.state.encoding.versioned import VersionedCodec
 
 ENTRIES_MAX: Final = 50
-"""Entries of a map, and items of a list, that are read."""
+"""The number of map entries or list items that are read."""
 
 BYTES_MAX: Final = 1_000_000
-"""A stored value with more bytes is not decoded: the event loop of the member would stand still for some 10 ms."""
+"""A larger value is not decoded, because that would block the event loop for about 10 ms or more."""
 
 
 @dataclass(frozen=True, slots=True)
 class StateReader:
-    """Reads for one grain. For the store it is the context of an activation that never writes."""
+    """Reads one grain. To the store, it is the context of an activation that never writes."""
 
     cluster_identity: ClusterIdentity
     system: Any
     store: StateStore
     grain: Any = None
-    """The object of the activation, with its states loaded; None if there is none."""
+    """The grain object, if the grain is active and has loaded its state."""
     is_only: bool = False
-    """True if the class has one single value."""
+    """True if the class has exactly one `State`."""
     token: int = 0
     gate: Gate | None = None
 
     async def stored(self) -> StoredValues:
-        """The stored values. ConfigError if the store shows them to activations only."""
+        """The stored values. Raises ConfigError if only activations can read the store."""
         if not isinstance(self.store, ReadableStore):
             raise ConfigError(f"{self.store!r} can be read by active grains only: it has no method `look`")
         return await self.store.look(self)
@@ -54,5 +54,5 @@ class StateReader:
         return found[:count], len(found) > count or not is_last_page(found, count + 1)
 
     def decode(self, codec: VersionedCodec, payload: bytes) -> Any:
-        """The stored value, or words about one that is very large."""
+        """The decoded value, or a placeholder string if it is too large."""
         return codec.decode(payload) if len(payload) <= BYTES_MAX else f"({len(payload):,} bytes, too many to show)"

@@ -36,7 +36,7 @@ class SavedValue(ValueInMemory[T]):
     """The value of a declared state. Change `value` in a transaction, or change it and then `save` it."""
 
     _bytes_max = 0
-    """Size that is accepted although it is above the limit of the codec."""
+    """A size that is accepted even if it exceeds the codec's limit."""
 
     has_factory = False
     """True if a `default_factory` makes the default."""
@@ -51,20 +51,20 @@ class SavedValue(ValueInMemory[T]):
     def __init__(
         self,
         session: StateSession,
-        place: str,
+        storage_key: str,
         codec: VersionedCodec,
         default: Callable[[], T],
-        notes: Mapping[str, bytes],
+        metadata: Mapping[str, bytes],
         index: SavedIndex | None = None,
     ) -> None:
-        """`place` is the name under which the value is stored. `notes` are stored with it, and its place in `index`."""
+        """`metadata` is stored with the value's next save."""
         super().__init__()
         self.name = codec.state
         self._session = session
-        self._place = place
+        self._storage_key = storage_key
         self._codec = codec
         self._default = default
-        self._notes = notes
+        self._metadata = metadata
         self._index = index
 
     @property
@@ -91,7 +91,7 @@ class SavedValue(ValueInMemory[T]):
 
     def _own_draft(self) -> Draft[T] | None:
         """The draft of the running code's transaction. Other code gets None, and a `_value` without its changes."""
-        block = self._session.step
+        block = self._session.block
         draft = None if block is None else block.draft_of(self)
         if draft is None and self.draft is not None:
             self.draft.detach()
@@ -102,17 +102,17 @@ class SavedValue(ValueInMemory[T]):
         if turn is None or turn.mode is None or turn.is_over or turn.cell is not self._session.context:
             self._used_outside_methods = value
         elif turn.extensions is None:
-            turn.extensions = {self: (value, self._rollbacks, self._begun)}
+            turn.extensions = {self: (value, self._rollbacks, self._save_count)}
         else:
-            turn.extensions[self] = value, self._rollbacks, self._begun
+            turn.extensions[self] = value, self._rollbacks, self._save_count
 
-    def _check_not_gone_back(self) -> None:
+    def _check_not_rolled_back(self) -> None:
         """Reject a method's `save()` if the object that it has mutated is not the value any more."""
         turn = method_turn(self._session.context)
         if turn is None or turn.extensions is None or self not in turn.extensions:
             return
-        _, rollbacks, saves = turn.extensions.pop(self)  # only the first save is refused: a loop may save again
-        if rollbacks != self._rollbacks and saves >= self._gone_back_to:  # a later save would have kept the change
+        _, rollbacks, saves = turn.extensions.pop(self)  # only the first save is rejected
+        if rollbacks != self._rollbacks and saves >= self._rolled_back_to:  # a later save would have kept the change
             raise StateError(
                 f"Cannot save {self.name} of {self._session.what}: it was rolled back or replaced by a transaction "
                 f"since {turn.method} read it. Earlier mutations may be lost, or stored by a write with an unknown "
@@ -136,7 +136,7 @@ class SavedValue(ValueInMemory[T]):
         if self.draft is not None:
             self.draft.detach()
         if value is UNCHANGED:
-            self._check_not_gone_back()
+            self._check_not_rolled_back()
         written = self.value if value is UNCHANGED else value
         is_assignment = value is self._value is self._known_object and not _may_change(value)
         save: ValueSave[Any] = ValueSave(self, UNCHANGED if written is self._value else written)
@@ -144,13 +144,13 @@ class SavedValue(ValueInMemory[T]):
         try:
             encoded = self.encode(written)  # now: the value may change while earlier writes are in flight
         except BaseException as error:
-            self._session.restore_after(error, [save])
+            self._session.roll_back_after(error, [save])
             raise
         if self.is_shown_elsewhere(written):
             if written is self._value:
                 self._value = encoded.copy
             else:
-                save.show_instead(encoded.copy)
+                save.replace_result(encoded.copy)
             written = encoded.copy
         if not save.is_in_place:
             self._used_outside_methods = UNCHANGED
@@ -173,7 +173,9 @@ class SavedValue(ValueInMemory[T]):
             return Encoded(None, None, None)
         index_key = None if self._index is None else self._index.codec.encode(value)
         payload, copy = self._codec.encode_and_copy(value, bytes_max=max(self._bytes_max, len(self._stored or b"")))
-        return Encoded(self._complete(payload, self._codec) if keeps_unknown_fields else payload, index_key, copy)
+        return Encoded(
+            self._with_unknown_fields(payload, self._codec) if keeps_unknown_fields else payload, index_key, copy
+        )
 
     def encode_default(self, default: T) -> Encoded:
         """Encode a default. It has a payload only if a factory made it, which may return something else next time."""
@@ -187,17 +189,23 @@ class SavedValue(ValueInMemory[T]):
         """The changes that write `save`."""
 
         def saved() -> None:
-            self._notes = {}
+            self._metadata = {}
 
         index = {} if self._index is None else {self._index.name: encoded.index_key}
-        save.payload, save.place, save.index = encoded.payload, self._place, index
-        return Changes(values={self._place: save.payload, **self._notes}, index=index, saves=[save], saved=saved)
+        save.payload, save.storage_key, save.index = encoded.payload, self._storage_key, index
+        return Changes(
+            values={self._storage_key: save.payload, **self._metadata}, index=index, saves=[save], saved=saved
+        )
 
     def keep_default(self) -> None:
         """Persist a default that a factory made, such as an id, with the grain's next write."""
         if self._stored is None and (payload := self.encode_default(self._value).payload) is not None:
             self._stored = payload
-            self._session.defaults = {**self._session.defaults, self._place: payload, **self._notes}
+            self._session.writer.defaults = {
+                **self._session.writer.defaults,
+                self._storage_key: payload,
+                **self._metadata,
+            }
 
     def snapshot(self, value: object) -> bytes | None:
         """Bytes that change when `value` is mutated. None if it is not serializable."""
@@ -207,7 +215,7 @@ class SavedValue(ValueInMemory[T]):
             return None
 
     def is_stored(self, payload: bytes | None) -> bool:
-        return payload == self._stored and self._place not in self._session.defaults
+        return payload == self._stored and self._storage_key not in self._session.writer.defaults
 
     @property
     def has_unsaved_changes(self) -> bool:
@@ -235,10 +243,10 @@ class SavedValue(ValueInMemory[T]):
     def note_replaced(self) -> None:
         """Reject the `save()` of methods that hold the previous object: it would silently omit their mutations."""
         self._rollbacks += 1
-        self._gone_back_to = 0
+        self._rolled_back_to = 0
 
     def is_shown_elsewhere(self, value: object) -> bool:
-        """True if another state of the grain has this object, or an item of it: a change there must not show here."""
+        """True if another state of the grain holds this object or one of its items. They must not share mutations."""
         others = {
             id(shown)
             for other in self._session.values
@@ -286,5 +294,5 @@ class SavedIndex(NamedTuple):
 
 
 def _may_change(value: object) -> bool:
-    """False for numbers, texts and other values that have a hash, because they stay what they are."""
+    """False for hashable values, which are taken to be immutable."""
     return type(value).__hash__ is None

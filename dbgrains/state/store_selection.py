@@ -1,11 +1,11 @@
-"""The store in which the states of grains are kept, chosen by the extensions, the lookup and the provider of a cluster.
+"""Chooses the state store of a cluster, and adapts an identity storage to the `StateStore` protocol.
 
-    an extension that keeps states             that one: PostgreSQL, say
-    `DbIdentityLookup`                         its database, which compares each write with the record of the activation
-    other lookups, all members in one process  the memory of that process: for tests, and for programs without Redis
-    other lookups, members in many processes   none, which is a ConfigError
+    a state store extension                     that store, such as PostgreSQL
+    `DbIdentityLookup`                          its database, which checks each write against the activation record
+    another lookup, all members in one process  the memory of that process
+    another lookup, several processes           none: ConfigError
 
-Start reading with `declared_state_store`; `store_with_records` is for `RedisGrainState`.
+Start with `declared_state_store`. `store_with_records` is for `RedisGrainState`.
 """
 
 from __future__ import annotations
@@ -46,13 +46,13 @@ if TYPE_CHECKING:
 _WITHOUT_RECORDS: Final = (PartitionIdentityLookup, ConsistentHashIdentityLookup, SingleNodeIdentityLookup)
 
 SHARD_PAGE: Final = 8
-"""Entries that a search reads of each shard at least. With more of them few shards are asked a second time."""
+"""Extra entries that a search reads from each shard, so that it rarely needs a second round."""
 
 _ReadShard: TypeAlias = Callable[[int, Index, KeyRange, int], Awaitable[Sequence[bytes] | None]]
 
 
 def declared_state_store(cluster: CoreCluster) -> StateStore:
-    """The store for the declared states of all grains of `cluster`. ConfigError without any."""
+    """The store for the declared state of `cluster`. Raises ConfigError if it has none."""
     if cluster.states is not None:
         return cluster.states
     storage = _storage_of(cluster.lookup)
@@ -61,10 +61,10 @@ def declared_state_store(cluster: CoreCluster) -> StateStore:
             return memory
         raise ConfigError(
             f"cluster {cluster.name!r}: its members may be several processes, and {type(cluster.lookup).__name__} has "
-            "no database for the states of grains. Use DbIdentityLookup(RedisIdentityStorage(url)), or "
+            "no database for grain state. Use DbIdentityLookup(RedisIdentityStorage(url)), or "
             "extensions=[PostgresStateStore(url)]"
         )
-    return _beside_records(storage)
+    return _store_in(storage)
 
 
 def store_with_records(context: FencedContext, storage: IdentityStorage | None, durability: Durability) -> StateStore:
@@ -76,25 +76,24 @@ def store_with_records(context: FencedContext, storage: IdentityStorage | None, 
     if storage is None and cluster is not None and (memory := _memory_of(cluster)) is not None:
         return memory
     if isinstance(lookup, _WITHOUT_RECORDS):
-        # Every write to a database would be refused: its records mean nothing to this lookup.
+        # The database would fence every write, because this lookup creates no activation records.
         raise ConfigError(
             f"state of {context.cluster_identity}: RedisGrainState compares tokens with records of DbIdentityLookup, "
-            f"and this cluster's {type(lookup).__name__} keeps none. Write context.token beside your data and refuse "
-            "smaller ones ('Your own database' in docs/fencing.md), or use DbIdentityLookup"
+            f"and this cluster's {type(lookup).__name__} has none. Store context.token with your data and reject "
+            "smaller tokens ('Your own database' in docs/fencing.md), or use DbIdentityLookup"
         )
     if storage is None:
         raise ConfigError(
             f"state of {context.cluster_identity}: the cluster's identity lookup has no storage; "
             "use DbIdentityLookup, or pass storage="
         )
-    return _beside_records(storage, durability)
+    return _store_in(storage, durability)
 
 
-def _beside_records(storage: IdentityStorage, durability: Durability = "primary") -> DatabaseStateStore:
+def _store_in(storage: IdentityStorage, durability: Durability = "primary") -> DatabaseStateStore:
     if not isinstance(storage, ValueStorage):
         raise ConfigError(
-            f"{storage!r} keeps no states of grains; expected the methods of ValueStorage, as RedisIdentityStorage has "
-            "them"
+            f"{storage!r} cannot store grain state; expected the methods of ValueStorage, as in RedisIdentityStorage"
         )
     if hasattr(storage, "find_descending"):  # this runs for each activation, and isinstance of a Protocol is slow
         return PagedDatabaseStore(storage, durability)
@@ -108,7 +107,7 @@ def _storage_of(lookup: object) -> IdentityStorage | None:
 
 
 def _memory_of(cluster: CoreCluster) -> StateStore | None:
-    """The store in memory that all members of `cluster` share. None when they are in several processes."""
+    """The in-memory store that all members share. None if they may run in several processes."""
     provider: object = cluster.provider
     if isinstance(provider, SharesStates):
         return provider.states_of(cluster.name)
@@ -127,7 +126,7 @@ class _Replicated(Protocol):
 
 
 class DatabaseStateStore:
-    """Keeps the states of grains beside the records of an identity storage."""
+    """Stores grain state in an identity storage, which fences each write by the grain's activation record."""
 
     def __init__(self, storage: ValueStorage, durability: Durability = "primary") -> None:
         self._storage = storage
@@ -143,22 +142,22 @@ class DatabaseStateStore:
         return isinstance(self._storage, ForgetsGrains) and self._storage.forgets_grains
 
     async def open(self, activation: FencedContext) -> StoredValues:
-        return await self._storage.open(*_place(self._storage, activation))
+        return await self._storage.open(*_shard_and_key(self._storage, activation))
 
     async def wait_for_replica(self, activation: FencedContext) -> None:
         """Wait until a replica has the grain's stored state. Only for a storage with `durability="replicated"`."""
-        await cast("Any", self._storage).wait_for_replica(_place(self._storage, activation)[0])
+        await cast("Any", self._storage).wait_for_replica(_shard_and_key(self._storage, activation)[0])
 
     async def look(self, identity: FencedContext) -> StoredValues:
-        # In this store opening writes nothing: tokens are compared with the records of activations.
-        return await self._storage.open(*_place(self._storage, identity))
+        # `open` does not write here: fencing uses the activation records.
+        return await self._storage.open(*_shard_and_key(self._storage, identity))
 
     async def write(self, activation: FencedContext, version: int, write: Write) -> SaveReply:
-        place = _place(self._storage, activation)
+        location = _shard_and_key(self._storage, activation)
         member, token = activation.system.id, activation.token
-        reply = await self._write(*place, member, token, version, write)
+        reply = await self._write(*location, member, token, version, write)
         if reply.code is SaveCode.FENCED and await _is_confirmed(activation):
-            reply = await self._write(*place, member, token, version, write)
+            reply = await self._write(*location, member, token, version, write)
         return reply
 
     async def sample_grains(self) -> Sequence[str]:
@@ -169,22 +168,24 @@ class DatabaseStateStore:
         return isinstance(self._storage, KeepsReminders) and self._storage.keeps(reminders)
 
     async def read(self, activation: FencedContext, name: str, keys: Sequence[bytes]) -> Sequence[bytes | None]:
-        return await self._storage.read(*_place(self._storage, activation), name, keys)
+        return await self._storage.read(*_shard_and_key(self._storage, activation), name, keys)
 
     async def scan(
         self, activation: FencedContext, name: str, key_range: KeyRange, count: int, *, backwards: bool = False
     ) -> Sequence[tuple[bytes, bytes]]:
-        return await self._storage.scan(*_place(self._storage, activation), name, key_range, count, backwards=backwards)
+        return await self._storage.scan(
+            *_shard_and_key(self._storage, activation), name, key_range, count, backwards=backwards
+        )
 
     async def count(self, activation: FencedContext, name: str, key_range: KeyRange) -> int:
-        return await self._storage.count(*_place(self._storage, activation), name, key_range)
+        return await self._storage.count(*_shard_and_key(self._storage, activation), name, key_range)
 
     def __repr__(self) -> str:
         return f"DatabaseStateStore({self._storage!r})"
 
 
 class IndexedDatabaseStore(DatabaseStateStore):
-    """Keeps indexes as well. Each shard has its own, so a search puts their entries into one order."""
+    """Adds indexes. Each shard has its own, so a search merges their entries."""
 
     _storage: IndexedStorage
 
@@ -217,14 +218,14 @@ class IndexedDatabaseStore(DatabaseStateStore):
         return found[:count]
 
     async def keep_indexes(self, activation: FencedContext, versions: str) -> None:
-        shard, key = _place(self._storage, activation)
+        shard, key = _shard_and_key(self._storage, activation)
         await self._storage.keep_indexes(shard, key.partition("/")[0], versions)
 
     def not_indexed(self, kind: str, versions: str) -> AsyncIterator[tuple[int, Sequence[str]]]:
         return self._storage.not_indexed(kind, versions)
 
     async def add_to_indexes(self, record: FencedContext, version: int, index: IndexWrite) -> bool:
-        return await self._storage.add_to_indexes(*_place(self._storage, record), version, index)
+        return await self._storage.add_to_indexes(*_shard_and_key(self._storage, record), version, index)
 
     async def complete(self, kind: str, versions: Mapping[str, str], members: Collection[str]) -> str:
         for shard in range(self._storage.shards):
@@ -249,15 +250,14 @@ class PagedDatabaseStore(IndexedDatabaseStore):
         return None if None in counts else sum(count or 0 for count in counts)
 
 
-def _place(storage: Any, activation: FencedContext) -> tuple[int, str]:
-    """The shard and the key of the record of an activation."""
+def _shard_and_key(storage: Any, activation: FencedContext) -> tuple[int, str]:
     identity = activation.cluster_identity
     key = key_form(identity.kind, identity.identity)
     return shard_of(key, storage.shards), key
 
 
 async def _is_confirmed(activation: FencedContext) -> bool:
-    """True if the record is ours after all: a database that lost its data has it again once we have told it."""
+    """True if the activation still owns its grain. After data loss, this restores its record in the database."""
     lookup = activation.system.cluster.lookup
     return (
         isinstance(lookup, DbIdentityLookup)

@@ -105,7 +105,7 @@ class Transaction(Block):
                     draft.close(is_committed=is_committed)
             finally:
                 self._drafts, self._outdated = {}, []  # a task that outlives the block keeps this object alive
-                self._session.lock.release_transaction()
+                self._session.end_transaction()
 
     def _add_drafts(self) -> None:
         """Add the changed values to the commit. Raises StateError if the commit would be incomplete."""
@@ -139,8 +139,8 @@ class Transaction(Block):
 
     def _failed(self, error: BaseException, saves: list[ValueSave[Any]]) -> None:
         super()._failed(error, saves)
-        if self._session.is_unsettled:
-            self._session.restore_after(error, (), always=True)
+        if self._session.writer.in_doubt is not None:
+            self._session.roll_back_after(error, (), always=True)
 
 
 @overload

@@ -1,4 +1,4 @@
-"""State: a value that a grain keeps, declared on its class. Start reading here.
+"""State: a persistent value that is declared on a grain class.
 
     class Cart(Grain):
         items = State(list[Item], default_factory=list)
@@ -8,7 +8,7 @@
             self.items.value.append(item)
             return len(self.items.value)
 
-`State` is the declaration. On a grain's object the name leads to a `SavedValue`, which has the value.
+`State` is the declaration. On a grain object, the attribute is a `SavedValue`.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from dbgrains.config import check_flag
 from dbgrains.errors import ConfigError
 from dbgrains.grains.context import StateSeen
 from dbgrains.interfaces.state_store import StoredValues
-from dbgrains.state.declaration import Declaration, place_of
+from dbgrains.state.declaration import Declaration, storage_key_of
 from dbgrains.state.encoding.versioned import TypeHistory, Upgrade, ValueOptions, VersionedCodec
 from dbgrains.state.reader import StateReader
 from dbgrains.state.saved_value import SavedIndex, SavedValue
@@ -38,26 +38,26 @@ _MISSING: Final[Any] = object()
 
 
 class State(Declaration[SavedValue[T]], Generic[T]):
-    """Declares a value of `type` that each grain of a class keeps: anything that a method may take as an argument.
+    """Declares a persistent value for each grain of a class. It can have any type that a grain method accepts.
 
         count = State(int, default=0)
         items = State(list[Item], default_factory=list)
         limit: State[int | str] = State(default="none")
 
-    The type may stand in the annotation instead, which type checkers need for unions. It is loaded before `on_started`,
-    and persisted by a `transaction` or by `save()`.
+    Put a union in the annotation, where type checkers can see it. The value is loaded before `on_started`. Read it as
+    `self.count.value`, and persist it with a `transaction` or with `save()`.
 
-    * `default` is the value before anything was saved, copied for each grain; None if omitted.
-    * `default_factory` makes the default instead. The grain's next write stores it, so a generated id stays the same.
-    * `upgrade` is for values that an older version of the class has saved: a function that takes the old value and
-      returns the new one, or several, by the version that each one takes. The first parameter's annotation says what it
-      gets; without one it gets plain dicts and lists. Values saved before any `upgrade` are of version 1.
-    * `version` is the present version of the type: 1 without `upgrade`, else the one after the last function. Members
-      that know only older ones refuse the value, so raise it also for a field that they must not drop.
-    * `index=True` lets `cluster.find(Cart, Cart.count > 5)` find grains by this value: one that has an order, such as a
-      number, a text, a date or an enum.
-    * `name` is the name under which it is stored: that of the attribute unless given. The value of `RedisGrainState`
-      has the name `""`. The only State of a class opens that by itself.
+    * `default` is the value until the first save, and is copied for each grain. It is None if omitted.
+    * `default_factory` creates the default instead. The grain's next write stores it, so a generated id is stable.
+    * `upgrade` migrates values that an older version of the class stored. Pass a function from the old value to the
+      new one, or a dict of such functions by the version that each one takes. A function receives the type in its
+      parameter's annotation, or else plain dicts and lists. Values from before any `upgrade` have version 1.
+    * `version` is the current version of the type. It defaults to 1, or to the version after the last `upgrade`.
+      Members with an older version reject the value, so also raise it for a field that they must not drop.
+    * `index=True` enables searches such as `cluster.find(Cart, Cart.count > 5)`. The type must be ordered, such as a
+      number, a string, a date or an enum.
+    * `name` is the name under which the value is stored; by default, the attribute's name. The value of
+      `RedisGrainState` has the name `""`, and the only State of a class loads it automatically.
     """
 
     is_value = True
@@ -98,12 +98,12 @@ class State(Declaration[SavedValue[T]], Generic[T]):
             raise ConfigError("State: got both default and default_factory; expected one of them")
         if default_factory is not _MISSING and not callable(default_factory):
             raise ConfigError(
-                f"State: default_factory is {default_factory!r:.80}; expected a function that makes the value, such as "
-                "`list`"
+                f"State: default_factory is {default_factory!r:.80}; expected a function that returns the value, such "
+                "as `list`"
             )
         self._given = None if default is _MISSING else default
         self._needs_none = type is _MISSING and self._given is None and default_factory is _MISSING
-        """True if the value may be None, and the annotation has to say so."""
+        """True if the default is None, so that the annotation must allow None."""
         self._default: Callable[[], Any] = (
             (lambda: deepcopy(self._given)) if default_factory is _MISSING else default_factory
         )
@@ -130,14 +130,14 @@ class State(Declaration[SavedValue[T]], Generic[T]):
         codec = VersionedCodec(self.what, annotation, self.history)
         if self._given is not None or self._needs_none:
             codec.encode(self._given)
-        assert self.index is None or self.index.name == self.name  # it can be made
+        assert self.index is None or self.index.name == self.name  # also validates the index
 
     async def bind(self, session: StateSession, stored: StoredValues, *, is_only: bool) -> SavedValue[T]:
         (annotation,) = self.types
-        place, notes = place_of(self.name, stored, is_only=is_only)
+        key, metadata = storage_key_of(self.name, stored, is_only=is_only)
         codec = VersionedCodec(self.what, annotation, self.history, session.context, grain=session.what)
-        value: SavedValue[T] = SavedValue(session, place, codec, self._default, notes, self.index)
-        value.show(stored.values.get(place))
+        value: SavedValue[T] = SavedValue(session, key, codec, self._default, metadata, self.index)
+        value.show(stored.values.get(key))
         if self._has_factory:
             value.has_factory = True
             value.keep_default()
@@ -153,18 +153,18 @@ class State(Declaration[SavedValue[T]], Generic[T]):
         return StateSeen(self._attribute, reader.decode(self._codec(reader.system.cluster), payload))
 
     def payload_in(self, stored: StoredValues, *, is_only: bool) -> bytes | None:
-        """The bytes of this state among those of a grain."""
-        place, _ = place_of(self.name, stored, is_only=is_only)
-        return stored.values.get(place)
+        """The bytes of this state among a grain's stored values."""
+        key, _ = storage_key_of(self.name, stored, is_only=is_only)
+        return stored.values.get(key)
 
     def stored_value(self, stored: StoredValues, cluster: CoreCluster, *, is_only: bool) -> T:
-        """The value that a grain has which is not active."""
+        """The value of an inactive grain."""
         payload = self.payload_in(stored, is_only=is_only)
         value: T = self._default() if payload is None else self._codec(cluster).decode(payload)
         return value
 
     def _codec(self, cluster: CoreCluster) -> VersionedCodec:
-        """The codec for a reader that is no grain."""
+        """The codec for reading outside a grain."""
         return VersionedCodec(self.what, self.types[0], self.history, cluster)
 
     # --- conditions for cluster.find ----------------------------------------------------------------------
@@ -175,12 +175,12 @@ class State(Declaration[SavedValue[T]], Generic[T]):
     def __ne__(self, value: object) -> NoReturn:
         if value is None:
             raise TypeError(
-                f"{self.what} != None: None is in no index, so a bound that all values meet finds the grains that "
-                'have one, such as >= "" for texts, or >= date.min'
+                f"{self.what} != None: None is not indexed. To find the grains that have a value, use a bound that "
+                'all values meet, such as >= "" for strings, or >= date.min'
             )
         raise TypeError(
-            f"{self.what} != {value!r:.80}: an index finds ==, <, <=, >, >= and startswith. Look at the values in the "
-            "loop, or search below and above this one"
+            f"{self.what} != {value!r:.80}: an index supports ==, <, <=, >, >= and startswith. Filter the results in "
+            "the loop, or search below and above this value"
         )
 
     def __lt__(self, value: T) -> Condition:
@@ -196,7 +196,7 @@ class State(Declaration[SavedValue[T]], Generic[T]):
         return compared(self, ">=", value)
 
     def startswith(self, beginning: str) -> Condition:
-        """The condition that a text begins so."""
+        """The search condition that a string starts with `beginning`."""
         return compared(self, "startswith", beginning)
 
     __hash__ = object.__hash__

@@ -1,7 +1,7 @@
-"""WriteLock: lets one activation write one thing at a time, first come, first served.
+"""WriteLock: serializes the writes of one activation in FIFO order.
 
 A plain save holds the lock for one round trip, which the store's timeout bounds. A transaction holds it while the
-application's code runs. So a wait behind a transaction has a deadline, and fails at once if it is a deadlock.
+application's code runs. So a wait behind a transaction has a deadline, and fails immediately if it would deadlock.
 """
 
 from __future__ import annotations

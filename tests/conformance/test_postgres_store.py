@@ -136,7 +136,7 @@ class Hall(Grain):
             async with atomic(self) as step:
                 await (await step.connection()).execute("INSERT INTO outbox VALUES ('by post')")
                 await self.sales.append("A1")
-        with pytest.raises(StateError, match="only if it is to count twice"):
+        with pytest.raises(StateError, match="only to add them a second time"):
             await self.sales.append("A1")
         await self.sales.append("A1")
 
@@ -198,7 +198,7 @@ async def test_a_fenced_activation_writes_to_no_table(server: PostgresServer, ou
         await hall.book("A1", "Ada")
         await hall.be_overtaken()
 
-        with pytest.raises(GrainError, match="is not the record's any more"):
+        with pytest.raises(GrainError, match="is no longer valid"):
             await hall.book("A2", "Ada")
 
         assert await outbox() == ["A1 Ada"]
@@ -238,7 +238,7 @@ async def test_a_transaction_after_a_commit_without_an_answer_undoes_no_half_of_
         assert await hall.count() == (0, 0)
 
         lose_commit()
-        with pytest.raises(GrainError, match="look whether this step is done"):
+        with pytest.raises(GrainError, match="Check whether the change is already applied"):
             await hall.book_two("A1", "A2")
 
         assert await hall.count() == (1, 1)
@@ -462,7 +462,7 @@ async def test_a_step_with_own_rows_does_not_append_again_what_an_unanswered_one
 
     async with Cluster("shop", kinds=[Ledger], extensions=[PostgresStateStore(server.dsn)]) as cluster:
         ledger = cluster.grain(Ledger, uuid.uuid4().hex)
-        with pytest.raises(GrainError, match="has appended or stored the same before"):
+        with pytest.raises(GrainError, match="added the same items or outbox calls"):
             await ledger.pay()
 
         assert await ledger.seen() == ["paid"]

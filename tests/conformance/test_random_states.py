@@ -33,7 +33,7 @@ PROGRAMS_PER_GRAIN = 10
 
 @pytest.fixture(autouse=True)
 def _short_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(session, "PAUSE_S", 0.001)
+    monkeypatch.setattr(session, "RETRY_S", 0.001)
 
 
 @asynccontextmanager

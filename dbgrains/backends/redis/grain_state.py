@@ -20,12 +20,13 @@ from typing import Any, Final, TypeVar, overload
 from dbgrains.config import described
 from dbgrains.config.durability import check_durability, is_replicated
 from dbgrains.errors import ConfigError, StateError, StorageUnavailableError
-from dbgrains.interfaces.state_store import UNNAMED, FencedContext, SaveCode, SaveReply, StateStore
+from dbgrains.interfaces.state_store import UNNAMED, FencedContext, SaveCode, SaveReply
 from dbgrains.lookups.db.storage import IdentityStorage
 from dbgrains.state.encoding.versioned import TypeHistory, VersionedCodec
 from dbgrains.state.saved_value import SavedValue
 from dbgrains.state.session import StateSession, session_of
 from dbgrains.state.store_selection import Durability, store_with_records
+from dbgrains.state.writer import StateWriter
 
 T = TypeVar("T")
 V = TypeVar("V")
@@ -94,7 +95,7 @@ class RedisGrainState(SavedValue[T]):
                 f"state of {identity}: got durability={durability!r}, but its class declares states, which are saved "
                 "with it and wait for no replica. Pass `durability` to Cluster(...) instead"
             )
-        session = session or _LoadingSession(context, store_with_records(context, storage, durability))
+        session = session or _LoadingSession(_LenientWriter(context, store_with_records(context, storage, durability)))
         codec = VersionedCodec("RedisGrainState", type, TypeHistory(None, None), context, grain=identity)
         super().__init__(session, UNNAMED, codec, lambda: deepcopy(default), {})
         self._bytes_max = _BYTES_MAX
@@ -104,11 +105,11 @@ class RedisGrainState(SavedValue[T]):
     @property
     def version(self) -> int:
         """Number of the last write that is known; 0 before there was any."""
-        return self._session.version
+        return self._session.writer.version
 
     async def load(self) -> T:
         """Read the stored value into `value`, and return it."""
-        stored = await self._session.load()
+        stored = await self._session.reload()
         self.show(stored.values.get(UNNAMED))
         return self.value
 
@@ -116,29 +117,33 @@ class RedisGrainState(SavedValue[T]):
         return f"RedisGrainState({self._session.what}, version={self.version})"
 
 
-class _LoadingSession(StateSession):
-    """Leaves it to the grain what follows from a write that was refused."""
+class _LenientWriter(StateWriter):
+    """Only reports a rejected write. The grain stays active, and decides whether to load and save again."""
 
     after_conflict = "load it, then save again"
 
-    def __init__(self, context: Any, store: StateStore) -> None:
-        super().__init__(context, store)
-        self._is_behind = False
-        """True if a newer version is stored. The next turn sees it."""
+    is_behind = False
+    """True if a newer version is stored."""
 
     def _end(self, reply: SaveReply) -> StateError:
-        self._is_behind = reply.code is SaveCode.CONFLICT and reply.version > self.version
-        return self.refusal(reply)
+        self.is_behind = reply.code is SaveCode.CONFLICT and reply.version > self.version
+        return self._error_for(reply)
 
-    async def _find_out(self, wait_s: float) -> bool:
-        if not await super()._find_out(wait_s):
+
+class _LoadingSession(StateSession):
+    """After a conflict with a newer version, loads that version before the next turn."""
+
+    writer: _LenientWriter
+
+    async def _try_to_settle(self, wait_s: float) -> bool:
+        if not await super()._try_to_settle(wait_s):
             return False
-        if self._is_behind:
+        if self.writer.is_behind:
             try:
                 stored = await self.open()
             except StorageUnavailableError:
                 return False
-            self._is_behind = False
+            self.writer.is_behind = False
             for value in self.values:
                 value.show(stored.values.get(UNNAMED))
         return True

@@ -1,9 +1,7 @@
-"""StateCodec: the value of a grain's state as bytes, and back. The types are those that a method may take.
+"""StateCodec: encodes and decodes a state value. It supports the same types as grain methods.
 
-`RedisGrainState` uses it as it is, and `dbgrains/state/encoding/versioned` with a version of the type.
-
-A value comes back as what it was, or `encode` refuses it and names the part that would change. The bytes are msgpack,
-as every version has written them; bytes alone are stored as they are.
+`encode` rejects a value that would not round-trip, and names the part that would change. The format is msgpack in every
+release, except that a value of type `bytes` is stored unchanged. `versioned` adds the version of the type.
 """
 
 from __future__ import annotations
@@ -21,14 +19,14 @@ from dbgrains.serialization.references import in_name_of
 from dbgrains.state.encoding.unknown_fields import has_unknown_fields, with_unknown_fields
 
 _LARGE: Final = 1_000_000
-"""Bytes from which on a value is decoded without garbage collections: half of the time went into them, for nothing."""
+"""Larger values are decoded with garbage collection disabled. It took half of the time, and freed nothing."""
 
 
 class StateCodec:
     """Encodes and decodes the values of one state. `what` names it in errors.
 
-    References to grains in the values call in the name of `caller`, the activation. ConfigError when no value of
-    `annotation` could be stored.
+    Grain references in the values call on behalf of the activation `caller`. Raises ConfigError if `annotation` is not
+    serializable.
     """
 
     __slots__ = ("_caller", "_codec", "_codecs", "_name", "_what")
@@ -44,7 +42,7 @@ class StateCodec:
         self._codec = None if annotation is bytes else self._codecs.default
 
     def encode(self, value: Any) -> bytes:
-        """The bytes of `value`. TypeError when it would not come back as what it is."""
+        """Raises TypeError if `value` would not round-trip."""
         return self.encode_and_copy(value)[0]
 
     def encode_and_copy(self, value: Any) -> tuple[bytes, Any]:
@@ -61,8 +59,8 @@ class StateCodec:
         is_equal = not lost and back == value
         if lost := lost or (None if is_equal else first_lost(value, back)):
             raise TypeError(
-                f"{self._what}: value{lost[0]} is {lost[1]!r:.80}, and would come back as another type, because "
-                f"{self._name} does not say what it is. Write its type down, as in dict[str, datetime.date] or in the "
+                f"{self._what}: value{lost[0]} is {lost[1]!r:.80}, and would load as another type, because "
+                f"{self._name} does not specify its type. Annotate it, as in dict[str, datetime.date] or in the "
                 "fields of a dataclass"
             )
         if not is_equal and self._codecs.is_sample(payload):
@@ -75,7 +73,7 @@ class StateCodec:
         return bytes(value) if self._codec is None else self._codecs.snapshot.pack(value)
 
     def decode(self, payload: bytes) -> Any:
-        """The value. StorageCorruptError when the bytes are none of the annotation."""
+        """Raises StorageCorruptError if the bytes do not match the annotation."""
         if self._codec is None:
             return payload
         try:
@@ -87,15 +85,12 @@ class StateCodec:
                 if not isinstance(error, ValueError):
                     raise error from None
                 raise StorageCorruptError(
-                    f"{self._what}: the {len(payload)} stored bytes are no {self._name}: {error}"
+                    f"{self._what}: the {len(payload)} stored bytes are not a valid {self._name}: {error}"
                 ) from error
         return value if self._codecs.fill_defaults is None else self._codecs.fill_defaults(value)
 
     def with_unknown_fields(self, payload: bytes, stored: bytes) -> bytes | None:
-        """`payload`, a new value, with the fields of the `stored` one that only newer versions of its class have.
-
-        None if it has none.
-        """
+        """`payload` plus the fields of `stored` that this version of the class lacks. None if there are none."""
         known = self._known_of(stored)
         merged = None if known is None else with_unknown_fields(payload, stored, known, self._codecs.annotation)
         return merged if merged is not None and self._loads_alike(merged, payload) else None
@@ -104,9 +99,8 @@ class StateCodec:
         """True if the merge is invisible to this version. What a validator dropped at load is not an unknown field."""
         with suppress(ValueError, StorageCorruptError):
             one, other = self.decode(merged), self.decode(payload)
-            return self.encode_unchecked(one) == self.encode_unchecked(other) or bool(
-                one == other
-            )  # sets are unordered
+            # Equal sets may have different bytes.
+            return self.encode_unchecked(one) == self.encode_unchecked(other) or bool(one == other)
         return False
 
     def has_unknown_fields(self, stored: bytes, value: Any) -> bool:
@@ -125,7 +119,7 @@ class StateCodec:
         return None
 
     def convert(self, value: Any) -> Any:
-        """`value` as a value of the annotation, also when it is given as plain dicts and lists. Raises ValueError."""
+        """Convert `value`, which may be plain dicts and lists, to the annotation. Raises ValueError."""
         if self._codec is None:
             return value
         return self._packed(value)[1]

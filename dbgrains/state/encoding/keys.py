@@ -1,4 +1,4 @@
-"""KeyCodec: the keys of a StateMap as bytes whose order is that of the keys."""
+"""KeyCodec: encodes the keys of a StateMap as bytes that sort in the same order."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from dbgrains.serialization.annotations import meaning
 KEY_BYTES_MAX: Final = 1024
 
 _BIAS: Final = 1 << 63
-"""Added to an int, so that negative ones come first."""
+"""Added to an int, so that negative numbers sort first."""
 
 _EPOCH: Final = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
 
@@ -30,7 +30,7 @@ def _bytes_to_int(data: bytes) -> int:
     return int.from_bytes(data, "big") - _BIAS
 
 
-def _moment_to_bytes(key: datetime.datetime) -> bytes:
+def _datetime_to_bytes(key: datetime.datetime) -> bytes:
     if key.tzinfo is None:
         raise ValueError("it has no time zone")
     return _int_to_bytes((key - _EPOCH) // _MICROSECOND)
@@ -45,12 +45,12 @@ _FORMS: Final[Mapping[type, tuple[Callable[[Any], bytes], Callable[[bytes], Any]
         lambda key: _int_to_bytes(key.toordinal()),
         lambda data: datetime.date.fromordinal(_bytes_to_int(data)),
     ),
-    datetime.datetime: (_moment_to_bytes, lambda data: _EPOCH + _bytes_to_int(data) * _MICROSECOND),
+    datetime.datetime: (_datetime_to_bytes, lambda data: _EPOCH + _bytes_to_int(data) * _MICROSECOND),
 }
 
 
 _EXTENDED: Final = (str, int, bytes)
-"""Classes of which subclasses may be keys, too: `class Sku(str)`, or an enum of text."""
+"""Classes whose subclasses are valid key types too, such as `class Sku(str)` or a string enum."""
 
 
 def _as(cls: Callable[[Any], Any], decode: Callable[[bytes], Any]) -> Callable[[bytes], Any]:
@@ -79,8 +79,8 @@ class KeyCodec:
         self._decode = decode if cls is base else _as(cls, decode)
 
     def encode(self, key: Any) -> bytes:
-        """The bytes of `key`. TypeError when it is no key of this map, ValueError when it cannot be stored."""
-        # A bool is an int for Python, and a datetime a date.
+        """Raises TypeError for a key of the wrong type, and ValueError for one that cannot be stored."""
+        # `bool` is a subclass of `int`, and `datetime` of `date`.
         is_other = isinstance(key, bool) or (self._cls is datetime.date and isinstance(key, datetime.datetime))
         if type(key) is not self._cls and (not isinstance(key, self._cls) or is_other):
             raise TypeError(f"{self._what}: got the key {key!r:.80}; expected {self._cls.__name__}")

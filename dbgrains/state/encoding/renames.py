@@ -15,7 +15,6 @@ from weakref import WeakKeyDictionary
 
 from dbgrains.errors import DbgrainsError
 from dbgrains.interfaces.state_store import OWNER, UNNAMED, KeyRange, StoredValues
-from dbgrains.logger import get_logger
 from dbgrains.model.identity import from_key_form
 from dbgrains.state.reader import StateReader
 
@@ -23,21 +22,14 @@ if TYPE_CHECKING:
     from dbgrains.state.declaration import Declaration
     from dbgrains.state.session import StateSession
 
-log = get_logger(__name__)
-
 
 @dataclass(slots=True)
 class _Findings:
-    """The checks and warnings of one member so far."""
+    """The results of one member's checks that read the store."""
 
-    seen: set[tuple[object, ...]] = field(default_factory=set)
+    checked: set[tuple[str, ...]] = field(default_factory=set)
     stored_kinds: dict[str, set[str]] | None = None
     """State names of one grain of each kind in a sample of the store. None until the sample is taken."""
-
-    def is_new(self, *key: object) -> bool:
-        is_new = key not in self.seen
-        self.seen.add(key)
-        return is_new
 
 
 _findings: WeakKeyDictionary[Any, _Findings] = WeakKeyDictionary()
@@ -49,35 +41,23 @@ def _findings_of(system: Any) -> _Findings:
     return _findings[system]
 
 
-def report_fields(system: Any, state: str, stored: Sequence[str], declared: Sequence[str]) -> None:
-    """Warn that a value of `state` has the unknown fields `stored` and lacks the fields `declared`."""
-    if _findings_of(system).is_new("fields", state):
-        log.warning(
-            "a field seems to have been renamed, so it loads with its default",
-            state=state,
-            stored=", ".join(stored),
-            declared=", ".join(declared),
-            help="declare the state with upgrade=, a function that converts the old value",
-        )
-
-
 async def check_attributes(
     session: StateSession,
-    places: Mapping[str, Declaration[Any]],
+    by_key: Mapping[str, Declaration[Any]],
     stored: StoredValues,
     maps: Sequence[Declaration[Any]],
 ) -> None:
     """Warn about stored state that no attribute loads, if an empty attribute could load it.
 
-    `places` has the `State` declarations by the name under which they load their value, `maps` the other declarations.
+    `by_key` has the `State` declarations by storage key, and `maps` the other declarations.
     """
-    empty_values = [one for place, one in places.items() if place not in stored.values]
+    empty_values = [one for key, one in by_key.items() if key not in stored.values]
     empty_maps = [one for one in maps if one.name not in stored.maps]
     if not empty_values and not empty_maps:
         return
-    for place, payload in stored.values.items():
-        if place not in places and not place.startswith("@"):
-            name = _name_at(place, stored)
+    for key, payload in stored.values.items():
+        if key not in by_key and not key.startswith("@"):
+            name = _name_at(key, stored)
             _check_form(session, name, empty_maps, "State")
             await _check_name(session, name, empty_values, payload)
     for name in set(stored.maps) - {one.name for one in maps}:
@@ -88,9 +68,10 @@ async def check_attributes(
 def _check_form(session: StateSession, name: str, empty: Sequence[Declaration[Any]], was: str) -> None:
     """Warn if an attribute has kept its name, but changed between a single value and a collection."""
     for one in empty:
-        if one.name == name and _findings_of(session.context.system).is_new("form", one.what):
-            log.warning(
+        if one.name == name:
+            session.context.system.summary.warning_once(
                 "a state attribute was stored in another form, so it starts empty",
+                {},
                 state=one.what,
                 stored=was,
                 help=f"keep the old {was} with name={name!r}, give the new one another name, and copy in on_started",
@@ -102,20 +83,21 @@ async def _check_name(
 ) -> None:
     """Warn if one of the `empty` attributes can decode what is stored as `name`. A collection has no `payload`."""
     context = session.context
-    findings = _findings_of(context.system)
-    if not empty or not findings.is_new("checked", context.kind, name, *(one.name for one in empty)):
+    checked, check = _findings_of(context.system).checked, (context.kind, name, *(one.name for one in empty))
+    if not empty or check in checked:
         return
+    checked.add(check)
     if payload is None:
         with suppress(DbgrainsError):  # a diagnostic must not fail the activation
             entries = await session.store.scan(context, name, KeyRange(), 1)
             payload = entries[0][1] if entries else None
     candidates = [] if payload is None else [one.what for one in empty if one.can_decode(payload, context)]
-    if candidates and findings.is_new("attribute", context.kind, name):
-        log.warning(
+    if candidates:
+        context.system.summary.warning_once(
             "a state attribute seems to have been renamed, so it starts empty",
+            {"declared": " or ".join(candidates)},
             kind=context.kind,
             stored=name,
-            declared=" or ".join(candidates),
             help=f"declare it with name={name!r}",
         )
 
@@ -136,9 +118,10 @@ async def check_kind(session: StateSession, cls: type, declarations: Sequence[De
         return
     for kind, names in findings.stored_kinds.items():
         is_match = bool(names) and names <= {one.name for one in declarations}
-        if is_match and not cluster.member_list.select(kind) and findings.is_new("kind", context.kind, kind):
-            log.warning(
+        if is_match and not cluster.member_list.select(kind):
+            context.system.summary.warning_once(
                 "a grain class seems to have been renamed, so its grains start empty",
+                {},
                 kind=context.kind,
                 stored=kind,
                 help=f"declare it as `class {cls.__name__}(Grain, kind={kind!r})`",
@@ -155,10 +138,10 @@ async def _sample_kinds(session: StateSession) -> dict[str, set[str]]:
     kinds: dict[str, set[str]] = {kind: set() for kind in examples}
     for kind in examples.keys() - system.cluster.kinds.keys():
         stored = await StateReader(examples[kind], system, store).stored()
-        kinds[kind] = {_name_at(place, stored) for place in stored.values if not place.startswith("@")} | {*stored.maps}
+        kinds[kind] = {_name_at(key, stored) for key in stored.values if not key.startswith("@")} | {*stored.maps}
     return kinds
 
 
-def _name_at(place: str, stored: StoredValues) -> str:
-    """The name of the state whose value is stored at `place`."""
-    return stored.values.get(OWNER, b"").decode() if place == UNNAMED else place
+def _name_at(key: str, stored: StoredValues) -> str:
+    """The name of the state whose value is stored under `key`."""
+    return stored.values.get(OWNER, b"").decode() if key == UNNAMED else key

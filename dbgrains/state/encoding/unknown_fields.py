@@ -1,12 +1,11 @@
-"""Fields of a stored value that this version of its class doesn't know: they are kept when the value is saved again.
+"""Preserves the stored fields that this version of a class lacks, when a value is saved again.
 
-During a deployment, or after a roll-back, an older member loads what a newer one has saved. The class there has no
-place for a new field. So `with_unknown_fields` copies the field from the stored bytes into those that are written.
+During a rolling upgrade or after a rollback, an older member loads what a newer one saved, and its class drops the new
+fields. `with_unknown_fields` copies them from the stored bytes into the new bytes.
 
-What this version doesn't know is found without looking at classes: it is what the stored value loses when it is decoded
-and encoded again. An object keeps its unknown fields while it stays in its place, as a field of another object or under
-its key in a dict. Items of lists have no such place. One that is still the same keeps them, wherever it is now, and one
-that was changed may be another one, which must not get them.
+The unknown fields are whatever the stored value loses in a decode and encode. An object keeps them as long as it has
+the same path: the same field of its parent, or the same dict key. List items have no stable path. An unchanged item
+keeps its unknown fields at any index. A changed item loses them, because it may be a different item.
 """
 
 from __future__ import annotations
@@ -34,12 +33,12 @@ class _Layout(NamedTuple):
 
 
 def has_unknown_fields(stored: bytes, known: bytes) -> bool:
-    """True if `stored` has fields that are lost when it is decoded and encoded again, which gives `known`."""
+    """True if `stored` has fields that are missing from `known`, its decoded and re-encoded form."""
     if known == stored:
         return False
     try:
         return _has_more(msgspec.msgpack.decode(stored), msgspec.msgpack.decode(known))
-    except (msgspec.MsgspecError, TypeError, RecursionError):  # keys that only the class can read
+    except (msgspec.MsgspecError, TypeError, RecursionError):  # keys that only the declared type can decode
         return False
 
 
@@ -90,7 +89,7 @@ def _merged(written: Any, stored: Any, known: Any, layout: _Layout) -> Any:
 
 
 def _is_part(known: Any, stored: Any) -> bool:
-    """True if `known` is `stored` without some fields. The items of a set may have changed places."""
+    """True if `known` equals `stored`, except for missing fields. The items of a set may have been reordered."""
     if isinstance(stored, dict) and isinstance(known, dict):
         return all(key == NOT_SET or (key in stored and _is_part(value, stored[key])) for key, value in known.items())
     if isinstance(stored, list) and isinstance(known, list):
@@ -101,7 +100,7 @@ def _is_part(known: Any, stored: Any) -> bool:
 def _layout_of(annotation: Any) -> _Layout:
     try:
         return _find_layout(annotation)
-    except TypeError:  # Annotated[...] with something that has no hash
+    except TypeError:  # Annotated[...] with unhashable metadata
         return _find_layout.__wrapped__(annotation)
 
 

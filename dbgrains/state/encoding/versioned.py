@@ -1,9 +1,7 @@
-"""VersionedCodec: a value of a declared state as bytes, with the version of its type, and back.
+"""VersionedCodec: adds the type's version to the bytes of `StateCodec`, and upgrades old values.
 
-`StateCodec` (`dbgrains/state/encoding/codec`) encodes the value itself. This adds the version, and upgrades old values.
-
-Version 1 has the bytes that `RedisGrainState` writes. Later versions begin with a mark that no msgpack has, so members
-that know only version 1 refuse them instead of reading half of them.
+Version 1 has no header, so it is the format that `RedisGrainState` writes. Later versions start with a marker that is
+invalid in msgpack. Members that support only version 1 therefore reject them instead of misreading them.
 """
 
 from __future__ import annotations
@@ -19,26 +17,26 @@ from dbgrains.introspection import resolve, signature
 from dbgrains.logger import get_logger
 from dbgrains.state.encoding.codec import StateCodec
 from dbgrains.state.encoding.renamed_fields import renamed_fields
-from dbgrains.state.encoding.renames import report_fields
 from dbgrains.util.failure_text import summary_of
+from dbgrains.util.log_summary import LogSummary
 
 BYTES_WARNED: Final = 1_000_000
-"""A value of more bytes is warned of, once for each state of a class: Redis stands still for about 1 ms meanwhile, and
-the grain's own event loop for longer."""
+"""A larger value is logged, once per declared state. Writing it blocks Redis for about 1 ms, and the event loop longer.
+"""
 
 BYTES_MAX: Final = 32_000_000
-"""Largest value that is saved. One that was stored with more, by `RedisGrainState`, may keep its size."""
+"""The size limit of a value. A larger value that `RedisGrainState` has stored may keep its size."""
 
 CHECKED_MAX: Final = 20
 """Values per state and activation that are checked for renamed fields. A check decodes the bytes a second time."""
 
 _MARK: Final = b"\xc1dbgrains"
-"""0xc1 begins no msgpack."""
+"""The byte 0xc1 is never used in msgpack."""
 
 _HEAD: Final = len(_MARK) + 2
 
 Upgrade = Callable[[Any], Any]
-"""Takes a value as an older version has stored it, and returns it in the form of the next version."""
+"""Converts a value from one version of its type to the next."""
 
 
 class StateOptions(TypedDict, total=False):
@@ -55,11 +53,11 @@ class ValueOptions(StateOptions, total=False):
     index: bool
 
 
-log = get_logger(__name__)
+_warnings: Final = LogSummary(get_logger(__name__))
 
 
 class TypeHistory:
-    """The present version of a stored type, and the functions that lead to it from older ones."""
+    """The current version of a stored type, and the upgrade functions from older versions."""
 
     def __init__(self, version: int | None, upgrade: Upgrade | Mapping[int, Upgrade] | None) -> None:
         steps: dict[Any, Any] = (
@@ -70,8 +68,8 @@ class TypeHistory:
         for number, step in steps.items():
             if not isinstance(number, int) or not 1 <= number < self.version:
                 raise ConfigError(
-                    f"upgrade: got a function for version {number!r}; expected a version from 1 to {self.version - 1}, "
-                    f"because {self.version} is the present one"
+                    f"upgrade: got a function for version {number!r}; expected a version from 1 to "
+                    f"{self.version - 1}, because {self.version} is the current one"
                 )
             if not callable(step) or inspect.iscoroutinefunction(step):
                 raise ConfigError(
@@ -81,7 +79,7 @@ class TypeHistory:
         self.steps: Mapping[int, Upgrade] = steps
 
     def unknown_types(self) -> list[str]:
-        """Names that the upgrade functions take as types, and that can't be found."""
+        """The names in the upgrade functions' parameter annotations that cannot be resolved."""
         unknown = []
         for step in self.steps.values():
             try:
@@ -92,7 +90,7 @@ class TypeHistory:
 
 
 def taken_by(step: Upgrade) -> Any:
-    """The type that an upgrade function takes; None if it doesn't say. NameError if the type can't be found."""
+    """The parameter type of an upgrade function; None without an annotation. NameError if it cannot be resolved."""
     try:
         parameter = next(iter(signature(step).parameters.values()))
         if parameter.annotation is inspect.Parameter.empty:
@@ -103,15 +101,12 @@ def taken_by(step: Upgrade) -> Any:
 
 
 class VersionedCodec:
-    """Encodes and decodes the values of one state: `state` of its class, in the grain `grain` unless that is empty.
+    """Encodes and decodes the values of one state. `state` and `grain` name it in errors.
 
-    References to grains in the values call in the name of `caller`, the activation.
+    Grain references in the values call on behalf of the activation `caller`.
     """
 
     __slots__ = ("_annotation", "_caller", "_checks_left", "_codec", "_history", "_state", "_what")
-
-    _warned: Final[set[str]] = set()
-    """States whose size was warned of."""
 
     def __init__(
         self, state: str, annotation: Any, history: TypeHistory, caller: Any = None, *, grain: str = ""
@@ -130,7 +125,7 @@ class VersionedCodec:
         return self._state
 
     def encode(self, value: Any, *, bytes_max: int = BYTES_MAX) -> bytes:
-        """The bytes of `value`. TypeError when it would come back changed, ValueError when it is too large."""
+        """Raises TypeError if `value` would not round-trip, and ValueError if it is too large."""
         return self.encode_and_copy(value, bytes_max=bytes_max)[0]
 
     def encode_and_copy(self, value: Any, *, bytes_max: int = BYTES_MAX) -> tuple[bytes, Any]:
@@ -146,17 +141,14 @@ class VersionedCodec:
 
     def _with_version(self, payload: bytes) -> bytes:
         version = self._history.version
-        is_plain = version == 1 and not payload.startswith(_MARK)  # bytes of the grain may begin with anything
+        is_plain = version == 1 and not payload.startswith(_MARK)  # a `bytes` value may start with the marker
         return payload if is_plain else _MARK + version.to_bytes(2, "big") + payload
 
     def with_unknown_fields(self, payload: bytes, stored: bytes) -> bytes | None:
-        """`payload`, a new value, with the fields of the `stored` one that only newer versions of its class have.
-
-        None if it has none.
-        """
+        """`payload` plus the fields of `stored` that this version of the class lacks. None if there are none."""
         head = _HEAD if payload.startswith(_MARK) else 0
         if self._annotation is bytes or payload[:head] != stored[:head] or (not head and stored.startswith(_MARK)):
-            return None  # an older version, which was upgraded, has nothing to keep
+            return None  # an upgraded value has no unknown fields
         merged = self._codec.with_unknown_fields(payload[head:], stored[head:])
         return None if merged is None else payload[:head] + merged
 
@@ -171,9 +163,9 @@ class VersionedCodec:
         return self._codec.has_unknown_fields(stored, value)
 
     def decode(self, payload: bytes) -> Any:
-        """The value, upgraded if an older version has written it.
+        """Decode a value, and upgrade it if it has an older version.
 
-        StorageUnavailableError when a newer one has: other members can read it.
+        Raises StorageUnavailableError for a newer version, because other members can read it.
         """
         known, version = self._history.version, 1
         if payload.startswith(_MARK):
@@ -207,7 +199,12 @@ class VersionedCodec:
         if self._checks_left:
             self._checks_left -= 1
             if renamed := renamed_fields(payload, value):
-                report_fields(self._caller.system, self._state, *renamed)
+                self._caller.system.summary.warning_once(
+                    "a field seems to have been renamed, so it loads with its default",
+                    {"stored": ", ".join(renamed.stored), "declared": ", ".join(renamed.declared)},
+                    state=self._state,
+                    help="declare the state with upgrade=, a function that converts the old value",
+                )
         return value
 
     def check_known(self, version: int) -> None:
@@ -222,12 +219,12 @@ class VersionedCodec:
             raise error
 
     def _upgraded(self, step: Upgrade, value: Any) -> Any:
-        """The value in the form of the next version. `step` gets the same as for a value that was stored so."""
+        """Apply one upgrade function. It receives the same input as for a value that was stored in its version."""
         taken = self._taken_by(step)
         try:
             return step(StateCodec(self._what, taken).convert(value))
         except Exception:
-            # Until now it got what the function before it returns, and may have been written for that.
+            # Earlier releases passed the previous function's result unconverted, and the function may rely on that.
             with suppress(Exception):
                 return step(value)
             raise
@@ -237,14 +234,13 @@ class VersionedCodec:
         unknown = bytes if self._annotation is bytes else Any
         try:
             taken = taken_by(step)
-        except NameError:  # was told when the member started
+        except NameError:  # logged when the member started
             return unknown
         return unknown if taken is None else taken
 
     def _check_size(self, size: int, bytes_max: int) -> None:
-        advice = "Keep its parts in a StateMap, where each entry is saved by itself"
+        advice = "Split it into a StateMap, whose entries are saved individually"
         if size > bytes_max:
             raise ValueError(f"{self._what}: {size:,} bytes, expected at most {bytes_max:,}. {advice}")
-        if self._state not in self._warned:
-            self._warned.add(self._state)
-            log.warning("a state is large, and written whole each time", state=self._state, bytes=size, advice=advice)
+        event = "a state is large, and written whole each time"
+        _warnings.warning_once(event, {"bytes": size, "advice": advice}, state=self._state)

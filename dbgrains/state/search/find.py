@@ -1,7 +1,6 @@
-"""find: searches for grains by their declared states, for any process of the cluster.
+"""Routes the searches of `cluster.find`, from any process to a member that hosts the kind.
 
-A member that hosts the kind reads the index: it knows where the states are kept, and which indexes its class has. Other
-processes ask one. `state/search/finder` does the work.
+Only such a member has the state store and the index definitions. `finder` runs the search there.
 """
 
 from __future__ import annotations
@@ -24,23 +23,23 @@ if TYPE_CHECKING:
 
 
 class FindTyped(msgspec.Struct, frozen=True):
-    """A search with conditions that a person has typed, such as `status=open`. The answer is a FoundGrains."""
+    """A search with conditions in string form, such as `status=open`. The response is a FoundGrains."""
 
     kind: str
     conditions: list[str]
     count: int
     after: bytes = b""
-    """The last entry that is known already."""
+    """Pagination cursor: the last entry of the previous page."""
     descending: bool = False
     counts: bool = False
 
 
 class AddToIndexes(msgspec.Struct, frozen=True):
-    """Tell a member to add all stored grains of a kind to their indexes. It answers at once with an IndexProgress."""
+    """Start to index all stored grains of a kind. The immediate response is an IndexProgress."""
 
     kind: str
     begins: bool = True
-    """False to ask only how far it is."""
+    """False to only request the progress."""
 
 
 def install_search(cluster: CoreCluster, service: HostService) -> None:
@@ -63,41 +62,41 @@ async def find_entries(
     return await ask_host(cluster, search, FoundGrains, timeout_s or cluster.config.request_timeout_s, feature=feature)
 
 
-async def find_for_people(cluster: CoreCluster, asked: FindTyped, timeout_s: float) -> tuple[list[str], bytes]:
-    """The identities that a person looks for, `count` at most, and the entry to go on after if there are more."""
-    asked = msgspec.structs.replace(asked, count=asked.count + 1)
-    entries = (await find_entries(cluster, asked, timeout_s)).entries
-    shown = entries[: asked.count - 1]
+async def find_identities(cluster: CoreCluster, request: FindTyped, timeout_s: float) -> tuple[list[str], bytes]:
+    """Return up to `count` matching identities, and the cursor of the next page if there is one."""
+    request = msgspec.structs.replace(request, count=request.count + 1)
+    entries = (await find_entries(cluster, request, timeout_s)).entries
+    shown = entries[: request.count - 1]
     return [unquote(identity_in(entry)) for entry in shown], shown[-1] if len(entries) > len(shown) else b""
 
 
 async def find_here(cluster: CoreCluster, search: FindGrains) -> FoundGrains:
-    """The answer to a search for grains that this member hosts."""
+    """Run a search for a kind that this member hosts."""
     cls, states = _class_of(cluster, search.kind)
     return await states.find(cls, cluster, search)
 
 
-async def find_typed(cluster: CoreCluster, asked: FindTyped) -> FoundGrains:
-    cls, states = _class_of(cluster, asked.kind)
+async def find_typed(cluster: CoreCluster, request: FindTyped) -> FoundGrains:
+    cls, states = _class_of(cluster, request.kind)
     try:
-        search = states.typed_search(cls, asked.kind, asked.conditions)
+        search = states.typed_search(cls, request.kind, request.conditions)
     except (TypeError, ValueError) as error:
         raise ClusterStateError(str(error)) from error
-    search = msgspec.structs.replace(search, count=asked.count, descending=asked.descending, counts=asked.counts)
-    return await find_here(cluster, search.after(asked.after) if asked.after else search)
+    search = msgspec.structs.replace(search, count=request.count, descending=request.descending, counts=request.counts)
+    return await find_here(cluster, search.after(request.after) if request.after else search)
 
 
-async def add_to_indexes(cluster: CoreCluster, asked: AddToIndexes) -> IndexProgress:
-    cls, states = _class_of(cluster, asked.kind)
-    return states.add_to_indexes(cls, cluster, asked.kind, begins=asked.begins)
+async def add_to_indexes(cluster: CoreCluster, request: AddToIndexes) -> IndexProgress:
+    cls, states = _class_of(cluster, request.kind)
+    return states.add_to_indexes(cls, cluster, request.kind, begins=request.begins)
 
 
 def _class_of(cluster: CoreCluster, name: str) -> tuple[type[GrainBase], StateLoader]:
-    """The class of a kind that this member hosts, and what knows its states."""
+    """The class of a hosted kind, and its state loader."""
     kind = cluster.kinds.get(name)
     if kind is None:
         raise NotHereError(f"member {cluster.member_id} does not host kind {name!r:.80}")
     cls: type[GrainBase] | None = getattr(kind, "class_with_states", None)
     if cls is None or cls.__dbgrains_states__ is None:
-        raise ClusterStateError(f"kind {name!r} declares no states, so nothing is stored of its grains")
+        raise ClusterStateError(f"kind {name!r} declares no state, so its grains are not stored")
     return cls, cls.__dbgrains_states__

@@ -50,7 +50,7 @@ log = get_logger(__name__)
 
 
 def search_for(cls: type, indexes: ClassIndexes, kind: str, conditions: Sequence[Condition]) -> FindGrains:
-    """The search for the grains of a class that fulfil all conditions. TypeError when no index can answer it."""
+    """Build the search for grains that match all conditions. Raises TypeError if no index supports it."""
     what = f"find({cls.__qualname__}, ...)"
     for condition in conditions:
         if not isinstance(condition, Condition):
@@ -77,7 +77,7 @@ class Finder:
     """Searches for the grains of one cluster."""
 
     def __init__(self, cluster: CoreCluster, store: Any) -> None:
-        self._cluster: CoreCluster = weakref.proxy(cluster)  # which keeps this object
+        self._cluster: CoreCluster = weakref.proxy(cluster)  # the cluster owns this object
         self._store = store
         self._builds: dict[tuple[str, tuple[str, ...]], IndexBuild] = {}
         """The latest build by kind and index names. Concurrent searches share it."""

@@ -1,13 +1,13 @@
-"""Indexes of declared states: by which values the grains of a class can be found.
+"""Secondary indexes on declared state.
 
     class Order(Grain, listed=True):
         status = State(str, default="new", index=True)
 
     cluster.find(Order, Order.status == "open")
 
-`IndexCodec` makes bytes of a value, whose order is that of the values. `Condition` is what a comparison with a declared
-state gives: a range of these bytes. `ClassIndexes` are all indexes of a class. `dbgrains/interfaces/state_index` says
-how a store keeps them, and `finder` searches.
+`IndexCodec` encodes values as bytes that sort in the same order. A comparison with a declared state returns a
+`Condition`, which is a range of such bytes. `ClassIndexes` has all indexes of a class.
+`dbgrains/interfaces/state_index` defines how they are stored, and `finder` runs searches.
 """
 
 from __future__ import annotations
@@ -50,11 +50,11 @@ _MICROSECOND: Final = datetime.timedelta(microseconds=1)
 _TYPED: Final = re.compile(r"(\w+)(<=|>=|==|=|<|>)(.*)", re.DOTALL)
 
 _AFTER_VALUE: Final = END_OF_VALUE + b"\xff"
-"""Behind all entries of one value, and before those of the next one."""
+"""Sorts after all entries of one value, and before those of the next value."""
 
 
 def _int(value: int) -> bytes:
-    """The number of bytes, then the bytes. For a negative number all bits are the other way round."""
+    """The length, then the bytes. All bits of a negative number are inverted."""
     if value < 0:
         return _int(-value).translate(_INVERTED)
     size = (value.bit_length() + 7) // 8
@@ -67,16 +67,16 @@ def _float(value: float) -> bytes:
 
 
 def _decimal(value: Decimal) -> bytes:
-    """The power of ten, then the digits."""
+    """The exponent, then the digits."""
     if value < 0:
-        return _decimal(value.copy_negate()).translate(_INVERTED) + b"\xff"  # of two beginnings the longer is less
+        return _decimal(value.copy_negate()).translate(_INVERTED) + b"\xff"  # a prefix must sort after its extensions
     if value.is_infinite():
         return b"\xff"
     digits = "".join(map(str, value.as_tuple().digits)).strip("0")
     return b"\x81" + _int(value.adjusted()) + digits.encode() if digits else b"\x80"
 
 
-def _moment(value: datetime.datetime) -> bytes:
+def _datetime(value: datetime.datetime) -> bytes:
     if value.tzinfo is None:
         raise ValueError("it has no time zone")
     return _int((value - _EPOCH) // _MICROSECOND)
@@ -88,20 +88,20 @@ _FORMS: Final[Mapping[type, Callable[[Any], bytes]]] = {
     int: _int,
     float: _float,
     bytes: bytes,
-    datetime.datetime: _moment,
+    datetime.datetime: _datetime,
     datetime.date: lambda value: _int(value.toordinal()),
     datetime.timedelta: lambda value: _int(value // _MICROSECOND),
     uuid.UUID: lambda value: value.bytes,
     Decimal: _decimal,
 }
-"""A class stands before those of which it is a subclass: a bool is an int for Python, and a datetime a date."""
+"""A subclass must precede its base class: `bool` before `int`, and `datetime` before `date`."""
 
 _EXAMPLES: Final[Mapping[type, str]] = {
     datetime.datetime: "2026-12-24T18:00:00Z",
     datetime.date: "2026-12-24",
     datetime.timedelta: "PT90S",
 }
-"""Texts for times, which people write in many ways."""
+"""Example strings for error messages."""
 
 
 class IndexCodec:
@@ -120,7 +120,7 @@ class IndexCodec:
             names = ", ".join(known.__name__ for known in _FORMS)
             raise ConfigError(
                 f"{what}: index=True: values of type {described(annotation)} have no order in an index; expected one "
-                f"of {names}, or an enum of them. Keep what you look for in a State of its own"
+                f"of {names}, or an enum of them. Store the value to search by in a separate State"
             )
         self._cls = found
         self._encode = _FORMS[found]
@@ -134,11 +134,11 @@ class IndexCodec:
         return self._cls is str
 
     def encode(self, value: Any) -> bytes | None:
-        """The bytes of a value, in which no 0 stands alone. None for None and nan, which have no place in an order.
+        """Encode a value, with zero bytes escaped. Returns None for None and NaN, which are not indexed.
 
-        TypeError for a value of another type, ValueError for one that is too long.
+        Raises TypeError for a value of the wrong type, and ValueError for one that is too long.
         """
-        if value is None or value != value:  # as nan does
+        if value is None or value != value:  # NaN
             return None
         data = self.encode_part(value)
         if len(data) > VALUE_BYTES_MAX:
@@ -149,7 +149,7 @@ class IndexCodec:
         return data
 
     def typed(self, text: str) -> Any:
-        """The value that a person means by a text. TypeError if it is none."""
+        """Parse a value that a user has typed. Raises TypeError if it is invalid."""
         try:
             return msgspec.convert(text, self._enum or self._cls, strict=False)
         except ValueError as error:
@@ -167,11 +167,11 @@ class IndexCodec:
         try:
             return self._encode(value).replace(END_OF_VALUE, _AFTER_VALUE)
         except (ValueError, OverflowError) as error:
-            raise ValueError(f"{self._what}: {value!r:.80} has no place in its index: {error}") from None
+            raise ValueError(f"{self._what}: {value!r:.80} cannot be indexed: {error}") from None
 
 
 def _form_of(cls: type) -> type | None:
-    """The class of `_FORMS` as which values of `cls` are ordered."""
+    """The class in `_FORMS` that determines how values of `cls` sort."""
     return cls if cls in _FORMS else next((known for known in _FORMS if issubclass(cls, known)), None)
 
 
@@ -193,7 +193,7 @@ def _only(classes: set[Any]) -> Any:
 
 
 class Condition:
-    """A range of the values of one state. A comparison such as `Order.due < today` makes it, for `cluster.find`."""
+    """A range of the values of one state, for `cluster.find`. A comparison such as `Order.due < today` creates it."""
 
     def __init__(self, state: State[Any], entries: KeyRange, text: str) -> None:
         self.state = state
@@ -206,8 +206,8 @@ class Condition:
         text = f"{self.text}, {other.text}"
         if other.state is not self.state:
             raise TypeError(
-                f"{text}: these are conditions for two states, and an index has one. Look for the rarer one, and at "
-                "the other in the loop, or keep both values together in one more State"
+                f"{text}: these are conditions for two states, and an index covers one. Search by the more selective "
+                "one and filter the results, or combine both values in one more State"
             )
         ends = [end for end in (self.entries.until, other.entries.until) if end is not None]
         return Condition(
@@ -228,19 +228,19 @@ class Condition:
 
 
 def compared(state: State[Any], operator: str, value: Any) -> Condition:
-    """The condition `state operator value`. TypeError when no index can answer it."""
+    """The condition `state operator value`. Raises TypeError if no index supports it."""
     text = f"{state.what} {operator} {value!r:.80}"
     if state.index is None:
         raise TypeError(f"{text}: this state has no index. Declare it with State(..., index=True)")
     codec = state.index.codec
     if operator == "startswith":
         if not codec.is_text or not isinstance(value, str):
-            raise TypeError(f"{text}: only texts begin with a text")
+            raise TypeError(f"{text}: startswith needs a string state and a string prefix")
         first = codec.encode_part(value)
         return Condition(state, KeyRange(first, _after_all(first)), text)
     data = codec.encode(value)
     if data is None:
-        raise TypeError(f"{text}: {value!r} is in no index; look for all grains, and at their values in the loop")
+        raise TypeError(f"{text}: {value!r} is not indexed; find all grains, and filter the results")
     of_value, after = data + END_OF_VALUE, data + _AFTER_VALUE
     ranges = {
         "==": KeyRange(of_value, after),
@@ -253,13 +253,13 @@ def compared(state: State[Any], operator: str, value: Any) -> Condition:
 
 
 def _after_all(beginning: bytes) -> bytes | None:
-    """The smallest bytes that are larger than all that begin so."""
+    """The smallest bytes that sort after everything with this prefix."""
     shorter = beginning.rstrip(b"\xff")
     return shorter[:-1] + bytes((shorter[-1] + 1,)) if shorter else None
 
 
 class ClassIndexes:
-    """The indexes that the grains of one class keep."""
+    """The indexes of one grain class."""
 
     def __init__(self, states: Iterable[State[Any]], *, is_listed: bool, is_only: bool) -> None:
         """`states` are those with an index. `is_only`: the class has exactly one State."""
@@ -292,18 +292,18 @@ class ClassIndexes:
         return marks | {name + UPGRADES_MARK: self.versions[name] for name in names if name != LISTED}
 
     def of(self, value_of: Callable[[State[Any]], Any]) -> IndexWrite:
-        """All that a grain has in the indexes, by the values of its states."""
+        """All index entries of a grain, computed from its state values."""
         values: dict[str, bytes | None] = {LISTED: b""} if LISTED in self.versions else {}
         for name, state in self.states.items():
             value = value_of(state)
             try:
                 values[name] = state.index and state.index.codec.encode(value)
-            except ValueError:  # such as a long text that was saved before there was an index
+            except ValueError:  # such as a long string from before the index existed
                 values[name] = None
         return IndexWrite(self.all_versions, values)
 
     def conditions(self, cls: type, texts: Iterable[str]) -> list[Condition]:
-        """The conditions that a person has typed, such as `status=open`. TypeError when no index can answer one."""
+        """Parse conditions such as `status=open`. Raises TypeError if no index supports one of them."""
         return [self._condition(cls, text) for text in texts]
 
     def _condition(self, cls: type, text: str) -> Condition:
@@ -312,7 +312,7 @@ class ClassIndexes:
         if parts is None or parts[1] not in known:
             names = ", ".join(known) or "none"
             wrong = (
-                "is no condition: expected STATE=VALUE, or with <, <=, >, >=, or =VALUE* for texts that begin so"
+                "is not a condition: expected STATE=VALUE, or with <, <=, >, >=, or =PREFIX* for strings"
                 if parts is None
                 else f"can't be searched for: {parts[1]!r:.80} has no index"
             )

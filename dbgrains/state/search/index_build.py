@@ -71,7 +71,7 @@ class IndexBuild:
         self.progress = IndexProgress()
         self.started_at = asyncio.get_running_loop().time()
         self.error: DbgrainsError | None = None
-        """The error that ended the build."""
+        """The error that ended the build, if any."""
         self._finished = asyncio.Event()
 
     async def wait(self, until: float) -> None:

@@ -90,7 +90,7 @@ class Journal:
 
     async def read(self, job: CallId, key: str) -> bytes | None:
         """Return a record. A write to it with an unknown outcome is settled first."""
-        await self.session.settle_note(_name_of(job, key))
+        await self.session.writer.settle_value(_name_of(job, key))
         return self.get(job, key)
 
     def get(self, job: CallId, key: str) -> bytes | None:
@@ -108,13 +108,13 @@ class Journal:
         try:
             yield
         finally:
-            self.session.lock.release_transaction()
+            self.session.end_transaction()
 
     async def is_done(self, job: CallId) -> bool:
         """True if the job has committed. StateConflictError if the database has lost that commit."""
         if await self.read(job, DONE) is None:
             return False
-        await self.session.check_stored(_name_of(job, DONE))
+        await self.session.writer.check_stored(_name_of(job, DONE))
         return True
 
     async def record_done(self, job: CallId) -> None:
@@ -160,8 +160,8 @@ class Journal:
 
     async def done_jobs(self) -> list[CallId]:
         """The jobs that are recorded as done. Some may still be stored."""
-        for name in [name for name in self.session.unanswered_values if name.startswith(PREFIX)]:
-            await self.session.settle_note(name, has_begun=True)
+        for name in [name for name in self.session.writer.values_in_doubt if name.startswith(PREFIX)]:
+            await self.session.writer.settle_value(name, may_have_read=True)
         return [job for job, records in self._records.items() if DONE in records]
 
     def started_jobs(self) -> set[CallId]:

@@ -223,7 +223,7 @@ class Replay:
                 outcome = _TIMED_OUT
             record = outcome or replace(wait, job_version=stored.version).as_record()
             changes.add(journal.changes(job, {**self._caught_failures(), key: record}))
-            await self._session.write(changes, is_locked=True)
+            await self._session.writer.write(changes, is_locked=True)
         if outcome is not None:
             return outcome
         with suppress(DbgrainsError):  # a job that was not parked is replayed, and tries again

@@ -61,11 +61,11 @@ class SignalInbox:
             raise SerializationError(f"Cannot store signal {name!r:.80} of {session.what}: {error}") from error
         if (transaction := session.transaction) is not None:
             transaction.add(self._adding(name, payload, transaction.changes.values))
-        elif session.step is not None:
+        elif session.block is not None:
             raise ConfigError(f"Cannot send signal {name!r:.80} of {session.what} in `atomic`. Use `transaction`")
         else:
             async with session.journal.locked():
-                await session.write(self._adding(name, payload, {}), is_locked=True)
+                await session.writer.write(self._adding(name, payload, {}), is_locked=True)
 
     def take(self, wait: OpenWait, *, is_new: bool) -> tuple[bytes, Changes] | None:
         """The oldest signal for `wait`, and the changes that consume it.

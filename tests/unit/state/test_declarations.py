@@ -118,7 +118,7 @@ async def test_a_state_cannot_be_replaced_by_its_value():
 
 
 def test_a_grain_that_a_program_makes_itself_has_no_state_and_says_how_grains_are_called():
-    with pytest.raises(AttributeError, match=r"call grains by cluster\.grain"):
+    with pytest.raises(AttributeError, match=r"Call grains through cluster\.grain"):
         _ = Counter().count
 
 
@@ -146,7 +146,7 @@ def test_arguments_that_contradict_each_other_are_refused():
     for make, why in [
         (lambda: State(int, default=1, default_factory=int), "both"),
         (lambda: State(int, default_factory=5), "default_factory is 5"),
-        (lambda: State(int, version=1, upgrade={1: int}), "the present one"),
+        (lambda: State(int, version=1, upgrade={1: int}), "the current one"),
         (lambda: State(int, upgrade={"1": int}), "version '1'"),
         (lambda: StateList(str, maxlen=0), "maxlen: got 0"),
         (lambda: StateMap(str), "got one type"),
@@ -200,7 +200,7 @@ async def test_a_value_that_no_state_opens_is_not_passed_over():
         await cluster.grain(OldCounter, "x").increment()
 
     async with alone(CounterWithMore, provider=InMemoryProvider(agent)) as cluster:
-        with pytest.raises(Exception, match=r"Say which one does: `other = State\(..., name=''\)`"):
+        with pytest.raises(Exception, match=r"Specify which one does: `other = State\(..., name=''\)`"):
             await cluster.grain(CounterWithMore, "x").increment()
 
 
@@ -222,7 +222,7 @@ async def test_members_in_several_processes_need_a_database(lookup: Callable[[],
         remote=RemoteConfig.bind_to_localhost(),
     )
 
-    with pytest.raises(ConfigError, match="has no database for the states of grains"):
+    with pytest.raises(ConfigError, match="has no database for grain state"):
         await cluster.start_member()
 
 

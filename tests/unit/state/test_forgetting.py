@@ -113,7 +113,7 @@ async def test_a_step_that_forgets_is_refused_if_an_unanswered_one_has_stored_th
         await ada.deposit(5)
         lose_next_write(site, applied=applied)
 
-        with pytest.raises(GrainError, match="stored the same before") if applied else nullcontext():
+        with pytest.raises(GrainError, match="added the same items or outbox calls") if applied else nullcontext():
             await ada.tell_and_close()
 
         assert await ada.deposit(1) == (6 if applied else 1)
@@ -158,7 +158,7 @@ async def test_a_grain_without_states_forgets_its_reminders():
 async def test_a_store_that_cannot_forget_is_refused(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(MemoryStateStore, "forgets_grains", False)
     async with Cluster("bank", kinds=[Account]) as cluster:
-        with pytest.raises(GrainError, match=f"{ConfigError.__name__}.*can't forget a grain"):
+        with pytest.raises(GrainError, match=f"{ConfigError.__name__}.*cannot delete a grain"):
             await cluster.grain(Account, "ada").close()
 
 
@@ -444,7 +444,7 @@ async def test_a_call_that_is_done_is_removed_from_its_outbox_before_its_note_is
             await until(lambda: "4711" in Order.closed)
 
         assert await cluster.reminders.store.count("order/shop") == 0
-        assert not any("made twice" in line["event"] for line in logs)
+        assert not any("lost or duplicated" in line["event"] for line in logs)
         monkeypatch.undo()
 
 
@@ -453,7 +453,7 @@ async def test_a_stored_call_of_another_grain_that_stores_calls_and_forgets_is_a
         with capture_logs() as logs:
             await cluster.grain(Order, "shop").ask("4711", "close")
 
-            await until(lambda: any("made twice" in line["event"] for line in logs))
+            await until(lambda: any("lost or duplicated" in line["event"] for line in logs))
             assert any("@transaction" in line.get("help", "") for line in logs)
 
 

@@ -113,11 +113,11 @@ class Cart(Grain):
     ("write", "says"),
     [
         (lambda: Order.total == 5, "Order.total == 5: this state has no index. Declare it with"),
-        (lambda: Order.status != "new", "Look at the values in the loop"),
+        (lambda: Order.status != "new", "Filter the results in the loop"),
         (lambda: Order.status == 5, "Order.status: got 5; expected str"),
-        (lambda: Order.weight == None, "None is in no index"),  # noqa: E711
+        (lambda: Order.weight == None, "None is not indexed"),  # noqa: E711
         (lambda: Order.weight != None, "a bound that all values meet"),  # noqa: E711
-        (lambda: Order.level.startswith("a"), "only texts begin with a text"),
+        (lambda: Order.level.startswith("a"), "needs a string state"),
         (lambda: "a" < Order.status < "b", "Two bounds are written as two arguments"),
         (lambda: (Order.status == "new") | (Order.status == "open"), "search once for each condition"),
         (lambda: (Order.status == "new") & (Order.level == Level.LOW), "conditions for two states"),

@@ -168,7 +168,7 @@ async def test_a_version_that_is_not_the_stored_one_is_a_conflict(database: Memo
     one, two = RedisGrainState(context, int), RedisGrainState(context, int)
     await one.save(1)
 
-    with pytest.raises(StateConflictError, match=r"version 1 is stored.*knows 0"):
+    with pytest.raises(StateConflictError, match=r"version 1 is stored.*expects 0"):
         await two.save(2)
 
     await two.load()
@@ -182,7 +182,7 @@ async def test_nothing_is_written_while_the_gate_is_shut(database: MemoryDatabas
     context.gate = Gate(lambda: now, valid_until=99.0)
     state = RedisGrainState(context, int)
 
-    with pytest.raises(StateFencedError, match="not running"):
+    with pytest.raises(StateFencedError, match="no valid lease"):
         await state.save(1)
     context.gate.extend(101.0)
     await state.save(1)
@@ -351,7 +351,7 @@ async def test_foreign_bytes_are_reported_with_the_type_that_was_expected(databa
     context = await activation(database)
     await RedisGrainState(context, bytes).save(b"\xc1 not msgpack")
 
-    with pytest.raises(StorageCorruptError, match="are no int"):
+    with pytest.raises(StorageCorruptError, match="are not a valid int"):
         await RedisGrainState(context, int).load()
 
 
@@ -377,7 +377,7 @@ async def test_a_lookup_without_records_is_refused_with_what_to_do_instead(make:
     async with Cluster(
         name="x", lookup=make(), kinds=[ClusterKind("account", Props.from_producer(Account))]
     ) as cluster:
-        with pytest.raises(ActivationFailedError, match=f"{make.__name__} keeps none. Write context.token beside"):
+        with pytest.raises(ActivationFailedError, match=f"{make.__name__} has none. Store context.token with"):
             await cluster.request("1", "account", 5, timeout=10.0)
 
 

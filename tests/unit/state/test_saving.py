@@ -521,7 +521,7 @@ async def test_a_turn_that_adds_again_what_another_turn_has_found_is_told_so(sto
     await stock.seen()
     faults.lose(applied=True)
 
-    with pytest.raises(GrainError, match="has appended or stored the same before"):
+    with pytest.raises(GrainError, match="added the same items or outbox calls"):
         await stock.note_when_found("once")
 
     await stock.sleep()
@@ -532,7 +532,7 @@ async def test_a_step_that_is_repeated_with_a_difference_does_not_append_twice(s
     await stock.seen()
     faults.lose(applied=True)
 
-    with pytest.raises(GrainError, match="has appended or stored the same before"):
+    with pytest.raises(GrainError, match="added the same items or outbox calls"):
         await stock.note_with_attempt("once")
 
     assert (await stock.seen())[3] == ["once"]
@@ -542,7 +542,7 @@ async def test_a_repeated_step_is_refused_also_after_a_save_with_one_of_its_part
     await stock.seen()
     faults.lose(applied=True)
 
-    with pytest.raises(GrainError, match="has appended or stored the same before"):
+    with pytest.raises(GrainError, match="added the same items or outbox calls"):
         await stock.note_a_part_between("once")
 
     assert (await stock.seen())[3] == ["once"]
@@ -659,7 +659,7 @@ async def test_a_grain_starts_again_whatever_has_met_the_other_state(site: Memor
         await write_past(cluster, stock, counts=msgspec.msgpack.encode({"milk": 1}))
 
         if origin == "stream":
-            with pytest.raises(GrainError, match="starts again with what is stored"):
+            with pytest.raises(GrainError, match="is recreated from the stored state"):
                 [sku async for sku in stock.add_each(["tea", "tea"])]
         else:
             await stock.add_later(origin)
@@ -945,8 +945,8 @@ async def test_a_grain_learns_later_what_is_stored_when_the_database_stays_away(
             raise StorageUnavailableError("away")
         arrived.extend([verb] if verb == "write" else [])
 
-    monkeypatch.setattr(session, "WAIT_S", 0.0)
-    monkeypatch.setattr(session, "PAUSE_S", 0.01)
+    monkeypatch.setattr(session, "SETTLE_WAIT_S", 0.0)
+    monkeypatch.setattr(session, "RETRY_S", 0.01)
     faults.lose(applied=True)
     site.database.on_request = refuse
     with pytest.raises(GrainError, match="lost"):

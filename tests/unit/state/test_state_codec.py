@@ -181,7 +181,7 @@ def test_a_type_that_cannot_be_stored_is_refused_with_the_reason(annotation: Any
 
 
 def test_bytes_of_another_type_are_reported():
-    with pytest.raises(StorageCorruptError, match=r"^state: the 2 stored bytes are no Line: Expected `object`"):
+    with pytest.raises(StorageCorruptError, match=r"^state: the 2 stored bytes are not a valid Line: Expected"):
         StateCodec("state", Line).decode(msgspec.msgpack.encode("a"))
 
 

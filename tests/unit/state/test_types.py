@@ -18,6 +18,7 @@ from dbgrains.errors import StorageCorruptError, StorageUnavailableError
 from dbgrains.state.encoding import versioned as codecs
 from dbgrains.state.encoding.keys import KeyCodec
 from dbgrains.state.encoding.versioned import TypeHistory, VersionedCodec
+from dbgrains.util.log_summary import LogSummary
 
 
 @dataclass
@@ -143,7 +144,7 @@ def test_bytes_have_versions_too():
 def test_a_large_value_is_warned_of_once_for_each_state_and_a_larger_one_refused(monkeypatch: pytest.MonkeyPatch):
     warned: list[Any] = []
     log = SimpleNamespace(warning=lambda event, **fields: warned.append((fields["state"], fields["bytes"])))
-    monkeypatch.setattr(codecs, "log", log)
+    monkeypatch.setattr(codecs, "_warnings", LogSummary(log))
     text = codec(str, "Page.text", "page/a")
 
     for size in (1_000_000, 1_000_001, 2_000_000):

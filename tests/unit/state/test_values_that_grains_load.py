@@ -102,7 +102,7 @@ async def test_a_change_that_was_refused_is_gone_in_the_next_call(stock: Stock):
 
 async def test_a_conflict_is_over_in_the_next_call(stock: Stock):
     await stock.write_past("milk", 1)
-    with pytest.raises(GrainError, match="version 2 is stored, this activation knows 1"):
+    with pytest.raises(GrainError, match="version 2 is stored, but this activation expects 1"):
         await stock.add("tea", 1)
 
     assert await stock.counts() == {"tea": 3, "milk": 1}

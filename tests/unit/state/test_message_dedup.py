@@ -10,7 +10,7 @@ import pytest
 
 from dbgrains import Cluster, Grain, State, Topics, TopicsConfig, atomic
 from dbgrains.pubsub.rules import Position
-from dbgrains.state.message_notes import RUNS_MAX, Note
+from dbgrains.state.message_dedup import RUNS_MAX, HandledRanges
 
 
 class Ledger(Grain):
@@ -76,7 +76,7 @@ async def test_a_grain_that_subscribes_from_the_first_message_handles_those_that
 async def test_messages_that_are_older_than_the_note_are_skipped_with_a_warning(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ):
-    monkeypatch.setattr("dbgrains.state.message_notes.RUNS_MAX", 2)
+    monkeypatch.setattr("dbgrains.state.message_dedup.RUNS_MAX", 2)
     async with keeping() as cluster:
         ledger = cluster.grain(Ledger, "one")
         for missed in (1, 3, 5):
@@ -101,34 +101,34 @@ async def test_each_call_that_a_subclass_makes_for_one_message_counts_once():
 
 def test_a_note_knows_exactly_the_messages_that_were_handled_in_any_order(seed: int):
     positions = [Position(1 + number // 3, number) for number in range(1, 2 * RUNS_MAX)]
-    order, note = random.Random(seed).sample(positions, len(positions)), Note()
+    order, note = random.Random(seed).sample(positions, len(positions)), HandledRanges()
 
     for count, position in enumerate(order, 1):
-        note = Note.of(bytes(note.with_done(position, 1)))
+        note = HandledRanges.of(bytes(note.with_done(position, 1)))
         assert [one for one in positions if note.has(one, 1)] == sorted(order[:count])
 
     assert len(note.runs) == len({position.epoch for position in positions})
 
 
 def test_a_message_of_an_epoch_whose_numbers_began_again_does_not_count_as_handled():
-    note = Note().with_done(Position(1, 1), 1).with_done(Position(1, 2), 1).with_done(Position(2, 3), 1)
+    note = HandledRanges().with_done(Position(1, 1), 1).with_done(Position(1, 2), 1).with_done(Position(2, 3), 1)
 
     assert not note.has(Position(2, 1), 1)
-    assert note.unsure_until(Position(2, 1)) is None
+    assert note.uncertain_until(Position(2, 1)) is None
 
 
 def test_a_note_of_many_epochs_is_unsure_only_of_those_that_it_has_joined():
-    note = Note()
+    note = HandledRanges()
     for number in range(5, 5 + 3 * RUNS_MAX):
-        note = Note.of(bytes(note.with_done(Position(number, number), 1)))
+        note = HandledRanges.of(bytes(note.with_done(Position(number, number), 1)))
 
     assert len(note.runs) == RUNS_MAX
-    assert (note.has(Position(4, 4), 1), note.unsure_until(Position(4, 4))) == (False, None)
-    assert (note.has(Position(6, 1), 1), note.unsure_until(Position(6, 1))) == (False, note.runs[0][1])
+    assert (note.has(Position(4, 4), 1), note.uncertain_until(Position(4, 4))) == (False, None)
+    assert (note.has(Position(6, 1), 1), note.uncertain_until(Position(6, 1))) == (False, note.runs[0][1])
 
 
 def test_earlier_versions_and_this_one_read_the_last_message_from_each_other():
-    written = bytes(Note().with_done(Position(7, 4), 1))
+    written = bytes(HandledRanges().with_done(Position(7, 4), 1))
 
     assert b"7-4" in written.split()
-    assert Note.of(b"6-9 7-4").unknown_until == Position(7, 4)
+    assert HandledRanges.of(b"6-9 7-4").unknown_until == Position(7, 4)

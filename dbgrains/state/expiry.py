@@ -18,7 +18,7 @@ from dbgrains.reminders.calls import FORGET, REMINDER_HEADER
 from dbgrains.reminders.rules import Plan
 from dbgrains.reminders.schedule import SECOND_US
 
-INTERVAL_SHARE: Final = 1 / 8
+INTERVAL_FRACTION: Final = 1 / 8
 """Fraction of `forget_after` after which an active grain resets its reminder."""
 
 INTERVAL_MAX_S: Final = 86_400.0
@@ -56,7 +56,7 @@ async def postpone_expiry(context: Any) -> None:
     await _set_expiry(context, context.hosted.kind.forget_after)
 
 
-async def expect_use(context: Any, forget_after: timedelta, *, is_starting: bool = False) -> None:
+async def keep_alive(context: Any, forget_after: timedelta, *, is_starting: bool = False) -> None:
     """Restart the grain's retention period, now and periodically until it is deactivated.
 
     An activation fails to start if the reminder cannot be reset: the old reminder could delete what it saves.
@@ -69,7 +69,7 @@ async def expect_use(context: Any, forget_after: timedelta, *, is_starting: bool
             raise
         interval_s = min(interval_s, RETRY_S)
         log.debug("retention reminder not reset", kind=context.kind, identity=context.identity, error=str(error))
-    context.run_later(interval_s, partial(expect_use, context, forget_after))
+    context.run_later(interval_s, partial(keep_alive, context, forget_after))
 
 
 async def _set_expiry(context: Any, forget_after: timedelta, due_us: int | None = None) -> None:
@@ -82,7 +82,7 @@ async def _set_expiry(context: Any, forget_after: timedelta, due_us: int | None 
 
 
 def _interval_s(forget_after: timedelta) -> float:
-    return min(forget_after.total_seconds() * INTERVAL_SHARE, INTERVAL_MAX_S)
+    return min(forget_after.total_seconds() * INTERVAL_FRACTION, INTERVAL_MAX_S)
 
 
 def _delay_us(forget_after: timedelta) -> int:

@@ -1,16 +1,17 @@
-"""MessageNotes: which messages of topics an `@atomic` `on_receive` has handled, noted beside the states of the grain.
+"""Deduplicates topic messages for an `on_receive` that is a `@transaction` or `@atomic`.
 
-The value `@topic <topic>` has these words, in which a position is `<epoch>-<number>`:
+The positions of handled messages are stored in the same write as the grain's state, so a redelivered message is
+skipped. A message in a gap between two ranges was never handled, and is applied when it arrives: the grain may
+subscribe again from an earlier position.
 
-    <position>..<position>      a run of messages that were all handled; the oldest run first. One that goes through
-                                several epochs may have others in it, because numbers can begin again
-    ..<position>                up to here it is not known any more which ones were
-    <position>*<calls>          the message that was noted last, and the calls of the method that are done for it
-    !<call>                     one of these calls that has failed, and is not done. Earlier versions ignore it
-    <position>                  the end of the runs in one epoch. Earlier versions read and write only these
+The stored value `@topic <topic>` consists of these words, where a position is `<epoch>-<number>`:
 
-The note takes effect in one step with what the method saves. So each message counts once, however often it comes. One
-between two runs was never handled, and counts when it comes: the grain may subscribe again with an earlier start.
+    <position>..<position>      a range of handled messages, oldest first. A range that spans epochs may contain
+                                unhandled ones, because numbers can restart
+    ..<position>                up to here, it is no longer known which messages were handled
+    <position>*<calls>          the last recorded message, and the number of handler calls that are done for it
+    !<call>                     one of those calls that failed. Earlier releases ignore this word
+    <position>                  the end of the ranges in one epoch. Earlier releases read and write only these
 """
 
 from __future__ import annotations
@@ -36,13 +37,13 @@ if TYPE_CHECKING:
     from dbgrains.state.session import StateSession
 
 PREFIX: Final = "@topic "
-"""Begins the names of notes. No state has a name with a space."""
+"""The prefix of the records' names. No state name contains a space."""
 
 RUNS_MAX: Final = 16
-"""The latest runs of a topic that are remembered. Older messages are skipped and logged, except dead letters."""
+"""Ranges that are retained per topic. Older messages are skipped and logged, except dead letters."""
 
 TOPICS_MAX: Final = 1_000
-"""Topics that are remembered: all notes are read when the grain starts."""
+"""Topics that are retained per grain. Each activation loads all records."""
 
 NOWHERE: Final = Position(0, 0)
 
@@ -50,20 +51,20 @@ log = get_logger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
-class Note:
-    """The messages of one topic that were handled."""
+class HandledRanges:
+    """The handled messages of one topic."""
 
     runs: tuple[tuple[Position, Position], ...] = ()
     unknown_until: Position = NOWHERE
     last: Position = NOWHERE
     calls: int = 1
-    """Calls of the method that are done for the message at `last`."""
+    """The number of handler calls that are done for the message at `last`."""
 
     failed: frozenset[int] = frozenset()
-    """The exceptions: calls that were not done when a later one was."""
+    """The calls among them that are not done, although a later one is."""
 
     @classmethod
-    def of(cls, value: bytes) -> Note:
+    def of(cls, value: bytes) -> HandledRanges:
         runs, ends, unknown_until, last, calls = [], [NOWHERE], NOWHERE, NOWHERE, 1
         failed: set[int] = set()
         for word in value.decode(errors="replace").split():
@@ -92,76 +93,76 @@ class Note:
         return " ".join(words).encode()
 
     def has(self, position: Position, call: int) -> bool:
-        """True if this call of the method for a message is known to be done."""
+        """True if this handler call for the message is known to be done."""
         if position == self.last:
             return call <= self.calls and call not in self.failed
         return any(first <= position <= end and first.epoch == end.epoch for first, end in self.runs)
 
-    def unsure_until(self, position: Position) -> Position | None:
-        """The end of the messages around this one of which it is not known which were handled; None if it is known."""
+    def uncertain_until(self, position: Position) -> Position | None:
+        """If it is unknown whether this message was handled, the end of that uncertain range. Otherwise None."""
         if position == self.last:
             return None
         if position <= self.unknown_until:
             return self.unknown_until
         return next((end for first, end in self.runs if first <= position <= end and first.epoch != end.epoch), None)
 
-    def with_done(self, position: Position, call: int) -> Note:
-        """This note, with one more call. Those that it passes over are still to be done."""
+    def with_done(self, position: Position, call: int) -> HandledRanges:
+        """A copy that includes this call. Earlier calls that are not recorded stay undone."""
         calls, failed = (self.calls, self.failed) if position == self.last else (0, frozenset())
         failed = failed.union(range(calls + 1, call)) - {call}
         if position == self.last:
-            return Note(self.runs, self.unknown_until, position, max(call, self.calls), failed)
+            return HandledRanges(self.runs, self.unknown_until, position, max(call, self.calls), failed)
         runs: list[tuple[Position, Position]] = []
         for first, end in sorted(self.runs if self.has(position, 1) else (*self.runs, (position, position))):
             if runs and first.sequence == runs[-1][1].sequence + 1 and first.epoch == runs[-1][0].epoch:
                 runs[-1] = runs[-1][0], end
             else:
                 runs.append((first, end))
-        if len(runs) > RUNS_MAX:  # joining two across epochs forgets less than dropping the oldest
-            for place, ((first, before), (after, end)) in enumerate(pairwise(runs[:-1])):
+        if len(runs) > RUNS_MAX:  # merging two ranges across epochs loses less than dropping the oldest
+            for index, ((first, before), (after, end)) in enumerate(pairwise(runs[:-1])):
                 if after.sequence == before.sequence + 1:
-                    runs[place : place + 2] = [(first, end)]
+                    runs[index : index + 2] = [(first, end)]
                     break
         unknown_until = max(self.unknown_until, runs.pop(0)[1]) if len(runs) > RUNS_MAX else self.unknown_until
-        return Note(tuple(runs), unknown_until, position, call, failed)
+        return HandledRanges(tuple(runs), unknown_until, position, call, failed)
 
 
 class MessageCall(NamedTuple):
-    """One call of the method for a message."""
+    """One handler call for a message. An overriding `on_receive` may make several."""
 
     number: int
     arguments: object
 
 
 def _are_equal(one: object, other: object) -> bool:
-    with suppress(Exception):  # arrays, for example, can't say
+    with suppress(Exception):  # an array's `==` has no truth value
         return one == other
     return False
 
 
-class MessageNotes:
-    """The notes of one activation."""
+class HandledMessages:
+    """The deduplication records of one activation."""
 
     def __init__(self, session: StateSession, stored: Mapping[str, bytes]) -> None:
-        """`stored` are all values that were loaded."""
+        """`stored` has all values that were loaded."""
         self._session = session
-        self._notes = {name: Note.of(value) for name, value in stored.items() if name.startswith(PREFIX)}
+        self._records = {name: HandledRanges.of(value) for name, value in stored.items() if name.startswith(PREFIX)}
         self._headers: Headers | None = None
         self._call = 0
-        """Calls of the method so far in the turn with these headers. A subclass may make several. Turns of
-        `on_receive` never run beside each other, so one count is enough."""
+        """Handler calls so far in the turn with `_headers`. Turns of `on_receive` never overlap, so one count suffices.
+        """
         self._earlier: dict[str | None, tuple[object, int, dict[int, MessageCall]]] = {}
-        """Headers, count and failed calls of the last message of other topics: a later callback may go on with it."""
+        """Headers, count and failed calls of each other topic's last message, which a callback may continue."""
         self._failed: dict[int, MessageCall] = {}
-        """The calls of that turn that have failed, by their numbers."""
+        """The failed calls of that turn, by number."""
         self._has_warned_of_forward = False
-        self.one_at_a_time = asyncio.Lock()
-        """Held by a step that notes a message: its note is made when it begins, and must still be true when written."""
+        self.lock = asyncio.Lock()
+        """Held by a block that records a message. It computes the record at entry, and writes it at exit."""
         self._warned_at: tuple[str, int] | None = None
-        """Topic and number of the last message that was skipped without being known. One line is logged for a run."""
+        """Topic and number of the last uncertain message that was skipped, to log only one line per range."""
 
     def count_call(self, arguments: object) -> MessageCall:
-        """Number a call of the method. Another attempt of a failed call gets the number of that one."""
+        """Number a handler call. The retry of a failed call gets that call's number."""
         headers = self._session.context.headers
         if headers is not self._headers:
             if self._headers is not None:
@@ -177,45 +178,44 @@ class MessageNotes:
         self._call += 1
         return MessageCall(self._call, arguments)
 
-    def note_failed(self, calls: Iterable[MessageCall]) -> None:
+    def record_failed(self, calls: Iterable[MessageCall]) -> None:
         for call in calls:
             self._failed[call.number] = call
 
     async def begin(self, message: TopicMessage, call: int, *, is_inner: bool) -> bool:
-        """Note, in the atomic step that the running code is in, that a message is handled. False: it was before.
+        """Record in the open block that a message is handled. Returns False for a duplicate.
 
-        `is_inner`: the step has begun before this call. StateConflictError when the database doesn't know the note any
-        more: the grain starts again with what is stored.
+        `is_inner`: the block started before this call. Raises StateConflictError if the database has lost the record.
         """
         name, position = PREFIX + encoded(message.topic), Position(message.epoch, message.sequence)
-        await self._session.settle_note(name, has_begun=is_inner)
-        known = self._notes.get(name, Note())
-        is_done = known.has(position, call)
-        unsure_until = None if is_done else known.unsure_until(position)
-        if unsure_until is not None and (outcome := self._session.context.headers.get(DEAD_LETTER_HEADER)):
+        await self._session.writer.settle_value(name, may_have_read=is_inner)
+        current = self._records.get(name, HandledRanges())
+        is_done = current.has(position, call)
+        uncertain_until = None if is_done else current.uncertain_until(position)
+        if uncertain_until is not None and (outcome := self._session.context.headers.get(DEAD_LETTER_HEADER)):
             if outcome == Outcome.MAY_HAVE_RUN.name:
                 raise StateError(
                     f"Cannot tell whether {self._session.what} has applied message {position} of {message.topic!r}: "
                     "its delivery was interrupted, and it is older than the grain's deduplication records. Check the "
                     "grain's state, and publish the message again if it is missing"
                 )
-            unsure_until = None  # the dead letter shows that the message was not applied
-        if is_done or unsure_until is not None:
-            await self._session.check_stored(name)
-            if unsure_until is not None and call == 1:
-                self._warn(message, unsure_until)
+            uncertain_until = None  # the dead letter shows that the message was not applied
+        if is_done or uncertain_until is not None:
+            await self._session.writer.check_stored(name)
+            if uncertain_until is not None and call == 1:
+                self._warn(message, uncertain_until)
             elif is_done:
                 self._warn_if_forwarded(message)
             return False
-        values: dict[str, bytes | None] = {name: bytes(known.with_done(position, call))}
-        if name not in self._notes and len(self._notes) >= TOPICS_MAX:
-            values[next(iter(self._notes))] = None
+        values: dict[str, bytes | None] = {name: bytes(current.with_done(position, call))}
+        if name not in self._records and len(self._records) >= TOPICS_MAX:
+            values[next(iter(self._records))] = None
 
         def saved() -> None:
             for one, value in values.items():
-                note = self._notes.pop(one, known)  # another turn may have changed it meanwhile
+                record = self._records.pop(one, current)  # another turn may have changed it
                 if value is not None:
-                    self._notes[one] = note.with_done(position, call)
+                    self._records[one] = record.with_done(position, call)
 
         changes = Changes(values=values, saved=saved)
         changes.handled.append((name, position, call))
@@ -223,19 +223,19 @@ class MessageNotes:
         return True
 
     def complete(self, changes: Changes) -> None:
-        """Let the notes of a step have all of its calls."""
-        notes: dict[str, Note] = {}
+        """Recompute the records of a block, so that they include all of its calls."""
+        records: dict[str, HandledRanges] = {}
         for name, position, call in changes.handled:
-            notes[name] = notes.get(name, self._notes.get(name, Note())).with_done(position, call)
-        changes.values.update({name: bytes(note) for name, note in notes.items() if name in changes.values})
+            records[name] = records.get(name, self._records.get(name, HandledRanges())).with_done(position, call)
+        changes.values.update({name: bytes(record) for name, record in records.items() if name in changes.values})
 
     def _warn_if_forwarded(self, message: TopicMessage) -> None:
-        """Warn once: the note can't tell a redelivery from the copy of another subscriber."""
+        """Warn once: the record cannot distinguish a redelivery from another subscriber's forwarded copy."""
         if not self._has_warned_of_forward and isinstance(self._session.context._sender, PassedOnReply):
             self._has_warned_of_forward = True
             log.warning(
                 "topic messages skipped", grain=self._session.what, topic=message.topic, first=message.position,
-                reason="a forwarded message was handled before. To count it for each subscriber, call a method",
+                reason="a forwarded message was already handled. To apply it once per subscriber, call a method",
             )  # fmt: skip
 
     def _warn(self, message: TopicMessage, until: Position) -> None:
