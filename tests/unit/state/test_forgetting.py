@@ -571,7 +571,7 @@ async def test_a_raised_retention_applies_to_stored_grains_from_their_last_use()
         ada, bob = cluster.grain(Session, "ada"), cluster.grain(Session, "bob")
         await ada.visit_and_sleep()
         await bob.visit_and_sleep()
-        kind.forget_after = timedelta(days=365)
+        cluster.hosted_kinds[kind.name].kind.forget_after = timedelta(days=365)
 
         await reminders.pass_time(timedelta(days=364))
         assert await ada.seen() == 1
