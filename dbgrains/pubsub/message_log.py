@@ -30,7 +30,7 @@ class Changed(Enum):
 
     DONE = "done"
     FENCED = "fenced"
-    """The topic was opened again since: nothing was written."""
+    """Another activation has opened the topic. Nothing was written."""
 
     LOST = "lost"
     """The store has lost the topic: nothing was written."""
@@ -41,7 +41,7 @@ class StoredBatch:
     """Messages that were written together."""
 
     last: Position
-    """The position of the last one."""
+    """The position of the last message."""
 
     count: int
     at_ms: int
@@ -51,7 +51,7 @@ class StoredBatch:
     """The encoded messages as bytes. A process without connections encodes nothing, and passes an opaque object."""
 
     keys: Sequence[PublishKey] = ()
-    """The idempotency keys of messages that are not encoded. Those of others are a part of `data`."""
+    """The idempotency keys, if the messages are not encoded. Otherwise the keys are part of `data`."""
 
 
 class LogSummary(NamedTuple):
@@ -65,7 +65,7 @@ class LogSummary(NamedTuple):
     """Timestamp of the last batch."""
 
     size_bytes: int
-    """Of a long log it may be an estimate."""
+    """May be an estimate for a long log."""
 
 
 class MessageLog(Protocol):
@@ -83,8 +83,10 @@ class MessageLog(Protocol):
         last batch remains. Returns whether there may be more to remove."""
 
     async def read(self, topic: str, after: Position, bytes_max: int) -> Sequence[StoredBatch]:
-        """The batches that follow a position, oldest first: one if there is any, and more as long as all are within
-        `bytes_max`. Of the first one some messages may be older."""
+        """The batches after a position, oldest first: at least one if there is any, and more within `bytes_max`.
+
+        The first batch may also contain messages from before the position.
+        """
 
     async def find(self, topic: str, at_ms: int) -> Position:
         """The position before the first batch at or after this timestamp; `Position(0, 0)` for the whole log."""
@@ -191,16 +193,16 @@ class MemoryMessageLog:
         await asyncio.sleep(0)  # as a database round trip does, so that a test sees the same races
         changed = self._check(topic, epoch)
         if changed is Changed.DONE:
-            known = self._logs.setdefault(topic, _Log()).positions
+            stored = self._logs.setdefault(topic, _Log()).positions
             for key, position in positions.items():
                 if position is None:
-                    known.pop(key, None)
+                    stored.pop(key, None)
                 else:
-                    known[key] = position
+                    stored[key] = position
         return changed
 
     def forget(self, topic: str) -> None:
-        """Lose a log, as a database that was flushed does."""
+        """Delete a log, to simulate data loss."""
         self._logs.pop(topic, None)
 
     def _batches(self, topic: str) -> deque[StoredBatch]:
@@ -211,6 +213,6 @@ class MemoryMessageLog:
 
 
 def _size(batch: StoredBatch) -> int:
-    """Messages that are not encoded count with the size of their objects, without the objects that these refer to."""
+    """For messages that are not encoded, the shallow size of their objects."""
     data = batch.data
     return len(data) if isinstance(data, bytes) else sum(map(sys.getsizeof, data.messages(None)))

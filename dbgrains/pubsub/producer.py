@@ -1,12 +1,12 @@
-"""BatchingProducer: a stream of messages to one topic, published in batches.
+"""BatchingProducer: publishes a stream of messages to one topic in batches.
 
-    produce      puts a message into a bounded queue, and returns a future for its sequence number
-    the sender   a task that runs while messages are queued: it publishes batches, `max_in_flight` at a time
-    backpressure the producer waits, even while it closes, for a topic that is full or still delivers the batch
-    an error     goes to the error handler, which decides what follows (see `rules`)
-    close        publishes the queue as long as the topic accepts batches; the rest fails
+    produce        puts a message into a bounded queue, and returns a future for its sequence number
+    sender task    runs while messages are queued, and publishes up to `max_in_flight` batches at a time
+    backpressure   the producer waits, even during a close, for a topic that is full or still delivers the batch
+    errors         go to the error handler, which decides what follows (see `rules`)
+    close          publishes the queue as long as the topic accepts batches; the remaining messages fail
 
-Every queued message ends in exactly one way: published, failed, or cancelled by the caller. Each batch has an
+Every queued message has exactly one outcome: published, failed, or cancelled by the caller. Each batch has an
 idempotency key, so an activation of the topic deduplicates a retry after a lost response.
 """
 
@@ -18,6 +18,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from contextvars import copy_context
+from enum import Enum
 from math import inf
 from typing import TYPE_CHECKING, Any, Final
 
@@ -61,30 +62,30 @@ class ProducerBatch:
     """A batch, from its first attempt until each of its messages has a result.
 
     A retry omits the messages that were cancelled since the last attempt. If that attempt's response was lost, the
-    topic repeats it, so a response may describe an earlier attempt. Each attempt is a subset of the one before, so the
-    number of messages identifies it.
+    topic resends it, so a response may describe an earlier attempt. Each attempt is a subset of the previous one, so
+    the number of messages identifies it.
 
-    `draw_key` generates idempotency keys.
+    `new_key` generates idempotency keys.
     """
 
-    __slots__ = ("_attempts", "_draw_key", "_is_under_way", "_unsure", "items", "key", "last_error")
+    __slots__ = ("_attempts", "_is_in_flight", "_new_key", "_uncertain", "items", "key", "last_error")
 
-    def __init__(self, items: list[Produced], draw_key: Callable[[], str]) -> None:
+    def __init__(self, items: list[Produced], new_key: Callable[[], str]) -> None:
         self.items = items
         """Messages that were not cancelled."""
-        self.key = draw_key()
-        self._draw_key = draw_key
+        self.key = new_key()
+        self._new_key = new_key
         self._attempts: dict[int, list[Produced]] = {}
-        """The messages that were sent with this key, by their number."""
-        self._is_under_way = False
-        self._unsure: DbgrainsError | None = None
-        """Outcome of the first attempt that the topic may have taken."""
+        """The messages of each attempt with this key, by their count."""
+        self._is_in_flight = False
+        self._uncertain: DbgrainsError | None = None
+        """The error of the first attempt that the topic may have accepted."""
         self.last_error: Exception | None = None
 
     def sent(self) -> None:
         """Record the start of an attempt."""
         self._attempts[len(self.items)] = self.items
-        self._is_under_way = True
+        self._is_in_flight = True
 
     def published(self, result: PublishResult) -> None:
         """Resolve the messages to their numbers."""
@@ -94,35 +95,31 @@ class ProducerBatch:
 
     def not_published(self, error: Exception) -> None:
         """Record a failed attempt."""
-        self._is_under_way = False
+        self._is_in_flight = False
         self.last_error = error
         if isinstance(error, DbgrainsError):
-            if self._unsure is None and error.outcome in (Outcome.MAY_HAVE_RUN, Outcome.RAN):
-                self._unsure = error
-            if error.outcome is Outcome.RAN:  # with the same key the topic would only repeat its answer
-                self.key = self._draw_key()
+            if self._uncertain is None and error.outcome in (Outcome.MAY_HAVE_RUN, Outcome.RAN):
+                self._uncertain = error
+            if error.outcome is Outcome.RAN:  # with the same key the topic would return the same result
+                self.key = self._new_key()
                 self._attempts.clear()
-        self.forget_cancelled()
+        self.remove_cancelled()
 
-    def forget_cancelled(self) -> None:
-        """Remove the cancelled messages."""
+    def remove_cancelled(self) -> None:
         self.items = [item for item in self.items if not item.done()]
 
     @property
     def outcome(self) -> Outcome:
-        """Outcome of the batch as far as it is known before its end."""
-        return Outcome.MAY_HAVE_RUN if self._is_under_way or self._unsure is not None else Outcome.NOT_STARTED
+        """The outcome of the batch so far."""
+        return Outcome.MAY_HAVE_RUN if self._is_in_flight or self._uncertain is not None else Outcome.NOT_STARTED
 
     def fail(self, error: Exception) -> None:
         """Fail the remaining messages. An earlier error with an unknown outcome takes precedence."""
-        if self._unsure is not None and isinstance(error, DbgrainsError) and error.outcome is Outcome.NOT_STARTED:
-            last, error = error, self._unsure.again()
-            error.add_note(f"It was published again, and that did not start: {last}")
+        if self._uncertain is not None and isinstance(error, DbgrainsError) and error.outcome is Outcome.NOT_STARTED:
+            last, error = error, self._uncertain.again()
+            error.add_note(f"A later retry did not start: {last}")
         for item in self.items:
             item.publish_failed(error)
-
-    def __repr__(self) -> str:
-        return f"ProducerBatch({self.key}, {len(self.items)} messages)"
 
 
 LINE_MAX: Final = 1_000_000
@@ -173,57 +170,59 @@ class ProducerQueue:
         self._summary = summary
         self.messages: list[Produced] = []
         self.has_cancelled = False
-        """True if a message may have been cancelled since `_forget_cancelled` ran."""
+        """True if a message may have been cancelled since `_remove_cancelled` ran."""
         self._topic = topic
         self._config = config
         self._loop = asyncio.get_running_loop()
         self._count_max = config.queue_count_max
         self._bytes_max = config.queue_bytes_max
         self._bytes = 0
-        self._line: OrderedDict[Produced, asyncio.Future[None]] = OrderedDict()
+        self._waiting: OrderedDict[Produced, asyncio.Future[None]] = OrderedDict()
         """Messages of the callers that wait for queue space, each with the future that its caller awaits."""
-        self._line_bytes = 0
+        self._waiting_bytes = 0
 
     def put(self, produced: Produced) -> None:
-        """Take a message, after `check_room`."""
+        """Queue a message. Call `check_capacity` first."""
         if produced.payload is not None:
             self._bytes += produced.size_bytes
         self.messages.append(produced)
 
-    async def put_in_line(self, produced: Produced) -> None:
-        """Queue a message when there is space, after `check_room` found none. Raises the error of `fail_waiting`."""
-        if len(self._line) >= LINE_MAX or self._line_bytes >= LINE_BYTES_MAX:
+    async def put_when_free(self, produced: Produced) -> None:
+        """Wait for capacity, then queue a message. Raises the error that is passed to `fail_waiting`."""
+        if len(self._waiting) >= LINE_MAX or self._waiting_bytes >= LINE_BYTES_MAX:
             raise ProducerQueueFullError(
-                f"producer for {self._topic!r}: {len(self._line)} callers with {self._line_bytes} bytes wait for room "
-                "already"
+                f"producer for {self._topic!r}: {len(self._waiting)} callers with {self._waiting_bytes} bytes are "
+                "already waiting for queue space"
             )
-        place = self._line[produced] = self._loop.create_future()
-        self._line_bytes += produced.size_bytes
+        admitted = self._waiting[produced] = self._loop.create_future()
+        self._waiting_bytes += produced.size_bytes
         try:
-            await place
+            await admitted
         except asyncio.CancelledError:
-            produced.cancel()  # it may have been taken in the meantime
-            if self._line.pop(produced, None) is not None:
-                self._line_bytes -= produced.size_bytes
+            produced.cancel()  # it may have been admitted already
+            if self._waiting.pop(produced, None) is not None:
+                self._waiting_bytes -= produced.size_bytes
             raise
 
-    def check_room(self) -> None:
+    def check_capacity(self) -> None:
         """Raise ProducerQueueFullError when the queue is full of messages that were not cancelled."""
         if len(self.messages) < self._count_max and self._bytes < self._bytes_max:
             return
-        if self.has_cancelled:  # to look through all of them for each caller would take longer than to publish them
-            self._forget_cancelled()
-            self._let_in()
-        if not self._has_room:
+        if self.has_cancelled:  # a scan for each caller would cost more than publishing
+            self._remove_cancelled()
+            self._admit_waiting()
+        if not self._has_capacity:
             raise ProducerQueueFullError(
-                f"producer for {self._topic!r}: {len(self.messages)} messages ({self._bytes} bytes) wait already"
+                f"producer for {self._topic!r}: {len(self.messages)} messages ({self._bytes} bytes) are already queued"
             )
 
     @property
     def has_full_batch(self) -> bool:
         """True if waiting would not make the next batch larger."""
         config = self._config
-        return len(self.messages) >= config.batch_size or self._bytes >= config.batch_bytes_max or not self._has_room
+        return (
+            len(self.messages) >= config.batch_size or self._bytes >= config.batch_bytes_max or not self._has_capacity
+        )
 
     def take_batch(self) -> list[Produced]:
         """The next batch, without cancelled messages."""
@@ -237,7 +236,7 @@ class ProducerQueue:
         del messages[: len(batch)]
         if self._bytes:
             self._bytes -= sum(produced.size_bytes for produced in batch)
-        self._let_in()
+        self._admit_waiting()
         return [produced for produced in batch if not produced.done()]
 
     def fail(self, error: DbgrainsError) -> None:
@@ -256,33 +255,30 @@ class ProducerQueue:
 
     def fail_waiting(self, error: DbgrainsError) -> None:
         """Fail the callers that wait for queue space."""
-        self._line_bytes = 0
-        while self._line:
-            _, place = self._line.popitem(last=False)
-            if not place.done():
-                place.set_exception(error.again())
-                place.exception()  # asyncio must not complain when that one is cancelled now
+        self._waiting_bytes = 0
+        while self._waiting:
+            _, admitted = self._waiting.popitem(last=False)
+            if not admitted.done():
+                admitted.set_exception(error.again())
+                admitted.exception()  # avoids asyncio's warning if the caller is cancelled now
 
     @property
-    def _has_room(self) -> bool:
+    def _has_capacity(self) -> bool:
         return len(self.messages) < self._count_max and self._bytes < self._bytes_max
 
-    def _let_in(self) -> None:
-        while self._line and self._has_room:
-            produced, place = self._line.popitem(last=False)
-            self._line_bytes -= produced.size_bytes
-            if not place.done():
+    def _admit_waiting(self) -> None:
+        while self._waiting and self._has_capacity:
+            produced, admitted = self._waiting.popitem(last=False)
+            self._waiting_bytes -= produced.size_bytes
+            if not admitted.done():
                 self.put(produced)
-                place.set_result(None)
+                admitted.set_result(None)
 
-    def _forget_cancelled(self) -> None:
+    def _remove_cancelled(self) -> None:
         """Free queue space by removing the cancelled messages."""
         self.has_cancelled = False
         self.messages[:] = [produced for produced in self.messages if not produced.done()]
         self._bytes = sum(produced.size_bytes for produced in self.messages)
-
-    def __repr__(self) -> str:
-        return f"ProducerQueue({len(self.messages)} messages, {self._bytes} bytes, {len(self._line)} in line)"
 
 
 POLL_S: Final = 0.005
@@ -297,14 +293,74 @@ FULL_TIMEOUT_S: Final = 300.0
 DELIVERED_TIMEOUT_S: Final = 3600.0
 """Default timeout of a batch for backpressure and delivery together: enough for 1,000 messages at 3.6 s each."""
 
-ANSWER_S: Final = 1.0
+RESPONSE_S: Final = 1.0
 """Minimum time that must remain to request the delivery results of a batch once more."""
 
 log = get_logger(__name__)
 
 
+class Phase(Enum):
+    RUNNING = "running"
+    CLOSING = "closing"
+    """It accepts no messages, and publishes the queued ones."""
+    STOPPED = "stopped"
+
+
+RUNNING, CLOSING, STOPPED = Phase
+
+
+class ProducerLifecycle:
+    """The phase of a producer, and the deadline of its close."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, stall_s: float) -> None:
+        """A close without a timeout gives up after `stall_s` without progress."""
+        self.phase = RUNNING
+        self.error: BaseException | None = None
+        """The error that stopped the producer."""
+        self._loop, self._stall_s = loop, stall_s
+        self._changed = asyncio.Event()
+        self._closes_at = self._stalls_at = inf
+
+    @property
+    def deadline(self) -> float:
+        return min(self._closes_at, self._stalls_at)
+
+    def close(self, timeout_s: float | None) -> None:
+        if timeout_s is None:
+            self._stalls_at = min(self._stalls_at, self._loop.time() + self._stall_s)
+        else:
+            self._closes_at = min(self._closes_at, self._loop.time() + timeout_s)
+        self._enter(CLOSING)
+
+    def stop(self, error: BaseException | None) -> None:
+        if self.error is None:
+            self.error = error
+        self._enter(STOPPED)
+
+    def _enter(self, phase: Phase) -> None:
+        if self.phase not in (phase, STOPPED):
+            self.phase = phase
+            self._changed.set()
+            self._changed.clear()
+
+    def record_progress(self) -> None:
+        """Extend the deadline of a close: the topic has accepted a batch, or applies backpressure."""
+        if self._stalls_at < inf:
+            self._stalls_at = self._loop.time() + self._stall_s
+
+    async def sleep(self, delay_s: float) -> None:
+        """Sleep, but wake up when the phase changes."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(delay_s):
+                if self.phase is not STOPPED:
+                    await self._changed.wait()
+
+
 class BatchingProducer:
-    """Created by `cluster.batching_producer(topic)`. Use it with `async with`, or call `await aclose()`."""
+    """Publishes a stream of messages to one topic in batches. `cluster.batching_producer(topic)` creates it.
+
+    Use it with `async with`, or call `await aclose()`, so that the queued messages are published.
+    """
 
     def __init__(
         self, system: ActorSystem, publisher: Publisher, topic: str, config: BatchingProducerConfig | None
@@ -315,49 +371,35 @@ class BatchingProducer:
         """Prefix of its idempotency keys."""
         self._system = system
         self._publisher = publisher
-        self._waits_for_deliveries = self.config.wait_for == "delivered"
         self._timeout_s = self.config.publish_timeout_s or (
-            publisher.delivery_timeout_s if self._waits_for_deliveries else publisher.accept_timeout_s
-        )
-        self._stall_s = self._timeout_s + publisher.accept_timeout_s
-        """Time that a closing producer waits without progress: for one attempt, and then for the topic to move."""
-        self._slow_timeout_s = self.config.publish_timeout_s or (
-            DELIVERED_TIMEOUT_S if self._waits_for_deliveries else FULL_TIMEOUT_S
+            publisher.delivery_timeout_s if self.config.wait_for == "delivered" else publisher.accept_timeout_s
         )
         self._loop = asyncio.get_running_loop()
         self._queue = ProducerQueue(self.topic, self.config, system.summary)
         self._batches = 0
-        self._ends = asyncio.Event()
-        """Set when it is closing or has stopped."""
-        self._closes_at = inf
-        """Deadline of a close with a timeout."""
-        self._stalls_at = inf
-        """Deadline of a close without a timeout. Progress extends it."""
-        self._stops = asyncio.Event()
-        """Set when nothing is sent any more."""
-        self._error: BaseException | None = None
+        # A close waits for one attempt, and then for the topic to move to another member.
+        self._life = ProducerLifecycle(self._loop, stall_s=self._timeout_s + publisher.accept_timeout_s)
         self._lingers = self.config.linger_s > 0
         self._publishing: set[ProducerBatch] = set()
         """Batches that are being published."""
         self._in_flight: dict[asyncio.Task[None], ProducerBatch] = {}
-        self._batch_done = asyncio.Event()
         self._sender: asyncio.Task[None] | None = None
-        """None while no message waits, so that a producer that is never closed leaves nothing behind."""
+        """None while the queue is empty, so a producer that is never closed leaves no task behind."""
         self._context = copy_context()
-        """Context of each sender. A batch has messages of many callers, and belongs to the turn of none of them."""
-        self._context.run(ATOMIC_STEP.set, None)  # it may outlast the step that makes it
+        """The context of the sender task. A batch has messages of many callers, so it belongs to no caller's turn."""
+        self._context.run(ATOMIC_STEP.set, None)  # the producer may outlive the transaction that creates it
 
-    # --- for users ----------------------------------------------------------------------------------------
+    # --- public API -----------------------------------------------------------------------------------------
 
     def produce(self, message: object) -> asyncio.Future[int]:
         """Queue a message. The future resolves to its sequence number when its batch is published.
 
-        Cancel the future to withdraw a message that is queued or waits for a retry. Raises ProducerQueueFullError if
-        the queue is full, and ProducerStoppedError after the producer has stopped. A message that is not serializable
-        fails its own future only. Every failed message is also logged.
+        Cancel the future to drop a message that is queued or waits for a retry. Raises ProducerQueueFullError if the
+        queue is full, and ProducerStoppedError after the producer has stopped. A message that is not serializable fails
+        only its own future. Every failed message is also logged.
         """
-        self._check_room()
-        produced = self._made(message if message.__class__ in FIXED else self._publisher.taken(message))
+        self._check_can_accept()
+        produced = self._new_entry(message if message.__class__ in FIXED else self._publisher.taken(message))
         if not produced.done():
             self._put(produced)
         return produced
@@ -372,16 +414,16 @@ class BatchingProducer:
             self._sender = new_task(self._send(), name=name, context=context, loop=self._loop)
             self._sender.add_done_callback(self._sender_ended)
 
-    def _check_room(self) -> None:
+    def _check_can_accept(self) -> None:
         """Raise if the producer cannot accept a message now."""
         if not self._system.home._is_owned() and asyncio._get_running_loop() is not self._loop:
             raise WrongLoopError(
-                f"the producer for {self.topic!r} was called outside of its event loop; nothing was taken. From other "
-                "threads use asyncio.run_coroutine_threadsafe(producer.produce_wait(message), loop)"
+                f"the producer for {self.topic!r} was called outside of its event loop; nothing was queued. From "
+                "other threads use asyncio.run_coroutine_threadsafe(producer.produce_wait(message), loop)"
             )
-        if self._ends.is_set():
-            raise self._ended()
-        self._queue.check_room()
+        if self._life.phase is not RUNNING:
+            raise self._stopped_error()
+        self._queue.check_capacity()
 
     def produce_wait(self, message: object) -> Coroutine[Any, Any, asyncio.Future[int]]:
         """Like `produce`, but wait while the queue is full. Callers are served in order."""
@@ -389,22 +431,22 @@ class BatchingProducer:
 
     async def _produce_wait(self, message: object) -> asyncio.Future[int]:
         try:
-            self._check_room()
+            self._check_can_accept()
         except ProducerQueueFullError:
             is_full = True
         else:
             is_full = False
-        produced = self._made(message)
+        produced = self._new_entry(message)
         if produced.done():
             return produced
         if is_full:
             with Operation(responsible_turns(self._publisher.grain_context)):
-                await self._queue.put_in_line(produced)
+                await self._queue.put_when_free(produced)
         else:
             self._put(produced)
         return produced
 
-    def _made(self, message: object) -> Produced:
+    def _new_entry(self, message: object) -> Produced:
         """The queue entry of a message. It has already failed if the message is not serializable."""
         produced = Produced(loop=self._loop)
         produced.queue = self._queue
@@ -429,8 +471,8 @@ class BatchingProducer:
 
     @property
     def is_stopped(self) -> bool:
-        """True if the producer accepts nothing any more."""
-        return self._ends.is_set()
+        """True if the producer is closing or has stopped, and accepts no more messages."""
+        return self._life.phase is not RUNNING
 
     async def publish_waiting(self, timeout: float) -> int:
         """Wait up to `timeout` seconds until all messages are published. Returns the number that are not.
@@ -439,7 +481,7 @@ class BatchingProducer:
         """
         self._lingers = False
         until = self._loop.time() + timeout
-        while self._running_tasks() and not self._stops.is_set() and self._loop.time() < until:
+        while self._running_tasks() and self._life.phase is not STOPPED and self._loop.time() < until:
             await asyncio.sleep(POLL_S)
         return self.unpublished_count
 
@@ -452,17 +494,12 @@ class BatchingProducer:
         if asyncio.current_task() in self._running_tasks():  # it would wait for itself
             self._stop(None)
             return
-        timeout_s = self.config.close_timeout_s if timeout is None else timeout
-        if timeout_s is None:
-            self._stalls_at = min(self._stalls_at, self._loop.time() + self._stall_s)
-        else:
-            self._closes_at = min(self._closes_at, self._loop.time() + timeout_s)
-        self._ends.set()
-        self._queue.fail_waiting(self._ended())
+        self._life.close(self.config.close_timeout_s if timeout is None else timeout)
+        self._queue.fail_waiting(self._stopped_error())
         try:
             until = -inf
-            while (tasks := self._running_tasks()) and until < self._gives_up_at:
-                until = self._gives_up_at
+            while (tasks := self._running_tasks()) and until < self._life.deadline:
+                until = self._life.deadline
                 _, pending = await asyncio.wait(tasks, timeout=until - self._loop.time())
                 if not pending:  # the sender may have started more batches during the wait
                     until = -inf
@@ -477,15 +514,6 @@ class BatchingProducer:
     def _running_tasks(self) -> list[asyncio.Task[None]]:
         return [task for task in (self._sender, *self._in_flight) if task is not None and not task.done()]
 
-    @property
-    def _gives_up_at(self) -> float:
-        return min(self._closes_at, self._stalls_at)
-
-    def _note_progress(self) -> None:
-        """Extend the deadline of a close: the topic has accepted a batch, or applies backpressure."""
-        if self._stalls_at < inf:
-            self._stalls_at = self._loop.time() + self._stall_s
-
     async def __aenter__(self) -> BatchingProducer:
         return self
 
@@ -495,20 +523,19 @@ class BatchingProducer:
     # --- sending ------------------------------------------------------------------------------------------
 
     async def _send(self) -> None:
-        """Gather batches and publish them, until no message waits."""
+        """Publish batches until the queue is empty."""
         config, queue = self.config, self._queue
-        await asyncio.sleep(0)  # for the other messages of this step: a task factory may start tasks at once
+        await asyncio.sleep(0)  # collect this iteration's messages, even with eager tasks
         while queue.messages:
             while len(self._in_flight) >= config.max_in_flight:
-                self._batch_done.clear()
-                await self._batch_done.wait()
-            if self._lingers and not self._ends.is_set() and not queue.has_full_batch:
+                await asyncio.wait(self._in_flight, return_when=asyncio.FIRST_COMPLETED)
+            if self._lingers and self._life.phase is RUNNING and not queue.has_full_batch:
                 await self._linger()
             await self._publisher.turn()
             items = queue.take_batch()
             if not items:
                 continue
-            batch = ProducerBatch(items, self._draw_key)
+            batch = ProducerBatch(items, self._new_key)
             if config.max_in_flight == 1:
                 await self._publish(batch)
                 continue
@@ -517,56 +544,58 @@ class BatchingProducer:
             task.add_done_callback(self._batch_ended)
 
     async def _linger(self) -> None:
-        """Wait for a full batch, but not long."""
+        """Wait for a full batch, for at most `linger_s`."""
         until = self._loop.time() + self.config.linger_s
-        while self._lingers and not self._queue.has_full_batch and not self._ends.is_set():
+        while self._lingers and not self._queue.has_full_batch and self._life.phase is RUNNING:
             left_s = until - self._loop.time()
             await asyncio.sleep(min(left_s, LINGER_POLL_S))
-            if left_s <= LINGER_POLL_S:  # what rounding leaves of the time may be too short for the clock to move
+            if left_s <= LINGER_POLL_S:  # a rounded remainder may not advance the clock
                 return
 
     async def _publish(self, batch: ProducerBatch) -> None:
         """Publish one batch, with the retries that the error handler requests."""
         retries = 0
-        only_asks = False  # the topic may have forgotten the key, so only the handler may have it published again
-        until = self._loop.time() + self._slow_timeout_s
+        only_asks = False  # the key may have expired, so only the handler may decide to republish
+        default_s = DELIVERED_TIMEOUT_S if self.config.wait_for == "delivered" else FULL_TIMEOUT_S
+        total_s = self.config.publish_timeout_s or default_s
+        until = self._loop.time() + total_s
         holds_close_until = inf  # a handler may retry forever, and a close must end
         self._publishing.add(batch)
         try:
-            while batch.items and not self._stops.is_set():
+            while batch.items and self._life.phase is not STOPPED:
                 left_s = until - self._loop.time()
                 # None is left if the process was paused during a backoff.
                 timeout_s = left_s if 0 < left_s < self._timeout_s else self._timeout_s
                 try:
                     result = await self._publish_once(batch, timeout_s, only_asks=only_asks)
-                except Exception as error:  # noqa: BLE001  every error is the handler's to decide on
+                except Exception as error:  # noqa: BLE001 - the handler decides on every error
                     batch.not_published(error)
                     pause_s = self._backpressure_s(error, until)
                     if pause_s is not None:
                         only_asks = only_asks or not isinstance(error, TopicOverloadedError)
                         holds_close_until = min(holds_close_until, until)
                         if self._loop.time() < holds_close_until:
-                            self._note_progress()
+                            self._life.record_progress()
                         await asyncio.sleep(pause_s)
                     else:
-                        pause_s = await self._after(error, retries, batch)
+                        pause_s = await self._retry_delay_s(error, retries, batch)
                         if pause_s is None:
                             return
                         retries += 1
                         only_asks = False
-                        await self._pause(pause_s)
-                        until = self._loop.time() + self._slow_timeout_s
-                    batch.forget_cancelled()
+                        await self._life.sleep(pause_s)
+                        until = self._loop.time() + total_s
+                    batch.remove_cancelled()
                 else:
                     batch.published(result)
-                    self._note_progress()
+                    self._life.record_progress()
                     return
         except BaseException:
-            batch.fail(self._ended(batch))
+            batch.fail(self._stopped_error(batch))
             raise
         finally:
             self._publishing.remove(batch)
-        batch.fail(self._ended(batch))
+        batch.fail(self._stopped_error(batch))
 
     async def _publish_once(self, batch: ProducerBatch, timeout_s: float, *, only_asks: bool) -> PublishResult:
         publisher = self._publisher
@@ -583,7 +612,7 @@ class BatchingProducer:
             self.topic,
             content,
             (),
-            "delivered" if self._waits_for_deliveries else "accepted",
+            "delivered" if self.config.wait_for == "delivered" else "accepted",
             timeout_s,
             batch.key,
             only_asks=only_asks,
@@ -598,36 +627,30 @@ class BatchingProducer:
             )
         return result
 
-    def _draw_key(self) -> str:
+    def _new_key(self) -> str:
         self._batches += 1
         return f"{self.id}.{self._batches}"
 
     def _backpressure_s(self, error: Exception, until: float) -> float | None:
         """Backoff for a topic that applies backpressure. None for other errors, and after the timeout."""
-        if self._stops.is_set():
+        if self._life.phase is STOPPED:
             return None
-        # The next attempt needs some time for its answer.
+        # The next attempt needs time for its response.
         left_s = until - self._loop.time()
         if isinstance(error, TopicOverloadedError) and left_s > 2 * error.retry_after_s:
             return error.retry_after_s
         # The next attempt has the same key, so it waits for the same deliveries. It also shows if the topic is down.
-        is_unanswered = isinstance(error, RequestTimeoutError) and error.outcome is Outcome.MAY_HAVE_RUN
-        return 0.0 if self._waits_for_deliveries and is_unanswered and left_s > ANSWER_S else None
+        has_timed_out = isinstance(error, RequestTimeoutError) and error.outcome is Outcome.MAY_HAVE_RUN
+        return 0.0 if self.config.wait_for == "delivered" and has_timed_out and left_s > RESPONSE_S else None
 
-    async def _pause(self, pause_s: float) -> None:
-        """Sleep, but wake up when the producer starts to close or stops."""
-        with suppress(TimeoutError):
-            async with asyncio.timeout(pause_s):
-                await (self._stops if self._ends.is_set() else self._ends).wait()
-
-    async def _after(self, error: Exception, retries: int, batch: ProducerBatch) -> float | None:
+    async def _retry_delay_s(self, error: Exception, retries: int, batch: ProducerBatch) -> float | None:
         """The delay before a failed batch is retried; None if it is not."""
         decision = await self._decide(error, retries, batch.items)
-        step = after_error(decision, left=len(batch.items), left_s=self._gives_up_at - self._loop.time())
+        step = after_error(decision, left=len(batch.items), left_s=self._life.deadline - self._loop.time())
         if isinstance(step, RetryBatch):
             return step.after_s
         # A batch that was to be retried has not failed permanently: the producer closes first.
-        batch.fail(self._ended(batch) if decision.action is BatchAction.RETRY else error)
+        batch.fail(self._stopped_error(batch) if decision.action is BatchAction.RETRY else error)
         if step.stops:
             log.warning("producer stopped", topic=self.topic, error=str(error), failed=len(batch.items))
             self._stop(error)
@@ -649,37 +672,33 @@ class BatchingProducer:
             log.error("on_error failed, the producer stops", topic=self.topic, **failure_fields(failure))
             return PublishingErrorDecision.FAIL_BATCH_AND_STOP
         if not isinstance(decision, PublishingErrorDecision):
-            log.error("on_error decided nothing, the producer stops", topic=self.topic, answer=repr_of(decision))
+            log.error("on_error returned no decision, the producer stops", topic=self.topic, answer=repr_of(decision))
             return PublishingErrorDecision.FAIL_BATCH_AND_STOP
         return decision
 
-    # --- the end ------------------------------------------------------------------------------------------
+    # --- stopping -------------------------------------------------------------------------------------------
 
     def _stop(self, error: BaseException | None) -> None:
         """Stop sending, and fail the queued messages."""
-        if self._error is None:
-            self._error = error
-        self._stops.set()
-        self._ends.set()
-        self._queue.fail(self._ended())
+        self._life.stop(error)
+        self._queue.fail(self._stopped_error())
 
-    def _ended(self, batch: ProducerBatch | None = None) -> ProducerStoppedError:
-        """The error for messages that are not published any more; of `batch`, if they were taken for one."""
-        why = "was closed" if self._error is None else f"has stopped after an error: {self._error}"
+    def _stopped_error(self, batch: ProducerBatch | None = None) -> ProducerStoppedError:
+        """The error for messages that will not be published. `batch` is their batch, if they have one."""
+        why = "was closed" if self._life.error is None else f"has stopped after an error: {self._life.error}"
         outcome = Outcome.NOT_STARTED
         if batch is not None:
             outcome = batch.outcome
-            if self._error is None and batch.last_error is not None:
+            if self._life.error is None and batch.last_error is not None:
                 why += f" before the batch was published; the last attempt failed: {batch.last_error}"
         stopped = ProducerStoppedError(f"the producer for {self.topic!r} {why}", outcome=outcome)
-        stopped.__cause__ = self._error
+        stopped.__cause__ = self._life.error
         return stopped
 
     def _batch_ended(self, task: asyncio.Task[None]) -> None:
         batch = self._in_flight.pop(task)
-        self._batch_done.set()
-        if task.cancelled():  # perhaps before its first step
-            batch.fail(self._ended(batch))
+        if task.cancelled():  # possibly before it started
+            batch.fail(self._stopped_error(batch))
         elif (error := task.exception()) is not None:
             log.error("batch failed", topic=self.topic, **failure_fields(error))
 
@@ -687,13 +706,12 @@ class BatchingProducer:
         if self._sender is task:
             self._sender = None
         error = asyncio.CancelledError("its task was cancelled") if task.cancelled() else task.exception()
-        if error is not None and not self._stops.is_set():
+        if error is not None and self._life.phase is not STOPPED:
             log.error("producer failed", topic=self.topic, **failure_fields(error))
             self._stop(error)
 
     def __repr__(self) -> str:
-        state = "stopped" if self._stops.is_set() else "closing" if self._ends.is_set() else "running"
-        return f"BatchingProducer({self.topic!r}, {state}, waiting={self.waiting_count})"
+        return f"BatchingProducer({self.topic!r}, {self._life.phase.value}, waiting={self.waiting_count})"
 
 
 def check_producer_config(config: object) -> BatchingProducerConfig | None:

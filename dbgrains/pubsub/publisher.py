@@ -53,21 +53,21 @@ WaitFor: TypeAlias = Literal["accepted", "delivered"]
 MESSAGE_OVERHEAD_BYTES: Final = 16
 """Maximum overhead per message in a batch."""
 
-BATCH_SHARE: Final = 0.5
+BATCH_FRACTION: Final = 0.5
 """Maximum batch size as a fraction of the largest message. A delivery also needs space for subscriber ids."""
 
 DELIVERY_GRACE_S: Final = 5.0
-"""Time that a publisher waits for deliveries beyond that of all attempts."""
+"""How long a publisher waits for deliveries beyond the duration of all attempts."""
 
 ACCEPT_GRACE_S: Final = 5.0
-"""Time for a topic to start elsewhere and accept a message, after the lease of its killed member has ended."""
+"""Time for a topic to be reactivated and accept a message, after the lease of its crashed member has expired."""
 
-_STEERING: Final = (PoisonPill, Lifecycle)
+_CONTROL_MESSAGES: Final = (PoisonPill, Lifecycle)
 
 log = get_logger(__name__)
 
 _unreadable: Final[WeakSet[type]] = WeakSet()
-"""Classes that have had their warning."""
+"""Classes whose warning has been logged."""
 
 
 class _Encoded(NamedTuple):
@@ -79,7 +79,7 @@ class _Encoded(NamedTuple):
 
 
 def object_of(taken: object) -> object:
-    """Return the message in a result of `Publisher.taken`."""
+    """The message in a result of `Publisher.taken`."""
     return taken.message if type(taken) is _Encoded else taken
 
 
@@ -95,32 +95,32 @@ def _warn_of_unreadable(cls: type, error: UnreadableMessageError) -> None:
     if cls not in _unreadable:
         _unreadable.add(cls)
         log.warning(
-            "a message is published that no other process could read; it will be refused when there is one",
+            "published a message that no other process could decode; it will be rejected once there is one",
             type=f"{cls.__module__}.{cls.__qualname__}",
             reason=text_of(error.__cause__ or error),
         )
 
 
 class Publisher:
-    """Publishes to any topic. Created by `cluster.publisher()`, and reusable.
+    """Publishes messages to any topic. `cluster.publisher()` creates it, and it can be reused.
 
-    `wait_for="accepted"` returns when the topic has accepted the messages. Each is then delivered or reported as
-    failed, unless a non-persistent topic crashes. `wait_for="delivered"` returns when each subscriber has handled them
-    or failed.
+    With `wait_for="accepted"`, a publish returns when the topic has accepted the messages. Each is then delivered or
+    reported as failed, unless the member of a non-persistent topic crashes. With `wait_for="delivered"`, it returns
+    when each subscriber has handled the messages or has failed.
     """
 
     def __init__(self, requests: Any, runtime: TopicRuntime) -> None:
         serializers, config = runtime.serializers, runtime.config
         self.propagation = runtime.system.propagation
-        """Knows the context of the running code, for messages that are published later."""
+        """Captures the context of the running code, for messages that are published later."""
         self.serializers = serializers
         self._runtime = runtime
         self._requests = requests
         self.grain_context: Any = getattr(requests, "context", None)
-        """The activation in whose name it publishes; None outside of grains."""
+        """The activation on whose behalf it publishes; None outside grains."""
         self._config = config
-        self._bytes_max = sys.maxsize if serializers is None else int(serializers.message_bytes_max * BATCH_SHARE)
-        """Bytes that one publish may have."""
+        self._bytes_max = sys.maxsize if serializers is None else int(serializers.message_bytes_max * BATCH_FRACTION)
+        """The size limit of one publish."""
         self.delivery_timeout_s = DELIVERY_GRACE_S + longest_s(
             timeout_s=config.subscriber_timeout_s,
             attempts_max=config.deliveries_max,
@@ -128,11 +128,11 @@ class Publisher:
             retry_max_s=config.retry_max_s,
             limit_s=REQUEST_TIMEOUT_S_MAX - DELIVERY_GRACE_S,
         )
-        """Time until every subscriber has handled a message or failed."""
+        """The longest time until every subscriber has handled a message or has failed."""
 
     @property
     def accept_timeout_s(self) -> float:
-        """Time until a topic accepts a message, even if its member has just crashed."""
+        """The longest time until a topic accepts a message, even if its member has just crashed."""
         return self._runtime.cluster.config.lease.ttl_s + ACCEPT_GRACE_S
 
     def publish(
@@ -149,22 +149,21 @@ class Publisher:
         A grain that publishes with `wait_for="accepted"` does not wait for an unavailable topic: see
         `PublishResult.accepted`.
 
-        With an `idempotency_key` the publish is retried even if it may have been accepted, and the topic deduplicates
-        it while it remembers the key. A different message with that key fails with the code `idempotency_key_reused`,
-        as does `"delivered"` with the key of a publish that did not wait for delivery.
+        With an `idempotency_key`, the publish is retried even if it may have been accepted, and the topic deduplicates
+        it until the key expires. Reusing the key for another message fails with the code `idempotency_key_reused`. So
+        does reusing the key of an `"accepted"` publish with `"delivered"`.
         """
         taken = self.taken(message)
         digest = None if idempotency_key is None else self._early_digest([taken])
         return self._publish(topic, taken, wait_for, timeout, idempotency_key, digest)
 
     def _early_digest(self, taken: Sequence[object]) -> str | None:
-        """The digest for a key, if a message was encoded at once: parts of it may be shared, and change before `send`
-        runs. None for other messages, whose digest `send` makes."""
+        """The digest for a key, if a message shares objects that could be mutated before `send`. Otherwise None."""
         if _Encoded not in map(type, taken):
             return None
         messages: list[object] = []
         for one in taken:
-            with suppress(MessageError):  # a message that is refused doesn't count
+            with suppress(MessageError):  # a rejected message is not part of the digest
                 self.encoded(one)
                 messages.append(object_of(one))
         return digest_of(messages, self.serializers)
@@ -239,12 +238,11 @@ class Publisher:
         )
 
     async def turn(self) -> None:
-        """Wait until the process has time for another publish. `asyncio.gather` begins thousands in one iteration of
-        the event loop, so this comes before all work for a publish."""
+        """Wait for the event-loop budget. It comes first, because one `gather` can start thousands of publishes."""
         await self._runtime.slices.room_in_order()
 
     def taken(self, message: object) -> object:
-        """A message as it is now, for `encoded` and `object_of` at a later time."""
+        """Snapshot a message, for later calls of `encoded` and `object_of`."""
         if message.__class__ in FIXED:
             return message
         copy, is_shared = copied_and_shared(message)
@@ -256,7 +254,7 @@ class Publisher:
             return _Encoded(message, None, error)
 
     def copy_of(self, message: object, payload: Payload | None) -> object:
-        """A copy of a message as it was when it was taken. One with a codec of its own is decoded from its bytes."""
+        """A copy of a snapshot. A message with a custom codec is decoded from its bytes."""
         if payload is not None and self.serializers is not None and self.serializers.has_own_codec(message.__class__):
             copy = decoded(self.serializers, *payload)
             if copy.__class__ is not Unreadable:  # some publishers can only encode
@@ -269,10 +267,8 @@ class Publisher:
             if message.error is not None:
                 raise message.error
             return message.payload
-        if issubclass(type(message), _STEERING):
-            raise UnknownMessageTypeError(
-                f"a {type(message).__name__} controls one actor, and is no message for subscribers"
-            )
+        if issubclass(type(message), _CONTROL_MESSAGES):
+            raise UnknownMessageTypeError(f"a {type(message).__name__} controls one actor, and cannot be published")
         if self.serializers is None:
             return None
         try:
@@ -291,7 +287,7 @@ class Publisher:
         return payload
 
     def within_limits(self, config: BatchingProducerConfig) -> BatchingProducerConfig:
-        """`config` with batches that are no larger than one publish may be."""
+        """`config` with its batch limits reduced to those of one publish."""
         return replace(
             config,
             batch_size=min(config.batch_size, self._config.batch_count_max),
@@ -299,7 +295,7 @@ class Publisher:
         )
 
     def content(self, topic: str, messages: Sequence[object], payloads: Sequence[Payload]) -> Content:
-        """Messages with what `encoded` made of them as one batch. ConfigError or MessageTooLargeError: too large."""
+        """Combine messages and their payloads into a batch. ConfigError or MessageTooLargeError if it is too large."""
         count = len(messages)
         if count > self._config.batch_count_max:
             raise ConfigError(
@@ -330,8 +326,11 @@ class Publisher:
         only_asks: bool = False,
         digest: str | None = None,
     ) -> PublishResult:
-        """Send a batch to the topic. `directly`: it is not from a producer, which needs the response and may retry a
-        part of the batch with the same key. `only_asks`: see `ONLY_ASKS_HEADER`."""
+        """Send a batch to the topic.
+
+        `directly` is False for a producer, which needs the response, and may retry part of the batch with the same key.
+        For `only_asks`, see `ONLY_ASKS_HEADER`.
+        """
         wait_delivered = wait_for == "delivered"
         if timeout is not None:
             timeout = check_positive("timeout", timeout, maximum=REQUEST_TIMEOUT_S_MAX)
@@ -352,24 +351,24 @@ class Publisher:
             headers = with_header(headers, ONLY_ASKS_HEADER, "1")
         try:
             message = Publish(content, wait_delivered)
-            answer: Published | None = await request(topic, TOPIC_KIND, message, timeout, headers)
+            reply: Published | None = await request(topic, TOPIC_KIND, message, timeout, headers)
         except TopicOverloadedError:
             raise
         except OverloadedError as error:
             raise TopicOverloadedError(str(error), retry_after_s=error.retry_after_s) from error
-        if answer is None:
+        if reply is None:
             return PublishResult(topic, 0, 0, 0, 0, refused)
-        if wait_delivered and answer.is_only_accepted:
-            raise _only_accepted(topic, answer)
+        if wait_delivered and reply.is_only_accepted:
+            raise _only_accepted(topic, reply)
         return PublishResult(
             topic,
-            answer.epoch,
-            answer.sequence,
-            answer.accepted,
-            answer.subscribers,
+            reply.epoch,
+            reply.sequence,
+            reply.accepted,
+            reply.subscribers,
             refused,
-            answer.failures,
-            answer.failed,
+            reply.failures,
+            reply.failed,
         )
 
     @staticmethod
@@ -382,11 +381,11 @@ class Publisher:
         return f"Publisher({self._requests!r})"
 
 
-def _only_accepted(topic: str, answer: Published) -> GrainError:
-    """The error for a publisher that waits for deliveries, and got the answer to an earlier publish that did not."""
+def _only_accepted(topic: str, reply: Published) -> GrainError:
+    """The error for a `"delivered"` publish that got the cached response of an `"accepted"` one."""
     error = GrainError(
         f'publish to {topic!r:.80}: this idempotency key was used with wait_for="accepted", and its messages are '
-        f"published as #{answer.sequence}. The topic does not remember how their deliveries end; nothing was published "
+        f"published as #{reply.sequence}. The topic does not remember how their deliveries end; nothing was published "
         'again. Use wait_for="delivered" from the first attempt on',
         code="idempotency_key_reused",
     )

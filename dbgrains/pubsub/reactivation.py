@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 CONCURRENCY: Final = 50
 
 TIMEOUT_S: Final = 60.0
-"""Of one activation, which must wait until the lease of the crashed member has expired."""
+"""The timeout of one activation, which must wait until the lease of the crashed member has expired."""
 
 BACKOFF_MAX_S: Final = 10.0
 
@@ -40,7 +40,7 @@ async def reactivate(runtime: TopicRuntime, store: object, only: Sequence[str] |
             await asyncio.gather(*(_activate_each(runtime.cluster, queued, left) for _ in workers))
         except DbgrainsError as error:
             about = {"text": str(error), "attempt": attempt + 1}
-            runtime.summary.warning("topics not begun again", about, member=runtime.system.id)
+            runtime.summary.warning("failed to reactivate persistent topics", about, member=runtime.system.id)
         else:
             if not left:
                 return
@@ -53,13 +53,13 @@ async def reactivate_late(runtime: TopicRuntime, store: object, timeout_s: float
 
     The other members may have listed the active topics before these were recorded.
     """
-    if late := sorted(runtime.opened_late & runtime.unfinished_topics()):
+    if late := sorted(runtime.departure.opened_late & runtime.departure.unfinished_topics()):
         try:
             async with asyncio.timeout(timeout_s):
                 await reactivate(runtime, store, late)
         except TimeoutError:
             about = {"topics": late[:10], "help": "they resume when they are used, or a member joins or leaves"}
-            runtime.summary.warning("topics not begun again", about, member=runtime.system.id)
+            runtime.summary.warning("failed to reactivate persistent topics", about, member=runtime.system.id)
 
 
 async def _activate_each(cluster: CoreCluster, topics: Iterator[str], left: dict[str, None]) -> None:

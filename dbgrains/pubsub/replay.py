@@ -25,13 +25,13 @@ if TYPE_CHECKING:
 WAIT_S: Final = 20.0
 """Duration of a long poll."""
 
-ANSWER_S: Final = 10.0
+RESPONSE_S: Final = 10.0
 """Additional time for its response."""
 
 UNAVAILABLE_S: Final = 60.0
 """If a topic is unavailable for this long, the reader raises its error."""
 
-PAUSE_S: Final = 0.5
+RETRY_S: Final = 0.5
 
 READER_NAME: Final = "cluster.messages"
 """The `subscriber` in the gaps of a reader."""
@@ -50,17 +50,16 @@ class KeptMessage:
 
 
 class MessageReader(PageReader[Any]):
-    """Iterator over the messages of a topic. It raises for a message that this process can't decode, and the next
-    `anext` continues after that message."""
+    """Iterates over the messages of a topic. It raises for an undecodable message, and can then be resumed."""
 
     is_raw = False
-    """True: it also gives gaps and the first position. A message that can't be decoded has an `Unreadable` value."""
+    """If True, it also yields gaps and the start position, and an undecodable message has an `Unreadable` value."""
 
     cell: GrainCell | None = None
-    """The activation in whose name it reads."""
+    """The activation on whose behalf it reads."""
 
     async def __anext__(self) -> Any:
-        left_s = self._time_of_caller_s()
+        left_s = self._caller_time_left_s()
         if left_s is None:
             return await self._next_message()
         limit = asyncio.timeout(left_s)
@@ -70,10 +69,12 @@ class MessageReader(PageReader[Any]):
         except TimeoutError:
             if not limit.expired():
                 raise
-            raise RequestTimeoutError(f"{self._what}: none came before the caller of this turn gave up") from None
+            raise RequestTimeoutError(
+                f"{self._what}: no message arrived before the caller of this turn timed out"
+            ) from None
 
-    def _time_of_caller_s(self) -> float | None:
-        """The time that is left if this task holds the turn of a grain. Other calls of that grain wait for it."""
+    def _caller_time_left_s(self) -> float | None:
+        """The time until the caller's deadline, if this task holds a grain's turn and so blocks its other calls."""
         cell = self.cell
         if cell is None or not cell.system.workers.is_worker(asyncio.current_task()):
             return None
@@ -89,8 +90,8 @@ class MessageReader(PageReader[Any]):
         if isinstance(message.value, Unreadable):
             error = message.value.error.again()
             error.args = (
-                f"{self._what}: the one at {message.position} can't be decoded here: {error}. To leave it out, go on "
-                f"with this iterator, or read with after={message.position!r}",
+                f"{self._what}: the message at {message.position} can't be decoded here: {error}. To skip it, "
+                f"continue with this iterator, or read with after={message.position!r}",
             )
             raise error
         return message
@@ -133,12 +134,14 @@ async def replay(
             # A reader without a position gets one first, so that it misses nothing if the topic crashes in a poll.
             # After an error the first request does not wait either: an idle topic may stop during every long poll.
             wait_s = WAIT_S if start and not start.startswith("@") and failing_since is None else 0.0
-            found: KeptMessages = await requests.request(topic, TOPIC_KIND, ReadKept(start, wait_s), wait_s + ANSWER_S)
+            found: KeptMessages = await requests.request(
+                topic, TOPIC_KIND, ReadKept(start, wait_s), wait_s + RESPONSE_S
+            )
         except DbgrainsError as error:
             failing_since = failing_since or loop.time()
             if not error.retryable or loop.time() - failing_since > UNAVAILABLE_S:
                 raise
-            await asyncio.sleep(PAUSE_S)
+            await asyncio.sleep(RETRY_S)
             continue
         failing_since = None
         if (gap := _gap_between(topic, start, found)) is not None:

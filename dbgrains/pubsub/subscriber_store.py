@@ -35,13 +35,13 @@ class OpenedTopic:
 
 
 class SubscriberStore(Protocol):
-    """Lists of subscribers by topic.
+    """Stores the list of subscribers of each topic.
 
-    All methods raise StorageErrors. A topic whose list can't be read does not start.
+    All methods raise StorageError. A topic whose list cannot be read fails to activate.
     """
 
     async def start(self, cluster: str) -> None:
-        """Get ready to serve this cluster. Raises an error if that is impossible."""
+        """Prepare to serve this cluster, or raise an error."""
 
     async def stop(self) -> None: ...
 
@@ -51,9 +51,9 @@ class SubscriberStore(Protocol):
     async def change(
         self, topic: str, epoch: int, added: Sequence[TopicSubscription], removed: Sequence[TopicSubscription]
     ) -> Changed:
-        """Add (or replace) and remove subscribers, if `epoch` is the current one.
+        """Add, replace and remove subscribers, if `epoch` is current.
 
-        Without any this only tells whether the list is there, and still under `epoch`.
+        Without any changes, this only checks that the list exists and still has this epoch.
         """
 
     async def find_missing(self, topic: str, subscriptions: Sequence[TopicSubscription]) -> Sequence[int]:
@@ -63,7 +63,7 @@ class SubscriberStore(Protocol):
         """
 
     async def restore(self, topic: str, epoch: int, subscriptions: Sequence[TopicSubscription]) -> Changed:
-        """Write a lost list as it was under `epoch`. FENCED if another activation has opened it since."""
+        """Rewrite a lost list under `epoch`. Returns FENCED if another activation has opened it since."""
 
     async def close(self, topic: str, epoch: int, sequence: int) -> None:
         """Record that the topic stopped gracefully after message `sequence`. Does nothing under an older epoch.
@@ -80,11 +80,10 @@ class _List:
 
 
 class MemorySubscriberStore:
-    """Lists in this process, which end with it. Members of one process share one store object.
+    """Stores subscriptions in this process, so they are lost when it exits. Members of one process share one store.
 
-    Members that have no database may have a store each. When a topic moves, its subscribers are unknown there:
-    functions and actors are subscribed again within `TopicsConfig.refresh_interval_s`, and grains must do so
-    themselves.
+    Members without a database may each have their own store. A topic that moves then loses its subscribers: functions
+    and actors are resubscribed within `TopicsConfig.refresh_interval_s`, and grains must resubscribe themselves.
 
     `wall` returns the Unix time.
     """
@@ -97,7 +96,7 @@ class MemorySubscriberStore:
         self._clusters: dict[str, tuple[dict[str, _List], MemoryMessageLog]] = {}
         self._lists: dict[str, _List] = {}
         self.log = MemoryMessageLog(self._check)
-        """The messages that topics keep."""
+        """The retained messages of persistent topics."""
         self.addresses: set[str] = set()
         """Addresses of the members that have used this store. Other members have stores of their own."""
         self._members_count = 0
@@ -107,7 +106,8 @@ class MemorySubscriberStore:
     async def start(self, cluster: str) -> None:
         if self._members_count and cluster != self._cluster:
             raise ConfigError(
-                f"cluster {cluster!r}: its MemorySubscriberStore serves cluster {self._cluster!r} already; make another"
+                f"cluster {cluster!r}: its MemorySubscriberStore already serves cluster {self._cluster!r}; create "
+                "another one"
             )
         self._cluster = cluster
         self._members_count += 1
@@ -119,7 +119,7 @@ class MemorySubscriberStore:
 
     async def open(self, topic: str) -> OpenedTopic:
         found = self._lists.setdefault(topic, _List())
-        # As in Redis the time, so that it is larger than those that the store of another member gave.
+        # A timestamp, as in Redis, so that it exceeds the epochs from other members' stores.
         self._epoch = max(self._epoch + 1, int(self._wall() * 1000))
         found.epoch = self._epoch
         sequence, found.sequence = found.sequence, 0
@@ -144,8 +144,8 @@ class MemorySubscriberStore:
         return Changed.DONE if found.epoch == epoch else Changed.FENCED
 
     async def find_missing(self, topic: str, subscriptions: Sequence[TopicSubscription]) -> Sequence[int]:
-        known = self._lists.get(topic, _List()).subscriptions
-        return [index for index, one in enumerate(subscriptions) if known.get(one.key) != one]
+        stored = self._lists.get(topic, _List()).subscriptions
+        return [index for index, one in enumerate(subscriptions) if stored.get(one.key) != one]
 
     async def restore(self, topic: str, epoch: int, subscriptions: Sequence[TopicSubscription]) -> Changed:
         found = self._lists.get(topic)
@@ -166,7 +166,7 @@ class MemorySubscriberStore:
             del self._lists[topic]
 
     def forget(self, topic: str, subscriber: PID | ClusterIdentity | None = None) -> None:
-        """Lose a list, as a database that was flushed does, or one subscriber of it. For tests."""
+        """Delete a list or one of its subscribers, to simulate data loss in tests."""
         if subscriber is None:
             self._lists.pop(topic, None)
             self.log.forget(topic)

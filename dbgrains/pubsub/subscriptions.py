@@ -124,9 +124,6 @@ class OwnSubscriptions:
     def __len__(self) -> int:
         return sum(map(len, self._actors.values()))
 
-    def __repr__(self) -> str:
-        return f"OwnSubscriptions({len(self)})"
-
 
 def plain_actor(system: ActorSystem, local_id: str) -> Cell | None:
     """The actor with this id. None for a grain, whose subscriptions outlast its activation."""
@@ -192,9 +189,6 @@ class HandlerActors:
     def topics_of_functions(self) -> list[str]:
         """The topics with a handler that belongs to no grain."""
         return sorted({topic for (topic, _), _, is_of_grain in self._names.values() if not is_of_grain})
-
-    def __repr__(self) -> str:
-        return f"HandlerActors({len(self._names)})"
 
 
 def _is_method_of(grain: GrainCell, handler: TopicHandler) -> bool:

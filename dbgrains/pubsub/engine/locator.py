@@ -12,8 +12,8 @@ from dbgrains.pubsub.messages import LOCAL
 if TYPE_CHECKING:
     from dbgrains.pubsub.engine.cursors import Cursor, Cursors
     from dbgrains.pubsub.engine.log import Log
+    from dbgrains.pubsub.engine.searches import Searches
     from dbgrains.pubsub.runtime import TopicRuntime
-    from dbgrains.pubsub.searches import Searches
 
 SENDING_BYTES_PER_S: Final = 100_000_000
 

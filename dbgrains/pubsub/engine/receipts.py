@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 ENDED: Final = (
     "RequestCancelledError",
-    "the topic ended before it knew that the subscriber had handled it; the subscriber may still do so",
+    "the topic was deactivated before it knew that the subscriber had handled it; the subscriber may still do so",
 )
 
 _LAST: Final = attrgetter("last")
@@ -65,7 +65,7 @@ class Receipts:
             yield self.open[index]
 
     def release(self, receipt: Receipt, cursors: Iterable[Cursor]) -> None:
-        """Stop waiting for these subscribers, and answer the publisher if they were the last."""
+        """Stop waiting for these subscribers, and respond to the publisher if they were the last."""
         receipt.pending.difference_update(cursors)
         if not receipt.pending and receipt in self.open:
             self.open.remove(receipt)
@@ -107,7 +107,7 @@ class Receipts:
         return last, None
 
     def close(self) -> None:
-        """Answer all publishers with a result. After an error, those with an idempotency key would publish again."""
+        """Send all publishers a result. After an error, those with an idempotency key would publish again."""
         for receipt in list(self.open):
             for cursor in sorted(receipt.pending, key=attrgetter("key")):
                 if cursor.key not in receipt.failed:

@@ -191,7 +191,7 @@ async def test_a_page_reads_only_topics_that_are_offered():
         ]
 
         assert [answer.status_code for answer in refused[:4]] == [404, 404, 405, 400]
-        assert refused[4].status_code >= 400, "it does not keep its messages"
+        assert refused[4].status_code >= 400, "it is not persistent"
         assert (await client.post("/room/7/name")).json() == "7"
 
 

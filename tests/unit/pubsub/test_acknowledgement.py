@@ -545,7 +545,7 @@ async def test_a_sender_that_is_kept_and_never_answered_costs_one_message(guaran
 
         (failure,) = result.failures
         assert (failure.sequence, failure.count) == (1, 1)
-        assert "must answer" in failure.text
+        assert "must reply" in failure.text
         assert got == ([1, 1, 2, 3, 4] if guarantee == "at_least_once" else [1, 2, 3, 4])
         await until(lambda: letters.count or guarantee == "at_most_once")
         assert [letter.message for letter in letters.messages] == [1] * (guarantee == "at_least_once")

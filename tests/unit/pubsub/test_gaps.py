@@ -8,8 +8,8 @@ import pytest
 
 from dbgrains import PID, Cluster, ClusterIdentity, TopicGap
 from dbgrains.config import TopicsConfig
-from dbgrains.pubsub import delivery
 from dbgrains.pubsub.messages import Content, Deliver, DeliveryReport
+from dbgrains.pubsub.receiver import delivery
 from tests.unit.pubsub.scene import (
     Chat,
     Collector,

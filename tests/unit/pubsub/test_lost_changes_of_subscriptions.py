@@ -21,7 +21,7 @@ from tests.unit.pubsub.scene import QUICK, Number, user_kind
 from tests.waiting import until
 
 STAYS, JOINS, LEAVES = (ClusterIdentity("user", name) for name in ("stays", "joins", "leaves"))
-WARNING = "changes of subscriptions written again"
+WARNING = "restored lost subscription changes"
 
 
 class StoreWithReplica(MemorySubscriberStore):

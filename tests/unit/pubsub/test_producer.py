@@ -360,7 +360,7 @@ async def test_an_attempt_after_a_standstill_has_time(publishing: Publishing, mo
 
     monkeypatch.setattr(publishing, "send", note_and_send)
     async with producer_to(publishing, publish_timeout_s=5.0) as producer:
-        monkeypatch.setattr(producer, "_pause", stand_still)
+        monkeypatch.setattr(producer._life, "sleep", stand_still)
         await producer.produce(1)
 
     assert len(timeouts) == 2
@@ -421,7 +421,7 @@ async def test_a_refusal_does_not_deny_what_an_earlier_attempt_may_have_done(pub
             await producer.produce(1)
 
     assert failed.value.outcome is Outcome.MAY_HAVE_RUN
-    assert failed.value.__notes__ == ["It was published again, and that did not start: nobody there"]
+    assert failed.value.__notes__ == ["A later retry did not start: nobody there"]
 
 
 async def test_closing_tries_a_batch_that_waits_for_its_next_attempt_at_once(publishing: Publishing):
@@ -698,7 +698,7 @@ async def test_the_line_for_room_is_bounded(publishing: Publishing, monkeypatch:
         waiting = [asyncio.create_task(producer.produce_wait(number)) for number in range(2)]
         await asyncio.sleep(0)
 
-        with pytest.raises(ProducerQueueFullError, match="2 callers with 0 bytes wait for room already"):
+        with pytest.raises(ProducerQueueFullError, match="2 callers with 0 bytes are already waiting"):
             await producer.produce_wait("too many")
 
         publishing.hold.set()

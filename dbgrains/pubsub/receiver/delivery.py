@@ -9,16 +9,16 @@ import asyncio
 from collections import deque
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import suppress
+from dataclasses import dataclass, field
 from functools import partial
 from math import inf
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from dbgrains.activation.activation import GrainCell
 from dbgrains.actor.mailbox import Overflow
 from dbgrains.actor.process import CHAIN_HEADER, Headers, Process, ReplyTo, Sender
 from dbgrains.config import Action, Right
 from dbgrains.errors import FencedError, MessageError
-from dbgrains.pubsub.inbox import WINDOW, Inbox, Job, new_series
 from dbgrains.pubsub.messages import (
     CACHE_MISS_HEADER,
     DEAD_LETTER_HEADER,
@@ -37,16 +37,22 @@ from dbgrains.pubsub.messages import (
     Unsubscribed,
     describe,
 )
-from dbgrains.pubsub.payload_cache import PayloadCache
+from dbgrains.pubsub.receiver.inbox import WINDOW, Inbox, Job, new_series
+from dbgrains.pubsub.receiver.payload_cache import PayloadCache
 from dbgrains.pubsub.rules import Position, TopicGap
 from dbgrains.pubsub.subscription import AT_LEAST_ONCE, subscription_of
 from dbgrains.serialization.message_copy import FIXED, is_fixed
 from dbgrains.util.time_slice import SLICE_S
 
 if TYPE_CHECKING:
-    from dbgrains.pubsub.runtime import TopicRuntime
+    from dbgrains.actor.pid import PID
+    from dbgrains.actor.scheduler.budget import Slices
+    from dbgrains.actor.system import ActorSystem
+    from dbgrains.config import TopicsConfig
+    from dbgrains.pubsub.messages import TopicStatistics
     from dbgrains.pubsub.subscriptions import OwnSubscriptions
     from dbgrains.remote.serializer import Serializers
+    from dbgrains.util.log_summary import LogSummary
 
 SWEEP_INTERVAL_S: Final = 120.0
 """Interval at which the inboxes of stopped subscribers are removed."""
@@ -65,6 +71,53 @@ REPORTED_LOSSES_MAX: Final = 10_000
 _REPLY_HEADERS: Final = {REVISION_HEADER: "2"}
 
 
+class DeliveryRuntime(Protocol):
+    """The part of `TopicRuntime` that a `Deliverer` needs."""
+
+    system: ActorSystem
+    config: TopicsConfig
+    statistics: TopicStatistics
+    slices: Slices
+    serializers: Serializers | None
+    summary: LogSummary
+
+    @property
+    def address(self) -> PID: ...
+
+    def report(self, report: Report) -> None: ...
+
+
+@dataclass(slots=True)
+class Results:
+    """The results of one delivery, and the timers that report them to the topic."""
+
+    on_report: Callable[[DeliveryReport], None]
+    done: list[int] = field(default_factory=list)
+    partials: list[PartialDelivery] = field(default_factory=list)
+    cycles: list[PartialDelivery] = field(default_factory=list)
+    sent_count: int = 0
+    """The number of `partials` that were already reported."""
+    left_open: Collection[int] = ()
+    """Subscribers whose losses this process counts, because the topic was deactivated."""
+    timer: asyncio.TimerHandle | None = None
+    """Checks for timeouts. None until the first report is sent."""
+    linger: asyncio.TimerHandle | None = None
+
+    def send(self, delivery_id: int, *, is_last: bool) -> None:
+        """Report the new results. An empty report shows that the delivery is alive.
+
+        The last report repeats all failures, because it may overtake the first, which uses another connection.
+        """
+        if self.linger is not None:
+            self.linger.cancel()
+        if is_last and self.timer is not None:
+            self.timer.cancel()
+        done, skipped = ((), 0) if is_last else (self.done, self.sent_count)
+        report = DeliveryReport(delivery_id, is_last, done, self.partials[skipped:], self.cycles)
+        self.linger, self.sent_count, self.done, self.cycles = None, len(self.partials), [], []
+        self.on_report(report)
+
+
 class LocalDelivery:
     """A `Deliver` in the process of its subscribers."""
 
@@ -76,15 +129,11 @@ class LocalDelivery:
         call_chain: str | None,
         letter: TopicDeadLetter | None = None,
     ) -> None:
-        self.topic, self.delivery_id, self.activation = deliver.topic, deliver.delivery_id, deliver.epoch
+        self.request, self.sequence, self.call_chain = deliver, deliver.sequence, call_chain
         self.epoch = deliver.kept_epoch or deliver.epoch
-        """The epoch in which the messages were accepted. `activation` is the epoch in which they were sent."""
-        self.sequence, self.restart, self.timeout_s = deliver.sequence, deliver.restart, deliver.timeout_s
-        self.is_persistent, self.is_first = deliver.kept_epoch > 0, deliver.is_first
-        self.on_report, self.call_chain = on_report, call_chain
+        """The epoch in which the messages were accepted. `request.epoch` is the epoch in which they were sent."""
         self.recipients = enumerate(deliver.at_most_once + deliver.at_least_once)
         """Index and local id of the subscribers whose inboxes have not seen the delivery yet."""
-        self.at_most_once_count = len(deliver.at_most_once)
         content = deliver.content
         messages = content.as_received(serializers)
         self.count, self.size_bytes = len(messages), content.size_bytes
@@ -92,7 +141,7 @@ class LocalDelivery:
         self.unreadable: Mapping[int, MessageError] = {}
         if Unreadable in classes:
             self.unreadable = {offset: one.error for offset, one in enumerate(messages) if one.__class__ is Unreadable}
-        common = {TOPIC_HEADER: self.topic, EPOCH_HEADER: str(self.epoch)}
+        common = {TOPIC_HEADER: deliver.topic, EPOCH_HEADER: str(self.epoch)}
         if call_chain is not None:
             common[CHAIN_HEADER] = call_chain
         if letter is not None:
@@ -108,20 +157,15 @@ class LocalDelivery:
         """True when `recipients` is exhausted."""
         self.open: dict[int, Job] = {}
         """Jobs without a result."""
-        self.done: list[int] = []
-        self.partials: list[PartialDelivery] = []
-        self.cycles: list[PartialDelivery] = []
-        self.sent_count = 0
-        """Number of `partials` that were sent to the topic."""
-        self.left_open: Collection[int] = ()
-        """Subscribers whose losses this process counts, because the topic was deactivated."""
-        self.timer: asyncio.TimerHandle | None = None
-        """Checks for timeouts. None until the first report is sent."""
-        self.linger: asyncio.TimerHandle | None = None
+        self.results = Results(on_report)
 
     @property
     def key(self) -> tuple[str, int, int]:
-        return self.topic, self.activation, self.delivery_id
+        return self.request.topic, self.request.epoch, self.request.delivery_id
+
+    @property
+    def is_persistent(self) -> bool:
+        return self.request.kept_epoch > 0
 
     @property
     def is_finished(self) -> bool:
@@ -138,7 +182,7 @@ class LocalDelivery:
 
 class Deliverer(Process):
     def __init__(
-        self, runtime: TopicRuntime, on_unsubscribed: Callable[[Unsubscribed], None], own: OwnSubscriptions
+        self, runtime: DeliveryRuntime, on_unsubscribed: Callable[[Unsubscribed], None], own: OwnSubscriptions
     ) -> None:
         system = self.system = runtime.system
         self._runtime, self._on_unsubscribed, self.own = runtime, on_unsubscribed, own
@@ -249,9 +293,10 @@ class Deliverer(Process):
 
     def _offer(self, delivery: LocalDelivery, until: float, *, may_run: bool) -> None:
         """Give a delivery to its remaining inboxes, until the stopwatch shows `until`."""
-        topic, call_chain, stopwatch = delivery.topic, delivery.call_chain, self.stopwatch
-        inboxes, done, done_before = self._inboxes.setdefault(topic, {}), delivery.done, len(delivery.done)
-        is_inline = may_run and 0 < delivery.count <= WINDOW and not delivery.is_first
+        topic, call_chain, stopwatch = delivery.request.topic, delivery.call_chain, self.stopwatch
+        inboxes, done = self._inboxes.setdefault(topic, {}), delivery.results.done
+        done_before = len(done)
+        is_inline = may_run and 0 < delivery.count <= WINDOW and not delivery.request.is_first
         for index, local_id in delivery.recipients:
             inbox = inboxes.get(local_id) or inboxes.setdefault(local_id, Inbox(self, topic, local_id))
             if call_chain is not None:
@@ -261,7 +306,7 @@ class Deliverer(Process):
                     done.append(index)
             elif delivery.count:
                 inbox.add(Job(inbox, delivery, index))
-            elif delivery.is_first and not self.own.resumes(topic, local_id):
+            elif delivery.request.is_first and not self.own.resumes(topic, local_id):
                 inbox.unsubscribed()  # messages of an earlier subscription must not be skipped as duplicates
             if stopwatch() > until:
                 break
@@ -273,8 +318,8 @@ class Deliverer(Process):
         cell = self.find(local_id)
         if isinstance(cell, GrainCell) and cell.mailbox_waits_for(headers):
             advice = 'It gets the message after that turn. Publish with wait_for="accepted"'
-            error = cell.cycle_error(f"on_receive of {delivery.topic!r:.80}", headers, advice)
-            delivery.cycles.append(PartialDelivery(index, 0, 0, *describe(error)))
+            error = cell.cycle_error(f"on_receive of {delivery.request.topic!r:.80}", headers, advice)
+            delivery.results.cycles.append(PartialDelivery(index, 0, 0, *describe(error)))
 
     def _redeliver(self, letter: TopicDeadLetter, sender: ReplyTo) -> None:
         """Give a dead letter to its subscriber, once, and respond with the final report.
@@ -304,60 +349,48 @@ class Deliverer(Process):
 
     def report(self, job: Job, result: PartialDelivery | None) -> None:
         """Record the result of a job. None: all its messages were handled."""
-        delivery = job.delivery
+        delivery, results = job.delivery, job.delivery.results
         del delivery.open[job.index]
         if result is None:
-            delivery.done.append(job.index)
+            results.done.append(job.index)
         else:
-            delivery.partials.append(result)
+            results.partials.append(result)
             lost = result.failed - result.overdue + (delivery.count - result.position if result.again else 0)
             count_here = partial(self._count_lost, _about(job, result.position, lost), result.error)
-            if job.index in delivery.left_open:
+            if job.index in results.left_open:
                 count_here()
             elif not job.at_least_once:
                 self._reported_losses.append((delivery.key, job.index, count_here))
-        if delivery.timer is not None and delivery.is_finished:
+        if results.timer is not None and delivery.is_finished:
             self.slices.add(partial(self._send_report, delivery))
-        elif delivery.timer is not None and delivery.linger is None:
-            delivery.linger = self.system.loop.call_later(LINGER_S, self._send_report, delivery)
+        elif results.timer is not None and results.linger is None:
+            results.linger = self.system.loop.call_later(LINGER_S, self._send_report, delivery)
 
     def _report_soon(self, delivery: LocalDelivery) -> None:
-        if delivery.timer is None and delivery.linger is None:
-            delay_s = min(FIRST_REPORT_S, delivery.timeout_s / 2)
-            delivery.linger = self.system.loop.call_later(delay_s, self._send_report, delivery)
+        if (results := delivery.results).timer is None and results.linger is None:
+            delay_s = min(FIRST_REPORT_S, delivery.request.timeout_s / 2)
+            results.linger = self.system.loop.call_later(delay_s, self._send_report, delivery)
 
     def _send_report(self, delivery: LocalDelivery) -> None:
-        """Send the new results. An empty report shows that the delivery is alive.
-
-        The last report repeats all failures, because it may overtake the first, which uses another connection.
-        """
         if delivery.key not in self._open:
             return
-        is_last = delivery.is_finished
-        if delivery.linger is not None:
-            delivery.linger.cancel()
-        if is_last:
+        if is_last := delivery.is_finished:
             del self._open[delivery.key]
-            if delivery.timer is not None:
-                delivery.timer.cancel()
-        elif delivery.timer is None:
-            self._watch(delivery, delivery.timeout_s)
-        done, skipped = ((), 0) if is_last else (delivery.done, delivery.sent_count)
-        report = DeliveryReport(delivery.delivery_id, is_last, done, delivery.partials[skipped:], delivery.cycles)
-        delivery.linger, delivery.sent_count, delivery.done, delivery.cycles = None, len(delivery.partials), [], []
-        delivery.on_report(report)
+        elif delivery.results.timer is None:
+            self._watch(delivery, delivery.request.timeout_s)
+        delivery.results.send(delivery.request.delivery_id, is_last=is_last)
 
     def _watch(self, delivery: LocalDelivery, delay_s: float) -> None:
-        delivery.timer = self.system.loop.call_later(delay_s, self._expire, delivery, self.now() + delay_s)
+        delivery.results.timer = self.system.loop.call_later(delay_s, self._expire, delivery, self.now() + delay_s)
 
     def _expire(self, delivery: LocalDelivery, due_at: float) -> None:
         """Report the subscribers that have made no progress for `timeout_s`."""
         now = self.now()
-        next_at = now + delivery.timeout_s
+        next_at = now + delivery.request.timeout_s
         for job in list(delivery.open.values()) if now - due_at <= PAUSED_AFTER_S else ():
-            expires_at = job.inbox.last_progress_at + delivery.timeout_s
+            expires_at = job.inbox.last_progress_at + delivery.request.timeout_s
             if job.inbox.is_scheduled:  # it waits for the event loop, which is not its fault
-                expires_at = max(expires_at, now + min(0.1, delivery.timeout_s))
+                expires_at = max(expires_at, now + min(0.1, delivery.request.timeout_s))
             if expires_at <= now:
                 job.inbox.expire(job)
             else:
@@ -372,7 +405,7 @@ class Deliverer(Process):
         left_open = {(notice.topic, notice.epoch, one.delivery_id): set(one.indexes) for one in notice.left_open}
         for key, indexes in left_open.items():
             if key in self._open:
-                self._open[key].left_open = indexes
+                self._open[key].results.left_open = indexes
         for key, index, count_here in self._reported_losses:
             if index in left_open.get(key, ()):
                 count_here()
@@ -463,9 +496,6 @@ class Deliverer(Process):
             self._send_report(delivery)
         self.busy.clear()
         self._inboxes.clear()
-
-    def __repr__(self) -> str:
-        return f"Deliverer({self.system.id}, topics={len(self._inboxes)})"
 
 
 def _about(job: Job, offset: int, count: int) -> dict[str, Any]:

@@ -17,7 +17,7 @@ from dbgrains.remote.link import NO_CALLER
 
 if TYPE_CHECKING:
     from dbgrains.actor.pid import PID
-    from dbgrains.pubsub.inbox import Job
+    from dbgrains.pubsub.receiver.inbox import Job
 
 
 class MessageAck:
@@ -60,9 +60,9 @@ class MessageAck:
 
 
 class AckSender(ReplyTo):
-    """The sender that one actor sees. That actor is done when its turn ends, unless it keeps this to answer later."""
+    """The sender that one actor sees. That actor is done when its turn ends, unless it keeps this to reply later."""
 
-    __slots__ = ("_is_done", "_is_forwarded", "_is_kept", "_keeper_ends", "ack")
+    __slots__ = ("_is_done", "_is_forwarded", "_is_kept", "_keeper_stopped", "ack")
 
     def __init__(self, ack: MessageAck, *, is_forwarded: bool = False) -> None:
         ack.open_senders += 1
@@ -71,7 +71,7 @@ class AckSender(ReplyTo):
         """False for the sender of the subscriber itself."""
         self._is_done = False
         self._is_kept = False
-        self._keeper_ends: asyncio.Event | None = None
+        self._keeper_stopped: asyncio.Event | None = None
         """Event that is set when the actor that has kept this sender stops or restarts."""
 
     def _done(self, error: DbgrainsError | None) -> None:
@@ -99,7 +99,7 @@ class AckSender(ReplyTo):
     def kept(self, by: Keeper | None) -> None:
         self._is_kept = True
         if by is not None:
-            self._keeper_ends = by.cancellation
+            self._keeper_stopped = by.cancellation
         if not self._is_forwarded:
             self.ack.keep()
 
@@ -119,9 +119,9 @@ class AckSender(ReplyTo):
     def _error_when_dropped(self, job: Job) -> DbgrainsError | None:
         """None if the handler has only read the sender, or middleware has consumed the message."""
         if not self._is_kept and not self._is_forwarded:
-            return RequestCancelledError("the message was thrown away before its turn had ended")
-        if job.at_least_once and self._keeper_ends is not None and self._keeper_ends.is_set():
-            text = "its handler has kept context.sender, and was stopped or restarted before it answered"
+            return RequestCancelledError("the message was discarded before its turn had ended")
+        if job.at_least_once and self._keeper_stopped is not None and self._keeper_stopped.is_set():
+            text = "its handler kept context.sender, and was stopped or restarted before it replied"
             return RequestCancelledError(text, outcome=Outcome.RAN)
         return None
 

@@ -24,31 +24,32 @@ SenderT = TypeVar("SenderT", bound=ReplyTo)
 
 
 _NEEDS_NEW_CONTEXT: Final = object()
-"""A turn has set a context variable or cancelled its task, and the next turn must not inherit that."""
+"""A turn has set a context variable or cancelled its Task, which must not affect the next turn."""
 
 
 class Series(Generic[SenderT]):
-    """Runs many messages from one sender in one context and task, because entering those costs more than a turn.
+    """Runs many messages of one sender in one context and one Task, because entering these costs more than a turn.
 
-    The object can be reused for another actor as long as `has_last_turn` is False.
+    It can be reused for the next actor while `has_last_turn` is False.
     """
 
     __slots__ = ("_context", "_count", "_messages", "has_last_turn", "sender")
 
     _context: Context
-    """The context in which `_turns` runs. It is empty unless a variable is set."""
+    """The context in which `_turns` runs. It is empty unless a turn has set a variable."""
     _count: int
     _messages: Iterator[tuple[object, Headers]]
 
     def __init__(self, sender: SenderT) -> None:
         self.sender = sender
         self.has_last_turn = False
-        """True if a turn has waited, failed, responded or kept the sender. `sender` gets the outcome of that turn."""
+        """True if a turn has awaited, failed, replied or kept the sender. `sender` gets that turn's outcome."""
 
     def run(self, cell: TurnCell, messages: Iterator[tuple[object, Headers]]) -> int:
-        """Run messages while `cell` is idle and each turn returns None without waiting or using its sender.
+        """Run messages while `cell` is idle and each turn finishes inline, returns None and ignores the sender.
 
-        Returns the number of such turns. One more turn may have started (`has_last_turn`); later messages have not.
+        Returns the number of such turns. A last turn may follow them (`has_last_turn`). Later messages have not
+        started.
         """
         status = cell._status
         system = cell._system

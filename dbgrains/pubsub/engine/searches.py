@@ -105,6 +105,3 @@ class Searches:
     def _slot_freed(self) -> None:
         self._count -= 1
         self._begin()
-
-    def __repr__(self) -> str:
-        return f"Searches({self._count}, waiting={len(self._waiting)})"

@@ -1,0 +1,1 @@
+"""Delivery in the process of the subscribers. Start with `delivery`, then `inbox`."""
