@@ -222,6 +222,8 @@ class StartsWithoutTurn(NamedTuple):
 class Phase(Enum):
     """The step that a pending identity waits for."""
 
+    __hash__ = object.__hash__  # Enum's own is written in Python, and `advance` runs for every activation
+
     CLAIMING = "being claimed"
     """The lookup has not yet granted the identity to this member. There is no cell."""
     STARTING = "starting"

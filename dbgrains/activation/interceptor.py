@@ -70,7 +70,10 @@ def intercepted(
 
 
 def begin_around(handler: MethodHandler, around: Around) -> None:
-    """Wrap the method's future calls in `around`, until `end_around`. Costs nothing before or after."""
+    """Wrap the method's future calls in `around`, until `end_around`. Costs nothing before or after.
+
+    Clusters in one process may share the handler, and `around` then sees the calls of all of them.
+    """
     handler.temporary = (*handler.temporary, around)
     handler.invoke = _wrap(handler, handler.invoke, around)
 

@@ -1,7 +1,7 @@
 """Prepare the kinds of a cluster for hosting.
 
-A `GrainKind` only declares a grain class and its options, and several clusters may share it. `prepare_kind` returns a
-copy for one cluster, whose props create the actor around each grain and apply that cluster's interceptors.
+A `GrainKind` only declares a grain class and its options. `prepare_kind` gives it the producer that creates the actor
+around each grain. Several clusters may share a kind, so a cluster with interceptors works on a copy.
 """
 
 from __future__ import annotations
@@ -26,7 +26,11 @@ if TYPE_CHECKING:
 
 
 def prepare_kind(kind: ClusterKind, interceptors: Sequence[Interceptor]) -> ClusterKind:
-    """Return `kind` as a cluster with these interceptors hosts it. `kind` itself is not changed."""
+    """Return `kind` itself, ready to be hosted, or a copy that applies the interceptors."""
+    if isinstance(kind, GrainKind) and not interceptors:
+        if not isinstance(kind.props.producer, GrainProducer):
+            kind.props = kind.props.with_producer(GrainProducer(kind, ()))
+        return kind
     propagators = [interceptor for interceptor in interceptors if isinstance(interceptor, Propagator)]
     if isinstance(kind, GrainKind):
         props = kind.props.with_producer(GrainProducer(kind, interceptors))

@@ -147,7 +147,7 @@ class StandardGrain(GrainBase):
     __dbgrains_forget__ = forget
 
 
-class Grain(StandardGrain, TypedGrain):
+class Grain(StandardGrain, TypedGrain):  # pyright: ignore[reportIncompatibleVariableOverride]
     """Base class of grains: objects whose async methods can be called from anywhere in the cluster.
 
         class Cart(Grain):
