@@ -1,9 +1,9 @@
 """dbgrains: virtual actors for Python, with one live activation per identity.
 
-Start with `Cluster` and `Grain`. Test tools are in `dbgrains.testing`, web services find theirs in `dbgrains.asgi`.
+Start with `Cluster` and `Grain`. Test tools are in `dbgrains.testing`, and web integration is in `dbgrains.asgi`.
 
-`__init__.pyi` lists the exported names, for type checkers and for this module. What a program does not use is not
-loaded: `__getattr__` imports a name when it is first asked for.
+`__init__.pyi` lists the exported names, for type checkers and for this module. Exports are lazy: `__getattr__` imports
+each name on first access.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from importlib import import_module
 from pathlib import Path
 
 import dbgrains.renamed  # noqa: F401  old names of modules work from here on
-from dbgrains.run import run as run  # now, because the module has the same name: `dbgrains.run` has to be the function
+from dbgrains.run import run as run  # eager, so that `dbgrains.run` is the function and not its module
 from dbgrains.version import __version__ as __version__
 
 _STUB = Path(__file__).with_suffix(".pyi").read_text(encoding="utf-8")

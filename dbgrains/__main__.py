@@ -1,4 +1,4 @@
-"""python -m dbgrains: the same as the command `dbgrains`."""
+"""Entry point of `python -m dbgrains`, which is equivalent to the `dbgrains` command."""
 
 from __future__ import annotations
 

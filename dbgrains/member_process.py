@@ -1,8 +1,8 @@
-"""A process whose purpose is to be a member: start, serve until a signal, leave in good order.
+"""Run a dedicated member process: join, serve until a signal arrives, then shut down gracefully.
 
-The first SIGTERM or SIGINT begins `Cluster.shutdown`, which drains within `ClusterConfig.shutdown_timeout_s`; a second
-one ends the process at once, with exit code 128 + its number. A service manager should allow a little more
-than that budget before SIGKILL (`stop_grace_period`, `terminationGracePeriodSeconds`).
+The first SIGTERM or SIGINT starts `Cluster.shutdown`, which drains within `ClusterConfig.shutdown_timeout_s`. A second
+signal exits immediately, with code 128 + the signal number. A service manager should wait a little longer than that
+timeout before it sends SIGKILL (`stop_grace_period`, `terminationGracePeriodSeconds`).
 """
 
 from __future__ import annotations
@@ -35,43 +35,43 @@ log = get_logger(__name__)
 _MISCONFIGURED = (ConfigError, HandshakeError)
 
 EXIT_LEFT = 0
-"""Asked to leave, and left."""
+"""The member shut down on request."""
 
 EXIT_STOPPED = 1
-"""The system stopped by itself: the member's incarnation died and `ClusterConfig.rejoin` is off. Start it again."""
+"""The member stopped unexpectedly: its incarnation died and `ClusterConfig.rejoin` is off. Restart the process."""
 
 EXIT_UNAVAILABLE = 69
-"""The member could not join because something did not answer, such as Redis. Starting it again later may help."""
+"""The member could not join because a dependency such as Redis was unavailable. A later restart may succeed."""
 
 EXIT_GAVE_UP = 75
-"""The member gave up: its incarnations were lost too often (`ClusterConfig.rejoins_max`), or it could not join again.
-"""
+"""The member lost too many incarnations (`ClusterConfig.rejoins_max`), or failed to rejoin."""
 
 EXIT_MISCONFIGURED = 78
-"""The member could not join or stay as it is configured, and won't: a port in use, a wrong password, settings unlike
-the others'."""
+"""The member cannot join or stay with its configuration, and a restart will not help. Examples: a port in use, a wrong
+password, settings that are incompatible with other members.
+"""
 
 FRAMES_MAX: Final = 4
-"""Calls that the log shows of a thread that does not end."""
+"""Number of stack frames logged for a thread that does not exit."""
 
 LAST_TASKS_S: Final = 1.0
-"""Time that tasks that are still there may take to end when the member has left."""
+"""Time that remaining tasks get to finish after the member has left."""
 
 
 def run_member(cluster: Cluster, *, until: Callable[[Cluster], Awaitable[object]] | None = None) -> int:
-    """Run a member from its start to its end, and return the exit code: see `dbgrains.run`."""
+    """Run a member until it shuts down, and return the exit code. Implements `dbgrains.run`."""
     _check_arguments(cluster, until)
-    with _without_earlier_objects(), asyncio.Runner(loop_factory=loop_factory()) as runner:
+    with _gc_frozen(), asyncio.Runner(loop_factory=loop_factory()) as runner:
         failure: Exception | None = None
         try:
             code = runner.run(serve(cluster, until=until))
-        except Exception as error:  # noqa: BLE001  raised below, or told as the reason why the member did not join
+        except Exception as error:  # noqa: BLE001  re-raised below, or logged as the reason for the failed join
             failure = None if isinstance(error, DbgrainsError) and not cluster.joined.is_reached else error
-            code = EXIT_STOPPED if failure else _tell_failed_start(cluster, error)
-        if deaf := runner.run(_still_running()):
-            _end_process("ending the process, tasks ignore their cancellation", code, failure, tasks=deaf)
+            code = EXIT_STOPPED if failure else _report_failed_start(cluster, error)
+        if stuck := runner.run(_cancel_remaining_tasks()):
+            _force_exit("ending the process, tasks ignore their cancellation", code, failure, tasks=stuck)
         if busy := runner.run(_busy_threads(cluster)):
-            _end_process("ending the process, worker threads still run", code, failure, threads=busy)
+            _force_exit("ending the process, worker threads still run", code, failure, threads=busy)
         if failure is not None:
             raise failure
         return code
@@ -85,26 +85,26 @@ def _check_arguments(cluster: object, until: object) -> None:
         raise ConfigError(f"run: until is {described(until)}; expected the function itself, which gets the cluster")
 
 
-def _end_process(event: str, code: int, failure: Exception | None, **fields: object) -> NoReturn:
-    """End without waiting for what the runner, and then the interpreter, would wait for without a limit."""
+def _force_exit(event: str, code: int, failure: Exception | None, **fields: object) -> NoReturn:
+    """Exit immediately. The runner and the interpreter would wait forever for stuck tasks and threads."""
     log.error(event, exit_code=code, **fields, **(failure_fields(failure) if failure else {}))
     sys.stdout.flush()
     sys.stderr.flush()
     os._exit(code)
 
 
-def _tell_failed_start(cluster: Cluster, error: Exception) -> int:
+def _report_failed_start(cluster: Cluster, error: Exception) -> int:
     log.error("member could not join", cluster=cluster.name, error=summary_of(error))
     return code_of_failed_start(error)
 
 
 def code_of_failed_start(error: Exception) -> int:
-    """True if it helps to start the process again later."""
+    """Return the exit code for a failed join, which indicates whether a restart can help."""
     return EXIT_MISCONFIGURED if isinstance(error, _MISCONFIGURED) else EXIT_UNAVAILABLE
 
 
-async def _still_running() -> list[str]:
-    """Cancel what is left, and name what does not end."""
+async def _cancel_remaining_tasks() -> list[str]:
+    """Cancel the remaining tasks, and return the names of those that do not finish."""
     left = asyncio.all_tasks() - {asyncio.current_task()}
     for task in left:
         task.cancel()
@@ -114,41 +114,41 @@ async def _still_running() -> list[str]:
     return sorted(task.get_name() for task in running)
 
 
-def _left_s(cluster: Cluster) -> float:
-    """Time that the shutdown has left for code of the application that still runs."""
+def _remaining_s(cluster: Cluster) -> float:
+    """Return how much of the shutdown timeout remains for application code that is still running."""
     now = cluster.system.clock.now()
     began_at = now if cluster.shutdown_began_at is None else cluster.shutdown_began_at
     return max(LAST_TASKS_S, began_at + cluster.config.shutdown_timeout_s - LAST_TASKS_S - now)
 
 
 async def _busy_threads(cluster: Cluster) -> list[str]:
-    """End the threads of `asyncio.to_thread`, and return where those are that don't end in time."""
+    """Shut down the default executor, and return the stacks of threads that do not exit in time."""
     loop = asyncio.get_running_loop()
-    await loop.shutdown_asyncgens()  # first, as the runner does it: generators may need a thread for their end
+    await loop.shutdown_asyncgens()  # first, like `asyncio.Runner`: their cleanup may need a thread
     threads = [thread for thread in threading.enumerate() if thread is not threading.main_thread()]
     ending = asyncio.ensure_future(loop.shutdown_default_executor())
-    # Not cancelled after that time: it would wait for the threads while the loop stands still.
-    done, _ = await asyncio.wait((ending,), timeout=_left_s(cluster))
+    # Do not cancel this on timeout: it would then block the event loop while it joins the threads.
+    done, _ = await asyncio.wait((ending,), timeout=_remaining_s(cluster))
     if done:
         return []
     frames = sys._current_frames()
     return [
-        f"{thread.name}: {_place(frames[thread.ident])}"
+        f"{thread.name}: {_format_stack(frames[thread.ident])}"
         for thread in threads
         if not thread.daemon and thread.ident in frames
     ]
 
 
-def _place(frame: FrameType) -> str:
-    """The innermost calls of a thread, the last one first."""
+def _format_stack(frame: FrameType) -> str:
+    """Format the innermost frames of a thread, most recent first."""
     calls = traceback.extract_stack(frame, limit=FRAMES_MAX)
     return ", called by ".join(f"{call.name} ({call.filename}:{call.lineno})" for call in reversed(calls))
 
 
 async def serve(cluster: Cluster, *, until: Callable[[Cluster], Awaitable[object]] | None = None) -> int:
-    """Do as `run` on the running loop, but raise the reason why the member could not join.
+    """Like `run`, but on the running event loop. A failure to join is raised instead of logged.
 
-    Signal handlers are set for its duration, so call it from the main thread.
+    Installs signal handlers while it runs, so call it from the main thread.
     """
     _check_arguments(cluster, until)
     asked = asyncio.Event()
@@ -170,7 +170,7 @@ async def serve(cluster: Cluster, *, until: Callable[[Cluster], Awaitable[object
             for reason in reasons:
                 reason.cancel()
             await cluster.shutdown()
-            await asyncio.wait(reasons, timeout=_left_s(cluster))
+            await asyncio.wait(reasons, timeout=_remaining_s(cluster))
     for reason in reasons:
         if reason.done() and not reason.cancelled() and isinstance(error := reason.exception(), Exception):
             raise error
@@ -182,7 +182,7 @@ async def serve(cluster: Cluster, *, until: Callable[[Cluster], Awaitable[object
 
 
 async def _joined_before(cluster: Cluster, signalled: asyncio.Task[Any]) -> bool:
-    """Join, unless a signal or an operator tells it to leave first."""
+    """Join the cluster. Return False if a signal or an operator requests shutdown first."""
     starting = new_task(cluster.start_member())
     try:
         await asyncio.wait((starting, signalled), return_when=asyncio.FIRST_COMPLETED)
@@ -198,9 +198,10 @@ async def _joined_before(cluster: Cluster, signalled: asyncio.Task[Any]) -> bool
 
 
 def _decide_hard_fence(cluster: Cluster) -> None:
-    """This process has no other purpose: it may die for its strict grains, unless the program decided otherwise.
+    """Enable the hard fence if the member hosts strict grains, unless the application has configured it.
 
-    The margins of tests are too tight for it: a busy machine would end members.
+    A dedicated process can be killed without harming anything else. The short leases used in tests are exempt, because
+    a busy machine would kill healthy members.
     """
     config = cluster.config
     if config.hard_fence is None and not config.lease.tight and hasattr(signal, "setitimer"):
@@ -209,8 +210,8 @@ def _decide_hard_fence(cluster: Cluster) -> None:
 
 
 @contextmanager
-def _without_earlier_objects() -> Iterator[None]:
-    """Leave out of all collections of garbage what was here before the member joined, which is modules above all."""
+def _gc_frozen() -> Iterator[None]:
+    """Exclude existing objects, mostly modules, from garbage collection while the member runs."""
     gc.collect()
     gc.freeze()
     try:
@@ -220,7 +221,7 @@ def _without_earlier_objects() -> Iterator[None]:
 
 
 def loop_factory() -> Callable[[], asyncio.AbstractEventLoop]:
-    """Return the factory of event loops for members: uvloop, where it exists."""
+    """Return the event loop factory for members: uvloop, except on Windows."""
     if sys.platform == "win32":
         return asyncio.new_event_loop
     import uvloop
@@ -229,10 +230,10 @@ def loop_factory() -> Callable[[], asyncio.AbstractEventLoop]:
 
 
 class Signals:
-    """Context in which the first SIGTERM or SIGINT sets `asked` and the second ends the process at once.
+    """Context manager in which the first SIGTERM or SIGINT sets `asked`, and the second exits immediately.
 
-    With `application_s`, a handler that the application has set meanwhile gets the signal first: a web server within
-    `until` ends by it. `asked` is set so much later, or with the next signal.
+    If the application installs its own handler, such as a web server started by `until`, that handler gets the first
+    signal. `asked` is then set after `application_s` seconds, or by the next signal.
     """
 
     NUMBERS = (signal.SIGTERM, signal.SIGINT)
@@ -254,10 +255,10 @@ class Signals:
     def _received(self, number: int) -> None:
         name = signal.Signals(number).name
         if self._asked.is_set():
-            log.warning("second signal, ending at once", signal=name)
+            log.warning("second signal, exiting immediately", signal=name)
             os._exit(128 + number)
         if self._limit is None and self._first.is_replaced(number):
-            log.info("signal, the application ends first", signal=name, limit_s=self._application_s)
+            log.info("signal, waiting for the application to stop", signal=name, limit_s=self._application_s)
             self._limit = asyncio.get_running_loop().call_later(self._application_s, self._asked.set)
             self._first.pass_on(number)
             return

@@ -1,6 +1,6 @@
-"""`run`, the program of a process whose purpose is to be a member. `member_process` has the rest.
+"""`run`, the entry point of a dedicated member process. The implementation is in `member_process`.
 
-`dbgrains` imports this module at once, so it loads nothing that `run` needs only when it is called.
+`dbgrains` imports this module eagerly, so it defers its own imports until `run` is called.
 """
 
 from __future__ import annotations
@@ -13,12 +13,14 @@ if TYPE_CHECKING:
 
 
 def run(cluster: Cluster, *, until: Callable[[Cluster], Awaitable[object]] | None = None) -> int:
-    """Run `cluster` as this process's member until a signal, and return the process's exit code.
+    """Run `cluster` as a member until SIGTERM or SIGINT, and return the exit code for the process.
 
-    Uses uvloop where it exists, and leaves what was there before out of collections of garbage. `until` is started
-    once the member has joined; when it returns, the member leaves as if it had been signalled, and when it raises, it
-    leaves and the error is raised here. A member that cannot join says why in the log. When a turn ignores its
-    cancellation to the last, the process is ended from here.
+    `until` is called with the cluster once the member has joined. When it returns, the member shuts down gracefully. If
+    it raises, the member shuts down and the exception propagates. A failure to join is logged and reflected in the exit
+    code.
+
+    Uses uvloop where available, and excludes existing objects from garbage collection (`gc.freeze`). If a turn keeps
+    ignoring cancellation, this function terminates the process instead of returning.
     """
     from dbgrains.member_process import run_member
 
@@ -26,8 +28,8 @@ def run(cluster: Cluster, *, until: Callable[[Cluster], Awaitable[object]] | Non
 
 
 def __getattr__(name: str) -> Any:
-    """Find the names that this module had before `member_process`."""
-    if name.startswith("__"):  # the import system asks for `__path__`
+    """Forward the names that have moved to `member_process`."""
+    if name.startswith("__"):  # the import system probes for `__path__`
         raise AttributeError(f"module 'dbgrains.run' has no attribute {name!r}")
     from dbgrains import member_process
 

@@ -1,11 +1,11 @@
-"""Signals that this process hears of before its other handlers do.
+"""Intercept signals before any other handler in the process receives them.
 
-Python tells of a signal in two ways: it calls the handler that `signal.signal` was given, and it writes the signal's
-number into a file descriptor (`signal.set_wakeup_fd`), where event loops find those of `add_signal_handler`.
-`FirstHandler` comes before both, so it doesn't matter how a server or an application handles a signal. A handler that
-is set later would come first; it is looked for every `LOOK_INTERVAL_S`, and put behind.
+Python delivers a signal in two ways. It calls the handler installed with `signal.signal`, and it writes the signal
+number to the wakeup descriptor (`signal.set_wakeup_fd`), which event loops read for `add_signal_handler`.
+`FirstHandler` intercepts both, so it works with any server. A handler installed later would replace it, so it checks
+every `CHECK_INTERVAL_S` and wraps the new handler.
 
-What to do about a signal is decided by `member_process.py` for members and by `asgi/shutdown.py` for web servers.
+`member_process.py` decides how members react to a signal, and `asgi/shutdown.py` how web servers do.
 """
 
 from __future__ import annotations
@@ -20,17 +20,17 @@ from contextlib import suppress
 from types import FrameType
 from typing import Any, Final, TypeGuard
 
-LOOK_INTERVAL_S: Final = 1.0
-"""Time that a handler that was set later may stay before this one."""
+CHECK_INTERVAL_S: Final = 1.0
+"""Interval between checks for a handler that has replaced ours."""
 
 Handler = Callable[[int, FrameType | None], Any] | int | None
 """Handler as `signal.getsignal` returns it; signal.SIG_DFL and SIG_IGN are ints."""
 
 
 class FirstHandler:
-    """Context in which `received` is called on the event loop with each of these signals, and no other handler is.
+    """Context manager that calls `received` on the event loop for each of these signals, instead of other handlers.
 
-    `pass_on` lets the others have it. Works in the main thread only, as all handling of signals does.
+    `pass_on` forwards a signal to the other handlers. Like all signal handling, it works only in the main thread.
     """
 
     def __init__(self, numbers: Iterable[signal.Signals], received: Callable[[int], object]) -> None:
@@ -40,95 +40,95 @@ class FirstHandler:
         self.process: Final = os.getpid()
         self._found: dict[int, Handler] = {}
         self._wakeup: _Wakeup
-        self._looking: asyncio.TimerHandle | None = None
+        self._check_timer: asyncio.TimerHandle | None = None
         self.is_first = False
-        """True if a signal that comes now is for `received`."""
+        """True while signals are intercepted."""
 
     def __enter__(self) -> FirstHandler:
         self._found = {number: signal.getsignal(number) for number in self._numbers}
         self._wakeup = _Wakeup(self._loop, self._numbers)
-        self._look()
+        self._check_handlers()
         return self
 
     def __exit__(self, *exception: object) -> None:
-        if self._looking is not None:
-            self._looking.cancel()
-        self._give_back()
+        if self._check_timer is not None:
+            self._check_timer.cancel()
+        self._restore()
         self._wakeup.close()
 
     def is_handled(self, number: int) -> bool:
-        """True if another handler in this process handles it. Otherwise passing it on ends the process at once."""
-        return callable(self._behind(number))
+        """True if another handler is installed for the signal. Without one, forwarding it kills the process."""
+        return callable(self._previous(number))
 
     def is_replaced(self, number: int) -> bool:
-        """True if a handler was set since the context began."""
-        return self._behind(number) is not self._found[number]
+        """True if a handler was installed after this context was entered."""
+        return self._previous(number) is not self._found[number]
 
     def pass_on(self, number: int) -> None:
-        """Raise the signal for the others, as if it came now."""
-        self._give_back()
+        """Re-raise the signal for the other handlers."""
+        self._restore()
         try:
             signal.raise_signal(number)
         finally:
-            self._take()
+            self._install()
 
-    def hear(self, number: int) -> None:
-        """Note a signal. Called by a signal handler, which may be in the middle of anything."""
+    def notify(self, number: int) -> None:
+        """Schedule `received`. Runs in a signal handler, which can interrupt any code."""
         self._loop.call_soon_threadsafe(self._received, number)
 
-    def _behind(self, number: int) -> Handler:
+    def _previous(self, number: int) -> Handler:
         handler = signal.getsignal(number)
-        return handler.behind if self._is_ours(handler) else handler
+        return handler.previous if self._is_ours(handler) else handler
 
-    def _is_ours(self, handler: Handler) -> TypeGuard[_InFront]:
-        return isinstance(handler, _InFront) and handler.owner is self
+    def _is_ours(self, handler: Handler) -> TypeGuard[_Interceptor]:
+        return isinstance(handler, _Interceptor) and handler.owner is self
 
-    def _look(self) -> None:
-        self._take()
-        self._looking = self._loop.call_later(LOOK_INTERVAL_S, self._look)
+    def _check_handlers(self) -> None:
+        self._install()
+        self._check_timer = self._loop.call_later(CHECK_INTERVAL_S, self._check_handlers)
 
-    def _take(self) -> None:
+    def _install(self) -> None:
         for number in self._numbers:
             handler = signal.getsignal(number)
             if handler is None:
-                continue  # set by something that isn't Python, which couldn't put it back
+                continue  # installed outside Python, so it could not be restored
             if not self._is_ours(handler):
-                signal.signal(number, _InFront(self, handler))
-        self._wakeup.take()
+                signal.signal(number, _Interceptor(self, handler))
+        self._wakeup.install()
         self.is_first = True
 
-    def _give_back(self) -> None:
+    def _restore(self) -> None:
         self.is_first = False
-        self._wakeup.give_back()
+        self._wakeup.restore()
         for number in self._numbers:
             handler = signal.getsignal(number)
             if self._is_ours(handler):
-                signal.signal(number, handler.behind)
+                signal.signal(number, handler.previous)
 
 
-class _InFront:
-    """Our handler in the place of another one. Code that keeps this one and calls it later, as handlers do, reaches the
-    other.
+class _Interceptor:
+    """Signal handler that wraps another one. If a later handler chains to this one, the call reaches the wrapped
+    handler.
     """
 
-    def __init__(self, owner: FirstHandler, behind: Callable[[int, FrameType | None], Any] | int) -> None:
+    def __init__(self, owner: FirstHandler, previous: Callable[[int, FrameType | None], Any] | int) -> None:
         self.owner = owner
-        self.behind = behind
+        self.previous = previous
 
     def __call__(self, number: int, frame: FrameType | None) -> None:
         is_forked = os.getpid() != self.owner.process
         if self.owner.is_first and not is_forked:
-            self.owner.hear(number)
-        elif callable(self.behind):
-            self.behind(number, frame)
+            self.owner.notify(number)
+        elif callable(self.previous):
+            self.previous(number, frame)
         elif is_forked:
-            # A child has our handlers but not our loop, and must end when it is told to.
-            signal.signal(number, self.behind)
+            # A forked child inherits the handlers but not the event loop, so apply the default action.
+            signal.signal(number, self.previous)
             signal.raise_signal(number)
 
 
 class _Wakeup:
-    """The file descriptor to which Python writes the numbers of signals. Those of others go where they went before."""
+    """Replaces the signal wakeup descriptor. Signals that are not intercepted are forwarded to the previous one."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, numbers: Iterable[int]) -> None:
         self._loop = loop
@@ -136,38 +136,38 @@ class _Wakeup:
         self._written, self._read = socket.socketpair()
         self._written.setblocking(False)
         self._read.setblocking(False)
-        self._behind = -1
+        self._previous = -1
         self._copy = -1
-        """Identity of the descriptor behind: its number may belong to something else by the time of writing."""
+        """Duplicate of the previous descriptor, whose number could be closed and reused before we write to it."""
         if sys.platform != "win32":
             loop.add_reader(self._read, self._forward)
 
-    def take(self) -> None:
+    def install(self) -> None:
         if sys.platform == "win32":
-            return  # event loops handle no signals there
-        behind = signal.set_wakeup_fd(self._written.fileno(), warn_on_full_buffer=False)
-        if behind != self._written.fileno():
-            self._forget()
-            self._behind = behind
-            with suppress(OSError):  # the one behind is closed
-                self._copy = os.dup(behind) if behind != -1 else -1
+            return  # event loops do not handle signals on Windows
+        previous = signal.set_wakeup_fd(self._written.fileno(), warn_on_full_buffer=False)
+        if previous != self._written.fileno():
+            self._close_copy()
+            self._previous = previous
+            with suppress(OSError):  # the previous descriptor is closed
+                self._copy = os.dup(previous) if previous != -1 else -1
 
-    def give_back(self) -> None:
+    def restore(self) -> None:
         if sys.platform == "win32":
             return
         current = signal.set_wakeup_fd(self._written.fileno(), warn_on_full_buffer=False)
-        # A loop sets its own whenever it is run again, and closes the one of its last run.
+        # An event loop installs a new descriptor each time it runs, and closes the previous one.
         is_in_place = current == self._written.fileno()
-        signal.set_wakeup_fd(self._behind if is_in_place else current, warn_on_full_buffer=False)
+        signal.set_wakeup_fd(self._previous if is_in_place else current, warn_on_full_buffer=False)
 
     def close(self) -> None:
         if sys.platform != "win32":
             self._loop.remove_reader(self._read)
-        self._forget()
+        self._close_copy()
         self._written.close()
         self._read.close()
 
-    def _forget(self) -> None:
+    def _close_copy(self) -> None:
         if self._copy != -1:
             os.close(self._copy)
             self._copy = -1

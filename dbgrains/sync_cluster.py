@@ -1,10 +1,10 @@
-"""SyncCluster: calls grains from programs that are not asynchronous: Django, Celery tasks, scripts, notebooks.
+"""`SyncCluster`: call grains from synchronous code, such as Django, Celery tasks, scripts and notebooks.
 
     cluster = SyncCluster("shop", redis="redis://localhost:6379", client=True)
     cluster.grain(Counter, "click-counter").increment()
 
-The cluster runs on an event loop in a thread of its own (`ClusterThread`), from the first call or `start` until `close`
-or the end of the process. Any number of threads may call at the same time.
+The cluster runs on an event loop in a background thread (`ClusterThread`), from the first call or `start` until `close`
+or process exit. Any number of threads may call it concurrently.
 """
 
 from __future__ import annotations
@@ -46,12 +46,12 @@ log = get_logger(__name__)
 
 
 class _AtExit:
-    """Calls a function at the end of this process, also in workers that run no `atexit` handlers."""
+    """Calls a function at process exit, even in workers that skip `atexit` handlers."""
 
     def __init__(self, function: Callable[[], None]) -> None:
         self._function = function
-        self._finalize = Finalize(None, function, exitpriority=10)  # for the main process, and those of multiprocessing
-        # The processes of Celery's pool end by `os._exit`, and only send this signal before.
+        self._finalize = Finalize(None, function, exitpriority=10)  # main and multiprocessing processes
+        # Celery's pool processes exit with `os._exit`. This signal is their only shutdown hook.
         self._celery_signal = getattr(sys.modules.get("celery.signals"), "worker_process_shutdown", None)
         if self._celery_signal is not None:
             self._celery_signal.connect(self, weak=False)
@@ -66,7 +66,7 @@ class _AtExit:
 
 
 def _why_no_threads() -> str:
-    """The reason why a new thread would not run here, and what helps. Empty if it would."""
+    """Return why background threads do not work in this process and how to fix it, or "" if they work."""
     monkey = sys.modules.get("gevent.monkey")
     if monkey is not None and monkey.is_module_patched("threading"):  # the event loop would block all greenlets
         return (
@@ -79,44 +79,44 @@ def _why_no_threads() -> str:
 
 
 def _is_exiting() -> bool:
-    """True if the process has begun to end, so that a new `_AtExit` would not be called.
+    """True if the process is already exiting, so that a new `_AtExit` would never run.
 
-    Celery has no flag for that. Its `process_destructor` is on the stack while it sends its last signal.
+    Celery has no flag for this, but its `process_destructor` is on the stack while it sends the shutdown signal.
     """
     destructor = getattr(sys.modules.get("celery.concurrency.prefork"), "process_destructor", None)
     if destructor is None:
         return is_exiting()
-    main = sys._current_frames().get(threading.main_thread().ident or 0)  # a receiver may call in another thread
+    main = sys._current_frames().get(threading.main_thread().ident or 0)  # the caller may be another thread
     return is_exiting() or any(frame.f_code is destructor.__code__ for frame, _ in walk_stack(main))
 
 
 class ClusterThread:
-    """One `Cluster` on an event loop in a thread of its own, from its start to its end."""
+    """Runs one `Cluster` on an event loop in a background thread. Cannot be restarted."""
 
     def __init__(self, cluster: Cluster, context: Context) -> None:
-        """`context` has the context variables with which turns begin."""
+        """`context` holds the context variables that turns inherit."""
         self.cluster = cluster
         self._context = context
         self.process: int | None = None
-        """The process in which it was started; None before."""
+        """ID of the process that started the thread, or None before the start."""
         self.is_over = False
-        """True if no more calls should begin: the cluster leaves, has left or could not join."""
+        """True if no new calls should start: the cluster is shutting down, has stopped or failed to join."""
         self._joined: Future[None] = Future()
         self._has_joined = False
-        """Spares calls the lock of `_joined`, which Ctrl-C may leave held: see `ThreadCall`."""
+        """Lets calls skip the lock of `_joined`, which Ctrl-C can leave held. See `ThreadCall`."""
         self._closing = asyncio.Event()
         self._ended = threading.Event()
         self.has_left = False
         self.started_at_exit = False
-        """True if it was started while the process ends, so that `close` is perhaps never called."""
+        """True if the thread was started during process exit, so `close` may never be called."""
         self._lock = threading.RLock()
-        """Held to start the thread. A signal handler may need it meanwhile."""
+        """Guards the start of the thread. Reentrant, because a signal handler may call `close` during the start."""
         self._at_exit: _AtExit | None = None
         self._loop: asyncio.AbstractEventLoop
         self._thread: threading.Thread
 
     def start(self) -> None:
-        """Begin to join. `wait_until_joined` tells what came of it."""
+        """Start the thread and join in the background. `wait_until_joined` reports the result."""
         if reason := _why_no_threads():
             raise ConfigError(f"SyncCluster {self.cluster.name!r} needs a real thread, and {reason}")
         self._loop = loop_factory()()
@@ -125,39 +125,39 @@ class ClusterThread:
         )
         self._at_exit = _AtExit(self.close)
         with self._lock:
-            self.process = os.getpid()  # before the thread begins: Ctrl-C may come at any time
+            self.process = os.getpid()  # set first, because Ctrl-C can interrupt at any point
             try:
                 self._thread.start()
-            except Exception:  # the process may have no more threads; the next call tries again
+            except Exception:  # the thread limit may be reached; the next call retries
                 self.process = None
                 self._at_exit.cancel()
                 self._loop.close()
                 raise
 
     def wait_until_joined(self) -> None:
-        """Wait for the attempt to join. All threads that wait for one that fails get its error."""
+        """Block until the cluster has joined. If the join fails, every waiting thread gets the error."""
         self._check_thread()
         error = None if self._has_joined else self._joined.exception()
         if error is not None:
             raise error.again() if isinstance(error, DbgrainsError) else error
 
     def close(self) -> None:
-        """Leave the cluster, and wait until that is done."""
+        """Shut the cluster down, and block until the thread has exited."""
         if self.process != os.getpid():
             return
-        with self._lock:  # a thread can't be joined before `start` has ended
-            if self.process != os.getpid():  # the start has failed
+        with self._lock:  # a thread cannot be joined before `start` returns
+            if self.process != os.getpid():  # the start failed
                 return
         self._check_thread()
         self.is_over = True
-        with suppress(RuntimeError):  # the event loop has ended
+        with suppress(RuntimeError):  # the event loop is closed
             self._loop.call_soon_threadsafe(self._closing.set)
-        if self._thread.ident is not None:  # Ctrl-C may have come just before its start
-            self._ended.wait()  # a `join` that Ctrl-C interrupts takes the thread for ended, so no later one would wait
+        if self._thread.ident is not None:  # Ctrl-C may have prevented the start
+            self._ended.wait()  # an interrupted `join` marks the thread as finished, so a retry would not wait
             self._thread.join()
 
     def run(self, work: Coroutine[Any, Any, T], *, has_begun: bool = False) -> T:
-        """Run a coroutine and wait for it. `has_begun`: it continues a call of which a part has run."""
+        """Run a coroutine and block until it finishes. Pass `has_begun` if it continues a partly executed call."""
         try:
             self._check_thread()
         except BaseException:
@@ -168,7 +168,7 @@ class ClusterThread:
             if not self._start(call):
                 work.close()
                 raise self._closed(Outcome.MAY_HAVE_RUN if has_begun else Outcome.NOT_STARTED)
-            if self.has_left:  # since then: the event loop may never see the work
+            if self.has_left:  # stopped since `_start`, so the event loop may never run the work
                 raise CancelledError
             return call.result()
         except CancelledError:
@@ -179,21 +179,21 @@ class ClusterThread:
             call.cancel()  # after Ctrl-C
 
     def run_later(self, work: Coroutine[Any, Any, Any]) -> None:
-        """Run a coroutine without waiting for it, unless it is too late for that. May be called anywhere."""
+        """Schedule a coroutine without waiting, or drop it if the event loop has stopped. Safe in any thread."""
         if self.process != os.getpid() or not self._start(ThreadCall(work, self._loop)):
             work.close()
 
     def _start(self, call: ThreadCall[Any]) -> bool:
-        """Hand a call to the event loop. False if that ends or has ended."""
-        # No lock: a signal handler may call `close` at any place in here, and then waits for the event loop.
+        """Submit a call to the event loop. Return False if the loop is stopping or has stopped."""
+        # No lock: a signal handler may call `close` at any point here, and would deadlock waiting for the event loop.
         if not self.has_left:
-            with suppress(RuntimeError):  # the event loop has ended
+            with suppress(RuntimeError):  # the event loop is closed
                 call.start()
                 return True
         return False
 
     def check_open(self) -> None:
-        """Raise ClusterNotRunningError if the event loop ends or has ended: it closes streams that are being read."""
+        """Raise ClusterNotRunningError if the event loop has stopped, which also closes open streams."""
         if self.has_left:
             raise self._closed()
 
@@ -204,17 +204,17 @@ class ClusterThread:
             )
         if self._thread is threading.current_thread():
             raise WrongLoopError(
-                f"SyncCluster {self.cluster.name!r} was called on its own event loop, which would wait for itself; in "
+                f"SyncCluster {self.cluster.name!r} was called on its own event loop, which would deadlock; in "
                 "a grain, use self.context.cluster"
             )
 
     def _closed(self, outcome: Outcome = Outcome.MAY_HAVE_RUN) -> ClusterNotRunningError:
-        error = ClusterNotRunningError(f"cluster {self.cluster.name!r} was closed while a call was under way")
+        error = ClusterNotRunningError(f"cluster {self.cluster.name!r} was closed while a call was in flight")
         error.outcome = outcome
         return error
 
     async def run_and_publish(self, work: Coroutine[Any, Any, T]) -> T:
-        """Await `work`, and then what it has given to producers: the process may end right afterwards."""
+        """Await `work`, then flush the topic producers, because the process may exit right afterwards."""
         try:
             return await work
         finally:
@@ -222,14 +222,14 @@ class ClusterThread:
             for extension in self.cluster.extensions:
                 if isinstance(extension, Topics) and (count := await extension.publish_waiting(timeout_s)):
                     log.warning(
-                        "messages of producers are lost if the process ends now: close the producers, or use `with`",
+                        "unpublished messages are lost if the process exits now: close the producers, or use `with`",
                         cluster=self.cluster.name,
                         count=count,
                     )
 
     def _warn_of_lost_subscribers(self) -> None:
-        """Calls go on with the next cluster, so nothing else would show that its functions get no more messages."""
-        with suppress(ConfigError):  # it has no topics
+        """Log the lost subscriptions. Calls continue on a new cluster, so the loss would otherwise go unnoticed."""
+        with suppress(ConfigError):  # topics are not configured
             pubsub = self.cluster.pubsub
             if isinstance(pubsub, Topics) and (topics := pubsub.topics_of_functions()):
                 log.warning(
@@ -240,16 +240,16 @@ class ClusterThread:
                 )
 
     def _serve(self) -> None:
-        """Run the event loop; the body of the thread."""
+        """Run the event loop. This is the thread's target."""
 
         async def serve() -> None:
             async with self.cluster:
                 self._has_joined = True
                 self._joined.set_result(None)
                 closing = new_task(self._closing.wait())
-                stopped = new_task(_reached(self.cluster.stopped))  # it was lost too often, or sent away
+                stopped = new_task(_reached(self.cluster.stopped))  # too many rejoins, or an operator's drain
                 await asyncio.wait((closing, stopped), return_when=asyncio.FIRST_COMPLETED)
-                if not self.is_over:  # not by `close`
+                if not self.is_over:  # not stopped by `close`
                     self._warn_of_lost_subscribers()
                 self.is_over = True
                 closing.cancel()
@@ -260,12 +260,12 @@ class ClusterThread:
                 try:
                     serving = new_task(serve(), loop=self._loop)
                     while not serving.done():
-                        with suppress(SystemExit):  # of a coroutine of `run`: it is raised in the thread that waits
+                        with suppress(SystemExit):  # from a coroutine of `run`; re-raised in the waiting thread
                             self._loop.run_until_complete(serving)
                     serving.result()
                 finally:
                     self.is_over = self.has_left = True
-                    runner.run(asyncio.sleep(0))  # work that came last becomes tasks, which the runner cancels
+                    runner.run(asyncio.sleep(0))  # turn late submissions into tasks, which the runner cancels
         except BaseException as error:
             if self._joined.done():
                 raise
@@ -281,11 +281,13 @@ async def _reached(event: Awaitable[Any]) -> None:
 
 
 class SyncCluster:
-    """A `Cluster` whose calls return results instead of coroutines. Takes the same arguments.
+    """A blocking, thread-safe interface to a `Cluster`. Takes the same arguments as `Cluster`.
 
-    It starts with its first call, or earlier by `with` or `start`. So each process that is forked before that joins for
-    itself. So does one that is forked while it runs; without `redis=` its calls are refused, because it would have
-    grains of its own.
+    The cluster starts on the first call, or earlier with `start` or a `with` block. It runs in a background thread
+    until `close` or process exit.
+
+    Each forked process joins separately. If the cluster was already running at the fork and has no `redis=`, calls in
+    the child raise `ClusterNotRunningError`, because the child would activate its own copy of each grain.
     """
 
     def __init__(
@@ -297,28 +299,28 @@ class SyncCluster:
         client: bool = False,
         **options: Any,
     ) -> None:
-        # Each cluster after a `close` reads them again.
+        # Materialize iterators, because a restart after `close` reads the options again.
         options = {name: tuple(value) if isinstance(value, Iterator) else value for name, value in options.items()}
         self._make: Callable[[], Cluster] = partial(
             Cluster, name, kinds=tuple(kinds), redis=redis, client=client, **options
         )
         self._is_client = client
-        self._shares_parts = options.get("lookup") is not None or options.get("provider") is not None
-        """True if each of its clusters gets the same lookup or provider, which serves one at a time."""
+        self._shares_backends = options.get("lookup") is not None or options.get("provider") is not None
+        """True if successive clusters share a lookup or provider instance, which can serve only one at a time."""
         self._start_context = StartContext()
-        self._thread = ClusterThread(self._make(), self._start_context.new())  # now, to refuse wrong arguments
+        self._thread = ClusterThread(self._make(), self._start_context.new())  # eager, to validate the arguments
         self._locks: dict[int, threading.Lock] = {}
-        """The lock for changes of `_thread`, by process: a thread may have held that of the parent during a fork."""
+        """Locks that guard `_thread`, by process ID. Another thread may have held the parent's lock during a fork."""
 
     @property
     def cluster(self) -> Cluster:
-        """The asynchronous cluster, for all else that it can do: see `run`."""
-        return self._present().cluster
+        """The underlying asynchronous `Cluster`. Pass its coroutines to `run`."""
+        return self._current_thread().cluster
 
     def grain(
         self, cls: type[G], identity: str, *, timeout: float | None = None, idempotency_key: str | None = None
     ) -> SyncGrain[G]:
-        """The grain `identity` of a class, to call its methods. Nothing is sent before that. See `Cluster.grain`."""
+        """Return a blocking reference to a grain. Nothing is sent until a method is called. See `Cluster.grain`."""
         return SyncGrain(self, cls, identity, {"timeout": timeout, "idempotency_key": idempotency_key})
 
     def find(self, cls: type[G], *conditions: Any, limit: int | None = None, descending: bool = False) -> SyncSearch[G]:
@@ -328,9 +330,9 @@ class SyncCluster:
         return SyncSearch(thread, search, lambda grain: SyncGrain(self, cls, grain.cluster_identity.identity, {}))
 
     def run(self, work: Coroutine[Any, Any, T]) -> T:
-        """Run a coroutine on the cluster's event loop, and return its result.
+        """Run a coroutine on the cluster's event loop, block until it finishes, and return its result.
 
-        For example `cluster.run(cluster.cluster.publisher().publish("news", "open"))`.
+        For example: `cluster.run(cluster.cluster.publisher().publish("news", "open"))`.
         """
         try:
             thread = self._started()
@@ -339,30 +341,30 @@ class SyncCluster:
             raise
         return thread.run(thread.run_and_publish(work) if thread.started_at_exit else work)
 
-    # --- start and end ------------------------------------------------------------------------------------
-
     def start(self) -> None:
-        """Join the cluster now. Raises what `Cluster.start_member` or `start_client` raises."""
+        """Join the cluster now instead of on the first call. Raises the errors of `Cluster.start_member` or
+        `Cluster.start_client`.
+        """
         self._started()
 
     def close(self) -> None:
-        """Leave the cluster, as `Cluster.shutdown` does, and wait until that is done. The next call starts another."""
+        """Shut down gracefully, like `Cluster.shutdown`, and block until done. A later call joins again."""
         self._thread.close()
 
     def __enter__(self) -> Self:
-        self._present(starts=True, will_be_closed=True).wait_until_joined()
+        self._current_thread(starts=True, will_be_closed=True).wait_until_joined()
         return self
 
     def __exit__(self, _: type[BaseException] | None, __: BaseException | None, ___: TracebackType | None) -> None:
         self.close()
 
     def _started(self) -> ClusterThread:
-        thread = self._present(starts=True)
+        thread = self._current_thread(starts=True)
         thread.wait_until_joined()
         return thread
 
-    def _present(self, *, starts: bool = False, will_be_closed: bool = False) -> ClusterThread:
-        """The thread for the next call: another one when the last has ended, or runs in the parent process."""
+    def _current_thread(self, *, starts: bool = False, will_be_closed: bool = False) -> ClusterThread:
+        """Return the thread for the next call. Replace it if it has stopped or was inherited through a fork."""
         with self._locks.setdefault(os.getpid(), threading.Lock()):
             thread = self._thread
             is_inherited = thread.process not in (None, os.getpid())
@@ -371,33 +373,34 @@ class SyncCluster:
                     f"cluster {thread.cluster.name!r} runs in the process from which this one was forked, and has no "
                     "other members; add redis='redis://localhost:6379', so that processes share their grains"
                 )
-            if is_inherited and self._shares_parts and not thread.has_left:
+            if is_inherited and self._shares_backends and not thread.has_left:
                 raise ClusterNotRunningError(
                     f"the lookup or provider of cluster {thread.cluster.name!r} belongs to the process from which this "
                     "one was forked; fork before its first call, or close it before"
                 )
-            if thread.is_over and not thread.has_left and (thread.cluster.provider is None or self._shares_parts):
+            if thread.is_over and not thread.has_left and (thread.cluster.provider is None or self._shares_backends):
                 if not starts:
                     return thread
-                # The next cluster would start the grains that still stop in this one a second time, or stop its parts.
+                # A new cluster would activate grains that are still deactivating, or lose its shared lookup or provider
+                # when the old cluster closes them.
                 raise ClusterNotRunningError(f"cluster {thread.cluster.name!r} is leaving; call again when it has left")
             if is_inherited or thread.is_over:
-                thread = self._thread = ClusterThread(self._make_another(is_inherited), self._start_context.new())
+                thread = self._thread = ClusterThread(self._recreate(is_inherited), self._start_context.new())
             if starts and thread.process is None:
                 is_late = _is_exiting()
                 if is_late and not (self._is_client or will_be_closed):
                     raise ClusterNotRunningError(
-                        f"cluster {thread.cluster.name!r} can't start while the process ends: nothing would wait for "
+                        f"cluster {thread.cluster.name!r} can't start while the process is exiting: nothing would wait for "
                         "its grains. Make these calls within `with cluster:`"
                     )
                 thread.started_at_exit = is_late and not will_be_closed
                 thread.start()
             return thread
 
-    def _make_another(self, is_inherited: bool) -> Cluster:
+    def _recreate(self, is_inherited: bool) -> Cluster:
         try:
             return self._make()
-        except ConfigError as error:  # the same arguments were right before: a part of the program is still in use
+        except ConfigError as error:  # the arguments were valid before, so an extension is already attached
             if self._thread.has_left:
                 why = "has left, and one of them can't serve again; make a new SyncCluster with new extensions"
             elif is_inherited:
@@ -417,7 +420,7 @@ _NOT_GIVEN: Final[Any] = object()
 
 
 class SyncGrain(GrainReference, Generic[G]):
-    """A reference to one grain, whose methods return results. A method that yields returns an iterator."""
+    """A blocking reference to a grain. Methods return their results, and streaming methods return iterators."""
 
     __slots__ = ("_class", "_cluster", "_contract", "_identity", "_options")
 
@@ -435,10 +438,10 @@ class SyncGrain(GrainReference, Generic[G]):
     def call(
         self, method: Callable[Concatenate[G, P], Awaitable[T]] = _NOT_GIVEN, /, *args: P.args, **kwargs: P.kwargs
     ) -> T:
-        """Call a method by its function: `counter.call(Counter.increment, 2)`.
+        """Call a method with static type checking: `counter.call(Counter.increment, 2)`.
 
-        Does the same as `counter.increment(2)`, but type checkers know the arguments and the result. If the grain has a
-        method `call`, anything but a function of its class is an argument for that.
+        Equivalent to `counter.increment(2)`. If the grain has its own method named `call`, any first argument other
+        than a method of its class is passed to that method.
         """
         name = attribute_of(self._class, method, self._contract)
         if "call" in self._contract.methods and (not name or getattr(self._class, name, None) is not method):
@@ -462,7 +465,7 @@ class SyncGrain(GrainReference, Generic[G]):
         is_waiting = True
 
         async def call() -> Any:
-            if not is_waiting:  # after Ctrl-C the caller may have changed the arguments
+            if not is_waiting:  # after Ctrl-C, the caller may have mutated the arguments
                 return None
             grain = thread.cluster.grain(self._class, self._identity.identity, **self._options)
             result = getattr(grain, name)(*args, **kwargs)
@@ -473,17 +476,17 @@ class SyncGrain(GrainReference, Generic[G]):
         finally:
             is_waiting = False
         codec = self._contract.methods[name].result
-        read = self._for_threads if codec is not None and codec.refers else _as_it_is
+        read = self._to_sync if codec is not None and codec.refers else _unchanged
         return _Items(thread, result, read) if isinstance(result, AsyncIterator) else read(result)
 
-    def _for_threads(self, value: Any) -> Any:
-        """A result in which references to grains can be called in threads: itself one, or in plain containers."""
+    def _to_sync(self, value: Any) -> Any:
+        """Convert grain references in a result to `SyncGrain`, including those inside built-in containers."""
         if isinstance(value, GrainReference):
             return SyncGrain(self._cluster, value.__class__, value.cluster_identity.identity, {})
         if type(value) in (list, tuple, set, frozenset):
-            return type(value)(map(self._for_threads, value))
+            return type(value)(map(self._to_sync, value))
         if type(value) is dict:
-            return {self._for_threads(key): self._for_threads(item) for key, item in value.items()}
+            return {self._to_sync(key): self._to_sync(item) for key, item in value.items()}
         return value
 
     def __dir__(self) -> Iterable[str]:
@@ -493,7 +496,7 @@ class SyncGrain(GrainReference, Generic[G]):
         return f"SyncGrain({self._identity})"
 
 
-def _as_it_is(value: Any) -> Any:
+def _unchanged(value: Any) -> Any:
     return value
 
 
@@ -502,8 +505,10 @@ async def _close(stream: Any) -> None:
 
 
 class _Items(Iterator[Any]):
-    """The items of a stream, for a thread. Once it has failed, so does each further `next`: items may be missing, so it
-    must not look like the end."""
+    """A blocking iterator over a stream.
+
+    After a failure, every later `next` raises too. Items may be missing, so a failure must not look like the end.
+    """
 
     def __init__(self, thread: ClusterThread, stream: AsyncIterator[Any], read: Callable[[Any], Any]) -> None:
         self._thread = thread
@@ -519,25 +524,25 @@ class _Items(Iterator[Any]):
         if self._is_over:
             raise StopIteration
         try:
-            item = self._thread.run(self._following(), has_begun=self._has_begun)
+            item = self._thread.run(self._next_item(), has_begun=self._has_begun)
             if item:
                 self._has_begun = True
                 return self._read(item[0])
             self._thread.check_open()
-        except BaseException as error:  # also one that has only interrupted this thread: it may have lost an item
+        except BaseException as error:  # includes Ctrl-C, which may have dropped an item
             self._error = error
             self.close()
             raise
         self._is_over = True
         raise StopIteration
 
-    async def _following(self) -> tuple[Any, ...]:
+    async def _next_item(self) -> tuple[Any, ...]:
         async for item in self._stream:
             return (item,)
         return ()
 
     def close(self) -> None:
-        """End the stream, without waiting for that: Python may remove a half-read one in any thread."""
+        """Close the stream without blocking, because the garbage collector may call this from any thread."""
         if not self._is_over:
             self._is_over = True
             self._thread.run_later(_close(self._stream))

@@ -1,4 +1,4 @@
-"""The version of the package, which members tell each other."""
+"""The package version, which members also report to each other."""
 
 from __future__ import annotations
 

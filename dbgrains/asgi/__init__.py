@@ -1,4 +1,4 @@
-"""Run a cluster inside a web service: join and leave with it, report its health, call grains from endpoints.
+"""Run a cluster inside an ASGI service: lifespan, health checks, and grain calls from endpoints.
 
     app = FastAPI(lifespan=cluster_lifespan(new_cluster))
     app.mount("/health", health_app())
@@ -7,19 +7,20 @@
     async def add(sku: str, cart: Annotated[Cart, Depends(grain(Cart, "user"))]) -> int:
         return await cart.add(sku)
 
-    lifespan         `cluster_lifespan`: joins when the application starts, and leaves when it ends
-    shutdown         ends the process in order. The server keeps its signal handlers, and gets SIGTERM after this module
-    health           `health_app`: probes for load balancers and process managers
-    grains           `grain`: a grain as a parameter of an endpoint; status and body of the answer for each error
-    disconnect       `while_connected`: a client that hangs up cancels what its request waits for
-    sse              `sse_response`: a stream or a topic as server-sent events, sent by `event_stream`
-    gateway_app      `gateway`: `POST /KIND/ID/METHOD` with JSON, described by `openapi`. `callers` limits what each
-                     caller uses, and `event_stream` sends what methods yield
-    dashboard_app    `dashboard`: pages with what `dbgrains.management` reports, protected by `dashboard_guard`;
-                     their HTML, CSS and JavaScript are in `dashboard_page/`
+Modules:
 
-`cluster_lifespan`, `health_app` and `dashboard` are plain ASGI and need no package; `grain` and `gateway` need FastAPI
-(extra `web`).
+    lifespan         `cluster_lifespan`: joins at application startup and leaves at shutdown
+    shutdown         graceful shutdown: intercepts SIGTERM, then forwards it to the server
+    health           `health_app`: probes for load balancers and process managers
+    grains           `grain`: a FastAPI dependency; also the HTTP status, headers and body for each error
+    disconnect       `while_connected`: cancels a call when the client disconnects
+    sse              `sse_response`: a stream or topic as server-sent events, sent by `event_stream`
+    gateway_app      `gateway`: `POST /KIND/ID/METHOD` with JSON. `openapi` describes it, `callers` limits each caller
+    dashboard_app    `dashboard`: a web UI for `dbgrains.management`, protected by `dashboard_guard`.
+                     Its HTML, CSS and JavaScript are in `dashboard_page/`
+
+`cluster_lifespan`, `health_app` and `dashboard` are plain ASGI and have no dependencies. `grain` and `gateway` need
+FastAPI (the `web` extra).
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
-"""Callers of a gateway, and what each of them may use: places for calls that run, and calls that begin in a second.
+"""Concurrency and rate limits for the callers of a gateway, so that one caller cannot starve the others.
 
-A caller is known by its names, or else by its address. So none can take all places, or all time, from the others.
+A caller is identified by its authenticated names, or else by its IP address.
 """
 
 from __future__ import annotations
@@ -26,18 +26,18 @@ if TYPE_CHECKING:
 Caller: TypeAlias = tuple[str, ...]
 
 RATES_MAX: Final = 10_000
-"""Callers whose rates are remembered. The one that was not heard of for longest is forgotten first."""
+"""Maximum number of callers with a token bucket. The least recently seen caller is evicted first."""
 
 NETWORK_BITS: Final = 64
-"""Part of an IPv6 address that tells callers apart: who has one address there has all that begin with it."""
+"""Host bits dropped from an IPv6 address, because one client usually controls a whole /64."""
 
 
 NO_NAME: Final = ""
-"""Stands before an address, so that a caller whose name looks like one is told apart from it."""
+"""Prefix of address keys, so that a name that looks like an address cannot collide with one."""
 
 
 class Callers:
-    """Counts the calls of each caller, those that run and those that begin."""
+    """Enforces the global concurrency limit, and each caller's concurrency and rate limits."""
 
     def __init__(self, calls_max: int, calls_per_caller_max: int | None, calls_per_s_max: float | None) -> None:
         self._calls_max = check_count("gateway: calls_max", calls_max)
@@ -48,48 +48,48 @@ class Callers:
         )
         self._per_s = None if calls_per_s_max is None else check_positive("gateway: calls_per_s_max", calls_per_s_max)
         self._buckets: OrderedDict[Caller, TokenBucket] = OrderedDict()
-        self._asking: Counter[Caller] = Counter()
-        """Calls of each caller, also those whose arguments are still on their way."""
+        self._open_requests: Counter[Caller] = Counter()
+        """Open requests per caller, including those whose body is still being received."""
         self._running = 0
-        self._turns: WeakValueDictionary[Caller, asyncio.Lock] = WeakValueDictionary()
+        self._decode_locks: WeakValueDictionary[Caller, asyncio.Lock] = WeakValueDictionary()
 
-    def turn_to_read(self, caller: Caller) -> asyncio.Lock:
-        """The lock for large arguments of a caller. All callers share one thread for these, so each has one there."""
-        turn = self._turns.get(caller)
-        if turn is None:
-            turn = self._turns[caller] = asyncio.Lock()
-        return turn
+    def decode_lock(self, caller: Caller) -> asyncio.Lock:
+        """Return the caller's lock for decoding large arguments. All callers share one thread, one job each."""
+        lock = self._decode_locks.get(caller)
+        if lock is None:
+            lock = self._decode_locks[caller] = asyncio.Lock()
+        return lock
 
     @contextmanager
-    def asks(self, caller: Caller) -> Iterator[None]:
-        """Count a request of a caller from its beginning to its end. Refuses one too many."""
-        self._check_room()
-        if self._asking[caller] >= self._calls_per_caller_max:
+    def admit(self, caller: Caller) -> Iterator[None]:
+        """Count a request against its caller's limits while it is open. Raise `Refused` if a limit is reached."""
+        self._check_capacity()
+        if self._open_requests[caller] >= self._calls_per_caller_max:
             raise Refused(
                 HTTPStatus.TOO_MANY_REQUESTS,
-                f"{self._asking[caller]} of your calls are running, as many as you may have; nothing was started",
+                f"{self._open_requests[caller]} of your calls are running, as many as you may have; nothing was started",
                 headers={"Retry-After": "1"},
             )
         self._check_rate(caller)
-        self._asking[caller] += 1
+        self._open_requests[caller] += 1
         try:
             yield
         finally:
-            self._asking[caller] -= 1
-            if not self._asking[caller]:
-                del self._asking[caller]
+            self._open_requests[caller] -= 1
+            if not self._open_requests[caller]:
+                del self._open_requests[caller]
 
     @contextmanager
-    def runs(self) -> Iterator[None]:
-        """Take a place for a call whose arguments are there: slow senders take none from others."""
-        self._check_room()
+    def slot(self) -> Iterator[None]:
+        """Hold a global slot. Enter this after the body has been received, so that slow senders occupy no slots."""
+        self._check_capacity()
         self._running += 1
         try:
             yield
         finally:
             self._running -= 1
 
-    def _check_room(self) -> None:
+    def _check_capacity(self) -> None:
         if self._running >= self._calls_max:
             raise Refused(
                 HTTPStatus.SERVICE_UNAVAILABLE,
@@ -110,19 +110,19 @@ class Callers:
         if not bucket.take(now):
             raise Refused(
                 HTTPStatus.TOO_MANY_REQUESTS,
-                f"you may begin {self._per_s:g} calls a second; nothing was started",
+                f"the rate limit is {self._per_s:g} calls per second; nothing was started",
                 headers={"Retry-After": str(max(1, math.ceil(bucket.wait_s(now))))},
             )
 
 
 def caller_of(request: Request, names: Caller) -> Caller:
-    """The caller of a request: its names, or else the network of its address."""
+    """Return the key that identifies a request's caller: its names, or else its network address."""
     if names:
         return names
     host = request.client.host if request.client else ""
     try:
         address = ip_address(host)
-    except ValueError:  # a socket without addresses
+    except ValueError:  # no IP address, as on a Unix socket
         return NO_NAME, host
     if isinstance(address, IPv6Address) and address.ipv4_mapped is None:
         return NO_NAME, f"{IPv6Address(int(address) >> NETWORK_BITS << NETWORK_BITS)}/{NETWORK_BITS}"

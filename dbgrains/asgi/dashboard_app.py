@@ -1,17 +1,17 @@
-"""The dashboard: pages that show what a cluster does, for a web service or for `dbgrains dashboard`.
+"""The web dashboard, which can be mounted in a service or run with `dbgrains dashboard`.
 
-    app.mount("/dashboard", dashboard(cluster, login=who_asks, hosts=["shop.example"]))
+    app.mount("/dashboard", dashboard(cluster, login=current_user, hosts=["shop.example"]))
 
-`DashboardApp` is plain ASGI. It serves the files of `dashboard_page`, and below `api/` what they show, as JSON:
+`DashboardApp` is plain ASGI. It serves the static files in `dashboard_page`, and a JSON API:
 
-    api/cluster             members, kinds, methods, running turns, events: `inspection.survey.ClusterView`
-    api/grain?name=KIND/ID  one grain, and those that it waits for: `inspection.explanation.Explanation`,
-                            with its `inspection.grain_state.StateView` if states are switched on
-    api/grains?name=KIND/   a page of the names of all stored grains of a kind; behind the slash stands where it begins
-    api/reminders           those that have failed, and those that come next: `inspection.reminders.RemindersView`
-    api/deactivate, drain, retry   actions, by POST, if they are switched on
+    api/cluster             members, kinds, methods, running turns and events (`ClusterView`)
+    api/grain?name=KIND/ID  one grain and the grains it waits for (`Explanation`), plus its `StateView` if enabled
+    api/grains?name=KIND/   one page of the stored grains of a kind; the cursor follows the slash
+    api/topic?name=NAME     one active topic
+    api/reminders           failed and upcoming reminders (`RemindersView`)
+    api/deactivate, drain, retry   actions (POST), if enabled
 
-`dashboard_guard` decides which requests are answered.
+`dashboard_guard` decides which requests are allowed.
 """
 
 from __future__ import annotations
@@ -56,12 +56,12 @@ from dbgrains.reminders.messages import RetryReminder
 from dbgrains.state.search.find import FindTyped, find_identities
 
 Login: TypeAlias = Callable[[Scope], str | Awaitable[str | None] | None]
-"""Returns the name by which the application knows who sent a request, or None to refuse it."""
+"""Returns the name of the authenticated user of a request, or None to reject the request."""
 
 FOLDER: Final = Path(__file__).with_name("dashboard_page")
 
 REMINDERS_FRESH_S: Final = 10.0
-"""Time for which the same reminders are shown: all queues are read for them."""
+"""Cache TTL of the reminders view, which is expensive because it scans all queues."""
 
 FILES: Final[Mapping[str, tuple[str, bytes]]] = {
     "": ("index.html", b"text/html; charset=utf-8"),
@@ -87,7 +87,7 @@ HEADERS: Final = (
 GRAINS_SHOWN: Final = 100
 
 BODY_BYTES_MAX: Final = 16_384
-"""Two names of the largest size fit."""
+"""Large enough for two names of the maximum length."""
 
 
 def dashboard(
@@ -99,21 +99,22 @@ def dashboard(
     states: bool = False,
     timeout_s: float = 5.0,
 ) -> DashboardApp:
-    """An application with pages that show what the cluster does; to be mounted, or served on a port of loopback.
+    """Create the dashboard as an ASGI application. Mount it in a service, or serve it on a loopback port.
 
-    Without `cluster` it uses the cluster of the application in which it is mounted.
-
-    `login(scope)` returns the name of the user who sent a request, or None to refuse it. The `AccessPolicy` of the
-    cluster, if it has one, says whether that user may look and operate. Without it a request needs the
-    token of this object: open the page with `first_fragment` behind its address. `hosts` are the names under which the
-    service is reached, besides loopback. `actions=True` lets users deactivate grains and drain members. `states=True`
-    shows the states of grains to users who may operate.
+    * `cluster` defaults to the one that `cluster_lifespan` started for the parent application.
+    * `login(scope)` returns the name of the authenticated user, or None to reject the request. It may be async. The
+      cluster's `AccessPolicy`, if any, decides whether that user may view and operate. Without `login`, requests need a
+      generated token: append `DashboardApp.first_fragment` to the URL.
+    * `hosts` lists the allowed host names, in addition to loopback.
+    * `actions=True` lets users deactivate grains, drain members and retry reminders.
+    * `states=True` shows grain state to users who may operate.
+    * `timeout_s` limits each request to a member.
     """
     return DashboardApp(cluster, login=login, hosts=hosts, actions=actions, states=states, timeout_s=timeout_s)
 
 
 class DashboardApp:
-    """Serves the pages of the dashboard, and what they show."""
+    """The ASGI application that `dashboard` returns. Serves the static pages and their JSON API."""
 
     def __init__(
         self,
@@ -147,7 +148,7 @@ class DashboardApp:
 
     @property
     def first_fragment(self) -> str:
-        """End of the first URL, `#token=...`; empty with a `login`. Browsers send it to no server."""
+        """URL fragment with the access token, `#token=...`, or "" with `login`. Browsers never send fragments."""
         return "" if self._token is None else f"#token={self._token}"
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
@@ -157,11 +158,11 @@ class DashboardApp:
         path = route_path(scope)
         if (refusal := page_refusal(headers, self._hosts)) is not None:
             await _refuse(send, refusal)
-        elif path == "":  # the files are found beside the page only behind a slash
+        elif path == "":  # the page's relative links need the trailing slash
             location = f"{public_root(scope)}/".encode()
             await _send(send, HTTPStatus.TEMPORARY_REDIRECT, b"", b"text/plain", (b"location", location))
         elif path.startswith("/api/"):
-            await self._answer_api(path.removeprefix("/api/"), headers, scope, receive, send)
+            await self._handle_api(path.removeprefix("/api/"), headers, scope, receive, send)
         elif path[1:] not in FILES:
             await _refuse(send, Refusal(HTTPStatus.NOT_FOUND, "The dashboard has no such page."))
         elif scope["method"] not in ("GET", "HEAD"):
@@ -170,7 +171,7 @@ class DashboardApp:
             content, content_type = self._files[path[1:]]
             await _send(send, HTTPStatus.OK, b"" if scope["method"] == "HEAD" else content, content_type)
 
-    async def _answer_api(
+    async def _handle_api(
         self, name: str, headers: Mapping[str, str], scope: Scope, receive: Receive, send: Send
     ) -> None:
         refusal = api_refusal(headers, self._token)
@@ -187,7 +188,7 @@ class DashboardApp:
         if refusal is None and scope["method"] != ("POST" if is_action else "GET"):
             refusal = Refusal(HTTPStatus.METHOD_NOT_ALLOWED, "Actions are POST requests, all others GET.")
         if refusal is None and is_action and headers.get("content-type") != "application/json":
-            # A form of a foreign page can't send this type.
+            # CSRF protection: a cross-origin form cannot send this content type.
             refusal = Refusal(HTTPStatus.UNSUPPORTED_MEDIA_TYPE, "Actions take application/json.")
         if refusal is not None:
             await _refuse(send, refusal)
@@ -196,7 +197,7 @@ class DashboardApp:
             if user is not None:
                 action = Action.OPERATE if is_action else Action.LOOK
                 (self._cluster or cluster_of(scope)).access.check(user, action, f"dashboard: {name:.40}")
-            found = await self._found(name, scope, receive, user)
+            found = await self._api_result(name, scope, receive, user)
         except (InvalidIdentityError, msgspec.ValidationError, msgspec.DecodeError) as error:
             await _refuse(send, Refusal(HTTPStatus.BAD_REQUEST, str(error)))
         except AccessDeniedError as error:
@@ -211,7 +212,7 @@ class DashboardApp:
             else:
                 await _send(send, HTTPStatus.OK, msgspec.json.encode(found), b"application/json")
 
-    async def _found(self, name: str, scope: Scope, receive: Receive, user: Any) -> object:
+    async def _api_result(self, name: str, scope: Scope, receive: Receive, user: Any) -> object:
         cluster = self._cluster or cluster_of(scope)
         has_actions = self._has_actions and (user is None or cluster.access.allows(user, Action.OPERATE))
         match name:
@@ -237,8 +238,8 @@ class DashboardApp:
                 return {**msgspec.structs.asdict(why), **more}
             case "grains":
                 asked = parse_qs(scope["query_string"].decode("latin-1")).get("name", [""])[-1]
-                kind, _, place = asked.partition("/")
-                search = FindTyped(unquote(kind), [], GRAINS_SHOWN, _entry_at(place))
+                kind, _, cursor = asked.partition("/")
+                search = FindTyped(unquote(kind), [], GRAINS_SHOWN, _decode_cursor(cursor))
                 names, last = await find_identities(cluster, search, self._timeout_s)
                 after = urlsafe_b64encode(last).decode()
                 return {"cluster": cluster.name, "kind": search.kind, "grains": names, "after": after}
@@ -248,7 +249,7 @@ class DashboardApp:
                 listed = (await self._views_of(cluster)[0].look()).topics
                 if not any(isinstance(one.row, TopicRow) and one.row.name == asked for one in listed):
                     raise ClusterStateError(f"This topic is not among the busiest active ones. Ask it with: {command}")
-                topic = await look_at_topic(cluster, asked)  # this would start a topic that is not active
+                topic = await look_at_topic(cluster, asked)  # checked above, because this would activate the topic
                 return {**msgspec.structs.asdict(topic), "cluster": cluster.name, "command": command}
             case "retry":
                 retry = msgspec.json.decode(await _body(receive), type=_Retry)
@@ -257,7 +258,7 @@ class DashboardApp:
                 return answer
             case "deactivate" | "drain":
                 action = msgspec.json.decode(await _body(receive), type=_ACTIONS[name])
-                return await self._carry_out(Inspector(cluster, self._timeout_s), action, user)
+                return await self._run_action(Inspector(cluster, self._timeout_s), action, user)
             case _:
                 return None
 
@@ -272,10 +273,10 @@ class DashboardApp:
             self._views = cluster, Survey(Inspector(cluster, self._timeout_s)), reminders
         return self._views[1:]
 
-    async def _carry_out(self, inspector: Inspector, action: _Deactivate | _Drain, user: Any) -> object:
+    async def _run_action(self, inspector: Inspector, action: _Deactivate | _Drain, user: Any) -> object:
         member = next((member for member in inspector.members if member.id == action.member_id), None)
         if member is None:
-            raise ClusterStateError(f"{action.member_id!r:.200} is no member any more")
+            raise ClusterStateError(f"{action.member_id!r:.200} is no longer a member")
         asked_by = f"{user if isinstance(user, str) else 'somebody'} on the dashboard"
         if isinstance(action, _Drain):
             return await inspector.ask(member, DrainMember(member.id, asked_by=asked_by), DrainBegun)
@@ -302,12 +303,12 @@ class _Retry(msgspec.Struct):
 _ACTIONS: Final[Mapping[str, Any]] = {"deactivate": _Deactivate, "drain": _Drain, "retry": _Retry}
 
 
-def _entry_at(place: str) -> bytes:
-    """The entry of an index that an address names. It may have been typed by hand."""
+def _decode_cursor(cursor: str) -> bytes:
+    """Decode an index cursor from a URL, which the user may have edited."""
     try:
-        return urlsafe_b64decode(place)
+        return urlsafe_b64decode(cursor)
     except ValueError:
-        raise ClusterStateError(f"{place!r:.80} is no place in a list of grains") from None
+        raise ClusterStateError(f"{cursor!r:.80} is not a valid cursor") from None
 
 
 async def _body(receive: Receive) -> bytes:

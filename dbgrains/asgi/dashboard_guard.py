@@ -1,12 +1,11 @@
-"""Guard of the dashboard: decides by its headers whether a request is answered.
+"""Header checks that protect the dashboard from cross-origin requests and DNS rebinding.
 
-The page itself is always the same and tells nothing, so any browser of an allowed `Host` may have it. What the
-cluster does is below `api/`, and is told only to its own page:
+The static page contains no data, so any browser with an allowed `Host` may load it. Only that page may use `api/`:
 
-    Host        must be one that is expected. Otherwise a foreign page whose name leads to this machine could read it
-    Origin      must be the host itself, if there is one, or one of `hosts`: proxies may send a `Host` of their own
-    token       must be that of the first URL, in a header. Foreign pages can't send it, and it is in no cookie, which
-                a browser would also show to other programs at this address
+    Host        must be an allowed name. This prevents DNS rebinding
+    Origin      if present, must be the host itself or one of `hosts`, because proxies may rewrite `Host`
+    token       must match the token in the initial URL. It is sent in a header, which cross-origin pages cannot set.
+                A cookie would leak to other services on the same host
 """
 
 from __future__ import annotations
@@ -20,18 +19,18 @@ from urllib.parse import urlsplit
 LOOPBACK_HOSTS: Final = frozenset(("localhost", "127.0.0.1", "::1"))
 
 OWN_PAGE: Final = ("same-origin", "none", "")
-"""Values of `Sec-Fetch-Site` for requests of the page itself, or of a user. Old browsers don't send it."""
+"""`Sec-Fetch-Site` values of same-origin and user-initiated requests. Old browsers omit the header."""
 
 
 class Refusal(NamedTuple):
-    """Answer to a request that is refused."""
+    """Status and message of a rejected request."""
 
     status: HTTPStatus
     text: str
 
 
 def page_refusal(headers: Mapping[str, str], hosts: Collection[str]) -> Refusal | None:
-    """Decide about a request for any part of the dashboard; None allows it. `hosts` are expected besides loopback."""
+    """Check `Host` and `Origin`. Return None if the request is allowed. `hosts` are allowed besides loopback."""
     host = headers.get("host", "")
     if hostname_of(f"//{host}") not in (*LOOPBACK_HOSTS, *hosts):
         return Refusal(
@@ -45,7 +44,7 @@ def page_refusal(headers: Mapping[str, str], hosts: Collection[str]) -> Refusal 
 
 
 def api_refusal(headers: Mapping[str, str], token: str | None) -> Refusal | None:
-    """Decide about a request for what the cluster does. `token` is None where a login stands before the dashboard."""
+    """Check an API request. Return None if it is allowed. `token` is None if the dashboard uses a login."""
     if headers.get("sec-fetch-site", "") not in OWN_PAGE:
         return Refusal(HTTPStatus.FORBIDDEN, "The dashboard answers only its own page.")
     if token is None:
@@ -61,7 +60,7 @@ def api_refusal(headers: Mapping[str, str], token: str | None) -> Refusal | None
 
 
 def hostname_of(url: str) -> str:
-    """The host name in a URL, without port and brackets; empty if there is none."""
+    """Return the host name of a URL without port or brackets, or "" if it has none."""
     try:
         return (urlsplit(url).hostname or "").rstrip(".")
     except ValueError:
@@ -69,7 +68,7 @@ def hostname_of(url: str) -> str:
 
 
 def address_of(url: str) -> str:
-    """Host and port in a URL; empty if there are none."""
+    """Return the host and port of a URL, or "" if it has none."""
     try:
         return urlsplit(url).netloc.lower()
     except ValueError:

@@ -1,4 +1,4 @@
-"""Clients that hang up: what their requests wait for is cancelled."""
+"""Cancel a call when its HTTP client disconnects."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 CLIENT_GONE: Final = 499
-"""Status for a client that has hung up, as nginx logs it. Middlewares expect an answer to each request."""
+"""nginx's status for a client that disconnected. Middleware expects a response to every request."""
 
 
 async def while_connected(request: Request, call: Awaitable[T]) -> T:
-    """Await `call`, as long as the client of `request` is there. If it hangs up the call is cancelled.
+    """Await `call`, and cancel it if the client of `request` disconnects.
 
-    The request then ends with the status 499. Its body must have been read, as it has in endpoints of FastAPI that take
-    it as a parameter.
+    After a disconnect, the request ends with status 499. The request body must already have been read, as it is in
+    FastAPI endpoints that take the body as a parameter.
     """
     from starlette.exceptions import HTTPException
 
@@ -38,6 +38,6 @@ async def while_connected(request: Request, call: Awaitable[T]) -> T:
 
 
 async def client_gone(receive: Receive) -> None:
-    """Wait until the client of a request has closed its connection. The request must have been read."""
+    """Wait until the client disconnects. The request body must already have been read."""
     while (await receive())["type"] != "http.disconnect":
         pass

@@ -1,4 +1,4 @@
-"""The lines of the server-sent event for an item of a stream, a message of a topic, or any other value."""
+"""Encode stream items, topic messages and other values as server-sent events."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ log = get_logger(__name__)
 
 
 async def stream_event(method: JsonMethod, item: Any) -> bytes:
-    """The event for an item of a grain's stream. The method's annotation determines which fields are hidden."""
+    """Encode an item of a grain's stream. The method's annotation determines which fields are hidden."""
     return _data_line(await write_answer(method, item))
 
 
@@ -39,19 +39,19 @@ def field_line(name: str, value: object) -> bytes:
 
 
 def field_value(encoded: str) -> str:
-    """Decode what `field_line` has encoded. Raises ValueError if it is not UTF-8."""
+    """Decode a value encoded by `field_line`. Raises ValueError if it is not UTF-8."""
     return unquote(encoded, errors="surrogatepass")
 
 
 def topic_events(messages: MessageReader, closing: OneTimeEvent, *, is_resumed: bool) -> EventStream:
-    """The messages of a topic, with their positions as ids."""
+    """Stream the messages of a topic, with their positions as event IDs."""
     messages.is_raw = True  # after an error a browser would reconnect, and fail at the same message
-    # A new reader waits for its start position. A page that is open before that would miss messages.
+    # A new reader delays the response until it has a start position. Otherwise the browser could miss messages.
     return EventStream(messages, _topic_event, closing, opens_with_item=not is_resumed)
 
 
 async def _topic_event(message: KeptMessage | TopicGap | Position) -> bytes:
-    if isinstance(message, Position):  # a page that has no message yet needs an id, too, to go on after it
+    if isinstance(message, Position):  # a browser without messages also needs an ID to resume from
         return f"id: {message}".encode()
     if isinstance(message, TopicGap):
         return b"event: gap\ndata: " + to_json({"missing": message.missing})
@@ -60,11 +60,11 @@ async def _topic_event(message: KeptMessage | TopicGap | Position) -> bytes:
         return event + b"event: unreadable\ndata: " + to_json(http_body(value.error))
     try:
         return event + _data_line(to_json(value))
-    except Exception as error:  # noqa: BLE001  code of its class may raise anything, and the next messages must follow
-        log.warning("message of a topic has no JSON", type=type(value).__qualname__, error=type(error).__name__)
-        return event + b"event: unreadable\ndata: " + to_json(http_body(SerializationError("it has no form in JSON")))
+    except Exception as error:  # noqa: BLE001  user code may raise anything, and must not block later messages
+        log.warning("topic message is not JSON serializable", type=type(value).__qualname__, error=type(error).__name__)
+        return event + b"event: unreadable\ndata: " + to_json(http_body(SerializationError("not JSON serializable")))
 
 
 def _data_line(json: bytes) -> bytes:
-    """The line of an event that holds `json`. A `msgspec.Raw` in it may have line breaks, which would end that line."""
+    """Return the `data` line for `json`, without the line breaks that a `msgspec.Raw` may contain."""
     return b"data: " + json.translate(None, b"\r\n")

@@ -1,8 +1,8 @@
-"""EventStream: the items of a stream as server-sent events, for one client.
+"""Send a stream to one client as server-sent events.
 
-Each item is an event with a line of JSON; the last event is `end`, or `error` with the body that an error has. The
-stream ends with its client, with one that reads nothing any more, and with the server: an open stream would keep a
-server from ending.
+Each item is an event with one line of JSON. The last event is `end`, or `error` with the usual error body. The stream
+is closed when the client disconnects or stops reading, and when the server shuts down, because an open response would
+block the shutdown.
 """
 
 from __future__ import annotations
@@ -24,13 +24,13 @@ if TYPE_CHECKING:
     from dbgrains.cluster.lifecycle import OneTimeEvent
 
 FIRST_ITEM_S: Final = 1.0
-"""Time for which the answer to a stream waits for its first item, because until then it can tell an error."""
+"""Time to delay the response for the first item, so that an early error can still set the HTTP status."""
 
 KEEP_ALIVE_S: Final = 15.0
-"""Pause after which a silent stream gets a comment, so that proxies between keep it open."""
+"""Idle time after which a comment is sent, so that proxies keep the connection open."""
 
 UNREAD_S: Final = 60.0
-"""Time for which a client may read nothing although there is something to read."""
+"""Write timeout for a client that has stopped reading."""
 
 HEADERS: Final = (
     (b"content-type", b"text/event-stream; charset=utf-8"),
@@ -39,11 +39,11 @@ HEADERS: Final = (
 )
 
 _END: Final = object()
-"""Stands for the end of a stream."""
+"""Sentinel for the end of a stream."""
 
 
 class EventStream:
-    """Sends the items of a stream that is open already."""
+    """Sends the items of an open stream."""
 
     def __init__(
         self,
@@ -53,14 +53,15 @@ class EventStream:
         *,
         opens_with_item: bool = False,
     ) -> None:
-        """`event_of` makes the lines of an event from an item. `closing` is reached when the server is about to end.
+        """`event_of` encodes an item as an event. `closing` fires when the server starts to shut down.
 
-        `opens_with_item`: the response starts only with the first item or an error. The items must limit that time.
+        With `opens_with_item`, the response starts only with the first item or an error, so `items` must have a
+        timeout.
         """
         self._items = items
         self._event_of = event_of
         self._opens_with_item = opens_with_item
-        self._coming = self._next()
+        self._pending = self._next()
         self._closing = asyncio.ensure_future(closing)
 
     async def respond(self, receive: Receive, send: Send, headers: Sequence[tuple[bytes, bytes]] = HEADERS) -> None:
@@ -69,9 +70,9 @@ class EventStream:
         An error that precedes the first item is raised, because it can still be the status of the response.
         """
         try:
-            await asyncio.wait((self._coming,), timeout=FIRST_ITEM_S)
-            if self._coming.done():
-                self._coming.result()
+            await asyncio.wait((self._pending,), timeout=FIRST_ITEM_S)
+            if self._pending.done():
+                self._pending.result()
             await self._send(receive, send, headers)
         finally:
             await self._close()
@@ -80,54 +81,54 @@ class EventStream:
         gone = asyncio.ensure_future(client_gone(receive))
         try:
             if self._opens_with_item:
-                await asyncio.wait((self._coming, self._closing, gone), return_when=asyncio.FIRST_COMPLETED)
+                await asyncio.wait((self._pending, self._closing, gone), return_when=asyncio.FIRST_COMPLETED)
             await send({"type": "http.response.start", "status": int(HTTPStatus.OK), "headers": list(headers)})
-            goes_on = True
-            while goes_on:
+            has_more = True
+            while has_more:
                 await asyncio.wait(
-                    (self._coming, self._closing, gone), timeout=KEEP_ALIVE_S, return_when=asyncio.FIRST_COMPLETED
+                    (self._pending, self._closing, gone), timeout=KEEP_ALIVE_S, return_when=asyncio.FIRST_COMPLETED
                 )
                 if gone.done():
                     return
-                event, goes_on = await self._event()
-                await send_part(send, event, more=goes_on)
-        except TimeoutError:  # middleware may end the answer in good order, so it must say that it is not whole
+                event, has_more = await self._event()
+                await send_part(send, event, more=has_more)
+        except TimeoutError:  # middleware may complete the response normally, so mark it as truncated
             await self._close()
-            error = GrainError("the client has read nothing for too long; open the stream again", code="not_read")
+            error = GrainError("the client stopped reading for too long; reopen the stream", code="not_read")
             error.outcome = Outcome.MAY_HAVE_RUN
             with suppress(OSError):
                 await send_part(send, _failed(error), more=False)
-        except OSError:  # the client has gone
+        except OSError:  # the client disconnected
             return
         finally:
             gone.cancel()
 
     async def _close(self) -> None:
-        """End the stream, also while it waits for an item."""
+        """Close the stream, even while it waits for an item."""
         self._closing.cancel()
-        self._coming.cancel()
-        await asyncio.wait((self._coming,))
-        if not self._coming.cancelled():
-            self._coming.exception()  # the client was told of the error, or is gone
+        self._pending.cancel()
+        await asyncio.wait((self._pending,))
+        if not self._pending.cancelled():
+            self._pending.exception()  # already sent to the client, or the client disconnected
         if (aclose := getattr(self._items, "aclose", None)) is not None:
             await aclose()
 
     async def _event(self) -> tuple[bytes, bool]:
-        """The next event, and whether more can follow."""
+        """Return the next event, and whether more can follow."""
         if self._closing.done():
-            error = GrainError("the server is about to end; open the stream again", code="server_ends")
+            error = GrainError("the server is shutting down; reopen the stream", code="server_ends")
             error.outcome = Outcome.MAY_HAVE_RUN
             return _failed(error), False
-        if not self._coming.done():
+        if not self._pending.done():
             return b": waiting\n\n", True
         try:
-            item = self._coming.result()
+            item = self._pending.result()
             if item is _END:
                 return b"event: end\ndata: null\n\n", False
             event = await self._event_of(item)
         except DbgrainsError as error:
             return _failed(error), False
-        self._coming = self._next()
+        self._pending = self._next()
         return event + b"\n\n", True
 
     def _next(self) -> asyncio.Task[Any]:
@@ -138,7 +139,7 @@ class EventStream:
 
 
 async def send_part(send: Send, part: bytes, *, more: bool) -> None:
-    """Send a part of an answer. TimeoutError if its client reads nothing for `UNREAD_S`."""
+    """Send a chunk of the response body. Raises TimeoutError if the client reads nothing for `UNREAD_S`."""
     async with asyncio.timeout(UNREAD_S):
         await send({"type": "http.response.body", "body": part, "more_body": more})
 

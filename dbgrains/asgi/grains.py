@@ -1,4 +1,4 @@
-"""Grains as parameters of endpoints, and their errors as answers of a web service."""
+"""Inject grains into FastAPI endpoints, and map dbgrains errors to HTTP responses."""
 
 from __future__ import annotations
 
@@ -37,10 +37,10 @@ G = TypeVar("G", bound=Grain | ServiceClient)
 
 
 def grain(cls: type[G], parameter: str, *, timeout: float | None = None) -> Callable[..., G]:
-    """A FastAPI dependency: the grain of `cls` whose identity is the path (or query) parameter of this name.
+    """Create a FastAPI dependency that returns a grain whose identity is the path or query parameter `parameter`.
 
-    `cls` is a grain class, or the client class that was generated from a .proto.
-    Nothing is called, or activated, before the endpoint calls a method; `timeout` is for each call, in seconds.
+    `cls` is a grain class, or a client class generated from a .proto. The grain is not activated until the endpoint
+    calls one of its methods. `timeout` applies to each call, in seconds.
     """
     from starlette.requests import HTTPConnection
 
@@ -56,7 +56,7 @@ def grain(cls: type[G], parameter: str, *, timeout: float | None = None) -> Call
             return cls(cluster, identity, timeout=timeout)
         return cluster.grain(cls, identity, timeout=timeout)
 
-    # FastAPI reads what a dependency wants from its signature: the connection, and a parameter named by the caller.
+    # FastAPI injects by signature, and the parameter's name is only known at run time.
     kind = inspect.Parameter.KEYWORD_ONLY
     dependency.__signature__ = inspect.Signature(  # type: ignore[attr-defined]
         [
@@ -68,10 +68,10 @@ def grain(cls: type[G], parameter: str, *, timeout: float | None = None) -> Call
 
 
 def http_status(error: DbgrainsError) -> int:
-    """The HTTP status for a request that failed with `error`; 503 says that trying again may help.
+    """Return the HTTP status for `error`. 503 means that a retry may succeed.
 
-    An error that a grain's method raised with a code of its own is 422: the client can mend that. If the method failed
-    because something did not answer (a database, another grain), the status is that of a direct call.
+    A `GrainError` with a custom code maps to 422, because the client can fix the request. If the method failed because
+    a database or another grain was unavailable or timed out, the status is that of the underlying error.
     """
     if isinstance(error, GrainError) and error.code != GrainError.code:
         return HTTPStatus.NOT_IMPLEMENTED if error.code == "not_implemented" else HTTPStatus.UNPROCESSABLE_ENTITY
@@ -79,16 +79,16 @@ def http_status(error: DbgrainsError) -> int:
         raised = error.raised
         outcome = Outcome.MAY_HAVE_RUN if error.outcome is Outcome.MAY_HAVE_RUN or raised is None else raised.outcome
         status = HTTPStatus.INTERNAL_SERVER_ERROR if raised is None else _status_of(raised, outcome)
-        status = status if status in _PASSING else HTTPStatus.INTERNAL_SERVER_ERROR
+        status = status if status in _TRANSIENT else HTTPStatus.INTERNAL_SERVER_ERROR
     else:
         status = _status_of(type(error), error.outcome)
     if status is HTTPStatus.SERVICE_UNAVAILABLE and error.outcome is Outcome.RAN and not error.retryable:
-        return HTTPStatus.INTERNAL_SERVER_ERROR  # the grain has done a part of its work, and proxies repeat a 503
+        return HTTPStatus.INTERNAL_SERVER_ERROR  # the call had partial effects, and proxies retry a 503
     return status
 
 
 def http_headers(error: DbgrainsError) -> dict[str, str]:
-    """The headers for such an answer: `Retry-After`, in whole seconds, where trying again may help."""
+    """Return the response headers for `error`: `Retry-After`, in whole seconds, if the error is retryable."""
     if not error.retryable:
         return {}
     wait_s: float = getattr(error, "retry_after_s", 0.0)
@@ -96,10 +96,11 @@ def http_headers(error: DbgrainsError) -> dict[str, str]:
 
 
 def http_body(error: DbgrainsError) -> dict[str, Any]:
-    """The answer's body, for `JSONResponse`: what the client may read of `error`, and whether the call has run.
+    """Return a JSON-compatible response body for `error`: a message that is safe for clients, and the call's outcome.
 
-    A `GrainError` that the grain has raised itself is told with its text, `code` and `details`, and so is what is wrong
-    with the client's own identity or arguments. Other texts are for the log: they may name addresses and secrets.
+    A `GrainError` that the grain raised itself is reported with its message, `code` and `details`. Errors in the
+    client's identity or arguments are reported too. Other messages are withheld, because they may contain addresses or
+    secrets.
     """
     body: dict[str, Any] = {"error": public_text(error), "outcome": error.outcome.name}
     if isinstance(error, GrainError):
@@ -112,7 +113,7 @@ def http_body(error: DbgrainsError) -> dict[str, Any]:
 
 def _status_of(cls: type[DbgrainsError], outcome: Outcome) -> HTTPStatus:
     if issubclass(cls, MessageTooLargeError) and outcome is Outcome.RAN:
-        return HTTPStatus.INTERNAL_SERVER_ERROR  # the answer was too large, not the request
+        return HTTPStatus.INTERNAL_SERVER_ERROR  # the response was too large, not the request
     for kinds, status in _STATUS:
         if issubclass(cls, kinds):
             return status
@@ -126,7 +127,7 @@ _STATUS: Final[tuple[tuple[tuple[type[DbgrainsError], ...], HTTPStatus], ...]] =
     ((IdentityRefusedError,), HTTPStatus.NOT_FOUND),
     ((AccessDeniedError,), HTTPStatus.FORBIDDEN),
     ((MessageTooLargeError,), HTTPStatus.REQUEST_ENTITY_TOO_LARGE),
-    ((OverloadedError,), HTTPStatus.SERVICE_UNAVAILABLE),  # also one that is a timeout: it has not started
+    ((OverloadedError,), HTTPStatus.SERVICE_UNAVAILABLE),  # even if it is also a timeout: the call never started
     ((RequestTimeoutError,), HTTPStatus.GATEWAY_TIMEOUT),
     (
         (
@@ -139,5 +140,5 @@ _STATUS: Final[tuple[tuple[tuple[type[DbgrainsError], ...], HTTPStatus], ...]] =
     ),
 )
 
-_PASSING: Final = (HTTPStatus.GATEWAY_TIMEOUT, HTTPStatus.SERVICE_UNAVAILABLE)
-"""Statuses of troubles that pass by themselves."""
+_TRANSIENT: Final = (HTTPStatus.GATEWAY_TIMEOUT, HTTPStatus.SERVICE_UNAVAILABLE)
+"""Statuses of transient failures."""

@@ -18,30 +18,33 @@ from dbgrains.errors import ConfigError
 from dbgrains.interfaces.plugins import StoredLookup, StoredProvider
 
 METRICS_TYPE: Final = b"text/plain; version=0.0.4; charset=utf-8"
-"""Content type of Prometheus' text format."""
+"""Content type of the Prometheus text format."""
 
 
 def health_app(cluster: Cluster | None = None, *, metrics: bool = False) -> HealthApp:
-    """An application with `/livez`, `/readyz` and `/startupz`, to be mounted or served on a port of its own.
+    """Create an ASGI application with `/livez`, `/readyz` and `/startupz`. Mount it, or serve it on a separate port.
 
-    Its own root, `/health` if it is mounted there, answers as `/readyz`.
+    Its root path is an alias of `/readyz`. `cluster` defaults to the one that `cluster_lifespan` started for the parent
+    application.
 
-    Without `cluster` it uses the cluster of the application in which it is mounted. `metrics=True` adds `/metrics` for
-    Prometheus, with the figures of all workers of this server; it needs the extra `prometheus`.
+    `metrics=True` adds `/metrics`, with the Prometheus metrics of all workers of this server. It needs the `prometheus`
+    extra.
     """
     return HealthApp(cluster, metrics=metrics)
 
 
 class HealthApp:
-    """Answers the three probes with JSON: 200 or 503, and what was checked.
+    """The ASGI application that `health_app` returns. Each probe responds 200 or 503, with its checks as JSON.
 
-    * `/livez`: the event loop answers, and the cluster has not left for good. Otherwise restart the process.
-    * `/readyz`: the process has joined and isn't about to leave. It has been able to start new grains, and has reached
-      another member if there are any; a client knows a member that hosts a kind. Otherwise send no requests.
-    * `/startupz`: the process has joined once. Before that use no other probe.
+    * `/livez`: the event loop is responsive, and the cluster has not stopped permanently. On failure, restart the
+      process.
+    * `/readyz`: the process has joined and is not draining. A member has been able to activate grains, and has reached
+      another member if there is one. A client knows a member that hosts a kind. On failure, route no requests to the
+      process.
+    * `/startupz`: the process has joined at least once. Ignore the other probes until it passes.
 
-    A trouble that all processes have at once makes none of them unready, because then no process would be left: a
-    database that fails later is reported in `notes`.
+    A database outage after startup does not fail readiness, because it would take every process out of rotation. It is
+    reported in `notes` instead.
     """
 
     def __init__(self, cluster: Cluster | None, *, metrics: bool = False) -> None:
@@ -79,19 +82,19 @@ class HealthApp:
             good = all(found == "ok" for found in checks.values())
             status = HTTPStatus.OK if good else HTTPStatus.SERVICE_UNAVAILABLE
             body: dict[str, Any] = {"status": "ok" if good else "unavailable", "checks": checks}
-            if checks.get("storage") == "ok" and (trouble := _storage_trouble(cluster)):
+            if checks.get("storage") == "ok" and (trouble := _storage_error(cluster)):
                 body["notes"] = {"storage": trouble}
             await _respond(scope, send, status, body)
 
     def _probe_of(self, scope: Scope) -> Callable[[Cluster], dict[str, str]] | None:
-        """The probe that the last part of the path names; at the root of this application, readiness."""
+        """Select the probe by the last path segment. The root path selects readiness."""
         name, is_root = str(scope["path"]).rstrip("/").rpartition("/")[2], not route_path(scope).strip("/")
         return self._probes.get(name, self._ready if is_root else None)
 
     def _live(self, cluster: Cluster) -> dict[str, str]:
         if cluster.state is not ClusterState.STOPPED:
             return {"loop": "ok", "cluster": "ok"}
-        # Also after an operator's order: without its cluster this process can't answer requests, and must be replaced.
+        # Fail even after an operator's drain: the process cannot serve requests without its cluster.
         ordered = cluster.asked_to_leave
         return {"loop": "ok", "cluster": f"it has left, {ordered}" if ordered else "it has stopped by itself"}
 
@@ -111,22 +114,22 @@ class HealthApp:
         if not cluster.is_client and isinstance(cluster.lookup, StoredLookup):
             checks["storage"] = "ok" if cluster.lookup.has_opened else cluster.lookup.trouble or "ok"
         elif isinstance(cluster.provider, StoredProvider):
-            checks["storage"] = "ok"  # it has joined, so the list of members was read
+            checks["storage"] = "ok"  # joining required reading the membership list
         return checks
 
     def _started(self, cluster: Cluster) -> dict[str, str]:
         return {"joined": "ok" if cluster.joined.is_reached else cluster.state.value}
 
 
-def _storage_trouble(cluster: Cluster) -> str:
-    """The reason why the database can't tell now of new grains or members; empty when it can."""
+def _storage_error(cluster: Cluster) -> str:
+    """Return the current storage error that affects activation or membership, or "" if there is none."""
     if not cluster.is_client and isinstance(cluster.lookup, StoredLookup) and cluster.lookup.trouble:
         return cluster.lookup.trouble
     return cluster.provider.trouble if isinstance(cluster.provider, StoredProvider) else ""
 
 
 def _reached_members(cluster: Cluster) -> str:
-    """ "ok" if this process has reached another member since it joined, or is alone; otherwise what is wrong."""
+    """Return "ok" if this process is alone or has reached another member since it joined, otherwise the problem."""
     others = {member.id for member in cluster.member_list.members} - {cluster.member_id}
     if not others or not others <= cluster.member_list.unreachable or others & cluster.gossip.snapshot().keys():
         return "ok"

@@ -1,4 +1,4 @@
-"""The lifespan of an application that is part of a cluster: `FastAPI(lifespan=cluster_lifespan(cluster))`."""
+"""Tie a cluster to the ASGI lifespan: `FastAPI(lifespan=cluster_lifespan(cluster))`."""
 
 from __future__ import annotations
 
@@ -15,21 +15,21 @@ from dbgrains.errors import ConfigError
 Lifespan = Callable[[Any], AbstractAsyncContextManager[Mapping[str, Any]]]
 
 STATE_KEY: Final = "cluster"
-"""Name of the cluster in the state of requests: `request.state.cluster`."""
+"""Key of the cluster in the request state: `request.state.cluster`."""
 
 
 def cluster_lifespan(cluster: Cluster | Callable[[], Cluster], *, lame_duck_s: float = 0.0) -> Lifespan:
-    """Make the `lifespan=` of an application: the cluster joins before the first request, and leaves after the last.
+    """Create a `lifespan=` that joins the cluster before the first request and leaves it after the last.
 
-    A cluster starts once, and so does the application that is given one. With a function that makes a cluster the
-    application can start any number of times, as in tests.
+    Pass a `Cluster`, or a function that creates one. A `Cluster` can start only once, so pass a function if the
+    application starts repeatedly, as it does in tests. `Cluster(..., client=True)` joins as a client.
 
-    A `Cluster(..., client=True)` joins as a client. With `lame_duck_s` SIGTERM first only turns `/readyz` to 503, and
-    reaches the server that much later: long enough for a load balancer to notice and to send its requests elsewhere. A
-    server that stops listening at once would refuse those that are on their way. A second SIGTERM is not delayed.
+    With `lame_duck_s`, SIGTERM makes `/readyz` return 503 immediately, and reaches the server that many seconds later.
+    This gives a load balancer time to stop routing requests before the server stops listening. A second SIGTERM is not
+    delayed.
 
-    When the cluster has stopped by itself, or an operator told it to leave, the server gets SIGTERM from here: it
-    finishes its requests and ends, so that another process can take its place.
+    If the cluster stops unexpectedly or an operator drains it, the server receives SIGTERM. It finishes its requests
+    and exits, so that the process manager can replace it.
     """
     if isinstance(cluster, type) or not (isinstance(cluster, Cluster) or callable(cluster)):
         raise ConfigError(
@@ -55,7 +55,7 @@ def cluster_lifespan(cluster: Cluster | Callable[[], Cluster], *, lame_duck_s: f
 
 
 def cluster_of(scope: Mapping[str, Any]) -> Cluster:
-    """The cluster of the application that received a request. ConfigError when none was started."""
+    """Return the cluster from an ASGI scope. Raises ConfigError if the lifespan has not started one."""
     found = scope.get("state", {}).get(STATE_KEY)
     if not isinstance(found, Cluster):
         raise ConfigError(

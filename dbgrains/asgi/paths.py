@@ -10,12 +10,12 @@ from dbgrains.errors import InvalidIdentityError
 
 
 def public_root(scope: Mapping[str, Any]) -> str:
-    """The URL path at which clients reach this application, without a trailing slash."""
+    """Return the URL path at which clients reach this application, without a trailing slash."""
     return quote(str(scope.get("root_path", "")).rstrip("/"))
 
 
 def route_path(scope: Mapping[str, Any]) -> str:
-    """The path within this application.
+    """Return the request path relative to this application.
 
     `root_path` is the proxy's prefix (`app_root_path`) followed by the mount point. `path` starts with both under
     `uvicorn --root-path`, but only with the mount point under `FastAPI(root_path=...)`.
@@ -28,10 +28,10 @@ def route_path(scope: Mapping[str, Any]) -> str:
 
 
 def path_parts(scope: Mapping[str, Any]) -> list[str]:
-    """The decoded segments of `route_path`. Raises InvalidIdentityError if they are not UTF-8.
+    """Return the decoded segments of `route_path`. Raises InvalidIdentityError if they are not UTF-8.
 
-    A segment may contain an encoded slash, which only `raw_path` tells from a separator. Servers disagree on whether
-    `raw_path` has the prefix, so it is read from the end.
+    A segment may contain an encoded slash, which only `raw_path` distinguishes from a separator. Servers disagree on
+    whether `raw_path` includes the prefix, so it is read from the end.
     """
     path = route_path(scope)
     raw: bytes | None = scope.get("raw_path")
@@ -44,5 +44,5 @@ def path_parts(scope: Mapping[str, Any]) -> list[str]:
             parts.append(unquote(segments.pop().decode("ascii"), errors="strict"))
             slashes_left -= 1 + parts[-1].count("/")
     except UnicodeError:
-        raise InvalidIdentityError("the path is no UTF-8 text, percent-encoded") from None
+        raise InvalidIdentityError("the path is not percent-encoded UTF-8") from None
     return parts[::-1] or [""]

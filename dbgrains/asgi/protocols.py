@@ -1,4 +1,4 @@
-"""Protocols of ASGI besides HTTP: a server also asks an application to start, to end, and to open WebSockets."""
+"""ASGI type aliases, and default handling of the lifespan and WebSocket protocols."""
 
 from __future__ import annotations
 
@@ -11,9 +11,7 @@ Send = Callable[[MutableMapping[str, Any]], Awaitable[None]]
 
 
 async def is_http(scope: Scope, receive: Receive, send: Send) -> bool:
-    """True for an HTTP request. Everything else is answered here, for applications that have nothing to start and no
-    WebSockets.
-    """
+    """True for an HTTP request. Otherwise acknowledge the lifespan events or reject the WebSocket, and return False."""
     if scope["type"] == "http":
         return True
     if scope["type"] == "lifespan":
@@ -22,5 +20,5 @@ async def is_http(scope: Scope, receive: Receive, send: Send) -> bool:
             await send({"type": f"{message['type']}.complete"})
             if message["type"] == "lifespan.shutdown":
                 return False
-    await send({"type": "websocket.close", "code": 1000})  # before it was accepted: the client gets 403
+    await send({"type": "websocket.close", "code": 1000})  # closing before the accept sends a 403
     return False

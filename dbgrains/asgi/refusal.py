@@ -1,4 +1,4 @@
-"""Refused: a request that is no call, or that is not allowed now."""
+"""The exception for requests that the gateway rejects."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from http import HTTPStatus
 
 
 class Refused(Exception):
-    """Raised before anything was started; the text is for the client."""
+    """Raised before a call has started. The message is sent to the client."""
 
     def __init__(self, status: HTTPStatus, text: str, *, headers: Mapping[str, str] | None = None) -> None:
         super().__init__(text)

@@ -1,8 +1,8 @@
-"""End a web process in order: its health checks fail, the server finishes its requests, the cluster leaves.
+"""Shut a web process down gracefully: fail readiness, let the server finish its requests, then leave the cluster.
 
-A server ends by SIGTERM. A process manager sends it. When an operator uses `dbgrains drain`, or the cluster has stopped
-by itself, the signal is raised here. So the process ends, and its manager notices and starts another one; a server
-without its cluster would answer with errors for as long as it lives.
+Servers shut down on SIGTERM, which usually comes from a process manager. This module raises it after `dbgrains drain`,
+or when the cluster stops unexpectedly. The process then exits and its manager replaces it. A server without its cluster
+would otherwise return errors forever.
 """
 
 from __future__ import annotations
@@ -16,16 +16,16 @@ from contextlib import ExitStack, contextmanager
 
 from dbgrains.api.cluster import Cluster
 from dbgrains.logger import get_logger
-from dbgrains.signals import LOOK_INTERVAL_S, FirstHandler
+from dbgrains.signals import CHECK_INTERVAL_S, FirstHandler
 from dbgrains.util.tasks import new_task
 
 log = get_logger(__name__)
 
 
 def _is_worker_without_handler() -> bool:
-    """True if SIGTERM would kill this worker of a server at once.
+    """True if this is a server worker that SIGTERM would kill immediately.
 
-    hypercorn tells its workers to end without signals, but sends SIGTERM to the others when the first has ended.
+    Hypercorn stops its workers without signals, but sends SIGTERM to the remaining workers once the first has exited.
     """
     is_worker = multiprocessing.parent_process() is not None and threading.current_thread() is threading.main_thread()
     return is_worker and signal.getsignal(signal.SIGTERM) == signal.SIG_DFL
@@ -33,7 +33,7 @@ def _is_worker_without_handler() -> bool:
 
 @contextmanager
 def sigterm_postponed() -> Iterator[None]:
-    """Let a SIGTERM that would kill this worker wait until the end of the block."""
+    """Defer a SIGTERM that would kill this worker until the end of the block."""
     if not _is_worker_without_handler():
         yield
         return
@@ -48,10 +48,10 @@ def sigterm_postponed() -> Iterator[None]:
 
 
 class ServerShutdown:
-    """A context in which the server ends before its cluster, and together with it.
+    """Context manager that stops the server before the cluster leaves, and when the cluster stops.
 
-    Signals come here before they reach the server, which waits for all answers: those that would go on, such as streams
-    of events, are told to end. With `lame_duck_s` SIGTERM reaches the server that much later than the health checks.
+    It intercepts signals because the server waits for all open responses, so endless ones such as event streams must be
+    closed. With `lame_duck_s`, SIGTERM fails readiness immediately and reaches the server after that delay.
     """
 
     def __init__(self, cluster: Cluster, lame_duck_s: float) -> None:
@@ -61,20 +61,20 @@ class ServerShutdown:
         self._in_main_thread = threading.current_thread() is threading.main_thread()
         self._signals: FirstHandler | None = None
         self._timer: asyncio.TimerHandle | None = None
-        """The timer after which the server is told to end; None while there is no reason to end."""
+        """Timer that stops the server, or None until shutdown starts."""
         self._got_sigterm = False
         self._tasks: list[asyncio.Task[None]] = []
         self._at_exit = ExitStack()
 
     def __enter__(self) -> None:
-        # Requests get as long as grains do: after an operator's order there is no other limit.
+        # Give requests as much time as grains get. Nothing else limits them after an operator's drain.
         requests_s = self._cluster.config.shutdown_timeout_s
         self._cluster.on_leave_command(lambda: self._begin("an operator asked for it"), self._lame_duck_s + requests_s)
         self._tasks.append(new_task(self._end_when_cluster_stops(), name="dbgrains web process", loop=self._loop))
-        if self._in_main_thread and (signals := self._signals_to_hear()):
+        if self._in_main_thread and (signals := self._signals_to_intercept()):
             self._signals = self._at_exit.enter_context(FirstHandler(signals, self._signalled))
         if self._lame_duck_s > 0:
-            self._at_exit.callback(self._loop.call_later(2 * LOOK_INTERVAL_S, self._check_lame_duck).cancel)
+            self._at_exit.callback(self._loop.call_later(2 * CHECK_INTERVAL_S, self._check_lame_duck).cancel)
 
     def __exit__(self, *exception: object) -> None:
         self._at_exit.close()
@@ -84,9 +84,9 @@ class ServerShutdown:
             task.cancel()
 
     def _check_lame_duck(self) -> None:
-        """Warn when `lame_duck_s` cannot work, because SIGTERM doesn't pass through here.
+        """Warn if `lame_duck_s` cannot work because SIGTERM is not intercepted.
 
-        Called a moment after the start: servers set their handlers before the application starts, or soon after.
+        Runs shortly after startup, because some servers install their handlers after the application starts.
         """
         if self._signals is None and callable(signal.getsignal(signal.SIGTERM)):
             why = "the application doesn't run in the main thread, and signals are handled there"
@@ -96,12 +96,12 @@ class ServerShutdown:
             return
         log.warning("lame_duck_s has no effect", cluster=self._cluster.name, reason=why)
 
-    def _signals_to_hear(self) -> list[signal.Signals]:
-        """Signals that a server handles. Python's own handlers also end a process whose event loop is blocked."""
+    def _signals_to_intercept(self) -> list[signal.Signals]:
+        """Return the signals that the server handles. Default handlers stay: they work with a blocked event loop."""
         own = (signal.SIG_DFL, signal.SIG_IGN, signal.default_int_handler, None)
         found = [number for number in (signal.SIGTERM, signal.SIGINT) if signal.getsignal(number) not in own]
         if (self._lame_duck_s > 0 or _is_worker_without_handler()) and signal.SIGTERM not in found:
-            found.append(signal.SIGTERM)  # the server may set its handler later
+            found.append(signal.SIGTERM)  # the server may install its handler later
         return found
 
     def _signalled(self, number: int) -> None:
@@ -122,7 +122,9 @@ class ServerShutdown:
     def _begin(self, reason: str) -> None:
         if self._timer is None:
             self._cluster.prepare_to_leave()
-            log.info("web process ends", cluster=self._cluster.name, reason=reason, server_ends_in_s=self._lame_duck_s)
+            log.info(
+                "web process stopping", cluster=self._cluster.name, reason=reason, server_ends_in_s=self._lame_duck_s
+            )
             self._timer = self._loop.call_later(self._lame_duck_s, self._stop_server)
 
     def _stop_server(self) -> None:
@@ -139,18 +141,18 @@ class ServerShutdown:
             )
 
     def _pass_on(self, number: int) -> None:
-        """Let the server have a signal, and end what it would wait for."""
+        """Forward a signal to the server, and close the streams that it would wait for."""
         assert self._signals is not None
         self._cluster.closing.reach()
         self._signals.pass_on(number)
 
     async def _leave_without_server(self) -> None:
-        """Leave the cluster, because nothing here can end the server. The liveness probe then fails."""
+        """Leave the cluster when the server cannot be stopped from here. The liveness probe then fails."""
         await self._cluster.shutdown()
         if self._got_sigterm and self._signals is not None:
-            self._signals.pass_on(signal.SIGTERM)  # ends the process, because no handler is set
+            self._signals.pass_on(signal.SIGTERM)  # kills the process, because no handler is installed
         log.error(
-            "web process has left its cluster and goes on, restart it",
+            "web process has left its cluster but is still running, restart it",
             cluster=self._cluster.name,
             reason="no handler of SIGTERM in this process that could end its server",
         )

@@ -43,16 +43,16 @@ def sse_response(
     event: Callable[[T], str] | None = None,
     cluster: Cluster | None = None,
 ) -> Response:
-    """A response that sends each item as a server-sent event with one line of JSON.
+    """Create a response that sends each item as a server-sent event with one line of JSON.
 
     `items` is a grain's stream or any other async iterable. It is closed when the client disconnects or the server
     shuts down. To resume after a reconnect, pass a function instead: it gets the `Last-Event-ID` header, or None, and
-    returns the items after that id. If it raises ValueError for an id, the status is 400.
+    returns the items after that ID. If it raises ValueError for an ID, the status is 400.
 
-    `id` and `event` return the id and the event name for an item. A topic, `lambda after: cluster.messages(topic,
-    after=after)`, takes neither: its ids are the positions of its messages.
+    `id` and `event` return the event ID and the event name for an item. A topic, `lambda after: cluster.messages(topic,
+    after=after)`, takes neither: its IDs are the positions of its messages.
 
-    `cluster` defaults to the one that `cluster_lifespan` has started.
+    `cluster` defaults to the one that `cluster_lifespan` started.
     """
     from starlette.responses import JSONResponse
 

@@ -1,13 +1,12 @@
-"""Grains as ordinary gRPC services, for programs in any language that are not part of the cluster.
+"""Expose grains as ordinary gRPC services, for clients in any language outside the cluster.
 
     Cluster("shop", kinds=[Orders], extensions=[GrpcServer([Orders], GrpcServerConfig(port=50051))])
 
-A Go or Java program calls them with the stubs that it generates from the same .proto, and names the grain in the
-metadata `grain-identity`. Needs the extra `grpc`.
+A Go or Java client uses stubs generated from the same .proto, and selects the grain with the `grain-identity` metadata.
+Needs the `grpc` extra.
 
-Start reading with `server`. `service` knows what a .proto says, `calls` turns a gRPC call into that of a grain, with
-what `metadata` reads, and `status` says in gRPC's words what went wrong. `reflection` tells tools such as grpcurl the
-.proto.
+Start with `server`. `service` loads service descriptors, `calls` forwards RPCs to grains, `metadata` parses request
+metadata, and `status` maps errors to gRPC statuses. `reflection` serves the descriptors to tools such as grpcurl.
 
 Listening, certificate renewal and the health service are shared with the grpcio transport, in
 `dbgrains.remote.transport.grpcio`.

@@ -1,7 +1,7 @@
-"""Calls: the gRPC calls that a server runs, each as a call of a grain.
+"""Forward gRPC calls to grains.
 
-A call has the deadline that its caller set. When the caller gives up, gRPC cancels the handler, and with it the request
-to the grain. A stream reads from the grain only as fast as the caller does, because each `write` waits for room.
+A grain call inherits the deadline of the RPC. If the client cancels, gRPC cancels the handler and with it the grain
+call. Streams have backpressure, because each `write` waits for gRPC's flow control.
 """
 
 from __future__ import annotations
@@ -52,20 +52,20 @@ Authenticate: TypeAlias = Callable[[Mapping[str, str]], Names | Awaitable[Names]
 """Takes the metadata of a call, and returns the names of its caller for the `AccessPolicy`."""
 
 RETRY_AFTER_S: Final = 0.1
-"""The pause that callers are told to make when too many calls run."""
+"""Retry delay suggested to clients when `calls_max` is reached."""
 
 log = get_logger(__name__)
 
 
 class Calls:
-    """Runs calls of services, at most `calls_max` at once."""
+    """Runs RPCs, at most `calls_max` concurrently."""
 
     def __init__(self, cluster: Cluster, calls_max: int, authenticate: Authenticate | None = None) -> None:
         self._cluster = cluster
         self._calls_max = calls_max
         self._authenticate = authenticate
         self._running: set[asyncio.Task[Any] | None] = set()
-        self._is_over = False
+        self._is_aborting = False
         self._failures = Refusals(log)
 
     @property
@@ -73,8 +73,8 @@ class Calls:
         return len(self._running)
 
     def end(self) -> None:
-        """End all running calls with ABORTED. gRPC would end them with UNAVAILABLE, as if they had not begun."""
-        self._is_over = True
+        """Abort all running calls with ABORTED. gRPC would use UNAVAILABLE, which implies that they never started."""
+        self._is_aborting = True
         for task in self._running:
             if task is not None:
                 task.cancel()
@@ -89,10 +89,10 @@ class Calls:
         return grpc.method_handlers_generic_handler(service.name, handlers)
 
     async def _run(self, work: Work[T], method: ServedMethod, payload: bytes, context: Context) -> T:
-        """Run a call if its caller may make it, and tell the caller why it has failed."""
+        """Authorize and run a call, and convert any failure to a gRPC status."""
         failure: DbgrainsError
         try:
-            with self._one_more():
+            with self._slot():
                 names = await self._names_of(context)
                 self._cluster.access.check(names, Action.CALL, method.grains.kind)
                 return await work(method, payload, context, names)
@@ -101,10 +101,10 @@ class Calls:
             if is_only_for_the_log(error):
                 self._failures.add("call of a grpc client failed", str(context.peer()), str(error))
         except asyncio.CancelledError:
-            if not self._is_over:
-                raise  # by gRPC: the caller has gone
+            if not self._is_aborting:
+                raise  # cancelled by gRPC, because the client is gone
             failure = ConnectionLostError(f"{method.grains.full_name}: the member left before the call had ended")
-        except Exception as error:  # noqa: BLE001  of `authenticate`; gRPC would send its text to the caller
+        except Exception as error:  # noqa: BLE001  from `authenticate`; gRPC would leak its message
             failure = RequestError("the call failed", outcome=Outcome.MAY_HAVE_RUN)
             what = f"{method.grains.full_name}: {summary_of(error)}"
             self._failures.add("call of a grpc client failed", str(context.peer()), what, stack=traceback_of(error))
@@ -112,14 +112,14 @@ class Calls:
         raise AssertionError("gRPC's abort always raises")
 
     async def _run_stream(self, method: ServedMethod, payload: bytes, context: Context) -> AsyncIterator[bytes]:
-        """A generator, which interceptors expect. It yields nothing: `_stream` writes the items, and can be ended."""
+        """Wrap `_stream` in a generator, which interceptors expect. `_stream` writes the items, so it can be aborted."""
         await self._run(self._stream, method, payload, context)
         nothing: tuple[bytes, ...] = ()
-        for item in nothing:  # only a function with `yield` is a generator
+        for item in nothing:  # `yield` makes this function a generator
             yield item
 
     async def _names_of(self, context: Context) -> tuple[str, ...]:
-        """The names of a caller, in its certificate or by `authenticate`."""
+        """Return the caller's names, from `authenticate` or else from its certificate."""
         if self._authenticate is None:
             return listed(names_of_peer(context))
         found = self._authenticate(headers_in(_metadata_of(context)))
@@ -144,7 +144,7 @@ class Calls:
         grains, metadata = method.grains, _metadata_of(context)
         identity = identity_in(metadata)
         call, left_s = _message(method, payload), _time_left(method, context)
-        # The deadline is for the whole stream, and gRPC ends it then. This is for each exchange with the grain.
+        # gRPC enforces the deadline of the whole stream. This timeout applies to each round trip to the grain.
         exchange_s = grains.timeout_s or self._cluster.config.request_timeout_s
         exchange_s = exchange_s if left_s is None else min(exchange_s, left_s)
         with incoming_trace(headers_in(metadata)):
@@ -154,9 +154,9 @@ class Calls:
                     await context.write(item.SerializeToString())
 
     @contextmanager
-    def _one_more(self) -> Iterator[None]:
+    def _slot(self) -> Iterator[None]:
         if len(self._running) >= self._calls_max:
-            raise OverloadedError(f"{self._calls_max} calls run here already", retry_after_s=RETRY_AFTER_S)
+            raise OverloadedError(f"{self._calls_max} calls are already running", retry_after_s=RETRY_AFTER_S)
         task = asyncio.current_task()
         self._running.add(task)
         try:
@@ -170,18 +170,18 @@ def _metadata_of(context: Context) -> Metadata:
 
 
 def _message(method: ServedMethod, payload: bytes) -> CallMessage:
-    """The call for the grain. Bytes that are no request are refused here, so that they start no grain."""
+    """Build the grain call. Parse the payload first, so that an invalid request does not activate a grain."""
     try:
         method.request.FromString(payload)
     except PARSE_ERRORS as error:
         name = method.request.DESCRIPTOR.full_name
-        raise ArgumentsError(method.grains.full_name, f"the request is no {name}: {error}") from None
+        raise ArgumentsError(method.grains.full_name, f"the request is not a valid {name}: {error}") from None
     return method.grains.no_arguments or method.grains.bytes_call(payload)
 
 
 def _time_left(method: ServedMethod, context: Context) -> float | None:
-    """Time until the caller's deadline; None if it set none."""
-    left_s: Any = context.time_remaining()  # None without a deadline, which its stubs don't know
+    """Return the time until the client's deadline, or None if it has none."""
+    left_s: Any = context.time_remaining()  # None without a deadline, despite the type stubs
     if left_s is not None and left_s <= 0:
         name = method.grains.full_name
         raise RequestTimeoutError(f"{name}: the deadline had passed already", outcome=Outcome.NOT_STARTED)

@@ -1,4 +1,4 @@
-"""Read the metadata of a gRPC call: the identity of the grain that it is for, and what travels with it."""
+"""Parse gRPC request metadata: the grain identity, the idempotency key and other headers."""
 
 from __future__ import annotations
 
@@ -10,18 +10,19 @@ from dbgrains.grains.idempotency_key import check_key
 from dbgrains.model.identity import check_name
 
 Metadata: TypeAlias = Iterable[tuple[str, str | bytes]]
-"""Names in lower case with their values, which are bytes where the name ends with `-bin`."""
+"""Pairs of lower-case key and value. Values are bytes if the key ends in `-bin`."""
 
 IDENTITY: Final = "grain-identity"
-"""Identity of the grain. Values of metadata are ASCII without spaces at their ends, so any other identity is sent as
-UTF-8 in `grain-identity-bin`."""
+"""Key of the grain identity. Metadata values must be ASCII without leading or trailing spaces, so clients send any
+other identity as UTF-8 in `grain-identity-bin`.
+"""
 
 IDEMPOTENCY_KEY: Final = "grain-idempotency-key"
-"""Calls of one grain's method with the same key run once."""
+"""Calls to the same method of a grain are deduplicated by this key."""
 
 
 def identity_in(metadata: Metadata) -> str:
-    """The identity of the grain that a call is for. InvalidIdentityError if there isn't exactly one that is valid."""
+    """Return the target grain's identity. Raises InvalidIdentityError unless there is exactly one and it is valid."""
     found = [value for name, value in metadata if name in (IDENTITY, f"{IDENTITY}-bin")]
     if not found:
         raise InvalidIdentityError(
@@ -43,7 +44,7 @@ def identity_in(metadata: Metadata) -> str:
 
 
 def idempotency_key_in(metadata: Metadata) -> str | None:
-    """The caller's idempotency key; None if there is none. InvalidIdentityError if it can't be one."""
+    """Return the idempotency key, or None if there is none. Raises InvalidIdentityError if it is invalid."""
     key = next((str(value) for name, value in metadata if name == IDEMPOTENCY_KEY), None)
     try:
         return None if key is None else check_key(key)

@@ -1,4 +1,4 @@
-"""Server reflection: tells callers the .proto of the services, so that tools such as grpcurl need no files."""
+"""gRPC server reflection, so that tools such as grpcurl work without .proto files."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from grpc_reflection.v1alpha import reflection, reflection_pb2
 from dbgrains.grpc_server.service import ServedService, descriptions
 
 NAMES: Final = ("grpc.reflection.v1.ServerReflection", reflection.SERVICE_NAME)
-"""The service has two names, with the same messages. New tools ask for the first one, old ones know only the second."""
+"""Both names of the service, which use the same messages. New tools request v1, and old tools only v1alpha."""
 
 
 def reflection_handlers(services: Iterable[ServedService]) -> list[grpc.GenericRpcHandler[Any, Any]]:
-    """The handlers of the reflection service. It knows these services, and no others of this process."""
+    """Return reflection handlers that expose only these services, not others loaded in the process."""
     services = tuple(services)
     pool = descriptions([*(service.file for service in services), reflection_pb2.DESCRIPTOR])
     servicer = reflection.aio.ReflectionServicer(  # type: ignore[attr-defined]  # assigned in a branch

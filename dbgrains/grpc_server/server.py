@@ -1,4 +1,4 @@
-"""GrpcServer: the extension that listens for gRPC calls from outside the cluster."""
+"""`GrpcServer`, the cluster extension that accepts gRPC calls from outside the cluster."""
 
 from __future__ import annotations
 
@@ -26,33 +26,35 @@ from dbgrains.remote.transport.health import SERVING, Health
 from dbgrains.util.tasks import new_task
 
 GRACE_SHARE: Final = 0.7
-"""Share of the time to stop in which running calls may end by themselves."""
+"""Fraction of the stop timeout during which running calls may finish normally."""
 
 STOP_SHARE: Final = 0.9
-"""Share after which the server stops. Between the two, calls that were ended tell their callers so."""
+"""Fraction of the stop timeout after which the server stops. Aborted calls send their status before then."""
 
 PING_INTERVAL_MIN_MS: Final = 10_000
-"""Callers may ask this often whether a silent connection still works: the shortest interval that gRPC clients allow.
-By default a server closes the connections of those that ask more often than every five minutes."""
+"""Shortest keepalive interval accepted from clients, which is also the shortest that gRPC clients allow.
+
+By default, a server disconnects clients that ping more often than every five minutes.
+"""
 
 PING_INTERVAL_MS: Final = 60_000
-"""A silent connection is asked this often, so that the calls of a machine that is gone end."""
+"""Keepalive interval for idle connections, so that the calls of a dead client are cancelled."""
 
 log = get_logger(__name__)
 
 
 class GrpcServer:
-    """Extension that serves grains of a .proto as ordinary gRPC services. Only the services it is given are reachable.
+    """A cluster extension that serves .proto grains as ordinary gRPC services. Only the listed services are exposed.
 
-    `services` are the classes that implement them, as in `kinds=`, or the generated actors (`OrdersActor`) in a process
-    that hosts none of the grains.
+    `services` are the implementing classes, as in `kinds=`. In a process that does not host the grains, pass the
+    generated actor classes, such as `OrdersActor`.
 
-    Callers are known to an `AccessPolicy` by the names in their certificates. For other means, such as tokens,
-    `authenticate` takes the metadata of a call and returns the caller's names; it may be async. It refuses a caller by
-    `GrainError(..., code="unauthenticated")`. `interceptors` are those of `grpc.aio.server`.
+    By default, an `AccessPolicy` identifies callers by the names in their certificates. For tokens or other schemes,
+    pass `authenticate`: it takes the call's metadata, returns the caller's names, and may be async. To reject a caller,
+    it raises `GrainError(..., code="unauthenticated")`. `interceptors` are passed to `grpc.aio.server`.
 
-    It listens when the cluster has joined. When the cluster leaves, callers are told to go elsewhere, running calls may
-    end, and then it stops.
+    The server listens once the cluster has joined. At shutdown, it rejects new calls and gives running calls time to
+    finish.
     """
 
     def __init__(
@@ -82,7 +84,7 @@ class GrpcServer:
 
     @property
     def port(self) -> int:
-        """The port that was bound; 0 before."""
+        """The bound port, or 0 before the server has started."""
         return self._port
 
     @property
@@ -90,7 +92,7 @@ class GrpcServer:
         return 0 if self._calls is None else self._calls.running
 
     def attach(self, cluster: Cluster) -> tuple[()]:
-        """Let the cluster know the services. Called when the cluster is made."""
+        """Register the services with the cluster. Called when the cluster is created."""
         for service in self._services:
             if cluster.use_contract(service.contract):
                 raise ConfigError(
@@ -100,7 +102,7 @@ class GrpcServer:
         return ()
 
     async def start(self, cluster: Cluster) -> None:
-        """Listen. ConfigError if the port can't be bound."""
+        """Start listening. Raises ConfigError if the port cannot be bound."""
         config = self.config
         self._time_to_stop_s = cluster.config.shutdown_timeout_s * EXTENSION_SHARE
         calls = self._calls = Calls(cluster, config.calls_max, self._authenticate)
@@ -123,7 +125,7 @@ class GrpcServer:
         )  # fmt: skip
 
     async def stop(self) -> None:
-        """Refuse new calls, and let running ones end. Those that take too long are ended, with ABORTED."""
+        """Reject new calls and wait for running calls. Calls that exceed the grace period fail with ABORTED."""
         if self._watching is not None:
             self._watching.cancel()
             await asyncio.gather(self._watching, return_exceptions=True)
@@ -136,7 +138,7 @@ class GrpcServer:
         GRPC_PROCESS.leave(self)
 
     async def _follow(self, cluster: Health) -> None:
-        """Let each service serve while the process takes part in its cluster."""
+        """Mirror the cluster's health status to each service."""
         status = cluster.status()
         while True:
             for name in ("", *(service.name for service in self._services)):
@@ -149,14 +151,14 @@ class GrpcServer:
 
 def _options(config: GrpcServerConfig, *, shared: bool) -> list[tuple[str, int]]:
     return [
-        ("grpc.so_reuseport", int(shared)),  # without it two processes can share one port unnoticed
+        ("grpc.so_reuseport", int(shared)),  # on by default, which hides port conflicts
         ("grpc.max_receive_message_length", config.message_bytes_max),
-        # Further calls of one connection wait at its other end. So none takes the places of all others.
+        # Extra calls on a connection queue in the client, so that one connection cannot take every slot.
         ("grpc.max_concurrent_streams", config.calls_max - config.calls_max // 10),
         ("grpc.max_connection_age_ms", round(config.connection_age_s * 1000)),
         ("grpc.keepalive_time_ms", PING_INTERVAL_MS),
         ("grpc.http2.min_recv_ping_interval_without_data_ms", PING_INTERVAL_MIN_MS),
         ("grpc.keepalive_permit_without_calls", 1),
-        # Compressed requests are refused: older versions of gRPC inflate a message before they check its size.
+        # Reject compressed requests: older gRPC versions decompress a message before they check its size.
         ("grpc.compression_enabled_algorithms_bitset", 1),
     ]

@@ -1,4 +1,4 @@
-"""Service: a service of a .proto, as a server needs it: its full name, its methods, and the files that describe it."""
+"""Resolve grain classes to the .proto services that they implement: names, methods and file descriptors."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from dbgrains.grains.method import GrainMethod
 
 
 class ServedMethod(NamedTuple):
-    """A method of a service, with that of the grains behind it."""
+    """An RPC method and the grain method that implements it."""
 
     service: str
     """Full name of the service."""
@@ -28,13 +28,13 @@ class ServedMethod(NamedTuple):
 
 
 class ServedService:
-    """A service with the contract of the grains behind it."""
+    """A .proto service and the contract of the grains that implement it."""
 
     def __init__(self, actor: type[ServiceActor]) -> None:
         self.contract: Final[GrainContract] = actor.CONTRACT
         descriptor = _descriptor_of(actor)
         self.name: Final[str] = descriptor.full_name
-        """With its package, as gRPC names it. The kind of the grains may have another name."""
+        """The package-qualified name used by gRPC. It may differ from the grain kind."""
         self.file: Final[Any] = descriptor.file
         by_name = {method.name: method for method in actor.CONTRACT.methods.values() if not method.is_internal}
         self.methods: Final[Mapping[str, ServedMethod]] = {
@@ -42,15 +42,11 @@ class ServedService:
             for method in descriptor.methods
             if method.name in by_name
         }
-        """Methods by their names in the .proto, without internal ones and those that take a stream: grains can't have
-        these."""
-
-    def __repr__(self) -> str:
-        return f"Service({self.name})"
+        """Methods by their .proto name. Omits internal methods, and client-streaming ones, which grains lack."""
 
 
 def services_of(given: Iterable[object]) -> tuple[ServedService, ...]:
-    """The services behind the classes that `GrpcServer` was given. ConfigError for anything else."""
+    """Resolve the classes passed to `GrpcServer`. Raises ConfigError if one does not belong to a service."""
     services = tuple(ServedService(_actor_of(one)) for one in check_list("GrpcServer: services", given, "Orders"))
     if not services:
         raise ConfigError("GrpcServer: got no services; expected the classes of grains to serve, such as [Orders]")
@@ -61,7 +57,7 @@ def services_of(given: Iterable[object]) -> tuple[ServedService, ...]:
 
 
 def descriptions(files: Iterable[Any]) -> DescriptorPool:
-    """A pool that knows these files, what they import, and no others of this process."""
+    """Return a descriptor pool with only these files and their imports."""
     pool = DescriptorPool()
     added: set[str] = set()
 
@@ -89,7 +85,7 @@ def _actor_of(given: Any) -> type[ServiceActor]:
 
 
 def _descriptor_of(actor: type[ServiceActor]) -> Any:
-    """The description of a service. It is in the module that protoc writes beside that of the grains."""
+    """Return the service descriptor, from the `_pb2` module next to the generated grain module."""
     module = f"{actor.__module__.removesuffix('_grain')}_pb2"
     try:
         return import_module(module).DESCRIPTOR.services_by_name[actor.CONTRACT.owner]

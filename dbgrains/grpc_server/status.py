@@ -1,10 +1,8 @@
-"""Say in gRPC's words why a call failed: a status code, a text, and details that programs can read.
+"""Convert errors to gRPC statuses: a code, a message and machine-readable details.
 
-`code_of` chooses the code so that a caller knows what to do: UNAVAILABLE is used only if the grain has not done
-anything, because many clients then send the call again by themselves.
+Many clients retry UNAVAILABLE automatically, so `code_of` uses it only if the grain has done no work.
 
-The details are those of Google's APIs, `google.rpc.ErrorInfo` and `google.rpc.RetryInfo`, which clients in all
-languages can read.
+The details are `google.rpc.ErrorInfo` and `google.rpc.RetryInfo`, which clients in every language can read.
 """
 
 from __future__ import annotations
@@ -35,41 +33,40 @@ from dbgrains.errors import (
 from dbgrains.json_api.public_text import encodable, is_for_callers, public_text
 
 DETAILS: Final = "grpc-status-details-bin"
-"""Name of the metadata in which gRPC clients look for details."""
+"""Metadata key from which gRPC clients read error details."""
 
 DOMAIN: Final = "dbgrains"
-"""Domain of the reasons that this package gives. Those of a grain have the name of its service."""
+"""`ErrorInfo` domain of dbgrains errors. Errors raised by a grain use the name of its service."""
 
 TEXT_BYTES_MAX: Final = 1024
-"""Clients refuse an answer with more than 8 KiB of metadata. The text is in there twice, and may need three bytes for
-one."""
+"""Clients reject more than 8 KiB of metadata. The message is sent twice, and percent-encoding can triple its size."""
 
 DETAILS_BYTES_MAX: Final = 2048
-"""Details of a GrainError that fit beside the text. Larger ones are left out."""
+"""Size limit for the details of a GrainError. Larger details are omitted."""
 
 _OWN_CODES: Final = {
     code.name.lower(): code for code in grpc.StatusCode if code is not grpc.StatusCode.OK
 } | {"not_implemented": grpc.StatusCode.UNIMPLEMENTED}  # fmt: skip
-"""Codes of GrainErrors that are names of gRPC's, such as "not_found"."""
+"""GrainError codes that name a gRPC status, such as "not_found"."""
 
 _CODES: Final[tuple[tuple[type[DbgrainsError], grpc.StatusCode], ...]] = (
-    (ConfigError, grpc.StatusCode.INVALID_ARGUMENT),  # an identity, or another value that came with the call
+    (ConfigError, grpc.StatusCode.INVALID_ARGUMENT),  # an invalid identity or other request value
     (IdentityRefusedError, grpc.StatusCode.NOT_FOUND),
     (AccessDeniedError, grpc.StatusCode.PERMISSION_DENIED),
-    (MessageTooLargeError, grpc.StatusCode.RESOURCE_EXHAUSTED),  # as gRPC itself says it
-    (OverloadedError, grpc.StatusCode.UNAVAILABLE),  # also one that is a timeout: it has not started
+    (MessageTooLargeError, grpc.StatusCode.RESOURCE_EXHAUSTED),  # gRPC's own code for this case
+    (OverloadedError, grpc.StatusCode.UNAVAILABLE),  # even if it is also a timeout: the call never started
     (RequestTimeoutError, grpc.StatusCode.DEADLINE_EXCEEDED),
     (ClusterNotRunningError, grpc.StatusCode.UNAVAILABLE),
 )
 
 
 def code_of(error: DbgrainsError) -> grpc.StatusCode:
-    """The status code for a call that failed with `error`."""
+    """Return the status code for a call that failed with `error`."""
     if isinstance(error, GrainError) and error.code != GrainError.code:
         return _OWN_CODES.get(error.code, grpc.StatusCode.FAILED_PRECONDITION)
     if isinstance(error, ActorFailedError):
-        lacks_answer = error.retryable or error.outcome is Outcome.MAY_HAVE_RUN
-        return grpc.StatusCode.ABORTED if lacks_answer else grpc.StatusCode.UNKNOWN
+        may_be_transient = error.retryable or error.outcome is Outcome.MAY_HAVE_RUN
+        return grpc.StatusCode.ABORTED if may_be_transient else grpc.StatusCode.UNKNOWN
     for cls, code in _CODES:
         if isinstance(error, cls) and not (code is grpc.StatusCode.UNAVAILABLE and error.outcome is Outcome.RAN):
             return code
@@ -81,7 +78,7 @@ def code_of(error: DbgrainsError) -> grpc.StatusCode:
 
 
 def status_of(error: DbgrainsError, service: str) -> tuple[grpc.StatusCode, str, tuple[tuple[str, bytes], ...]]:
-    """The code, the text and the metadata with which a call of `service` ends that failed with `error`."""
+    """Return the code, message and trailing metadata for a call to `service` that failed with `error`."""
     code = code_of(error)
     text = _shortened(public_text(error))
     status = Status(code=code.value[0], message=text)
@@ -99,7 +96,7 @@ def _details(error: DbgrainsError, service: str) -> list[Any]:
         if info.ByteSize() > DETAILS_BYTES_MAX:
             info = ErrorInfo(reason=_shortened(error.code), domain=service)
     else:
-        # A class of `dbgrains.errors`, which has the names that programs know.
+        # Use the nearest class in `dbgrains.errors`, because only those names are public.
         reason = next(cls.__name__ for cls in type(error).__mro__ if cls.__module__ == DbgrainsError.__module__)
         info = ErrorInfo(reason=reason, domain=DOMAIN, metadata={"outcome": error.outcome.value})
     wait_s: float = getattr(error, "retry_after_s", 0.0)
@@ -111,7 +108,7 @@ def _details(error: DbgrainsError, service: str) -> list[Any]:
 
 
 def _as_text(details: dict[str, Any]) -> dict[str, str]:
-    """The details with text as values: text as it is, other values as JSON."""
+    """Convert the details to strings. Values that are not strings are encoded as JSON."""
     return {
         encodable(str(name)): encodable(
             value if isinstance(value, str) else json.dumps(value, default=str, ensure_ascii=False)

@@ -92,7 +92,7 @@ async def test_a_server_beside_the_member_finishes_its_requests_before_the_membe
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ):
     """As uvicorn does it: handlers of its own while it serves, and the signal once more at its end."""
-    monkeypatch.setattr(signals, "LOOK_INTERVAL_S", 0.01)
+    monkeypatch.setattr(signals, "CHECK_INTERVAL_S", 0.01)
     told, finished = asyncio.Event(), asyncio.Event()
     ready: list[bool] = []
 
@@ -119,7 +119,7 @@ async def test_a_server_beside_the_member_finishes_its_requests_before_the_membe
 async def test_an_application_that_handles_signals_and_does_not_end_has_the_time_of_a_shutdown(
     monkeypatch: pytest.MonkeyPatch,
 ):
-    monkeypatch.setattr(signals, "LOOK_INTERVAL_S", 0.01)
+    monkeypatch.setattr(signals, "CHECK_INTERVAL_S", 0.01)
     config = ClusterConfig(shutdown_timeout_s=0.2)
     cluster = Cluster(name="served", lookup=SingleNodeIdentityLookup(), config=config)
     heard: list[int] = []

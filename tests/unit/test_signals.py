@@ -30,7 +30,7 @@ SetHandler = Callable[[signal.Signals, Callable[[int], object]], None]
 @pytest.fixture(params=["asyncio", "uvloop"])
 def on_loop(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[Story]:
     """Runs a coroutine on a loop of this kind; the process's handlers are as before afterwards."""
-    monkeypatch.setattr(signals, "LOOK_INTERVAL_S", 0.01)
+    monkeypatch.setattr(signals, "CHECK_INTERVAL_S", 0.01)
     before = {number: signal.getsignal(number) for number in (OURS, OTHER)}
 
     def run(story: Coroutine[Any, Any, None]) -> None:

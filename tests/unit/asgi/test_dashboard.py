@@ -125,7 +125,7 @@ async def test_actions_are_refused_unless_they_are_switched_on_and_come_from_the
         done = await browser.post(f"/api/{action}", json=order)
 
     assert [answer.status_code for answer in (off, by_link, by_form, unclear, too_large)] == [403, 405, 415, 400, 400]
-    assert (done.status_code, done.text) == (409, "'gone.1' is no member any more")
+    assert (done.status_code, done.text) == (409, "'gone.1' is no longer a member")
 
 
 async def test_behind_a_login_the_user_that_it_names_needs_no_token(cluster: Cluster):

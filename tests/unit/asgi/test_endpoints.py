@@ -360,7 +360,7 @@ class TestLameDuck:
             cluster_lifespan(new_cluster(), lame_duck_s=-1.0)
 
     async def test_a_warning_says_why_it_has_no_effect(self, monkeypatch: pytest.MonkeyPatch):
-        monkeypatch.setattr(shutdown, "LOOK_INTERVAL_S", 0.01)
+        monkeypatch.setattr(shutdown, "CHECK_INTERVAL_S", 0.01)
 
         async def reason() -> str:
             with capture_logs() as lines:
