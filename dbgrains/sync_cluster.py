@@ -390,7 +390,7 @@ class SyncCluster:
                 is_late = _is_exiting()
                 if is_late and not (self._is_client or will_be_closed):
                     raise ClusterNotRunningError(
-                        f"cluster {thread.cluster.name!r} can't start while the process is exiting: nothing would wait for "
+                        f"cluster {thread.cluster.name!r} can't start while the process ends: nothing would wait for "
                         "its grains. Make these calls within `with cluster:`"
                     )
                 thread.started_at_exit = is_late and not will_be_closed

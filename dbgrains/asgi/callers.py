@@ -67,7 +67,7 @@ class Callers:
         if self._open_requests[caller] >= self._calls_per_caller_max:
             raise Refused(
                 HTTPStatus.TOO_MANY_REQUESTS,
-                f"{self._open_requests[caller]} of your calls are running, as many as you may have; nothing was started",
+                f"{self._open_requests[caller]} of your calls are running, which is the limit; nothing was started",
                 headers={"Retry-After": "1"},
             )
         self._check_rate(caller)

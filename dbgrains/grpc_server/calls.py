@@ -112,7 +112,7 @@ class Calls:
         raise AssertionError("gRPC's abort always raises")
 
     async def _run_stream(self, method: ServedMethod, payload: bytes, context: Context) -> AsyncIterator[bytes]:
-        """Wrap `_stream` in a generator, which interceptors expect. `_stream` writes the items, so it can be aborted."""
+        """Wrap `_stream` in the generator that interceptors expect. `_stream` writes the items and can be aborted."""
         await self._run(self._stream, method, payload, context)
         nothing: tuple[bytes, ...] = ()
         for item in nothing:  # `yield` makes this function a generator

@@ -1,18 +1,18 @@
-"""Tools for tests: clusters in one process, Redis servers, faults, virtual time.
+"""Test tools: in-process clusters, real database servers, fault injection and virtual time.
 
-Programs may use them in their own tests. Start reading with `cluster_fixture`, a cluster of several members in one
-process. Then there are:
+Applications may use them in their own tests. Start with `cluster_fixture`, which runs several members in one process.
+The other modules are:
 
     redis_server                       a real Redis server
-    redis_deployments                  real Sentinels and Redis Clusters
+    redis_deployments                  real Sentinel and Redis Cluster deployments
     postgres_server                    a real PostgreSQL server
-    fake_consul, fake_kubernetes       registries that can be told to misbehave; both are a `fake_server`
-    member_process                     members as processes that can be killed or paused
-    faulty_lookup                      a lookup for the members of a `cluster_fixture` whose calls fail
-    virtual_clock                      time that jumps
-    simulation/, pytest_plugin         random faults for your own grains, repeatable by a seed
-    conformance/                       suites for your own providers, lookups, storages and stores
-    waiting                            waits until a condition is true
+    fake_consul, fake_kubernetes       fake registries with fault injection, built on `fake_server`
+    member_process                     members as subprocesses that can be killed or paused
+    faulty_lookup                      fault injection for the identity lookup of a `cluster_fixture`
+    virtual_clock                      an event loop that runs in virtual time
+    simulation/, pytest_plugin         deterministic simulation of your grains under random faults
+    conformance/                       test suites for custom providers, lookups and stores
+    waiting                            polling for a condition
 
-docs/testing.md shows how to use them.
+See docs/testing.md for a guide.
 """

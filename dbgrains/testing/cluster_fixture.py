@@ -1,12 +1,13 @@
-"""ClusterFixture: a cluster of several members in one process, for tests of grains and of everything around them.
+"""Run a cluster of several members in one process, for integration tests.
 
     async with cluster_of(3, kinds=[...], messages=[Add, Total], client=True) as cluster:
         assert await cluster.client.request("1", "counter", Add(2)) == 2
         await cluster.kill(cluster.owner_of("1", "counter"))
         assert await cluster.client.request("1", "counter", Add(2)) == 2
 
-Each member is complete: it has its own actor system, lease and links. By default provider, records and network are in
-memory. A `Site` replaces them, for example by a real server and real ports.
+Each member is a full `Cluster` with its own actor system, lease and connections. By default, the cluster provider,
+identity storage and network are in memory. Pass a `Site` to replace them, for example with a real server and real
+ports.
 """
 
 from __future__ import annotations
@@ -52,11 +53,15 @@ async def cluster_of(
     extensions: Callable[[], Sequence[Extension]] = tuple,
     node_names: Iterable[str] = (),
 ) -> AsyncIterator[ClusterFixture]:
-    """Start a cluster of `count` members that know each other, and end it after the context.
+    """Start `count` members, wait until they agree on the membership, and shut them down on exit.
 
-    With `topics` members can publish and subscribe. `extensions()` makes the extensions of each member or client;
-    `Topics` without a store among them share one in memory. The first members take their names from `node_names`, in
-    the order in which they start.
+    * `kinds` and `messages` are registered on every member.
+    * `client=True` also starts a client, available as `ClusterFixture.client`.
+    * `site` supplies each member's provider, lookup and transport. The default is a `MemorySite`.
+    * `config` defaults to `ClusterConfig.for_tests()`, and `seed` seeds each actor system.
+    * `topics=True` enables pub/sub.
+    * `extensions()` creates the extensions of each member or client. `Topics` without a store share an in-memory store.
+    * `node_names` names the first members, in start order.
     """
     check_function("cluster_of: extensions", extensions, "nothing, and makes them for one member: lambda: [...]")
     store = MemorySubscriberStore()
@@ -83,7 +88,7 @@ async def cluster_of(
 
 
 def with_store(extensions: Sequence[Extension], store: MemorySubscriberStore) -> Sequence[Extension]:
-    """Give `store` to the `Topics` among `extensions` that have none, and return all of them."""
+    """Attach `store` to each `Topics` extension that has no store, and return `extensions`."""
     for extension in extensions:
         if isinstance(extension, Topics) and extension.lacks_store:
             extension.use(store)
@@ -91,7 +96,7 @@ def with_store(extensions: Sequence[Extension], store: MemorySubscriberStore) ->
 
 
 class ClusterFixture:
-    """Members and clients of one cluster. `cluster_of` makes it."""
+    """The members and clients of a test cluster. Create it with `cluster_of`."""
 
     def __init__(
         self,
@@ -107,7 +112,7 @@ class ClusterFixture:
         self.site = site
         self.name = name
         self.members: list[Cluster] = []
-        """The living members, oldest first."""
+        """The running members, oldest first."""
         self.clients: list[Cluster] = []
         self._kinds = tuple(kinds)
         self._messages = tuple(messages)
@@ -125,7 +130,7 @@ class ClusterFixture:
     async def add_member(
         self, kinds: Iterable[HasClusterKind] | None = None, config: ClusterConfig | None = None
     ) -> Cluster:
-        """Start another member, with the kinds of the cluster or others."""
+        """Start another member. `kinds` and `config` default to those of the fixture."""
         config = config or self._config
         if config.node_name is None:
             config = replace(config, node_name=next(self._node_names, None))
@@ -142,26 +147,27 @@ class ClusterFixture:
         return client
 
     async def leave(self, member: Cluster) -> None:
-        """Have a member leave in good order."""
+        """Shut a member down gracefully."""
         self.members.remove(member)
-        await _end(member)
+        await _shut_down(member)
 
     async def kill(self, member: Cluster, *, noticed: bool = True) -> None:
-        """Let a member die: its links break, its lease runs out, and it says goodbye to no one.
+        """Simulate a crash: the member's connections break, and it neither releases its lease nor deregisters.
 
-        With `noticed` the others learn at once that it has gone; otherwise when the provider finds out.
+        With `noticed`, the other members are notified immediately. Otherwise the cluster provider has to detect the
+        failure.
         """
         parts = self._parts[member]
         member_id = member.member_id
         self.members.remove(member)
         parts.cut_off()
         await member.abandon()
-        await _end(member)
+        await _shut_down(member)
         if noticed:
             parts.buried(self.name, member_id)
 
     async def agreed(self) -> None:
-        """Wait until all members and clients see the same members: the living ones."""
+        """Wait until the membership view of every member and client lists exactly the running members."""
         expected = {member.member_id for member in self.members}
         await until(
             lambda: all(
@@ -170,12 +176,12 @@ class ClusterFixture:
         )
 
     def owners_of(self, identity: str, kind: str) -> list[Cluster]:
-        """The members on which the identity is active: never more than one, unless something is wrong."""
+        """Return the members on which a grain is active. More than one violates single activation."""
         name = ClusterIdentity(kind, identity)
         return [member for member in self.members if name in member.activations()]
 
     def owner_of(self, identity: str, kind: str) -> Cluster:
-        """The member on which the identity is active; AssertionError if it is not exactly one."""
+        """Return the member on which a grain is active. Raises AssertionError unless there is exactly one."""
         owners = self.owners_of(identity, kind)
         if len(owners) != 1:
             raise AssertionError(f"{kind}/{identity} is active on {[o.member_id for o in owners]}, not on one member")
@@ -184,7 +190,7 @@ class ClusterFixture:
     async def close(self) -> None:
         """Shut down all clients and members."""
         for cluster in [*self.clients, *self.members]:
-            await _end(cluster)
+            await _shut_down(cluster)
 
     def _make(self, kinds: Iterable[HasClusterKind], config: ClusterConfig | None) -> Cluster:
         parts = self.site.parts()
@@ -207,8 +213,8 @@ class ClusterFixture:
         return f"ClusterFixture({self.name!r}, members={len(self.members)}, clients={len(self.clients)})"
 
 
-async def _end(cluster: Cluster) -> None:
-    """Shut a cluster down, and its actor system, which the cluster doesn't end if it has a seed of the test."""
+async def _shut_down(cluster: Cluster) -> None:
+    """Shut down a cluster and its actor system. A cluster does not stop a system that was passed in for a seed."""
     await cluster.shutdown()
     if not cluster.system.is_stopping:
         await cluster.system.shutdown()
@@ -216,33 +222,33 @@ async def _end(cluster: Cluster) -> None:
 
 @dataclass(kw_only=True)
 class Parts:
-    """The provider, lookup and transport of one member."""
+    """The cluster provider, identity lookup and transport of one member, with hooks to simulate its crash."""
 
     provider: ClusterProvider | None
     lookup: IdentityLookup
     remote: RemoteConfig | None = None
     transport: Transport | None = None
     cut_off: Callable[[], None] = lambda: None
-    """Cut the member off: it reaches nothing, and nothing reaches it."""
+    """Disconnect the member from the network and the storage."""
     buried: Callable[[str, str], None] = lambda cluster, member_id: None
-    """Report the death of a member to the others, for providers that don't find out by themselves."""
+    """Report the member's crash to the others, for providers without failure detection."""
 
 
 class Site(Protocol):
-    """The surroundings of a cluster: makes the parts of each member."""
+    """The environment of a test cluster. `parts` creates the provider, lookup and transport of each member."""
 
     def parts(self) -> Parts: ...
 
     async def open(self, cluster: str) -> None:
-        """Prepare the storage, so that it grants records without the quarantine that a new one begins with."""
+        """Prepare the storage, so that grains can activate without waiting for the initial quarantine."""
 
     async def close(self) -> None: ...
 
 
 class MemorySite:
-    """A `Site` in memory: provider, records and network. Use `network` and `database` to inject faults.
+    """A `Site` with an in-memory provider, storage and network. Use `network` and `database` to inject faults.
 
-    `lookup` makes the lookup of each member; without it that is a DbIdentityLookup on `database`.
+    `lookup` creates each member's identity lookup. The default is a `DbIdentityLookup` on `database`.
     """
 
     def __init__(
@@ -278,12 +284,12 @@ class MemorySite:
 
 
 class UnpluggableStorage:
-    """An identity storage whose connection can be pulled out. Then each call raises StorageUnavailableError."""
+    """An identity storage wrapper whose calls raise StorageUnavailableError while `is_unplugged` is true."""
 
     def __init__(self, storage: IdentityStorage) -> None:
         self._storage = storage
         self.is_unplugged = False
-        # As attributes: since Python 3.12 `isinstance(storage, ValueStorage)` doesn't see what `__getattr__` finds.
+        # Set real attributes: since Python 3.12, `isinstance(storage, ValueStorage)` ignores `__getattr__`.
         for name, _ in inspect.getmembers(type(storage), inspect.isfunction):
             if not name.startswith("_"):
                 setattr(self, name, self._pluggable(name))
@@ -306,7 +312,7 @@ class UnpluggableStorage:
 
 
 async def open_storage(storage: IdentityStorage, cluster: str) -> None:
-    """Begin the records of a cluster without a quarantine: in a test no member can have held any before."""
+    """Initialize a cluster's shards without a quarantine. This is safe in tests, where no earlier member exists."""
     await storage.start(cluster, LeaseTerms(ttl_s=1.0, gap_s=0.25, quarantine_s=0.001), operation_timeout_s=1.0)
     try:
         for shard in range(storage.shards):

@@ -1,9 +1,9 @@
-"""FakeConsul: the calls of Consul's key-value store that `ConsulProvider` uses, for tests without an agent.
+"""A fake of the Consul key-value API that `ConsulProvider` uses, for tests without a Consul agent.
 
     async with FakeConsul() as consul:
-        provider = ConsulProvider(consul.url)  # as does consul.provider()
+        provider = ConsulProvider(consul.url)  # or consul.provider()
 
-It follows the documentation of Consul, and passes the suites for providers.
+It follows Consul's documentation, and passes the provider conformance suites.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ TOKEN_HEADER: Final = "X-Consul-Token"
 
 
 class FakeConsul(FakeServer):
-    """Keys with the index of their last change. `tokens` says what each token may do; None: no token is needed."""
+    """A fake Consul key-value store. `tokens` maps ACL tokens to permissions, and None disables ACLs."""
 
     def __init__(
         self, *, tokens: Mapping[str, Literal["read", "write"]] | None = None, tls: ssl.SSLContext | None = None
@@ -42,22 +42,22 @@ class FakeConsul(FakeServer):
         del self.entries[f"dbgrains/{cluster}/members/{member_id}"]
 
     def _refusal(self, request: web.Request) -> web.Response | None:
-        """Return a refusal that the agent gives before it looks at the operation; None if there is none."""
+        """Return the error that an agent sends before it evaluates the operation, if any."""
         if request.query.get("dc", DATACENTER) != DATACENTER:
             return web.Response(status=500, text="No path to datacenter")
         if self.tokens is not None and request.headers.get(TOKEN_HEADER, "") not in ("", *self.tokens):
             return web.Response(status=403, text="ACL not found")
         return None
 
-    def _right(self, request: web.Request) -> str:
+    def _permission(self, request: web.Request) -> str:
         return "write" if self.tokens is None else self.tokens.get(request.headers.get(TOKEN_HEADER, ""), "")
 
     async def _read(self, request: web.Request) -> web.Response:
         if (refusal := self._refusal(request)) is not None:
             return refusal
         key, is_recursive = request.match_info["key"], "recurse" in request.query
-        if not self._right(request):
-            # A list shows only what the token may read, as if there were nothing else.
+        if not self._permission(request):
+            # Consul silently filters a listing by the token's permissions.
             return web.Response(status=404) if is_recursive else web.Response(status=403, text=_denied("read", key))
         found = [
             row for name, row in sorted(self.entries.items()) if (name.startswith(key) if is_recursive else name == key)
@@ -70,14 +70,14 @@ class FakeConsul(FakeServer):
         [operation] = await request.json()
         change = operation["KV"]
         key, row = change["Key"], self.entries.get(change["Key"])
-        if self._right(request) != "write":
+        if self._permission(request) != "write":
             return _conflict(_denied("write", key))
         if change["Index"] != (row["ModifyIndex"] if row else 0):
             return _conflict(f'failed to set key "{key}", index is stale')
         if change["Verb"] == "delete-cas":
             del self.entries[key]
             return web.json_response({"Results": [], "Errors": None})
-        if row is None or row["Value"] != change["Value"]:  # the same value again is no change
+        if row is None or row["Value"] != change["Value"]:  # writing the same value keeps the index
             self._index += 1
             self.entries[key] = {"Key": key, "Value": change["Value"], "ModifyIndex": self._index}
         return web.json_response({"Results": [{"KV": self.entries[key] | {"Value": None}}], "Errors": None})

@@ -1,9 +1,9 @@
-"""FakeKubernetes: the calls for Lease objects that `KubernetesProvider` uses, for tests without an API server.
+"""A fake of the Kubernetes Lease API that `KubernetesProvider` uses, for tests without an API server.
 
-    async with FakeKubernetes(folder) as kubernetes:
+    async with FakeKubernetes(directory) as kubernetes:
         provider = kubernetes.provider()
 
-It passes the suites for providers, as a real API server does.
+It passes the same provider conformance suites as a real API server.
 """
 
 from __future__ import annotations
@@ -24,9 +24,9 @@ VERBS: Final = frozenset({"list", "create", "update", "delete"})
 
 
 class FakeKubernetes(FakeServer):
-    """Leases of one namespace. `folder` is where it writes the token of the service account that `provider` uses.
+    """A fake API server for the Leases of one namespace. It writes the service account token into `folder`.
 
-    `verbs` are those that the role of the service account permits. Tests may change them.
+    `verbs` holds the RBAC verbs that the service account may use. Tests may change it.
     """
 
     def __init__(self, folder: Path, *, namespace: str = "default", tls: ssl.SSLContext | None = None) -> None:
@@ -93,7 +93,7 @@ class FakeKubernetes(FakeServer):
             return refusal
         lease, old = await request.json(), self.entries.get(request.match_info["name"])
         about = lease["metadata"]
-        if old is None:  # is made anew, unless one was meant that is gone
+        if old is None:  # recreate it, unless the request names a deleted UID
             return _status(409, "Conflict") if "uid" in about else self._store(lease)
         if any(old["metadata"][name] != about.get(name, old["metadata"][name]) for name in ("uid", "resourceVersion")):
             return _status(409, "Conflict")
@@ -111,7 +111,7 @@ class FakeKubernetes(FakeServer):
         return _status(200, "")
 
     async def _review(self, request: web.Request) -> web.Response:
-        """Say whether the caller has a right."""
+        """Handle a SelfSubjectAccessReview."""
         wanted = (await request.json())["spec"]["resourceAttributes"]
         allowed = wanted["namespace"] == self.namespace and wanted["verb"] in self.verbs
         return web.json_response({"status": {"allowed": allowed}}, status=201)
@@ -121,7 +121,7 @@ class FakeKubernetes(FakeServer):
         old = self.entries.get(name)
         uid, version = (old["metadata"]["uid"], old["metadata"]["resourceVersion"]) if old else (str(uuid.uuid4()), "")
         new = lease | {"metadata": lease["metadata"] | {"uid": uid, "resourceVersion": version}}
-        if new != old:  # the same again is no change
+        if new != old:  # an identical update keeps the version
             self._version += 1
             new["metadata"]["resourceVersion"] = str(self._version)
         self.entries[name] = new

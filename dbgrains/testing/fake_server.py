@@ -1,7 +1,4 @@
-"""FakeServer: an HTTP server on loopback that plays a registry, and can be told to misbehave.
-
-`fake_consul` is one.
-"""
+"""Base class of the fake service registries: a loopback HTTP server with fault injection."""
 
 from __future__ import annotations
 
@@ -21,33 +18,33 @@ PROXY_PAGE: Final = "<html><body>Please log in to use the network.</body></html>
 
 
 class FakeServer:
-    """Base class: subclasses have the routes and the provider. Use it as an async context manager, which sets `url`."""
+    """Base class for fake registries. Entering it with `async with` starts the server and sets `url`."""
 
     def __init__(self, *, tls: ssl.SSLContext | None = None) -> None:
         self.trouble: Trouble = ""
-        """Fault of the server now: no answers, errors, no writes, or a proxy in front of it that answers."""
+        """The injected fault: no responses, HTTP 500, failing writes, or a proxy's login page. "" means healthy."""
         self.entries: dict[str, dict[str, Any]] = {}
-        """The data, as the API shows it. Tests may clear, change, save and restore it."""
+        """The stored data, in the API's format. Tests may clear, modify, save and restore it."""
         self.url = ""
         self._tls = tls
         self._runner: web.AppRunner | None = None
 
     def provider(self) -> ClusterProvider:
-        """A provider that uses this server."""
+        """Create a cluster provider that uses this server."""
         raise NotImplementedError
 
     def evict(self, cluster: str, member_id: str) -> None:
-        """Remove the registration of a member behind its back."""
+        """Delete a member's registration without notifying the member."""
         raise NotImplementedError
 
     def routes(self) -> list[web.RouteDef]:
-        """The calls that this server answers."""
+        """Return the HTTP routes of this server."""
         raise NotImplementedError
 
     async def __aenter__(self) -> Self:
         application = web.Application(middlewares=[self._misbehave])
         application.add_routes(self.routes())
-        # Cancelled with its connection, or a silent server would still have all calls.
+        # Cancel handlers on disconnect, or a "silent" server would accumulate them.
         self._runner = web.AppRunner(application, access_log=None, shutdown_timeout=0.1, handler_cancellation=True)
         await self._runner.setup()
         await web.TCPSite(self._runner, "127.0.0.1", 0, ssl_context=self._tls).start()

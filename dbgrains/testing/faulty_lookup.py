@@ -1,10 +1,10 @@
-"""FaultyLookup: wraps a lookup and makes its calls fail, for tests of what callers notice.
+"""Fault injection for identity lookups, to test how failures affect callers.
 
     site = FaultedSite(MemorySite(), seed=7, share=0.2)
     async with cluster_of(3, site=site, kinds=[...]) as cluster: ...
 
-A call fails before the lookup was asked, or after: then it has taken effect, but the caller doesn't know. Messages
-between members that the lookup sends fail in the same way.
+A call fails either before or after it reaches the lookup. In the second case it has taken effect, but the caller cannot
+know that. Requests that the lookup sends to other members fail in the same way.
 """
 
 from __future__ import annotations
@@ -20,34 +20,34 @@ from dbgrains.model.topology import Member
 from dbgrains.testing.cluster_fixture import Parts, Site
 
 LATE_S: Final = 0.05
-"""Delay of calls that never fail."""
+"""Delay injected into calls that must not fail."""
 
 
 class Faults:
-    """Decides by a seed which calls fail: a `share` of all, and none after `end`."""
+    """A seeded source of faults. The fraction `share` of all calls fails, until `end` is called."""
 
     def __init__(self, seed: int, share: float) -> None:
         self.share = share
         self.count = 0
-        """Number of faults so far."""
+        """Number of faults injected so far."""
         self._random = random.Random(seed)
 
     def strikes(self) -> bool:
-        """True if the next call fails."""
+        """True if the next call should fail."""
         struck = self.share > 0 and self._random.random() < self.share
         self.count += struck
         return struck
 
     def comes_first(self) -> bool:
-        """True if this fault comes before the call takes effect, or after."""
+        """True if the fault should occur before the call takes effect, and False if after."""
         return self._random.random() < 0.5
 
     def end(self) -> None:
-        """Let no more calls fail."""
+        """Stop injecting faults."""
         self.share = 0.0
 
     async def around(self, work: Any, error: DbgrainsError) -> Any:
-        """The result of `work`, or `error` before or after the work was done."""
+        """Return the result of `work`, or raise `error` before or after running it."""
         if self.strikes():
             if self.comes_first():
                 work.close()
@@ -73,17 +73,17 @@ class FaultyLookup:
         await self.lookup.start(cast(ClusterServices, _FaultyServices(services, self._faults)))
 
     async def locate(self, identity: ClusterIdentity, avoid: frozenset[str]) -> Member | None:
-        """Find the owner; may fail, and the caller tries again."""
+        """Locate the owner, or raise a retryable error."""
         error = StorageUnavailableError("locate: a fault was injected", retry_after_s=0.01)
         return cast("Member | None", await self._faults.around(self.lookup.locate(identity, avoid), error))
 
     async def admit(self, identity: ClusterIdentity) -> Admission:
-        """Ask the lookup. May fail, also after the grant was given."""
+        """Request admission. May fail even after the lookup has granted it."""
         error = StorageUnavailableError("admit: a fault was injected", retry_after_s=0.01)
         return cast(Admission, await self._faults.around(self.lookup.admit(identity), error))
 
     async def release(self, identity: ClusterIdentity, token: int) -> None:
-        """Release the grant; may be late, but never raises."""
+        """Release the grant, possibly after a delay. Never raises an injected error."""
         if self._faults.strikes():
             await asyncio.sleep(LATE_S)
         await self.lookup.release(identity, token)
@@ -98,10 +98,10 @@ class FaultyLookup:
 
 
 class FaultyBulkLookup(FaultyLookup):
-    """A `FaultyLookup` for a `BulkLookup`, which is asked in another way."""
+    """A `FaultyLookup` that also implements the callback interface of `BulkLookup`."""
 
     def ask(self, identity: ClusterIdentity, asker: Asker) -> None:
-        """Ask the lookup. May fail, also after the grant was given."""
+        """Request admission. May fail even after the lookup has granted it."""
         lookup = cast(BulkLookup, self.lookup)
         if not self._faults.strikes():
             lookup.ask(identity, asker)
@@ -114,7 +114,7 @@ class FaultyBulkLookup(FaultyLookup):
 
 
 class _FailingAsker:
-    """An asker that gets an error, whatever the answer is."""
+    """An `Asker` that turns every result into an error."""
 
     def __init__(self, asker: Asker, error: DbgrainsError) -> None:
         self._asker = asker
@@ -133,12 +133,12 @@ class _FailingAsker:
 
 
 def with_faults(lookup: IdentityLookup, faults: Faults) -> FaultyLookup:
-    """Wrap a lookup. The cluster asks the result in the same way as the lookup itself."""
+    """Wrap a lookup with fault injection. The wrapper is a `BulkLookup` if `lookup` is one."""
     return FaultyBulkLookup(lookup, faults) if isinstance(lookup, BulkLookup) else FaultyLookup(lookup, faults)
 
 
 class _FaultyServices:
-    """The services of a cluster whose members don't always reach each other."""
+    """`ClusterServices` whose requests to other members may time out."""
 
     def __init__(self, services: ClusterServices, faults: Faults) -> None:
         self._services = services
@@ -153,7 +153,7 @@ class _FaultyServices:
 
 
 class FaultedSite:
-    """A `Site` whose lookups have faults."""
+    """A `Site` that injects faults into the lookups of another site."""
 
     def __init__(self, site: Site, *, seed: int, share: float = 0.2) -> None:
         self.site = site

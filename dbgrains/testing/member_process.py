@@ -1,13 +1,13 @@
-"""MemberProcess: a member as an operating system process, which can be killed and paused.
+"""Run a member as a subprocess that can be killed and paused, for crash tests and the demo.
 
-Tests of crashes use it, and the demo. The child is a module that runs by `python -m`. It calls `announce` once it is
-ready, which writes one line of JSON to its standard output, and it ends when its standard input does (`parent_gone`).
-So a child never outlives its parent, however the parent ended. Signals of the terminal don't reach it.
+The child is a module run with `python -m`. When it is ready it calls `announce`, which writes one line of JSON to
+stdout. It exits when its stdin closes (`parent_gone`), so it never outlives its parent. Terminal signals do not reach
+it.
 
-Children are started by `subprocess`, not by the event loop. uvloop forks, and a process in which gRPC runs doesn't
-survive that reliably: the child may crash before it begins. `subprocess` never runs our code in the child.
+Children are started with `subprocess`, not through the event loop. uvloop forks, which is unsafe in a process that runs
+gRPC: the child may crash before `exec`. `subprocess` runs none of our code in the child.
 
-Nothing here knows about clusters; `dbgrains.run` is how a member process runs one.
+This module is independent of clusters. The child usually runs its member with `dbgrains.run`.
 """
 
 from __future__ import annotations
@@ -29,23 +29,23 @@ from dbgrains.backends.redis.client.url import without_passwords
 from dbgrains.errors import DbgrainsError
 
 OUTPUT_LINES_MAX: Final = 200
-"""Number of lines of a child's output that are kept for the text of an error."""
+"""Number of trailing output lines kept for error messages."""
 
 LINE_BYTES_MAX: Final = 1024 * 1024
 
 ANNOUNCEMENT: Final = "dbgrains announces"
-"""The key by which the line of `announce` is known among lines of a log in JSON."""
+"""JSON key that distinguishes the `announce` line from JSON log lines."""
 
 
 class ProcessFailedError(DbgrainsError):
-    """A child ended, or was not ready in time. The text has the end of its output."""
+    """A child exited, or did not become ready in time. The message includes its last output."""
 
 
 class MemberProcess:
-    """A child process. After `async with` it has ended, whatever state it was in.
+    """A child process. Leaving its `async with` block terminates it, even if it is paused.
 
-    It is asked to leave by SIGTERM, and killed when it takes longer than `terminate_timeout_s`. If the block fails
-    after the child has ended, the error gets a note with the end of the child's output.
+    It gets SIGTERM, then SIGKILL after `terminate_timeout_s`. If the block raises after the child has exited, the
+    child's last output is added to the exception as a note.
     """
 
     def __init__(self, process: subprocess.Popen[bytes], name: str, terminate_timeout_s: float) -> None:
@@ -64,7 +64,7 @@ class MemberProcess:
             target=self._wait_in_thread, args=(loop,), name=f"waits for {process.pid}", daemon=True
         ).start()
         self.announcement: dict[str, Any] = {}
-        """The facts that the child announced when it was ready."""
+        """The values that the child passed to `announce`."""
 
     @classmethod
     async def start(
@@ -76,9 +76,9 @@ class MemberProcess:
         ready_timeout_s: float = 30.0,
         terminate_timeout_s: float = 20.0,
     ) -> Self:
-        """Run `python -m module arguments...` and wait until it announces itself; ProcessFailedError otherwise.
+        """Run `python -m module arguments...` and wait for its `announce`. Raises ProcessFailedError if none comes.
 
-        `launcher` stands before it on the command line and must become it by exec, as `ip netns exec NAME` does.
+        `launcher` is a command prefix that must `exec` the child, such as `ip netns exec NAME`.
         """
         process = _spawn(module, arguments, environment or {}, launcher)
         child = cls(process, without_passwords(" ".join([module, *arguments])), terminate_timeout_s)
@@ -86,62 +86,62 @@ class MemberProcess:
             async with asyncio.timeout(ready_timeout_s):
                 child.announcement = await child._ready
         except TimeoutError:
-            await child._end_now()
+            await child._kill_and_wait()
             raise ProcessFailedError(child._text(f"was not ready within {ready_timeout_s:g} s")) from None
         except BaseException:
-            await child._end_now()
+            await child._kill_and_wait()
             raise
         return child
 
     @property
     def pid(self) -> int:
-        """The process id."""
+        """The operating system's process ID."""
         return self._process.pid
 
     @property
     def exit_code(self) -> int | None:
-        """The exit code: None while the process runs, negative when a signal ended it."""
+        """The exit code: None while the process runs, and negative if a signal killed it."""
         return self._exited.result() if self._exited.done() else None
 
     @property
     def output(self) -> str:
-        """The end of its standard output and error."""
+        """The last lines of stdout and stderr."""
         return "\n".join(self._output)
 
     def send_signal(self, number: signal.Signals) -> None:
-        """Send a signal; a process that has ended takes none."""
+        """Send a signal. Does nothing if the process has exited."""
         self._process.send_signal(number)
 
     def kill(self) -> None:
-        """End the process at once, by SIGKILL."""
+        """Send SIGKILL."""
         self.send_signal(signal.SIGKILL)
 
     def pause(self) -> None:
-        """Stop the process by SIGSTOP: its connections stay open."""
+        """Send SIGSTOP. The connections of the process stay open."""
         self.send_signal(signal.SIGSTOP)
 
     def resume(self) -> None:
-        """Continue the process by SIGCONT; it doesn't notice the pause."""
+        """Send SIGCONT to continue a paused process."""
         self.send_signal(signal.SIGCONT)
 
     async def wait(self, timeout_s: float) -> int:
-        """Wait until the process ends, and return its exit code; TimeoutError when it runs longer."""
+        """Wait for the process to exit, and return its exit code. Raises TimeoutError after `timeout_s`."""
         async with asyncio.timeout(timeout_s):
-            code = await self._end_of_process()
+            code = await self._wait_for_exit()
             await asyncio.wait(self._readers)
         return code
 
     async def terminate(self) -> int:
-        """End the process by SIGTERM, or by SIGKILL when it takes too long. Returns the exit code."""
+        """Send SIGTERM, then SIGKILL after `terminate_timeout_s`. Return the exit code."""
         self.send_signal(signal.SIGTERM)
         try:
             return await self.wait(self._terminate_timeout_s)
         except TimeoutError:
-            return await self._end_now()
+            return await self._kill_and_wait()
 
-    async def _end_now(self) -> int:
+    async def _kill_and_wait(self) -> int:
         self.kill()
-        code = await self._end_of_process()
+        code = await self._wait_for_exit()
         # Don't wait for the readers: a grandchild may keep the pipes open.
         for reader in self._readers:
             reader.cancel()
@@ -149,7 +149,7 @@ class MemberProcess:
         self._ready.cancel()
         return code
 
-    async def _end_of_process(self) -> int:
+    async def _wait_for_exit(self) -> int:
         code = await asyncio.shield(self._exited)
         if self._process.stdin is not None:
             self._process.stdin.close()
@@ -157,7 +157,7 @@ class MemberProcess:
 
     def _wait_in_thread(self, loop: asyncio.AbstractEventLoop) -> None:
         code = self._process.wait()
-        with contextlib.suppress(RuntimeError):  # the loop was closed while the process still ran
+        with contextlib.suppress(RuntimeError):  # the loop closed before the process exited
             loop.call_soon_threadsafe(self._exited.set_result, code)
 
     async def _read(self, pipe: IO[bytes] | None, first: Callable[[str], bool] | None) -> None:
@@ -181,7 +181,7 @@ class MemberProcess:
             transport.close()
         if first is not None and not self._ready.done():
             code = await asyncio.shield(self._exited)
-            await asyncio.wait(self._readers[1:], timeout=1)  # the end of its output comes by the other pipe
+            await asyncio.wait(self._readers[1:], timeout=1)  # let the stderr reader catch up
             self._ready.set_exception(ProcessFailedError(self._text(f"ended with {code} before it was ready")))
 
     def _announced(self, line: str) -> bool:
@@ -190,7 +190,7 @@ class MemberProcess:
         except ValueError:
             return False
         if not isinstance(announcement, dict) or ANNOUNCEMENT not in announcement:
-            return False  # such as a line of its log
+            return False  # for example, a log line
         self._ready.set_result(announcement[ANNOUNCEMENT])
         return True
 
@@ -206,7 +206,7 @@ class MemberProcess:
     ) -> None:
         if isinstance(error, Exception) and self.exit_code is not None:
             error.add_note(self._text(f"had ended with {self.exit_code}"))
-        self.resume()  # a paused process takes no SIGTERM
+        self.resume()  # a stopped process does not handle SIGTERM
         await self.terminate()
 
     def __repr__(self) -> str:
@@ -228,13 +228,13 @@ def _spawn(
 
 
 def announce(**facts: Any) -> None:
-    """Announce, in the child, that it is ready, with facts for the parent."""
+    """Report from the child that it is ready. The parent gets `facts` as `MemberProcess.announcement`."""
     sys.stdout.write(json.dumps({ANNOUNCEMENT: facts}) + "\n")
     sys.stdout.flush()
 
 
 async def parent_gone() -> None:
-    """Wait, in the child, until the parent closes our standard input, which it does at the latest when it ends."""
+    """Wait in the child until stdin closes, which happens at the latest when the parent exits."""
     loop = asyncio.get_running_loop()
     reader = asyncio.StreamReader()
     transport, _ = await loop.connect_read_pipe(lambda: asyncio.StreamReaderProtocol(reader), sys.stdin)

@@ -1,7 +1,7 @@
-"""PostgresServer: a PostgreSQL server for tests, with data of its own, on a socket in a temporary directory.
+"""A disposable PostgreSQL server for tests, with its data and Unix socket in a temporary directory.
 
-It takes the binaries of the newest version below /usr/lib/postgresql, where Debian and Ubuntu put them, or those on
-PATH. The server refuses to run as root, so root starts it as the user `postgres`.
+It uses the newest binaries under /usr/lib/postgresql (Debian and Ubuntu), or else those on PATH. PostgreSQL does not
+run as root, so root starts it as the user `postgres`.
 """
 
 from __future__ import annotations
@@ -17,31 +17,31 @@ _SETTINGS: Final = ("fsync=off", "listen_addresses=", "max_connections=50", "sha
 
 
 def binaries() -> Path | None:
-    """The directory of PostgreSQL's programs; None if it is not installed."""
+    """Return the directory of the PostgreSQL binaries, or None if they are not installed."""
     found = sorted(Path("/usr/lib/postgresql").glob("*/bin/initdb"), key=lambda path: int(path.parts[-3]))
     on_path = shutil.which("initdb")
     return found[-1].parent if found else Path(on_path).parent if on_path else None
 
 
 class PostgresServer:
-    """A server that runs for the length of a `with` block."""
+    """A PostgreSQL server that runs for the duration of a `with` block."""
 
     def __init__(self) -> None:
         self._home = Path(tempfile.mkdtemp(prefix="dbgrains-postgres-"))
         self.as_user: dict[str, Any] = {"user": "postgres", "group": "postgres"} if os.geteuid() == 0 else {}
-        """Arguments of `subprocess` to run a program as the owner of the files."""
+        """`subprocess` arguments that run a command as the owner of the data directory."""
 
     @property
     def dsn(self) -> str:
-        """For `PostgresStateStore` and `asyncpg.connect`."""
+        """The connection string for `PostgresStateStore` and `asyncpg.connect`."""
         return f"postgresql://postgres@/postgres?host={self._home}"
 
     def stop(self, *, crashes: bool = False) -> None:
-        """Stop the server. It keeps its data."""
+        """Stop the server and keep its data. `crashes=True` skips the clean shutdown."""
         self._run("pg_ctl", "-D", "data", "-m", "immediate" if crashes else "fast", "-w", "stop")
 
     def start(self) -> None:
-        """Start it, and wait until it answers."""
+        """Start the server, and wait until it accepts connections."""
         settings = " ".join(f"-c {setting}" for setting in (*_SETTINGS, f"unix_socket_directories={self._home}"))
         self._run("pg_ctl", "-D", "data", "-o", settings, "-l", "log", "-w", "start")
 

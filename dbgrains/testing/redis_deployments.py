@@ -1,12 +1,13 @@
-"""Groups of real Redis servers: a primary with replicas and Sentinels, and a Redis Cluster.
+"""Real Redis deployments for tests: a primary with replicas and Sentinels, and a Redis Cluster.
 
     with SentinelServers() as servers:
         storage = RedisIdentityStorage(servers.url)
-        servers.primary().kill()
-        servers.wait_for_promotion()
+        primary = servers.primary()
+        primary.kill()
+        servers.wait_for_promotion(primary)
 
-They consist of `redis_server.RedisServer`s, so what is said there holds here: methods block, and nothing is left
-behind. `binary` is the executable of all servers: the embedded Valkey unless given.
+They are built from `redis_server.RedisServer`, so their methods block and they clean up after themselves. `binary` is
+the executable of all servers, by default the embedded Valkey.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ _POLL_S: Final = 0.02
 
 
 class _Servers(ServerContext):
-    """A group of servers: subclasses start them in `_start`, and `close` ends them all."""
+    """A group of servers. Subclasses start them in `_start`, and `close` kills them."""
 
     def __init__(self, binary: str | Path | None) -> None:
         self._binary = binary if binary is not None else embedded_binary()
@@ -45,7 +46,7 @@ class _Servers(ServerContext):
             raise
 
     def close(self) -> None:
-        """Kill all servers, paused ones too."""
+        """Kill all servers, including paused ones."""
         for server in self._started:
             server.close()
         self._started.clear()
@@ -60,7 +61,7 @@ class _Servers(ServerContext):
 
 
 class SentinelServers(_Servers):
-    """A primary known as `name`, its replicas, and Sentinels that begin a fail-over after `down_after_s`."""
+    """A primary with the service name `name`, its replicas, and Sentinels that fail over after `down_after_s`."""
 
     def __init__(
         self,
@@ -75,7 +76,7 @@ class SentinelServers(_Servers):
         super().__init__(binary)
         self.name = name
         self.servers: list[RedisServer] = []
-        """The first primary, and its replicas."""
+        """The initial primary, followed by its replicas."""
         self.sentinels: list[RedisServer] = []
         self._counts = (replicas, sentinels)
         self._down_after_ms = round(down_after_s * 1000)
@@ -88,24 +89,24 @@ class SentinelServers(_Servers):
         return f"redis+sentinel://{hosts}/{self.name}"
 
     def primary(self) -> RedisServer:
-        """The present primary, according to the Sentinel with the largest epoch."""
+        """Return the current primary, according to the Sentinel with the highest config epoch."""
         seen = [self._seen_by(sentinel) for sentinel in self.sentinels if sentinel.is_running]
         _, port = max(seen)
         return next(server for server in self.servers if server.port == port)
 
     def cut_replication(self) -> None:
-        """Stop the replication: the replicas miss what is written to this primary from now on.
+        """Stop replication, so that the replicas miss all further writes to the current primary.
 
-        Pausing a replica would not do: what the primary has sent waits in the replica's socket.
+        Pausing a replica is not enough, because the writes would be buffered in its socket.
         """
         primary = self.primary()
         primary.reply_to("ACL", "SETUSER", "default", "-psync", "-sync")
         primary.reply_to("CLIENT", "KILL", "TYPE", "replica")
 
     def split(self) -> RedisServer:
-        """Promote a replica while the old primary goes on, and return the old one. From then on both take writes.
+        """Cause a split brain: promote a replica while the old primary still accepts writes. Return the old primary.
 
-        The same happens when a primary can't be reached by its replicas and Sentinels, but by some of its clients.
+        This models a primary that some clients can reach, but its replicas and Sentinels cannot.
         """
         before = self.primary()
         self.cut_replication()
@@ -115,7 +116,7 @@ class SentinelServers(_Servers):
         return before
 
     def wait_for_promotion(self, before: RedisServer, timeout_s: float = 20.0) -> RedisServer:
-        """Wait until the Sentinels name another primary than `before`, and return it."""
+        """Wait until the Sentinels have promoted a server other than `before`, and return it."""
 
         def promoted() -> bool:
             found = self.primary()
@@ -125,7 +126,7 @@ class SentinelServers(_Servers):
         return self.primary()
 
     def take_back(self, server: RedisServer, timeout_s: float = 30.0) -> None:
-        """Start a server that was replaced, now as a replica, and wait until the Sentinels would promote it."""
+        """Restart a former primary as a replica, and wait until the Sentinels consider it eligible for promotion."""
         server.start()
         server.reply_to("REPLICAOF", "127.0.0.1", str(self.primary().port))
         _until(lambda: all(map(self._sees_replicas, self.sentinels)), timeout_s, "no replica again")
@@ -169,7 +170,7 @@ class SentinelServers(_Servers):
 
 
 class ClusterServers(_Servers):
-    """A Redis Cluster of `primaries`, each with `replicas`; a node counts as failed after `node_timeout_s`."""
+    """A Redis Cluster with `primaries` shards of `replicas` replicas each. Nodes fail over after `node_timeout_s`."""
 
     def __init__(
         self,
@@ -182,7 +183,7 @@ class ClusterServers(_Servers):
     ) -> None:
         super().__init__(binary)
         self.servers: list[RedisServer] = []
-        """The first primaries, then their replicas."""
+        """The initial primaries, followed by their replicas."""
         self._counts = (primaries, replicas)
         self._options = {
             "cluster-enabled": "yes",
@@ -198,7 +199,7 @@ class ClusterServers(_Servers):
         return f"redis+cluster://{','.join(f'127.0.0.1:{server.port}' for server in self.servers[: self._counts[0]])}"
 
     def server_of(self, slot: int) -> RedisServer:
-        """The server of a slot, according to the first node that answers."""
+        """Return the primary of a slot, according to the first running node."""
         for server in self.servers:
             if not server.is_running:
                 continue
@@ -210,7 +211,7 @@ class ClusterServers(_Servers):
         raise RedisServerError(f"no node serves slot {slot}")
 
     def wait_for_promotion(self, slot: int, before: RedisServer, timeout_s: float = 20.0) -> RedisServer:
-        """Wait until another server than `before` serves the slot, and return it."""
+        """Wait until a server other than `before` serves the slot, and return it."""
 
         def promoted() -> bool:
             try:
@@ -222,7 +223,7 @@ class ClusterServers(_Servers):
         return self.server_of(slot)
 
     def move_slot(self, slot: int, target: RedisServer) -> None:
-        """Move a slot with its keys to another primary while both serve, as a resharding does."""
+        """Migrate a slot and its keys to another primary online, as resharding does."""
         source = self.server_of(slot)
         source_id, target_id = _id(source), _id(target)
         target.reply_to("CLUSTER", "SETSLOT", str(slot), "IMPORTING", source_id)
@@ -235,7 +236,7 @@ class ClusterServers(_Servers):
             server.reply_to("CLUSTER", "SETSLOT", str(slot), "NODE", target_id)
 
     def make_anew(self, primaries: Sequence[RedisServer]) -> None:
-        """Delete the data of these servers and form a new cluster of them, whose epochs begin at 1."""
+        """Flush and reset these servers, and form a new cluster from them. Its config epochs restart at 1."""
         for server in primaries:
             server.reply_to("FLUSHALL")
             server.reply_to("CLUSTER", "RESET", "HARD")
@@ -276,7 +277,7 @@ def _until(condition: Callable[[], bool], timeout_s: float, what: str) -> None:
 
 
 def _form_cluster(servers: Sequence[RedisServer], primaries: int) -> None:
-    """Divide the slots among the first servers; the others become their replicas."""
+    """Divide the slots among the first `primaries` servers, and make the others their replicas."""
     first, *others = servers
     share = SLOTS // primaries
     for number, server in enumerate(servers):
@@ -291,11 +292,11 @@ def _form_cluster(servers: Sequence[RedisServer], primaries: int) -> None:
     for number, replica in enumerate(servers[primaries:]):
         replica.reply_to("CLUSTER", "REPLICATE", _id(servers[number % primaries]))
     for server in servers:
-        _until(partial(_is_well, server, len(servers) - primaries), 20, "the cluster does not get ready")
+        _until(partial(_is_healthy, server, len(servers) - primaries), 20, "the cluster does not get ready")
 
 
 def _bus_port() -> dict[str, int]:
-    """The port of the cluster bus. The usual one is 10,000 above, which may be beyond the last port."""
+    """Choose a cluster bus port. The default, the data port plus 10,000, may be out of range."""
     return {"cluster-port": free_port()}
 
 
@@ -308,7 +309,7 @@ def _is_met(server: RedisServer, count: int) -> bool:
     return len(lines) == count and all("handshake" not in line and "connected" in line for line in lines)
 
 
-def _is_well(server: RedisServer, replicas: int) -> bool:
+def _is_healthy(server: RedisServer, replicas: int) -> bool:
     lines = server.reply_to("CLUSTER", "NODES").splitlines()
     slaves = sum("slave" in line for line in lines)
     is_replica = any("myself,slave" in line for line in lines)

@@ -1,15 +1,15 @@
-"""Virtual time: an event loop whose clock jumps, so that an hour of timers passes in milliseconds.
+"""An event loop that runs in virtual time, so that an hour of timers passes in milliseconds.
 
     from dbgrains.testing import virtual_clock
 
-    def test_the_lease_lapses():
-        async def story():
+    def test_the_lease_expires():
+        async def scenario():
             await asyncio.sleep(3600)
-        virtual_clock.run(story())
+        virtual_clock.run(scenario())
 
-Time stands still while any task can run, and jumps to the next timer when none can. So a program runs as on an
-infinitely fast machine, and always in the same order. There are no threads and no sockets: a task that waits for the
-real world would wait for ever. When no task can run and no timer is left, a DeadlockError names the tasks that wait.
+Time does not advance while any task is runnable, and jumps to the next timer when none is. Code therefore runs
+deterministically, as if on an infinitely fast machine. Threads and sockets are not supported. If every task is blocked
+and no timer is left, a DeadlockError lists the blocked tasks.
 """
 
 from __future__ import annotations
@@ -23,26 +23,26 @@ from contextvars import Context, copy_context
 from typing import Any, Final, NoReturn, TypeVar
 
 EPOCH_S = 1_700_000_000.0
-"""Wall clock time when virtual time begins."""
+"""Unix time at which virtual time starts."""
 
 NEVER: Final = float("inf")
 
 RESOLUTION_S: Final = 1e-9
-"""Timers that are due within this time are run now."""
+"""Timers due within this interval run immediately."""
 
 T = TypeVar("T")
 
 
 def run(story: Coroutine[Any, Any, T], *, start_at: float = 0.0) -> T:
-    """Run `story` in virtual time and return its result. Tasks left over are cancelled, as by `asyncio.run`."""
+    """Run the coroutine `story` in virtual time and return its result. Cancels leftover tasks, like `asyncio.run`."""
     with asyncio.Runner(loop_factory=lambda: VirtualEventLoop(start_at)) as runner:
         return runner.run(story)
 
 
 class VirtualClock:
-    """An `ActorSystem` clock in the virtual time of the running loop.
+    """An `ActorSystem` clock that reads the virtual time of the running loop.
 
-    `rate` and `offset_s` make the boottime of one simulated machine differ from another's.
+    `rate` and `offset_s` add drift and skew to `boottime`, to simulate separate machines.
     """
 
     def __init__(self, *, rate: float = 1.0, offset_s: float = 0.0) -> None:
@@ -60,11 +60,11 @@ class VirtualClock:
 
 
 class RoundLoop(asyncio.BaseEventLoop):
-    """Base class of event loops in virtual time: callbacks and timers, run in rounds, and nothing else.
+    """Base class of virtual-time event loops. It runs only callbacks and timers, one iteration (round) at a time.
 
-    `run_round` runs what is due by `time()`; subclasses let time pass. asyncio's own loop asks a selector, its clock
-    and its debug mode about each callback. Leaving that out makes thousands of simulated runs affordable. Timers for
-    the same time run in the order in which they were set, which asyncio leaves open.
+    `run_round` runs everything due by `time()`, and subclasses advance the time. Skipping asyncio's selector, clock and
+    debug checks makes thousands of simulated runs affordable. Timers with equal deadlines run in the order in which
+    they were scheduled, which asyncio does not guarantee.
     """
 
     _ready: deque[asyncio.Handle]
@@ -78,7 +78,7 @@ class RoundLoop(asyncio.BaseEventLoop):
 
     @property
     def wakes_at(self) -> float:
-        """Time of the first timer on this loop's clock; `NEVER` without any."""
+        """Deadline of the earliest timer on this loop's clock, or `NEVER` if there is none."""
         timers = self._timers
         while timers:
             if not timers[0][2]._cancelled:
@@ -122,23 +122,23 @@ class RoundLoop(asyncio.BaseEventLoop):
         return asyncio.Future(loop=self)
 
     def run_in_executor(self, executor: Any, func: Callable[..., Any], *args: Any) -> NoReturn:  # type: ignore[override]
-        raise RuntimeError(f"{func!r} wants a thread; there are none in virtual time")
+        raise RuntimeError(f"{func!r} needs a thread; there are none in virtual time")
 
     def close(self) -> None:
         super().close()
         self._timers.clear()
 
-    # What BaseEventLoop asks of the loop that has a real selector:
+    # Hooks that BaseEventLoop expects from a selector loop:
 
     def _process_events(self, event_list: list[Any]) -> None:
-        """Do nothing: there is no input."""
+        """Do nothing: there is no I/O."""
 
     def _write_to_self(self) -> None:
-        """Do nothing: there is no other thread that could wake this one."""
+        """Do nothing: no other thread needs to wake this loop."""
 
 
 class VirtualEventLoop(RoundLoop):
-    """The event loop, for a runner of your own: `asyncio.Runner(loop_factory=VirtualEventLoop)`."""
+    """The virtual-time event loop. To run it yourself, use `asyncio.Runner(loop_factory=VirtualEventLoop)`."""
 
     _stopping: bool
 
@@ -150,11 +150,11 @@ class VirtualEventLoop(RoundLoop):
         return self._virtual_now
 
     def pass_time(self, seconds: float) -> None:
-        """Let time pass without running anything, as when the process is stopped or code blocks the loop."""
+        """Advance the clock without running anything, to simulate a paused process or a blocked event loop."""
         self._virtual_now += seconds
 
     def _run_once(self) -> None:
-        """Run one round; `run_forever` calls it until the loop is stopped. Time passes when no callback is ready."""
+        """Run one iteration for `run_forever`. If no callback is ready, first jump to the next timer."""
         if not self._ready and not self._stopping:
             wakes_at = self.wakes_at
             if wakes_at == NEVER:
@@ -165,7 +165,7 @@ class VirtualEventLoop(RoundLoop):
 
 
 class DeadlockError(RuntimeError):
-    """Raised when all tasks wait and no timer is left."""
+    """Raised when every task is blocked and no timer is left."""
 
 
 class _Handle(asyncio.Handle):
@@ -207,8 +207,8 @@ class _Timer(asyncio.TimerHandle):
     def cancel(self) -> None:
         if not self._cancelled:
             self._cancelled = True
-            self._callback, self._args = _nothing, ()  # what it held must not wait for the time to come
+            self._callback, self._args = _nothing, ()  # free the arguments before the deadline
 
 
 def _nothing() -> None:
-    """Replace the callback of a cancelled timer."""
+    """Do nothing. Replaces the callback of a cancelled timer."""

@@ -1,4 +1,4 @@
-"""Wait for a condition instead of sleeping: the test says what must become true, and how long that may take."""
+"""Poll for a condition with a timeout, instead of sleeping for a fixed time."""
 
 from __future__ import annotations
 
@@ -12,14 +12,17 @@ POLL_S: Final = 0.005
 
 
 async def until(condition: Callable[[], Any | Awaitable[Any]], timeout: float = WAIT_S) -> Any:
-    """Poll `condition` (plain or async) until it is truthy, and return that value; AssertionError after `timeout`."""
+    """Poll `condition` (sync or async) until it is truthy, and return its value.
+
+    Raises AssertionError after `timeout` seconds.
+    """
     loop = asyncio.get_running_loop()
     deadline = loop.time() + timeout
     while True:
         found = condition()
         if inspect.isawaitable(found):
             try:
-                async with asyncio.timeout_at(deadline + POLL_S):  # the last look may begin at the deadline
+                async with asyncio.timeout_at(deadline + POLL_S):  # the last poll may start at the deadline
                     found = await found
             except TimeoutError:
                 if loop.time() < deadline:
@@ -33,7 +36,7 @@ async def until(condition: Callable[[], Any | Awaitable[Any]], timeout: float = 
 
 
 def _source_of(condition: Callable[[], object]) -> str:
-    """The source text of the condition, for the text of the failure."""
+    """Return the condition's source code, for the failure message."""
     try:
         return " ".join(inspect.getsource(condition).split())
     except (OSError, TypeError):

@@ -1,10 +1,11 @@
-"""Suites of tests that every implementation of an interface must pass, yours too.
+"""Conformance suites that every implementation of a plug-in interface must pass, including custom ones.
 
-    cluster_provider, ordered_provider    how members find each other; the second one numbers its lists
-    identity_lookup                       where a grain is active
-    identity_storage                      the database behind `DbIdentityLookup`; its rules are in the files `storage_*`
-    state_store, cell_store               states of grains
-    reminder_store, subscriber_store      reminders, and the subscribers of topics
+    cluster_provider, ordered_provider    cluster providers; the second suite covers numbered views
+    identity_lookup                       identity lookups
+    identity_storage                      the database behind `DbIdentityLookup`; its tests are in `storage_*`
+    state_store, state_index              grain state and its indexes
+    reminder_store                        reminders
+    subscriber_store, message_log         topic subscriptions and retained messages
 
-To use one, write a test class that inherits the suite, and give it the fixture that its file names.
+To use a suite, subclass it in your tests and provide the fixture that its module documents.
 """

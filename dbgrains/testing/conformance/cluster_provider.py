@@ -1,10 +1,10 @@
-"""Tests that a cluster provider must pass. Inherit, and provide the fixture `provider_factory`.
+"""Conformance suite for cluster providers. Subclass it, and provide the `provider_factory` fixture.
 
     class TestMyProvider(ClusterProviderConformance):
         @pytest.fixture
-        async def provider_factory(self): ...   # yields a ProviderFactory over one registry
+        async def provider_factory(self): ...   # yields a ProviderFactory for one registry
 
-Each test uses cluster names of its own. What a registry cannot do is skipped where the factory says so.
+Each test uses its own cluster names. Tests of features that the factory does not declare are skipped.
 """
 
 from __future__ import annotations
@@ -31,34 +31,34 @@ from dbgrains.util.clock import Clock, SystemClock
 
 
 class ProviderFactory(Protocol):
-    """One registry, and providers that share it."""
+    """Creates providers that share one registry."""
 
     can_expire: bool
-    """True if a member that ended without a word disappears by itself."""
+    """True if the registration of a crashed member expires automatically."""
 
     def create(self) -> ClusterProvider: ...
 
     async def evict(self, cluster: str, member_id: str) -> None:
-        """Remove a registration behind its member's back."""
+        """Delete a member's registration without notifying the member."""
 
 
 @runtime_checkable
 class LossyFactory(ProviderFactory, Protocol):
-    """A factory whose registry can lose data, as by a crash or a deletion. Without this, tests of that are skipped."""
+    """A factory whose registry can simulate data loss. The data loss tests are skipped for other factories."""
 
     async def save(self, cluster: str) -> Any:
-        """Return a picture of all that the registry has of this cluster; None if it can't go back to one."""
+        """Return a snapshot of the cluster's data, or None if the registry cannot restore snapshots."""
 
     async def restore(self, cluster: str, picture: Any) -> None:
-        """Put the registry back to this picture, as a restart from older data does; None: delete all that it has."""
+        """Roll the cluster's data back to the snapshot `picture`. None deletes all of it."""
 
 
 LEASE = LeaseConfig(ttl_s=4.0, renew_interval_s=0.85, margin_s=1.1, gap_s=1.0, quarantine_s=4.0, storage_timeout_s=0.8)
-"""Soon over, and no storage operation runs out of time because the machine is busy."""
+"""A lease that expires quickly, with timeouts that tolerate a busy machine."""
 
 
 class RecordingServices:
-    """A cluster as far as a provider sees one: remembers what it was told."""
+    """Fake `ClusterServices` that record what a provider reports."""
 
     def __init__(self, cluster: str, member: Member, *, is_client: bool = False) -> None:
         self.cluster_name = cluster
@@ -76,7 +76,7 @@ class RecordingServices:
         self.registration: Gate | None = None
         self.blocked: frozenset[str] = frozenset()
         self.is_reached = True
-        """True if the others reach it."""
+        """True if the other members can reach this one."""
         self._block_callbacks: list[Callable[[str], None]] = []
         self._view_callbacks: list[Callable[[View], None]] = []
 
@@ -100,7 +100,7 @@ class RecordingServices:
         self._block_callbacks.append(blocked)
 
     def block(self, member_id: str) -> None:
-        """Block another member, as far as this one knows."""
+        """Add a member to this member's block list."""
         self.blocked |= {member_id}
         for blocked in self._block_callbacks:
             blocked(member_id)
@@ -109,7 +109,7 @@ class RecordingServices:
         return self.is_reached
 
     def expect_members(self, within_s: float) -> None:
-        """Do nothing: no member has other settings."""
+        """Do nothing: all members have the same settings."""
 
     def refresh_view(self) -> None:
         raise NotImplementedError
@@ -127,14 +127,14 @@ class RecordingServices:
         raise NotImplementedError
 
     def notify(self, what: str, text: str) -> None:
-        """Forget the event: no operator looks."""
+        """Discard the operator event."""
 
     def lost(self, reason: str) -> None:
         self.losses.append(reason)
 
     @property
     def seen(self) -> list[str]:
-        """Names (the part before the dot) of the members that were reported last."""
+        """Node names (member IDs up to the dot) in the last reported membership list."""
         return sorted(member.id.partition(".")[0] for member in self.topology.members)
 
     def choose_member(self, kind: str, identity: str, avoid: frozenset[str] = frozenset()) -> Member | None:
@@ -161,7 +161,7 @@ class RecordingServices:
 
 @dataclass(slots=True)
 class ProviderScene:
-    """One cluster name, and the participants of a test."""
+    """The cluster name and the running providers of one test."""
 
     factory: ProviderFactory
     cluster: str = field(default_factory=lambda: f"c{uuid.uuid4().hex[:12]}")
@@ -190,7 +190,7 @@ class ProviderScene:
         return provider
 
     async def join(self, name: str, **settings: object) -> RecordingServices:
-        """A started participant called `name`."""
+        """Start a member or client called `name`, and return its services."""
         services = self.services(name, **settings)  # type: ignore[arg-type]
         await self.start(services)
         return services
@@ -206,7 +206,7 @@ class ProviderScene:
 
 
 async def picture_of(scene: ProviderScene, left: str) -> Any:
-    """Return what a registry is to have after a loss: nothing, or a picture of now. Skips the test if that can't be."""
+    """Return the data that survives a simulated loss: None or a snapshot. Skips the test if that is unsupported."""
     if not isinstance(scene.factory, LossyFactory):
         pytest.skip("this registry can't lose data here")
     if left == "nothing":
@@ -218,14 +218,14 @@ async def picture_of(scene: ProviderScene, left: str) -> Any:
 
 
 async def restore(scene: ProviderScene, picture: Any) -> None:
-    """Have the registry lose all that came after the picture."""
+    """Roll the registry back to a snapshot from `picture_of`."""
     assert isinstance(scene.factory, LossyFactory)
     await scene.factory.restore(scene.cluster, picture)
 
 
-@pytest.mark.asyncio  # a project may not have chosen a mode
+@pytest.mark.asyncio  # works with any `asyncio_mode`
 class ClusterProviderConformance:
-    """Tests of all that a provider must do."""
+    """The tests that every cluster provider must pass."""
 
     @pytest_asyncio.fixture
     async def scene(self, provider_factory: ProviderFactory) -> AsyncIterator[ProviderScene]:
@@ -332,7 +332,7 @@ class ClusterProviderConformance:
         await restore(scene, picture)
 
         client = await scene.join("client", is_client=True)
-        await until(lambda: client.seen == ["a", "b", "c"])  # all have registered again
+        await until(lambda: client.seen == ["a", "b", "c"])  # all have re-registered
         later = await scene.join("later")
         await until(lambda: all(one.seen == ["a", "b", "c", "later"] for one in (a, b, c, later)))
         assert a.losses == b.losses == c.losses == []

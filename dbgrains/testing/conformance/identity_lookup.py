@@ -1,13 +1,13 @@
-"""Tests that every identity lookup must pass. Inherit, and provide the fixture `site`.
+"""Conformance suite for identity lookups. Subclass it, and provide the `site` fixture.
 
     class TestMyLookup(IdentityLookupConformance):
         @pytest.fixture
         async def site(self):
             yield MemorySite(lookup=MyLookup)     # from dbgrains.testing.cluster_fixture
 
-Three members and a client call grains of a few kinds; a witness in the grains sees every start and stop. Each
-test runs in a cluster with a name of its own. `config` may be overridden for slower sites. Set `follows_strategies`
-or `spreads` to False for a lookup that decides by itself where grains live, or that may keep them all on one member.
+Three members and a client call grains of several kinds, and a `Witness` records every activation and deactivation. Each
+test uses its own cluster name. Override the `config` fixture for slower sites. Set `follows_strategies` to False if the
+lookup controls placement itself, and `spreads` to False if it may place all grains on one member.
 """
 
 from __future__ import annotations
@@ -45,12 +45,12 @@ ODD_IDENTITIES = ["a/b", "}{x", "100%", "mit Leerzeichen", "😀", "%2F", "*", "
 
 
 class IdentityLookupConformance(LookupChanges):
-    """Tests of all that a lookup must do, as callers of grains see it."""
+    """The tests that every identity lookup must pass, written against the behavior that callers observe."""
 
     follows_strategies = True
-    """True if grains are placed by their kind's member strategy; otherwise the lookup itself says where."""
+    """True if grains are placed by their kind's member strategy, and False if the lookup places them."""
 
-    # --- who is there -------------------------------------------------------------------------------------
+    # --- membership
 
     async def test_all_members_see_the_same_members(self, cluster: ClusterFixture) -> None:
         hashes = {c.member_list.topology.hash for c in [*cluster.members, *cluster.clients]}
@@ -63,7 +63,7 @@ class IdentityLookupConformance(LookupChanges):
         assert cluster.client.member_id not in cluster.members[0].member_list.topology
         assert cluster.client.get_kinds() == []
 
-    # --- one activation -----------------------------------------------------------------------------------
+    # --- single activation
 
     async def test_everybody_reaches_the_same_activation(self, cluster: ClusterFixture, witness: Witness) -> None:
         callers = [*cluster.members, cluster.client]
@@ -140,7 +140,7 @@ class IdentityLookupConformance(LookupChanges):
         assert found.live
         assert found.member_id == cluster.owner_of("1", "user").member_id
 
-    # --- requests -----------------------------------------------------------------------------------------
+    # --- requests
 
     async def test_a_slow_handler_still_answers(self, cluster: ClusterFixture) -> None:
         answers = await asyncio.gather(
@@ -187,11 +187,11 @@ class IdentityLookupConformance(LookupChanges):
         for sender, caller in senders.items():
             assert await caller.request("1", "user", Notes(sender), PATIENCE_S) == list(range(50))
 
-    # --- coming and going ---------------------------------------------------------------------------------
+    # --- placement, deactivation and failover
 
     async def test_local_affinity_places_a_grain_with_its_first_caller(self, cluster: ClusterFixture) -> None:
         if not self.follows_strategies:
-            pytest.skip("the lookup says where grains live")
+            pytest.skip("the lookup controls placement")
         for number, member in enumerate(cluster.members):
             assert await member.request(str(number), "near", Where(), PATIENCE_S) == member.member_id
 
@@ -199,7 +199,7 @@ class IdentityLookupConformance(LookupChanges):
         self, cluster: ClusterFixture, witness: Witness
     ) -> None:
         if not self.follows_strategies:
-            pytest.skip("the lookup says where grains live")
+            pytest.skip("the lookup controls placement")
         first, second = cluster.members[:2]
         assert await first.request("1", "near", Where(), PATIENCE_S) == first.member_id
 
@@ -302,7 +302,7 @@ class IdentityLookupConformance(LookupChanges):
             while not stop.is_set():
                 with contextlib.suppress(ConnectionLostError, FencedError):
                     answers[identity].append(await caller.request(identity, "user", Add(), PATIENCE_S))
-                await asyncio.sleep(0.005)  # for seconds, until the lease of the lost member is over
+                await asyncio.sleep(0.005)  # this runs until the killed member's lease expires
 
         victim, *others = cluster.members
         callers = [asyncio.create_task(load(other, identity)) for other in others for identity in answers]

@@ -1,11 +1,11 @@
-"""Tests that an identity storage must pass. Inherit, and provide the fixture `storage_factory`.
+"""Conformance suite for identity storages. Subclass it, and provide the `storage_factory` fixture.
 
     class TestMyStorage(IdentityStorageConformance):
         @pytest.fixture
-        async def storage_factory(self): ...   # yields a StorageFactory over one empty or shared database
+        async def storage_factory(self): ...   # yields a StorageFactory for one empty or shared database
 
-Every test uses a cluster name of its own, so one database may serve them all. Tests of what happens when time
-is set, or when the database restarts, are skipped where the factory says that it cannot do that.
+Each test uses its own cluster name, so all tests can share a database. Tests that step the clock or restart the
+database are skipped unless the factory supports that.
 """
 
 from __future__ import annotations
@@ -22,4 +22,4 @@ __all__ = ["IdentityStorageConformance", "Node", "Scene", "StorageFactory"]
 
 
 class IdentityStorageConformance(LeaseRules, ClaimRules, HistoryRules, SweepRules, StateRules, StorageRules):
-    """Tests of all that an identity storage must do."""
+    """The tests that every identity storage must pass."""

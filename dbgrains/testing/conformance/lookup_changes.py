@@ -1,7 +1,7 @@
-"""The part of the lookup suite in which members come, go and die while grains are being started.
+"""Lookup conformance tests in which members join, leave and crash while grains are activating.
 
-Every grain is a probe: its Started and Stopped turns tell the `Witness`, who knows of any second live activation.
-The fixture `cluster` fails the test for one.
+Every grain reports its start and stop to the `Witness`. The `cluster` fixture fails the test if two activations of one
+identity were live at the same time.
 """
 
 from __future__ import annotations
@@ -22,20 +22,19 @@ from dbgrains.testing.faulty_lookup import FaultedSite
 from dbgrains.testing.waiting import until
 
 PATIENCE_S = 30.0
-"""Longer than any fail-over on a busy machine."""
+"""Request timeout, longer than any failover on a busy machine."""
 
 IN_FLIGHT = 1_000
 
 BREAKS_MAX = 100
-"""Times that all links are broken, at most."""
+"""Maximum number of times that all connections are reset."""
 
 NODE_NAMES = ("m4", "m5", "m6", "m3", "m7", "m2", "m8", "m1", "m9")
-"""Names of the members. The first newcomer has the smallest id, the second one the largest, and so on: a lookup may
-decide by the order."""
+"""Node names in join order. Later members alternately get the smallest and largest ID, which may affect a lookup."""
 
 
 async def patient_request(caller: Cluster, identity: str, message: object) -> object:
-    """Ask until there is an answer; only what may be asked again is. What may have run is not counted: None."""
+    """Send a request, retrying retryable errors. Return None without a retry if it may have run."""
     last: DbgrainsError | None = None
     try:
         async with asyncio.timeout(PATIENCE_S):
@@ -53,16 +52,16 @@ async def patient_request(caller: Cluster, identity: str, message: object) -> ob
         raise AssertionError(f"user/{identity} gave no answer within {PATIENCE_S:g} s; last error: {last}") from None
 
 
-@pytest.mark.asyncio  # a project may not have chosen a mode
+@pytest.mark.asyncio  # works with any `asyncio_mode`
 class LookupChanges:
-    """Tests of a lookup while members change. Part of `IdentityLookupConformance`, and a suite by itself."""
+    """Tests of a lookup under membership changes. Included in `IdentityLookupConformance`, and usable alone."""
 
     spreads = True
-    """True if each member runs some of many grains; otherwise one member may run all."""
+    """True if the lookup spreads grains over all members, and False if one member may host them all."""
 
     @pytest.fixture
     def config(self) -> ClusterConfig:
-        """Leases that a busy machine can keep, and that are over soon."""
+        """Use leases that expire quickly, but that a busy machine can still renew in time."""
         lease = LeaseConfig(
             ttl_s=8.0, renew_interval_s=1.0, margin_s=1.6, gap_s=1.3, quarantine_s=8.0, storage_timeout_s=0.9
         )
@@ -129,7 +128,7 @@ class LookupChanges:
         assert not self.spreads or sums.count(None) <= IN_FLIGHT // 2
         async with asyncio.timeout(PATIENCE_S):
             for number in range(0, IN_FLIGHT, 50):
-                while True:  # it may have to move to a member that has come
+                while True:  # the grain may be migrating to a new member
                     answered_by = await cluster.client.request(str(number), "user", Where(), PATIENCE_S)
                     owners = [owner.member_id for owner in cluster.owners_of(str(number), "user")]
                     assert len(owners) <= 1
@@ -165,7 +164,7 @@ class LookupChanges:
         calls = [
             asyncio.create_task(patient_request(callers[number % 4], str(number % 50), Add())) for number in range(400)
         ]
-        for _ in range(BREAKS_MAX):  # on a slow machine no call would ever get through
+        for _ in range(BREAKS_MAX):  # bounded, or calls might never succeed on a slow machine
             if all(call.done() for call in calls):
                 break
             for member in cluster.members:
@@ -176,17 +175,17 @@ class LookupChanges:
         for caller in callers:
             for number in range(50):
                 while (total := await patient_request(caller, str(number), Add(0))) is None:
-                    await asyncio.sleep(0.01)  # a link that was just broken
+                    await asyncio.sleep(0.01)  # a connection was just reset
                 assert isinstance(total, int)
                 assert 0 <= total <= 8
 
-    # --- faults -------------------------------------------------------------------------------------------
+    # --- fault injection
 
     @pytest_asyncio.fixture
     async def faulted(
         self, site: Site, config: ClusterConfig, witness: Witness, seed: int
     ) -> AsyncIterator[ClusterFixture]:
-        """Cluster of the tests, in which every fifth question to a lookup fails."""
+        """Provide a cluster in which 20% of lookup calls fail."""
         kinds = [grain_kind("user", witness)]
         async with cluster_of(
             3, kinds=kinds, messages=MESSAGES, client=True, site=FaultedSite(site, seed=seed), config=config,
@@ -197,7 +196,7 @@ class LookupChanges:
 
     @pytest.fixture
     def seed(self) -> int:
-        """Seed of the faults."""
+        """Provide the seed for fault injection."""
         return 20_241_123
 
     async def test_every_fifth_question_fails_and_no_grain_runs_twice(

@@ -1,4 +1,4 @@
-"""The grains that the lookup suite calls, and the witness who sees when two of one identity live at once."""
+"""The grains and messages of the lookup suite, and the `Witness` that detects duplicate activations."""
 
 from __future__ import annotations
 
@@ -15,31 +15,31 @@ from dbgrains.model.identity import ClusterIdentity
 
 @dataclass
 class Where:
-    """Asks for the member that runs the grain."""
+    """Requests the ID of the member that hosts the grain."""
 
 
 @dataclass
 class Token:
-    """Asks for the fencing token."""
+    """Requests the fencing token."""
 
 
 @dataclass
 class Add:
-    """Adds, and asks for the sum."""
+    """Adds `amount` and returns the sum."""
 
     amount: int = 1
 
 
 @dataclass
 class Nap:
-    """Asks for an answer after a while."""
+    """Requests a response after a delay."""
 
     seconds: float
 
 
 @dataclass
 class Note:
-    """The next word of a sender, to be remembered."""
+    """Appends a number to the sender's log, for ordering tests."""
 
     sender: str
     number: int
@@ -47,14 +47,14 @@ class Note:
 
 @dataclass
 class Notes:
-    """Asks for all that was remembered of a sender."""
+    """Requests the numbers received from a sender."""
 
     sender: str
 
 
 @dataclass
 class Goodbye:
-    """Asks the grain to end its activation."""
+    """Deactivates the grain."""
 
 
 MESSAGES = (Where, Token, Add, Nap, Note, Notes, Goodbye)
@@ -62,15 +62,15 @@ MESSAGES = (Where, Token, Add, Nap, Note, Notes, Goodbye)
 
 @dataclass
 class Witness:
-    """Sees every start and stop in this process."""
+    """Records every activation and deactivation in this process."""
 
     live: dict[ClusterIdentity, list[str]] = field(default_factory=dict)
     started: list[tuple[ClusterIdentity, str]] = field(default_factory=list)
     doubles: list[str] = field(default_factory=list)
-    """Violations: activations that were live when another one of the same identity started."""
+    """Violations: activations that started while another activation of the same identity was live."""
 
     def starts(self, context: GrainCell) -> None:
-        """An activation begins."""
+        """Record an activation."""
         here = self.live.setdefault(context.cluster_identity, [])
         if here:
             self.doubles.append(f"{context.cluster_identity} starts on {context.system.id} and lives on {here}")
@@ -78,16 +78,16 @@ class Witness:
         self.started.append((context.cluster_identity, context.system.id))
 
     def stops(self, context: GrainCell) -> None:
-        """An activation has ended."""
+        """Record a deactivation."""
         self.live[context.cluster_identity].remove(context.system.id)
 
     def starts_of(self, kind: str, identity: str) -> int:
-        """Number of activations that the identity has had."""
+        """Return how often a grain has been activated."""
         return sum(1 for name, _ in self.started if name == ClusterIdentity(kind, identity))
 
 
 class RecordingGrain:
-    """Answers every message of the suite."""
+    """A grain that handles all messages of the suite."""
 
     def __init__(self, witness: Witness) -> None:
         self.witness = witness

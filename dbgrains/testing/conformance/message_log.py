@@ -1,7 +1,6 @@
-"""Tests that every MessageLog must pass. Bind it: subclass `MessageLogSuite` and give it a fixture `make_store`.
+"""Conformance suite for `MessageLog`. Subclass `MessageLogSuite`, and provide the `make_store` fixture.
 
-`make_store()` returns a SubscriberStore with a `log`. It is not started, and on the same data each time it is called
-within one test.
+`make_store()` returns an unstarted `SubscriberStore` that has a `log`. Within a test, all stores share the same data.
 """
 
 from __future__ import annotations
@@ -27,13 +26,13 @@ def batch(last: int, count: int = 1, at_ms: int = 0, data: bytes = b"data") -> S
     return StoredBatch(Position(EPOCH, last), count, at_ms or last, data)
 
 
-@pytest.mark.asyncio  # a project may not have chosen a mode
+@pytest.mark.asyncio  # works with any `asyncio_mode`
 class MessageLogSuite:
-    """The tests; each one is a sentence of the protocol."""
+    """The tests that every `MessageLog` must pass."""
 
     @asynccontextmanager
     async def opened(self, make_store: MakeStore, topic: str = "orders") -> AsyncIterator[tuple[MessageLog, int, Any]]:
-        """The log of a new cluster, the epoch of a topic, and the store."""
+        """Start a store for a new cluster, and yield its log, the epoch of `topic`, and the store."""
         store = make_store()
         await store.start(f"conformance-{uuid.uuid4().hex[:12]}")
         try:

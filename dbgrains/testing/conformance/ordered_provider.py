@@ -1,11 +1,11 @@
-"""Tests for a provider that numbers its lists, beside those of `cluster_provider`.
+"""Conformance suite for providers with numbered views. Run it in addition to the `cluster_provider` suite.
 
     class TestMyProvider(OrderedProviderConformance):
         @pytest.fixture
-        async def provider_factory(self): ...   # yields a ProviderFactory over one registry
+        async def provider_factory(self): ...   # yields a ProviderFactory for one registry
 
-Lookups that keep no records stand on this: that two members never see different lists under one number, that a
-later list has a larger one, and that a member that was left out can act no more.
+Lookups without a database rely on three guarantees. A view number identifies one membership list, later views have
+larger numbers, and a member's registration has expired before a view omits it.
 """
 
 from __future__ import annotations
@@ -32,11 +32,11 @@ from dbgrains.testing.conformance.cluster_provider import (
 from dbgrains.testing.waiting import until
 
 CLOCKS_DIFFER_S: Final = 600.0
-"""Largest difference between the clock that numbers the lists and that of the tests."""
+"""Maximum skew between the test's clock and the clock that numbers the views."""
 
 
 async def voters(scene: ProviderScene, names: str) -> list[RecordingServices]:
-    """Members whose lookup decides by the list, the oldest first; all see each other."""
+    """Start members that use views, oldest first, and wait until they all see each other."""
     members = []
     for age, name in enumerate(names):
         services = scene.services(name)
@@ -56,13 +56,13 @@ async def withdraw(scene: ProviderScene, services: RecordingServices) -> None:
 
 
 def ids(services: RecordingServices) -> set[str]:
-    """The members of the newest numbered list, by the names that the test gave them."""
+    """Return the node names in the latest view."""
     return {member.id.partition(".")[0] for member in services.view.topology.members}
 
 
-@pytest.mark.asyncio  # a project may not have chosen a mode
+@pytest.mark.asyncio  # works with any `asyncio_mode`
 class OrderedProviderConformance:
-    """Tests of numbered lists. A new list may take a lease's ttl until it has a number."""
+    """The tests that every ordered provider must pass. A new view may take up to one lease TTL to get its number."""
 
     @pytest_asyncio.fixture
     async def scene(self, provider_factory: ProviderFactory) -> AsyncIterator[ProviderScene]:
@@ -153,7 +153,7 @@ class OrderedProviderConformance:
         a, b = await voters(scene, "ab")
         if withdraws:
             await withdraw(scene, b)
-        await scene.leave(b, graceful=False)  # as one that doesn't reach the registry
+        await scene.leave(b, graceful=False)  # like a member partitioned from the registry
 
         await scene.factory.evict(scene.cluster, b.member.id)
 
@@ -235,7 +235,7 @@ class OrderedProviderConformance:
         a.block(c.member.id)
         b.block(c.member.id)
 
-        await until(lambda: bool(c.losses))  # by two votes of three
+        await until(lambda: bool(c.losses))  # two of three votes
         await asyncio.sleep(2 * a.config.lease.renew_interval_s)
         assert a.losses == b.losses == []
 

@@ -1,7 +1,7 @@
-"""Tests that every ReminderStore must pass. Bind it: subclass `ReminderStoreSuite` and give it a fixture `make_store`.
+"""Conformance suite for `ReminderStore`. Subclass `ReminderStoreSuite`, and provide the `make_store` fixture.
 
-`make_store()` returns a store that is not started, on the same data each time it is called within one test. Time passes
-by itself, so the tests use times of some milliseconds.
+`make_store()` returns an unstarted store. Within a test, all stores share the same data. The tests run in real time,
+with delays of milliseconds.
 """
 
 from __future__ import annotations
@@ -26,13 +26,13 @@ PROGRESS = '{"headers":{"traceparent":"00-1-2-01"}}'
 HOUR_US = 3_600_000_000
 
 
-@pytest.mark.asyncio  # a project may not have chosen a mode
+@pytest.mark.asyncio  # works with any `asyncio_mode`
 class ReminderStoreSuite:
-    """The tests; each one is a sentence of the protocol."""
+    """The tests that every `ReminderStore` must pass."""
 
     @pytest_asyncio.fixture
     async def store(self, make_store: MakeStore) -> AsyncIterator[ReminderStore]:
-        """A started store of a cluster that was never used."""
+        """Provide a started store for a new cluster."""
         store = make_store()
         await store.start(f"conformance-{uuid.uuid4().hex[:12]}")
         yield store
@@ -206,7 +206,7 @@ class ReminderStoreSuite:
 
 
 async def _due(store: ReminderStore, grain: str) -> DuePage:
-    """Read what was due before this call. The clock may move in milliseconds."""
+    """Read the reminders that were due before this call. Waits for a tick, since the clock may count milliseconds."""
     called_us = store.now_us
     while store.now_us == called_us:
         await asyncio.sleep(0.001)

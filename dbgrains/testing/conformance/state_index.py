@@ -1,7 +1,7 @@
-"""Rules of every IndexedStore. Bind them like those of `state_store`: `IndexedStoreSuite` needs a fixture `activate`.
+"""Conformance suite for `IndexedStore`. Subclass `IndexedStoreSuite`, and provide the `activate` fixture.
 
-`activate(identity)` starts a new activation of that grain, newer than those before it, and returns it with the store
-that it uses. Each test begins with an empty store.
+`activate(identity)` starts an activation of that grain, newer than all earlier ones, and returns it with its store.
+Each test starts with an empty store.
 """
 
 from __future__ import annotations
@@ -39,17 +39,17 @@ def indexed(versions: str = BOTH, **values: bytes | None) -> Write:
 
 
 async def looked_at(store: IndexedStore, versions: str = BOTH) -> tuple[int, list[str]]:
-    """The number of records, and those that are missing in an index."""
+    """Return the number of records scanned, and the identities that are missing from an index."""
     parts = [part async for part in store.not_indexed(KIND, versions)]
     return sum(count for count, _ in parts), sorted({name for _, names in parts for name in names})
 
 
-@pytest.mark.asyncio  # a project may not have chosen a mode
+@pytest.mark.asyncio  # works with any `asyncio_mode`
 class IndexedStoreSuite:
-    """The tests; each one is a sentence of the protocol."""
+    """The tests that every `IndexedStore` must pass."""
 
     async def open_store(self, activate: Activate) -> IndexedStore:
-        """A store whose indexes are complete."""
+        """Return a store whose indexes are complete."""
         activation, store = await activate(grain("none", "other"))
         assert isinstance(store, IndexedStore)
         assert await store.complete(KIND, {"a": BY_A.version, "b": BY_B.version}, [activation.system.id]) == ""
@@ -80,7 +80,7 @@ class IndexedStoreSuite:
         first = indexed(a=b"1", b=b"2")
         assert (await old_store.write(old, 0, first)).code is SaveCode.OK
         assert await found() == [entry_of("order/x%20y", "a", b"1"), entry_of("order/x%20y", "b", b"2")]
-        assert (await old_store.write(old, 0, first)).code is SaveCode.OK  # the same one again
+        assert (await old_store.write(old, 0, first)).code is SaveCode.OK  # a retry
         assert (await old_store.write(old, 0, indexed(a=b"9"))).code is SaveCode.CONFLICT
         await old_store.write(old, 1, indexed(a=b"3", b=None))
         assert await found() == [entry_of("order/x%20y", "a", b"3")]
@@ -121,7 +121,7 @@ class IndexedStoreSuite:
 
         assert await store.find(BY_A, all_of(BY_A), 10) == [entry_of("order/x", "a", b"1")]
         assert await looked_at(store) == (1, [])
-        assert (await its_store.write(activation, 0, write)).code is SaveCode.OK  # its answer may have been lost
+        assert (await its_store.write(activation, 0, write)).code is SaveCode.OK  # a retry after a lost reply
         opened = await its_store.open(activation)
         assert (opened.version, opened.write_id, opened.index_versions) == (1, write.id, BOTH)
 
@@ -129,7 +129,7 @@ class IndexedStoreSuite:
         store = await self.open_store(activate)
         activation, its_store = await activate(grain("x"))
         if not isinstance(its_store, ForgetsGrains):
-            pytest.skip("it keeps grains for ever")
+            pytest.skip("the store cannot delete grains")
         await its_store.write(activation, 0, indexed(a=b"1", b=b"2"))
         other, its_store = await activate(grain("y"))
         await its_store.write(other, 0, indexed(a=b"1"))

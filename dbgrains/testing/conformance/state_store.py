@@ -1,7 +1,7 @@
-"""Rules of every StateStore. Bind them: subclass `StateStoreSuite` and give it a fixture `activate`.
+"""Conformance suite for `StateStore`. Subclass `StateStoreSuite`, and provide the `activate` fixture.
 
-`activate()` starts a new activation of one identity, newer than those before it, and returns it with the store that it
-uses. Each test begins with a new identity.
+`activate()` starts an activation of the test's identity, newer than all earlier ones, and returns it with its store.
+Each test uses a new identity.
 """
 
 from __future__ import annotations
@@ -32,16 +32,16 @@ ALL = KeyRange()
 
 
 def entries(**values: bytes | None) -> Write:
-    """A write of entries of the map `m`."""
+    """Build a write of these entries to the map `m`."""
     return Write(maps={"m": MapWrite({key.encode(): value for key, value in values.items()})})
 
 
-@pytest.mark.asyncio  # a project may not have chosen a mode
+@pytest.mark.asyncio  # works with any `asyncio_mode`
 class StateStoreSuite:
-    """The tests; each one is a sentence of the protocol."""
+    """The tests that every `StateStore` must pass."""
 
     ends_pages_by_bytes = False
-    """True for a store whose `scan` ends early with large entries. Without it they may take longer than a time-out."""
+    """True if `scan` limits pages by size in bytes. Without such a limit, large entries can cause timeouts."""
 
     async def test_a_record_is_empty_at_first(self, activate: Activate) -> None:
         activation, store = await activate()
@@ -134,7 +134,7 @@ class StateStoreSuite:
     async def test_a_forgotten_grain_leaves_nothing_and_begins_anew(self, activate: Activate) -> None:
         first, store = await activate()
         if not (isinstance(store, ForgetsGrains) and store.forgets_grains):
-            pytest.skip("it can't forget grains")
+            pytest.skip("the store cannot delete grains")
         maps = {name: MapWrite({b"k": b"v"}) for name in ("m", "undeclared")}
         await store.write(first, 0, Write({"a": b"1", UNNAMED: b"2"}, maps))
         forgets = Write(maps={"m": MapWrite(clears=True)}, forgets=True)
@@ -158,7 +158,7 @@ class StateStoreSuite:
         await old_store.open(old)
         new, new_store = await activate()
         if not (isinstance(new_store, ForgetsGrains) and new_store.forgets_grains):
-            pytest.skip("it can't forget grains")
+            pytest.skip("the store cannot delete grains")
         await new_store.open(new)
         assert (await new_store.write(new, 0, Write(forgets=True))).code is SaveCode.OK
 

@@ -1,4 +1,4 @@
-"""Rules of an identity storage: CLAIM, LOOKUP, RELEASE, REASSERT and the list of what a member owns."""
+"""Identity storage conformance: ownership records."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ AGE_S = 0.2
 
 
 class ClaimRules(Rules):
-    """CLAIM, LOOKUP, RELEASE, REASSERT and the list of what a member owns."""
+    """Tests of CLAIM, LOOKUP, RELEASE, REASSERT and the listing of a member's records."""
 
     async def test_a_claimed_record_is_seen_by_everybody(self, scene: Scene) -> None:
         a, b = await scene.node("a"), await scene.node("b")

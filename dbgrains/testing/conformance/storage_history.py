@@ -1,4 +1,4 @@
-"""Rules of an identity storage: what closes a shard for new grants, and what opens it again."""
+"""Identity storage conformance: quarantine after data loss, restarts, outages and clock steps."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from dbgrains.testing.conformance.storage_scene import LONG_S, Rules, Scene, own
 
 
 class HistoryRules(Rules):
-    """Tests of what closes a shard for new grants, and what opens it again."""
+    """Tests of when a shard stops granting records, and when it reopens."""
 
     async def test_a_new_shard_is_closed_for_one_quarantine(self, scene: Scene) -> None:
         a = await scene.node("a", quarantine_s=LONG_S, joined=False)
@@ -202,7 +202,7 @@ class HistoryRules(Rules):
 
         after = await a.renew()
 
-        # Tokens follow the clock: what was granted and lost in the last seconds is below this.
+        # Tokens follow the clock, so any recently granted token that was lost is below this floor.
         assert after.token_floor >= round((before.now + 8) * 1e6)
 
     async def test_an_unfinished_reassertion_keeps_the_shard_closed_but_not_for_ever(self, scene: Scene) -> None:

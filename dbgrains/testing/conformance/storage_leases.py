@@ -1,4 +1,4 @@
-"""Rules of an identity storage: JOIN, RENEW, LEAVE, KILL, RETIRE."""
+"""Identity storage conformance: member leases."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from dbgrains.testing.conformance.storage_scene import Rules, Scene
 
 
 class LeaseRules(Rules):
-    """JOIN, RENEW, LEAVE, KILL, RETIRE."""
+    """Tests of JOIN, RENEW, LEAVE, KILL and RETIRE."""
 
     async def test_a_lease_ends_one_ttl_after_joining(self, scene: Scene) -> None:
         node = await scene.node(ttl_s=30, joined=False)

@@ -1,4 +1,4 @@
-"""Rules of an identity storage: beginning, end, and who shares what."""
+"""Identity storage conformance: lifecycle and isolation."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from dbgrains.testing.conformance.storage_scene import Node, Rules, Scene, Stora
 
 
 class StorageRules(Rules):
-    """Beginning, end, and who shares what."""
+    """Tests of starting and stopping, and of the isolation between clusters and between shards."""
 
     async def test_two_clusters_in_one_database_do_not_meet(
         self, scene: Scene, storage_factory: StorageFactory

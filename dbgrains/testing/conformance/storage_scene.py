@@ -1,4 +1,4 @@
-"""Parts that the tests of an identity storage share: a database to disturb, members, and one cluster per test."""
+"""Shared fixtures of the identity storage suite: the database under test, fake members and a cluster per test."""
 
 from __future__ import annotations
 
@@ -30,33 +30,33 @@ T = TypeVar("T")
 
 
 class StorageFactory(Protocol):
-    """A database, seen by a test: connect to it, let its time pass, and hurt it."""
+    """The database under test: connects to it, advances its clock and injects faults."""
 
     can_restart: bool
     can_step_clock: bool
 
     async def open(self, cluster: str, terms: LeaseTerms, *, shards: int | None = None) -> IdentityStorage:
-        """A started storage; the factory stops it after the test."""
+        """Return a started storage. The factory stops it after the test."""
 
     def create(self, *, shards: int | None = None) -> IdentityStorage:
-        """A storage that is not started."""
+        """Return an unstarted storage."""
 
     async def advance(self, seconds: float) -> None:
-        """Return when so much time has passed on the database's clock."""
+        """Return once `seconds` have passed on the database's clock."""
 
     async def flush(self) -> None:
-        """Delete everything."""
+        """Delete all data."""
 
     async def restart(self) -> None:
-        """Restart the database with its data."""
+        """Restart the database without losing its data."""
 
     async def step_clock(self, seconds: float) -> None:
-        """Set the database's clock."""
+        """Step the database's clock by `seconds`, which may be negative."""
 
 
 @dataclass(slots=True)
 class Node:
-    """A member as far as a storage knows it."""
+    """A fake member that calls a storage directly."""
 
     storage: IdentityStorage
     name: str
@@ -118,7 +118,7 @@ class Node:
 
 @dataclass(slots=True)
 class Scene:
-    """One cluster of a test. Shards open at once and never see a gap, unless a node asks for other terms."""
+    """The cluster of one test. By default, its nodes use no quarantine and never detect an outage."""
 
     factory: StorageFactory
     cluster: str = field(default_factory=lambda: f"c{uuid.uuid4().hex[:12]}")
@@ -139,9 +139,9 @@ class Scene:
         return node
 
     async def lapse(self, node: Node) -> None:
-        """Let the lease of `node` end: renewed once more for next to no time, which then passes.
+        """Expire the lease of `node`, by renewing it with a tiny TTL and waiting.
 
-        A lease that is short from the start might end before its member has done what the test is about.
+        A lease that was short from the start could expire during the test's setup.
         """
         brief = await self.node(node.name, ttl_s=0.02, nonce=node.nonce, joined=False)
         brief.generation = node.generation
@@ -149,9 +149,9 @@ class Scene:
         await self.factory.advance(0.05)
 
 
-@pytest.mark.asyncio  # a project may not have chosen a mode
+@pytest.mark.asyncio  # works with any `asyncio_mode`
 class Rules:
-    """Base of the suites; `scene` is what their tests start from."""
+    """Base class of the storage suites. Provides the `scene` fixture."""
 
     @pytest.fixture
     def scene(self, storage_factory: StorageFactory) -> Scene:
@@ -159,7 +159,7 @@ class Rules:
 
 
 async def patiently(operation: Callable[[], Awaitable[T]], timeout_s: float = 10.0) -> T:
-    """Repeat `operation` while the database is away, as it is for a moment after a restart."""
+    """Retry `operation` while the database is unavailable, as it is briefly after a restart."""
     async with asyncio.timeout(timeout_s):
         while True:
             try:
@@ -171,7 +171,7 @@ async def patiently(operation: Callable[[], Awaitable[T]], timeout_s: float = 10
 
 
 async def owned_by(node: Node) -> list[tuple[str, int]]:
-    """All pages of what the storage lists for `node`, each record once."""
+    """Return the records that `node` owns, from all pages, sorted and deduplicated."""
     found: dict[str, int] = {}
     cursor = 0
     while True:

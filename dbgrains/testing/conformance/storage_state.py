@@ -1,4 +1,4 @@
-"""Rules of an identity storage: who may write the states of grains. `state_store` has the rules for what is written."""
+"""Identity storage conformance: fencing of state writes. `state_store` tests the stored contents."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from dbgrains.testing.conformance.storage_scene import LONG_S, Node, Rules, Scen
 
 
 class StateRules(Rules):
-    """States that only the owner of a record writes."""
+    """Tests that only the owner of a record can write the grain's state."""
 
     async def test_a_writer_that_lost_its_record_is_fenced(self, scene: Scene) -> None:
         a, b = await scene.node("a"), await scene.node("b")

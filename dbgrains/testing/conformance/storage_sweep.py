@@ -1,4 +1,4 @@
-"""Rules of an identity storage: collecting what dead members left behind."""
+"""Identity storage conformance: garbage collection."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from dbgrains.testing.conformance.storage_scene import LONG_S, Rules, Scene
 
 
 class SweepRules(Rules):
-    """Collecting what dead members left behind."""
+    """Tests of sweeping the records of dead members."""
 
     async def test_a_member_is_listed_as_expired_only_after_the_grace(self, scene: Scene) -> None:
         a = await scene.node("a")

@@ -1,7 +1,6 @@
-"""Tests that every SubscriberStore must pass. Bind it: subclass `SubscriberStoreSuite` and give it a fixture
-`make_store`.
+"""Conformance suite for `SubscriberStore`. Subclass `SubscriberStoreSuite`, and provide the `make_store` fixture.
 
-`make_store()` returns a store that is not started, on the same data each time it is called within one test.
+`make_store()` returns an unstarted store. Within a test, all stores share the same data.
 """
 
 from __future__ import annotations
@@ -25,13 +24,13 @@ CLIENT = TopicSubscription(PID("client:c.01J", "listener", "c.01J"))
 ODD = TopicSubscription(ClusterIdentity("kind/with|:@", "{an} identity %2F|\u00e9\u4e16"))
 
 
-@pytest.mark.asyncio  # a project may not have chosen a mode
+@pytest.mark.asyncio  # works with any `asyncio_mode`
 class SubscriberStoreSuite:
-    """The tests; each one is a sentence of the protocol."""
+    """The tests that every `SubscriberStore` must pass."""
 
     @pytest.fixture
     def cluster(self) -> str:
-        """The name of a new cluster."""
+        """Provide a unique cluster name."""
         return f"conformance-{uuid.uuid4().hex[:12]}"
 
     async def test_a_new_topic_has_nobody_and_some_epoch(self, make_store: MakeStore, cluster: str) -> None:
@@ -213,7 +212,7 @@ class SubscriberStoreSuite:
 
 
 class _Started:
-    """A store between start and stop."""
+    """Context manager that starts and stops a store."""
 
     def __init__(self, make_store: MakeStore, cluster: str) -> None:
         self._store = make_store()

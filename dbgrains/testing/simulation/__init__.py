@@ -1,16 +1,15 @@
-"""Whole clusters in virtual time, under faults that one seed decides; for dbgrains itself and for users' grains.
+"""Deterministic simulation: whole clusters in virtual time, under faults generated from a seed.
 
-    timeline    processes, each with its own event loop and clock, in one thread and in virtual time
-    network     streams between them
-    database    the database behind the members' storage, and everything that can be wrong with it
-    states      what grains have written into it, and on top of what
-    table       a database of the user's, which refuses older tokens
-    membership  the registry in which members find each other; `ordered_membership` for lookups that decide by views
-    simulation  members and clients in all this: the product's own classes
-    faults      what may happen, as values that a seed decides
-    history     what did happen
-    checkers    what must be true of it
-    storm       all of it together: run a seed, replay it, cut a failing schedule down, tell the story
+    timeline    simulated processes, each with its own event loop and clock, in one thread
+    network     TCP-like streams between the processes
+    database    the identity storage server, with fault injection
+    table       an external database that checks fencing tokens, and the log of state writes
+    membership  the service registry; `ordered_membership` is the variant with numbered views
+    simulation  real members and clients, wired to these simulated components
+    faults      fault schedules and their injection
+    history     the record of a run
+    checkers    invariants that a history must satisfy
+    storm       randomized fault tests: run a seed, replay it, shrink a failing schedule and report it
 
-`dbgrains.testing.pytest_plugin` is the way to use it in a test suite; `docs/testing.md` shows how.
+Use it through `dbgrains.testing.pytest_plugin`. See `docs/testing.md` for a guide.
 """

@@ -1,14 +1,14 @@
-"""Checks of what must be true of a history. Each checker reads it and returns what is not; none changes anything.
+"""Invariant checkers. Each reads a `History` without modifying it, and yields the violations.
 
-one_at_a_time          I1  the intervals in which activations of one identity can act do not overlap
-tokens_are_one_members I2  a token of an identity belongs to one incarnation
-tokens_never_fall      I3  turns of an identity begin with tokens that never fall
-states_are_lines       I11 each accepted write of a state stands on the one before, none is by an older activation
-                           than has acted, and what was accepted is found, unless the database lost it
-calls_end_once             every call has exactly one end, in time; what "did not start" was not run, and
-                           nothing is run twice
-totals_hold                an acknowledged increment is never lost, and counted once
-linearizable               the answers of each key have an order that explains them
+one_at_a_time           I1   at most one activation of an identity can act at any time
+tokens_are_one_members  I2   each fencing token of an identity belongs to one incarnation
+tokens_never_fall       I3   the tokens of an identity's turns never decrease
+states_are_lines        I11  state writes form a chain, no stale activation writes, and reads return the last
+                             accepted write unless the database lost it
+calls_end_once               every call completes exactly once and in time, runs at most once, and did not run
+                             if it was reported as not started
+Totals                       every acknowledged increment is applied exactly once
+Linearizable                 the calls to each grain are linearizable
 """
 
 from __future__ import annotations
@@ -24,11 +24,11 @@ from dbgrains.testing.simulation.history import Call, History, Interval, Model, 
 Checker: TypeAlias = Callable[[History], Iterable[Violation]]
 
 _SAME_INSTANT_S: Final = 1e-7
-"""Below what the conversion between a process's clock and the true time can be off."""
+"""Tolerance for rounding errors in conversions between process time and true time."""
 
 
 def one_at_a_time(history: History) -> Iterable[Violation]:
-    """I1: at any time at most one activation of an identity can act."""
+    """Check that at most one activation of an identity can act at any time (I1)."""
     by_identity: dict[tuple[str, str], list[Interval]] = defaultdict(list)
     for interval in history.intervals:
         by_identity[interval.kind, interval.identity].append(interval)
@@ -46,7 +46,7 @@ def one_at_a_time(history: History) -> Iterable[Violation]:
 
 
 def tokens_are_one_members(history: History) -> Iterable[Violation]:
-    """I2: no member has a token that another one has, or had."""
+    """Check that no fencing token of an identity is issued to two members (I2)."""
     owners: dict[tuple[str, str, int], str] = {}
     for interval in history.intervals:
         owner = owners.setdefault((interval.kind, interval.identity, interval.token), interval.member)
@@ -55,7 +55,7 @@ def tokens_are_one_members(history: History) -> Iterable[Violation]:
 
 
 def tokens_never_fall(history: History) -> Iterable[Violation]:
-    """I3: a later turn has the same token, or a larger one."""
+    """Check that the fencing tokens of an identity's turns never decrease (I3)."""
     last: dict[tuple[str, str], Any] = {}
     for turn in history.turns:
         before = last.get((turn.kind, turn.identity))
@@ -70,7 +70,7 @@ def tokens_never_fall(history: History) -> Iterable[Violation]:
 
 
 def states_are_lines(history: History) -> Iterable[Violation]:
-    """I11: per state one line of writes, by tokens that never fall."""
+    """Check that state writes have consecutive versions and non-decreasing tokens, and that reads see them (I11)."""
     acted: dict[str, list[tuple[float, int]]] = defaultdict(list)
     if history.states.saved:
         for turn in history.turns:
@@ -96,7 +96,10 @@ def states_are_lines(history: History) -> Iterable[Violation]:
 
 
 def calls_end_once(history: History, *, slack_s: float = 0.5) -> Iterable[Violation]:
-    """Each call has one end, and at most one turn. Turns are known of grains that report them."""
+    """Check that each call completes once, within its timeout plus `slack_s`, and runs at most once.
+
+    Turns are counted only for grains that report them with `History.turn`.
+    """
     turns: dict[int, int] = defaultdict(int)
     for turn in history.turns:
         if turn.call:
@@ -117,15 +120,16 @@ def calls_end_once(history: History, *, slack_s: float = 0.5) -> Iterable[Violat
 
 
 def _nothing_seen(history: History) -> Violation:
-    """Otherwise a checker would find nothing wrong with a grain that loses everything."""
+    """Report that no recorded call applies to a checker, which would otherwise pass vacuously."""
     text = f"{len(history.calls)} were recorded; `SimulatedClient.call` records them, `cluster.grain(...)` doesn't"
     return Violation("none of the calls is one that is checked", text, history.ended_at)
 
 
 class Totals:
-    """A counter per identity: calls that increment it by one and are answered with the new total.
+    """A checker for counters: every acknowledged increment must be applied exactly once.
 
-    `is_increment` picks the calls and `total` reads their answers; `stored` is what each counter is worth at the end.
+    `is_increment` selects the calls that add one, and `total` extracts the new total from a response. `stored` maps
+    each identity to its final value.
     """
 
     def __init__(
@@ -165,16 +169,16 @@ class Totals:
 
 
 class Linearizable:
-    """Per identity, the answers are explained by some order of the calls that respects who came before whom.
+    """A checker that the calls to each grain are linearizable with respect to `model`.
 
-    `operation` says what a call means to `model`, or None when it is not to be looked at.
+    `operation` maps a call to an operation of the model, or to None to ignore the call.
     """
 
     def __init__(self, model: Model, operation: Callable[[Call], Hashable | None]) -> None:
         self._model = model
         self._operation = operation
         self.undecided = 0
-        """Identities for which the search was given up."""
+        """Number of identities for which the search hit its step limit."""
 
     def __call__(self, history: History) -> Iterable[Violation]:
         by_identity: dict[tuple[str, str], list[Operation]] = defaultdict(list)
@@ -202,4 +206,4 @@ PROTOCOL: Final[tuple[Checker, ...]] = (
     states_are_lines,
     calls_end_once,
 )
-"""Checks that hold for every kind of grain, under every fault."""
+"""The standard checkers, which apply to every kind of grain under every fault."""

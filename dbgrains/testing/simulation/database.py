@@ -1,11 +1,10 @@
-"""A simulated database server, and the connections of processes to it.
+"""A simulated database server, and the connections to it.
 
-What it answers is `storage.memory`'s business, which a differential test holds to the Lua scripts. What is
-simulated here is everything between a member and that: requests and replies that take time, get lost apart from
-each other or arrive long after their sender has given up; a server that stalls, refuses, forgets, steps its
-clock, or is replaced by a replica that lags behind.
+`MemoryDatabase` computes the replies, and a differential test keeps it equivalent to the Lua scripts. This module adds
+the failures. Requests and replies are delayed, lost independently, or delivered after the sender has timed out. The
+server can stall, refuse connections, lose data, step its clock, or fail over to a lagging replica.
 
-Beside the data a book is kept of the states that grains have written, for the checkers.
+State reads and writes are also logged for the checkers.
 """
 
 from __future__ import annotations
@@ -30,7 +29,7 @@ T = TypeVar("T")
 
 
 class DatabaseLink:
-    """One process's connection to the database, and what is wrong with it."""
+    """One process's connection to the database, with its injected faults."""
 
     def __init__(self, seed: str, name: str, latency_s: tuple[float, float]) -> None:
         self.name = name
@@ -38,20 +37,20 @@ class DatabaseLink:
         self.latency_s = latency_s
         self.is_cut = False
         self.loss = 0.0
-        """Share of requests, and of replies, that get lost."""
+        """Probability that a request or a reply is lost."""
         self.late = 0.0
-        """Share of requests that arrive when their sender has given up."""
+        """Probability that a request is delayed by up to `late_s_max`, usually past its timeout."""
         self.late_s_max = 5.0
         self.lag_s = 0.0
         self.losing: set[str] = set()
-        """Verbs whose requests never arrive."""
+        """Operations whose requests are dropped."""
         self.deaf_to: set[str] = set()
-        """Verbs whose replies never arrive."""
+        """Operations whose replies are dropped."""
         self.calls: list[tuple[float, str]] = []
-        """Times at which this process asked, and for what; for tests."""
+        """Time and name of each operation that this process has sent, for assertions."""
 
     def heal(self) -> None:
-        """End all faults of the link."""
+        """Clear all faults of the link."""
         self.is_cut = False
         self.loss = self.late = self.lag_s = 0.0
         self.losing.clear()
@@ -69,14 +68,16 @@ class DatabaseLink:
 
 @dataclass(frozen=True, slots=True)
 class SimulatedSnapshot(MemorySnapshot):
-    """Last write of each state until then."""
+    """The last write of each state at the time of the snapshot."""
 
     saved: Mapping[str, Saved]
 
 
 class SimulatedDatabase(MemoryDatabase):
-    """A server. `SimulatedStorage(database)` is a member's client of it; each step is executed at an instant
-    between the request's arrival and the reply's departure, whether or not the process that asked still runs."""
+    """A simulated server, to which members connect with `SimulatedStorage(database)`.
+
+    Each operation executes atomically when its request arrives, even if the sender has crashed since.
+    """
 
     def __init__(
         self,
@@ -91,21 +92,21 @@ class SimulatedDatabase(MemoryDatabase):
         self._links = links
         self._stalled: list[Callable[[], None]] | None = None
         self.is_refusing = False
-        """The server is down: connections are refused at once."""
+        """True while the server is down and refuses connections."""
 
         self.states = states if states is not None else States()
         self.last_saved: dict[str, Saved] = {}
-        """Write of each state that must be stored, as long as no fault loses it."""
+        """The last accepted write of each state, which reads must return unless a fault loses it."""
 
         self._lost_at = 0.0
 
     def stall(self) -> None:
-        """Execute nothing until `resume`, and then everything that was asked meanwhile, wanted or not."""
+        """Queue all requests until `resume`, which executes them even if their senders have timed out."""
         if self._stalled is None:
             self._stalled = []
 
     def resume(self) -> None:
-        """Answer again, after `stall` or `is_refusing`."""
+        """Resume service after `stall` or `is_refusing`."""
         self.is_refusing = False
         stalled, self._stalled = self._stalled, None
         for execute in stalled or ():
@@ -124,7 +125,7 @@ class SimulatedDatabase(MemoryDatabase):
             self._lose(lose_after.saved)
 
     def promote(self, lose_after: MemorySnapshot | None = None, *, seed: int | None = None) -> SimulatedDatabase:
-        """The replica of this database as a new primary. This one still serves the members that are connected to it."""
+        """Promote a replica and return it. This server keeps serving the members that are still connected to it."""
         replica = SimulatedDatabase(
             self._timeline, self._links, seed=self._seed + 1 if seed is None else seed, states=self.states
         )
@@ -136,7 +137,7 @@ class SimulatedDatabase(MemoryDatabase):
         return replica
 
     def saved(self, key: str, member: str, token: int, version: int, payload: bytes | None) -> None:
-        """A write was accepted just now, or an earlier one of these was confirmed again."""
+        """Log an accepted write, unless it is a retry of the last one."""
         before = self.last_saved.get(key)
         if before is not None and (before.version, before.token, before.payload) == (version, token, payload):
             return
@@ -145,7 +146,7 @@ class SimulatedDatabase(MemoryDatabase):
         self.states.saved.append(save)
 
     def loaded(self, key: str, found: StoredValues) -> None:
-        """A state was read just now."""
+        """Log a read."""
         self.states.loaded.append(Loaded(self._timeline.now, key, found, self.last_saved.get(key)))
 
     def _lose(self, kept: Mapping[str, Saved]) -> None:
@@ -174,10 +175,10 @@ class SimulatedDatabase(MemoryDatabase):
             if self.is_refusing:
                 raise StorageUnavailableError(f"{verb}: connection refused")
             result, error = self._perform_now(step), None
-        except Exception as raised:  # noqa: BLE001  it is the caller's, who is in another process
+        except Exception as raised:  # noqa: BLE001  re-raised in the calling process
             result, error = None, raised
         if not link.loses(verb, link.deaf_to):
-            self._timeline.after(link.travel_s(), partial(_answer, reply, result, error))
+            self._timeline.after(link.travel_s(), partial(_deliver_reply, reply, result, error))
 
 
 class SimulatedStorage(MemoryIdentityStorage):
@@ -210,9 +211,9 @@ class SimulatedStorage(MemoryIdentityStorage):
         return await self._on(shard, "open", step)
 
 
-def _answer(reply: asyncio.Future[Any], result: Any, error: Exception | None) -> None:
+def _deliver_reply(reply: asyncio.Future[Any], result: Any, error: Exception | None) -> None:
     if reply.done():
-        return  # its caller has given up
+        return  # the caller timed out or was cancelled
     if error is not None:
         reply.set_exception(error)
     else:

@@ -1,34 +1,34 @@
-"""Faults as values: what happens to whom, when and for how long, drawn from a seed before the run begins.
+"""Fault schedules: lists of faults that are generated from a seed before the run starts.
 
-A schedule that is a list of values can be printed, replayed, and cut down to the few faults that matter: leaving
-one out changes nothing about the others, because none draws anything while it runs.
+A schedule is plain data, so it can be printed, replayed and shrunk. Faults use no randomness while they run, so
+removing one does not change the others.
 
     crash           kill -9; the machine starts a new process after `seconds`
-    power           as crash, and no stream is reset, so that no peer notices
-    pause           SIGSTOP and SIGCONT
-    rate            the member's clock runs `amount` times as fast
+    power           power loss: a crash that resets no connections, so peers are not notified
+    pause           SIGSTOP, then SIGCONT
+    rate            clock drift: the member's clock runs `amount` times as fast
     cut             the member cannot reach the database
-    isolate         the member cannot reach the other processes (but the database)
-    one way         nothing that the member sends reaches other processes
-    pair            the member and the next one don't reach each other
-    alone           no other process reaches the member, which still reaches the list of members (and the database)
-    reject          a firewall refuses connections between the member and all others
-    walled          a firewall lets no process connect to the member, which still connects to the others
-    misfit          the member crashes, and its machine runs one with other settings for `seconds`
-    returned        the list of members has the last incarnation of the machine that ended, as after a restore
-    reset           all streams of the member break
-    leave           the member shuts down in good order; a new one comes after `seconds`
-    kill            the member's lease is marked killed, as a failure detector would
-    lose reassert   nothing the member re-asserts arrives
-    deaf            no replies to the member's claims arrive
-    stall           the database executes nothing, and then all at once
+    isolate         the member is partitioned from other processes, but reaches the database
+    one way         the member's outgoing traffic to other processes is blocked
+    pair            the member is partitioned from the next member
+    alone           the member is partitioned from other processes, but reaches the registry and the database
+    reject          a firewall refuses connections to and from the member
+    walled          a firewall refuses incoming connections only
+    misfit          the member crashes, and a member with incompatible settings replaces it for `seconds`
+    returned        the registry lists the machine's last dead incarnation again, as after a restore
+    reset           all connections of the member are reset
+    leave           the member shuts down gracefully; a new one starts after `seconds`
+    kill            the member's lease is marked killed, as by a failure detector
+    lose reassert   the member's re-assert requests are dropped
+    deaf            the replies to the member's claims are dropped
+    stall           the database queues all requests, then executes them in a burst
     refuse          the database refuses connections
-    flush           the database loses everything
-    restart         the database loses what is younger than `amount` snapshots
-    promotion       as restart, on another server; the members whose bit is set in `who` stay with the old one
-    clock forward   the database's clock steps by `amount` seconds
-    clock back      likewise
-    lossy           requests, replies and frames get lost, `amount` of them; some come late
+    flush           the database loses all data
+    restart         the database restarts from the snapshot taken `amount` snapshots ago
+    promotion       failover to a lagging replica; members whose bit is set in `who` stay on the old primary
+    clock forward   the database's clock steps forward by `amount` seconds
+    clock back      the database's clock steps back by `amount` seconds
+    lossy           the fraction `amount` of requests, replies and frames is lost, and some are delayed
 """
 
 from __future__ import annotations
@@ -56,8 +56,7 @@ DATABASE_FAULTS: Final = (
 )  # fmt: skip
 ALL_FAULTS: Final = (*MEMBER_FAULTS, *DATABASE_FAULTS)
 CUTS: Final = ("pair", "alone", "reject", "walled", "misfit", "returned")
-"""Further faults of members that are not among all faults, so that each seed of the storms that have all means the same
-as ever."""
+"""Additional member faults. They are not in `ALL_FAULTS`, so that existing seeds keep their schedules."""
 
 SNAPSHOT_EVERY_S: Final = 0.25
 SNAPSHOTS: Final = 3
@@ -65,14 +64,14 @@ SNAPSHOTS: Final = 3
 
 @dataclass(frozen=True, slots=True)
 class Fault:
-    """One fault."""
+    """One entry of a fault schedule. The module docstring describes each `kind`."""
 
     at: float
-    """Seconds after the storm began."""
+    """Start time, in seconds after the start of the storm."""
 
     kind: str
     who: int = 0
-    """Number of the machine; for a promotion, a set of them as bits."""
+    """Index of the target machine. For a promotion, a bit mask of machines."""
 
     seconds: float = 0.0
     amount: float = 0.0
@@ -100,8 +99,7 @@ def draw_schedule(
     ttl_s: float,
     allowance_s: float,
 ) -> list[Fault]:
-    """Faults at random times. Their lengths are chosen around those times of the protocol that decide something:
-    shorter than a lease, just as long, far longer."""
+    """Generate faults at random times. Their durations cluster around the lease TTL, where behavior changes."""
     schedule: list[Fault] = []
     at = draw.uniform(0, every_s[1])
     while at < storm_s:
@@ -132,28 +130,28 @@ def draw_schedule(
 
 
 class Nemesis:
-    """Lets the faults of a schedule happen."""
+    """Injects the faults of a schedule into a simulation."""
 
     def __init__(self, sim: Simulation, names: Sequence[str], rates: Sequence[float]) -> None:
         self._sim = sim
         self._names = names
         self._rates = list(rates)
         self._snapshots: list[MemorySnapshot] = []
-        self._returning: set[asyncio.Task[None]] = set()
+        self._tasks: set[asyncio.Task[None]] = set()
         self._is_over = False
 
     async def run(self, schedule: Sequence[Fault]) -> None:
-        """Inject the faults at their times. Returns when the last one has begun."""
+        """Inject each fault at its time. Returns when the last one has started."""
         sim = self._sim
         began = sim.now
         self._snapshot()
         for fault in schedule:
             await asyncio.sleep(began + fault.at - sim.now)
             sim.history.note(str(fault))
-            self._strike(fault)
+            self._inject(fault)
 
     async def heal(self, timeout_s: float) -> None:
-        """End all faults, and wait until every machine has a member again."""
+        """Clear all faults, and wait until every machine runs a member again."""
         sim = self._sim
         self._is_over = True
         sim.history.note("healing")
@@ -166,7 +164,7 @@ class Nemesis:
             member.process.resume()
         for name in self._names:
             if sim.member(name) is None:
-                self._bring_back(self._names.index(name), 0.0)
+                self._schedule_restart(self._names.index(name), 0.0)
         deadline = sim.now + timeout_s
         while sim.now < deadline and not all(self._is_back(name) for name in self._names):
             await asyncio.sleep(0.02)
@@ -175,10 +173,10 @@ class Nemesis:
         member = self._sim.member(name)
         return member is not None and member.is_running
 
-    def _strike(self, fault: Fault) -> None:
+    def _inject(self, fault: Fault) -> None:
         sim = self._sim
         if fault.kind not in (*MEMBER_FAULTS, *CUTS):
-            self._strike_database(fault)
+            self._inject_database_fault(fault)
             return
         name = self._names[fault.who]
         if fault.kind == "returned":
@@ -191,7 +189,7 @@ class Nemesis:
         match fault.kind:
             case "crash" | "power":
                 member.crash(power=fault.kind == "crash")
-                self._bring_back(fault.who, fault.seconds)
+                self._schedule_restart(fault.who, fault.seconds)
             case "pause":
                 member.pause(fault.seconds)
             case "rate":
@@ -217,11 +215,11 @@ class Nemesis:
                 self._reject(name, fault.seconds, both=False)
             case "misfit":
                 member.crash()
-                self._hold(self._run_misfit(fault))
+                self._spawn(self._run_misfit(fault))
             case "reset":
                 network.break_streams(name)
             case "leave":
-                self._hold(self._leave(member, fault))
+                self._spawn(self._leave(member, fault))
             case "kill":
                 shard = sim.shard(fault.who % sim.stage.shards)
                 shard.kill(sim.primary.moment, [member.id], None)
@@ -240,7 +238,7 @@ class Nemesis:
                 self._later(seconds, partial(network.heal, name, other))
 
     def _reject(self, name: str, seconds: float, *, both: bool) -> None:
-        """Let no process connect to this one; with `both`, nor the other way round."""
+        """Refuse incoming connections to a process. With `both`, also refuse its outgoing connections."""
         network = self._sim.network
         for other in (*self._names, *(client.name for client in self._sim.clients)):
             if other != name:
@@ -249,7 +247,7 @@ class Nemesis:
                     self._later(seconds, partial(network.accept, *way))
 
     async def _run_misfit(self, fault: Fault) -> None:
-        """Run a member with other lease times than all others; then the machine gets its own one back."""
+        """Run a member with incompatible lease settings, then restart the machine's regular member."""
         sim = self._sim
         lease = sim.stage.config.lease
         config = replace(sim.stage.config, lease=replace(lease, quarantine_s=lease.quarantine_s + 1))
@@ -261,9 +259,9 @@ class Nemesis:
             except DbgrainsError as error:
                 sim.history.note(f"{misfit.name} does not fit: {error}")
             misfit.crash()
-            await self._come_back(fault.who, 0.0)
+            await self._restart(fault.who, 0.0)
 
-    def _strike_database(self, fault: Fault) -> None:
+    def _inject_database_fault(self, fault: Fault) -> None:
         sim = self._sim
         database = sim.primary
         match fault.kind:
@@ -287,7 +285,7 @@ class Nemesis:
                 self._lossy(fault)
 
     def _promote(self, fault: Fault) -> None:
-        """A replica without the newest data takes over; some members stay with the old primary for a while."""
+        """Fail over to a lagging replica. Some members stay on the old primary for a while."""
         sim = self._sim
         old = sim.primary
         old.resume()
@@ -320,14 +318,14 @@ class Nemesis:
         try:
             await member.leave()
         except ProcessCrashedError:
-            return  # it crashed while it left, and the fault that made it crash brings it back
-        self._bring_back(fault.who, fault.seconds)
+            return  # another fault crashed it during shutdown, and will restart it
+        self._schedule_restart(fault.who, fault.seconds)
 
-    def _bring_back(self, who: int, seconds: float) -> None:
-        self._hold(self._come_back(who, seconds))
+    def _schedule_restart(self, who: int, seconds: float) -> None:
+        self._spawn(self._restart(who, seconds))
 
-    async def _come_back(self, who: int, seconds: float) -> None:
-        """Start the process again until it stays, as a service manager does."""
+    async def _restart(self, who: int, seconds: float) -> None:
+        """Restart the process until it stays up, like a service manager."""
         sim = self._sim
         await asyncio.sleep(seconds)
         while sim.member(self._names[who]) is None:
@@ -336,7 +334,7 @@ class Nemesis:
             try:
                 await member.process.run(member.cluster.start_member())
             except ProcessCrashedError:
-                return  # another fault, which brings it back itself
+                return  # another fault crashed it, and will restart it
             except DbgrainsError as error:
                 sim.history.note(f"{member.name} could not start: {error}")
                 member.crash()
@@ -345,13 +343,13 @@ class Nemesis:
     def _later(self, seconds: float, act: Callable[[], object]) -> None:
         self._sim.timeline.after(seconds, act)
 
-    def _hold(self, work: object) -> None:
+    def _spawn(self, work: object) -> None:
         task = asyncio.get_running_loop().create_task(work)  # type: ignore[arg-type,var-annotated]
-        self._returning.add(task)
-        task.add_done_callback(self._returning.discard)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
 
     def _snapshot(self) -> None:
-        """Keep what a replica would have, a little behind."""
+        """Take periodic snapshots, which stand in for lagging replicas."""
         if self._is_over:
             return
         self._snapshots.append(self._sim.primary.snapshot())

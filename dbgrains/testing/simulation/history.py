@@ -1,10 +1,10 @@
-"""History of a run: which activations could act when, which calls were made, what was answered.
+"""The history of a simulated run: when each activation could act, which calls were made, and their results.
 
-A `Watcher` looks at each member after each round of its event loop. Nothing can change between two rounds but
-the time, so the intervals in which an activation could act are exact: from the moment at which its gate was seen
-open to the moment at which it was shut, ran out by itself, or its process was stopped.
+A `Watcher` inspects each member after each iteration of its event loop. Only time changes between iterations, so the
+recorded intervals are exact. An interval starts when an activation's gate is first seen open. It ends when the gate
+closes or expires, or when the process stops.
 
-Nothing is judged here; `checkers` reads the history when the run is over.
+`checkers` evaluates the history after the run.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ FOREVER = float("inf")
 
 @dataclass(slots=True)
 class Interval:
-    """A time during which one activation could act."""
+    """A period during which one activation could act."""
 
     kind: str
     identity: str
@@ -42,7 +42,7 @@ class Interval:
 
 @dataclass(frozen=True, slots=True)
 class Turn:
-    """A turn began: the moment at which an activation certainly acted."""
+    """The start of a turn, which proves that an activation acted at that time."""
 
     at: float
     kind: str
@@ -50,12 +50,12 @@ class Turn:
     token: int
     member: str
     call: int
-    """The call that it serves; 0 when it serves none."""
+    """Number of the call that the turn handles, or 0 if there is none."""
 
 
 @dataclass(slots=True)
 class Call:
-    """A client's request, and what became of it."""
+    """A client's request and its outcome."""
 
     number: int
     client: str
@@ -64,14 +64,14 @@ class Call:
     operation: Any
     began: float
     timeout_s: float = 1.0
-    """Time after which it has ended, one way or the other."""
+    """Time within which the call must succeed or fail."""
 
     ended: float = FOREVER
     ends: int = 0
     answer: Any = None
     error: str = ""
     started: bool | None = None
-    """True if the call was run; None if that is unknown."""
+    """True if the call ran, False if it is known not to have run, and None if the outcome is unknown."""
 
     def answered(self, at: float, answer: Any) -> None:
         self.ended, self.answer, self.started = at, answer, True
@@ -90,7 +90,7 @@ class Call:
 
 @dataclass(frozen=True, slots=True)
 class Note:
-    """A fault, or something else worth knowing when reading what happened."""
+    """An annotation in the history, such as an injected fault."""
 
     at: float
     text: str
@@ -98,7 +98,7 @@ class Note:
 
 @dataclass(frozen=True, slots=True)
 class Violation:
-    """A promise that was broken."""
+    """A violated invariant."""
 
     rule: str
     text: str
@@ -117,50 +117,49 @@ class History:
         self.calls: list[Call] = []
         self.notes: list[Note] = []
         self.states = States()
-        """Events of the states of grains in the database."""
+        """The reads and writes of grain state."""
 
         self.violations: list[Violation] = []
-        """Violations that were found during the run: exceptions that no code consumed, and those that a story reports.
-        """
+        """Violations found during the run: unhandled exceptions, and those reported with `violation`."""
         self.ended_at = FOREVER
         self._timeline = timeline
 
     def note(self, text: str) -> None:
-        """Remember that something happened."""
+        """Record an annotation at the current time."""
         self.notes.append(Note(self._timeline.now, text))
 
     def violation(self, rule: str, text: str) -> None:
-        """Remember that a promise was broken."""
+        """Record a violated invariant at the current time."""
         self.violations.append(Violation(rule, text, self._timeline.now))
 
     def begin(self, client: str, kind: str, identity: str, operation: Any, timeout_s: float = 1.0) -> Call:
-        """A request leaves, which has so much time."""
+        """Record the start of a call, and return its entry."""
         call = Call(len(self.calls) + 1, client, kind, identity, operation, self._timeline.now, timeout_s)
         self.calls.append(call)
         return call
 
     def turn(self, context: GrainCell, call: int = 0) -> None:
-        """Note that a grain acts. Called by the grain at the beginning of a turn."""
+        """Record the start of a turn. Call it from the grain under test."""
         if self.ended_at < FOREVER:
-            return  # the simulation cancels what is left, also in processes that have crashed
+            return  # teardown cancels the remaining tasks, even in crashed processes
         self.turns.append(
             Turn(self._timeline.now, context.kind, context.identity, context.token, context.system.id, call)
         )
 
     def unconsumed(self, process: SimulatedProcess) -> None:
-        """Add exceptions that no code of a process consumed, as violations."""
+        """Record the unhandled exceptions of a process as violations."""
         errors, process.errors = process.errors, []
         for error in errors:
             self.violation("unconsumed exception", f"{process.name}: {error}")
 
     def close(self, at: float) -> None:
-        """End the history: nothing happens any more."""
+        """Mark the end of the run, and close all open intervals."""
         self.ended_at = at
         for interval in self.intervals:
             interval.ended = min(interval.ended, at)
 
     def fingerprint(self) -> str:
-        """Equal for two runs in which the same things happened at the same times."""
+        """Return a hash that is equal for runs with the same events at the same times."""
         digest = hashlib.blake2b(digest_size=12)
         for part in (self.intervals, self.turns, self.calls, self.notes, self.states, self.violations):
             digest.update(repr(part).encode())
@@ -168,7 +167,7 @@ class History:
 
 
 class Watcher:
-    """Sees in which intervals activations can act."""
+    """Records the intervals during which activations can act."""
 
     def __init__(self, history: History, timeline: Timeline) -> None:
         self._history = history
@@ -177,12 +176,12 @@ class Watcher:
         self._open: dict[SimulatedProcess, dict[GrainCell, Interval]] = {}
 
     def watch(self, process: SimulatedProcess, cluster: Cluster) -> None:
-        """Look at the activations of `cluster`, which runs in `process`."""
+        """Start tracking the activations of `cluster`, which runs in `process`."""
         self._watched[process] = cluster
         self._open[process] = {}
 
     def look(self, process: SimulatedProcess) -> None:
-        """Note which activations can act now, and until when. Called after each round of the process's event loop."""
+        """Update the intervals of a process. Called after each iteration of its event loop."""
         cluster = self._watched.get(process)
         if cluster is None:
             return
@@ -198,19 +197,19 @@ class Watcher:
             for pending in hosted.pending.values():
                 if pending.cell is not None:
                     seen += self._note(process, known, pending.cell, now)
-        if seen < len(known):  # some are gone
+        if seen < len(known):  # some activations are gone
             cells = set(node.activator.cells()) if node is not None else set()
             for cell in [cell for cell in known if cell not in cells or not self._until(process, cell) > now]:
                 self._end(known, cell, now)
 
     def paused(self, process: SimulatedProcess) -> None:
-        """Note that a process stands still, so that nothing acts in it."""
+        """Close the intervals of a paused process."""
         known = self._open.get(process, {})
         for cell in list(known):
             self._end(known, cell, self._timeline.now)
 
     def ended(self, process: SimulatedProcess) -> None:
-        """The process crashed."""
+        """Stop tracking a crashed process."""
         self.paused(process)
         self._watched.pop(process, None)
 
@@ -239,22 +238,21 @@ class Watcher:
         interval.ended = min(interval.ended, now)
 
 
-# Is there an order of these operations that explains all answers?
+# Linearizability check: Wing and Gong's algorithm with Lowe's cache.
 #
-# An operation takes effect at one instant between its call and its answer; one that was never answered may take
-# effect at any time after its call, or never. The search tries, at each step, every operation that may come next
-# (none that is not placed yet was answered before it was called), and never looks twice at the same set of placed
-# operations with the same state (Wing and Gong's algorithm with Lowe's cache).
+# An operation takes effect at one instant between its invocation and its response. One without a response may take
+# effect at any later time, or never. A depth-first search extends the order with each operation that may come next: one
+# that was invoked before every other remaining operation had responded. The cache skips any combination of ordered
+# operations and model state that was already visited.
 
 
 STEPS_MAX: Final = 200_000
-"""Number of steps after which the question stays open: histories with many operations that were never answered have too
-many orders."""
+"""Search limit. Histories with many unacknowledged operations have too many possible orders."""
 
 
 @dataclass(frozen=True, slots=True)
 class Operation:
-    """Question and answer, with the times of both."""
+    """An operation with its invocation time, response time and result."""
 
     what: Hashable
     began: float
@@ -265,9 +263,9 @@ class Operation:
 
 @dataclass(frozen=True, slots=True)
 class Model:
-    """Model of an object that handles one operation after the other.
+    """The sequential specification of an object.
 
-    `step(state, what)` gives the next state and the answer.
+    `step(state, what)` returns the next state and the result.
     """
 
     initial: Hashable
@@ -278,7 +276,7 @@ _State: TypeAlias = tuple[int, Hashable]
 
 
 def is_linearizable(operations: Sequence[Operation], model: Model) -> bool | None:
-    """None when that cannot be found out within `STEPS_MAX` steps."""
+    """Return whether the operations are linearizable, or None if that is undecided after `STEPS_MAX` steps."""
     ordered = sorted(operations, key=lambda one: one.began)
     answered = sum(1 << number for number, one in enumerate(ordered) if one.is_answered)
     seen: set[_State] = set()
@@ -292,7 +290,7 @@ def is_linearizable(operations: Sequence[Operation], model: Model) -> bool | Non
         seen.add((placed, state))
         if len(seen) > STEPS_MAX:
             return None
-        # An operation that began after the first end among those that are not placed cannot come next.
+        # An operation cannot come next if another remaining operation responded before it started.
         first_end, possible = FOREVER, list[int]()
         for number in range((~placed & placed + 1).bit_length() - 1, len(ordered)):
             if ordered[number].began > first_end:
@@ -317,7 +315,7 @@ def _register_step(state: Any, what: Any) -> tuple[Any, Any]:
 
 
 COUNTER: Final = Model(0, _counter_step)
-"""Operations ("add", n) and ("read",), both answered with the total."""
+"""A counter with the operations ("add", n) and ("read",). Both return the total."""
 
 REGISTER: Final = Model(None, _register_step)
-"""Operations ("write", value) and ("read",), both answered with the value."""
+"""A register with the operations ("write", value) and ("read",). Both return the value."""

@@ -1,9 +1,9 @@
-"""A simulated network: streams between processes, with time on the way and faults.
+"""A simulated network of TCP-like streams between processes, with latency and faults.
 
-A stream behaves as one over TCP does. Frames arrive whole, in order and once, or the stream breaks; what is lost
-on the wire is sent again and comes late; what was under way when a link was blocked arrives when it is open
-again, unless keepalive has given the stream up before. A process that crashed resets its streams; one that
-lost its power says nothing, and is found out by keepalive. A firewall refuses connections as a dead process does.
+Frames arrive complete, in order and once, or else the stream breaks. A lost frame is retransmitted and arrives late.
+Frames in flight on a blocked link arrive when it is unblocked, unless the keepalive has timed out first. A crash resets
+the streams of a process, whereas a power loss is only detected by the keepalive. A firewall refuses connections just as
+a dead process does.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ ALL_PROCESSES: Final = "*"
 
 
 class SimulatedNetwork:
-    """Network between the processes of one simulation."""
+    """The network between the processes of one simulation."""
 
     def __init__(
         self,
@@ -37,15 +37,15 @@ class SimulatedNetwork:
         self.timeline = timeline
         self.latency_s = latency_s
         self.keepalive_s = keepalive_s
-        """A stream on which nothing passes for this long breaks at both ends."""
+        """Time after which an unresponsive stream breaks at both ends."""
         self.connect_timeout_s = connect_timeout_s
         self.loss = 0.0
-        """Share of frames that are lost once, and arrive a retransmission later."""
+        """Probability that a frame is lost once, and delayed by its retransmission."""
         self.lag_s = 0.0
-        """Up to this much more latency."""
+        """Maximum additional latency."""
         self.random = random.Random(f"{seed}/network")
         self.powerless: set[str] = set()
-        """Processes that end, if they crash, without a word to those who are connected."""
+        """Processes whose crash does not reset their streams, as in a power loss."""
         self._blocked: dict[tuple[str, str], None] = {}
         self._rejected: dict[tuple[str, str], None] = {}
         self._listeners: dict[str, MemoryListener[SimulatedProcess]] = {}
@@ -53,7 +53,7 @@ class SimulatedNetwork:
         self._ports: dict[str, int] = {}
 
     def transport(self, process: SimulatedProcess) -> SimulatedTransport:
-        """The process's way into this network."""
+        """Create the transport for a process."""
         process.on_pause.append(self._silenced)
         process.on_crash.append(self._crashed)
         return SimulatedTransport(self, process)
@@ -61,12 +61,12 @@ class SimulatedNetwork:
     # --- faults
 
     def block(self, sender: str, receiver: str) -> None:
-        """Let nothing pass in one direction; `ALL_PROCESSES` stands for all processes."""
+        """Block traffic in one direction. Either name may be `ALL_PROCESSES`."""
         self._blocked[sender, receiver] = None
         self._watch()
 
     def unblock(self, sender: str, receiver: str) -> None:
-        """Undo `block`: what waits arrives, on streams that are not broken yet."""
+        """Undo `block`. Pending frames are delivered on streams that have not broken."""
         self._blocked.pop((sender, receiver), None)
         for stream in list(self._streams):
             stream.flow()
@@ -82,7 +82,7 @@ class SimulatedNetwork:
         self.unblock(other, one)
 
     def reject(self, client: str, server: str) -> None:
-        """Refuse connections from one process to another, as a firewall does, but not the other way round."""
+        """Refuse connections from `client` to `server` and reset the existing ones, like a one-way firewall."""
         self._rejected[client, server] = None
         for stream in [stream for stream in self._streams if stream.way == (client, server)]:
             stream.break_off(f"a firewall reset the stream to {server}")
@@ -92,7 +92,7 @@ class SimulatedNetwork:
         self._rejected.pop((client, server), None)
 
     def heal_everything(self) -> None:
-        """End all faults: no link is blocked, nothing is lost."""
+        """Clear all blocks, firewalls, loss and lag."""
         self.loss = self.lag_s = 0.0
         self._blocked.clear()
         self._rejected.clear()
@@ -100,7 +100,7 @@ class SimulatedNetwork:
             stream.flow()
 
     def break_streams(self, name: str) -> None:
-        """Reset all streams of a process; new ones can be opened at once."""
+        """Reset all streams of a process. It can reconnect immediately."""
         for stream in [stream for stream in self._streams if name in stream.names]:
             stream.break_off(f"a stream of {name} was reset")
 
@@ -113,7 +113,7 @@ class SimulatedNetwork:
     # --- for streams
 
     def travel_s(self) -> float:
-        """Time that one frame needs to arrive."""
+        """Return a random latency for one frame."""
         seconds = self.random.uniform(*self.latency_s)
         if self.lag_s:
             seconds += self.random.random() * self.lag_s
@@ -122,7 +122,7 @@ class SimulatedNetwork:
         return seconds
 
     def _is_silent(self, stream: _Stream) -> bool:
-        """True if a probe on the stream would stay without an answer."""
+        """True if a keepalive probe on the stream would get no response."""
         one, other = stream.way
         return (
             self.is_blocked(one, other)
@@ -131,7 +131,7 @@ class SimulatedNetwork:
         )
 
     def _watch(self) -> None:
-        """See to it that streams that have just gone silent are given up in time."""
+        """Start the keepalive timeout for streams that have just become unresponsive."""
         for stream in self._streams:
             if stream.silent_since is None and self._is_silent(stream):
                 stream.silent_since = self.timeline.now
@@ -150,7 +150,7 @@ class SimulatedNetwork:
 
 
 class SimulatedTransport:
-    """One process's way into a `SimulatedNetwork`."""
+    """The `Transport` of one process on a `SimulatedNetwork`."""
 
     def __init__(self, network: SimulatedNetwork, process: SimulatedProcess) -> None:
         self._network = network
@@ -160,7 +160,7 @@ class SimulatedTransport:
     async def serve(self, host: str, port: int, accept: Accept) -> Listener:
         network = self._network
         if port == 0:
-            # A process that comes back under its name gets its port again, as a restarted service does.
+            # A restarted process gets its previous port, like a real service.
             port = network._ports.setdefault(self._process.name, 10_000 + len(network._ports))
         return MemoryListener(network._listeners, self._process, host, port, accept)
 
@@ -185,7 +185,7 @@ class SimulatedTransport:
 
 
 class _Stream(MemoryStream):
-    """A stream, and whether it is silent."""
+    """A stream with keepalive state."""
 
     def __init__(
         self, network: SimulatedNetwork, client: SimulatedProcess, server: SimulatedProcess, address: str,
@@ -198,14 +198,14 @@ class _Stream(MemoryStream):
         self.silent_since: float | None = None
 
     def flow(self) -> None:
-        """A link may be open again."""
+        """Deliver pending frames after a link may have been unblocked."""
         if self.silent_since is not None and not self.network._is_silent(self):
             self.silent_since = None
         for end in self.ends:
             end.arrive()
 
     def probe(self) -> None:
-        """Keepalive: give up a stream that has been silent all the time."""
+        """Break the stream if it has been unresponsive for the whole keepalive timeout."""
         network = self.network
         if self.silent_since is None or self.broken is not None:
             return
@@ -216,33 +216,33 @@ class _Stream(MemoryStream):
 
 
 class _End(MemoryEnd):
-    """An end whose frames need time on their way."""
+    """A stream endpoint that receives frames with latency."""
 
     def __init__(self, stream: _Stream, process: SimulatedProcess, peer: str) -> None:
         super().__init__(stream, peer, process.loop)
         self.process = process
         self._link = stream
-        self._under_way: deque[tuple[float, bytes | None]] = deque()
-        """Frames on their way to the machine, with the time at which they arrive."""
+        self._in_flight: deque[tuple[float, bytes | None]] = deque()
+        """Frames in flight to this endpoint, with their arrival times."""
         self._last_arrival = 0.0
 
     def deliver(self, frame: bytes | None) -> None:
         network = self._link.network
         now = network.timeline.now
         self._last_arrival = max(self._last_arrival, now + network.travel_s())
-        self._under_way.append((self._last_arrival, frame))
+        self._in_flight.append((self._last_arrival, frame))
         network.timeline.after(self._last_arrival - now, self.arrive)
 
     def arrive(self) -> None:
-        """Take what has come as far as this machine, as long as the link is open. Its process may stand still."""
+        """Move due frames to the receive buffer unless the link is blocked. Works while the process is paused."""
         link, came = self._link, False
         now = link.network.timeline.now + 1e-9
         client, server = link.way
         sender = client if self is link.ends[1] else server
-        while self._under_way and self._under_way[0][0] <= now and link.broken is None:
+        while self._in_flight and self._in_flight[0][0] <= now and link.broken is None:
             if link.network.is_blocked(sender, self.process.name):
                 break
-            _, frame = self._under_way.popleft()
+            _, frame = self._in_flight.popleft()
             self.unread.append(frame)
             came = True
             if frame is None:
@@ -252,4 +252,4 @@ class _End(MemoryEnd):
 
     @property
     def load(self) -> int:
-        return len(self._under_way) + super().load
+        return len(self._in_flight) + super().load

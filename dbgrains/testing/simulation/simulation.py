@@ -1,22 +1,18 @@
-"""A cluster in virtual time: whole `Cluster` objects in simulated processes, and everything around them.
+"""Run real `Cluster` objects in simulated processes, in virtual time.
 
-    def story(sim):
-        async def run():
-            one, two = await sim.add_member("one"), await sim.add_member("two")
-            client = await sim.add_client("client")
-            await client.request("x", "counter", Add(1))
-            one.crash()
-            ...
-        return run()
+    async def scenario(sim):
+        one, two = await sim.add_member("one"), await sim.add_member("two")
+        client = await sim.add_client("client")
+        await client.request("x", "counter", Add(1))
+        one.crash()
+        ...
 
-    Simulation(Stage(kinds=lambda sim: [...], messages=(Add,)), seed=7).run(story)
+    Simulation(Stage(kinds=lambda sim: [...], messages=(Add,)), seed=7).run(scenario)
 
-The members are the product as it runs in production: cluster, router, activator, lookup with its lease loop,
-links. Three things are replaced, through the same parameters that a user has: the clock and the event loop, the
-transport, and the database behind the storage. So what is found here is found in the product.
+Members run the production code for routing, activation, leases and connections. Only the clock and event loop, the
+transport, the registry and the database are replaced, through the same parameters that applications use.
 
-Any identity lookup can be driven: `lookup` makes one per member, by default the database lookup on the
-simulated database.
+`Stage.lookup` creates each member's identity lookup. The default is `DbIdentityLookup` on the simulated database.
 """
 
 from __future__ import annotations
@@ -54,7 +50,7 @@ NAME: Final = "simulated"
 
 
 def simulated_config(lease: LeaseConfig | None = None) -> ClusterConfig:
-    """Short times, which cost nothing but keep the schedule of a run short."""
+    """Return a cluster configuration with short timeouts, which keep simulated runs short."""
     return ClusterConfig(
         request_timeout_s=1.0,
         activation_timeout_s=2.0,
@@ -68,7 +64,7 @@ def simulated_config(lease: LeaseConfig | None = None) -> ClusterConfig:
 
 
 def simulated_links() -> RemoteConfig:
-    """Links that find out within a second that a peer is gone."""
+    """Return a remote configuration that detects an unreachable peer within a second."""
     return RemoteConfig(
         connect_timeout_s=0.5,
         reconnect_min_s=0.05,
@@ -81,7 +77,7 @@ def simulated_links() -> RemoteConfig:
 
 @dataclass(frozen=True, kw_only=True)
 class Stage:
-    """Parts of a simulation. Everything that differs from member to member is made by a function, in it."""
+    """The configuration of a simulation. Per-member objects, such as kinds and lookups, are given as factories."""
 
     kinds: Callable[[Simulation], Iterable[HasClusterKind]] = lambda sim: ()
     messages: tuple[type, ...] = ()
@@ -95,13 +91,13 @@ class Stage:
         database, shards=shards
     )
     registry: Callable[[Timeline], SimulatedRegistry | OrderedRegistry] = SimulatedRegistry
-    """Registry in which members find each other; `OrderedRegistry` for lookups that decide by views."""
+    """Factory of the service registry. Use `OrderedRegistry` for lookups that rely on ordered membership."""
 
     extensions: Callable[[Simulation], Sequence[Extension]] = lambda sim: ()
-    """Extensions of each member and client, such as `Reminders()`. `Topics` without a store share one in memory."""
+    """Factory of each process's extensions, such as `Reminders()`. `Topics` without a store share one in memory."""
 
     is_open: bool = True
-    """True if a `Storm` begins with `open_database`, so that there is no quarantine. A story calls that itself."""
+    """True if a `Storm` skips the initial quarantine. A scripted scenario calls `open_database` itself."""
 
     def __post_init__(self) -> None:
         for name in ("kinds", "extensions"):
@@ -109,7 +105,7 @@ class Stage:
 
 
 class Simulation:
-    """One run, from one seed."""
+    """One deterministic run of a simulated cluster. The same stage, scenario and seed give the same history."""
 
     def __init__(self, stage: Stage, *, seed: int = 0) -> None:
         self.stage = stage
@@ -124,9 +120,9 @@ class Simulation:
         self.registry.is_cut_off = lambda process: self.network.is_blocked(process.name, ALL_PROCESSES)
         self.table = TokenTable(self.timeline)
         self.topics = MemorySubscriberStore(wall=lambda: EPOCH_S + self.now)
-        """Store of the `Topics` that have none of their own. No fault reaches it."""
+        """The store for `Topics` that have none. Faults do not affect it."""
         self.members: list[SimulatedMember] = []
-        """The living ones, in the order in which they came."""
+        """The members that have not crashed or left, in start order."""
         self.clients: list[SimulatedClient] = []
         self.watcher = Watcher(self.history, self.timeline)
         self.timeline.on_round = self.watcher.look
@@ -137,34 +133,34 @@ class Simulation:
         return self.timeline.now
 
     def random(self, purpose: str) -> random.Random:
-        """A generator for one purpose; what one draws does not change what others get."""
+        """Return an independent random generator for `purpose`, derived from the seed."""
         return random.Random(f"{self.seed}/{purpose}")
 
     def link(self, name: str) -> DatabaseLink:
-        """The connection of the process with this name to the database."""
+        """Return the database connection of the named process."""
         link = self.links.get(name)
         if link is None:
             link = self.links[name] = DatabaseLink(str(self.seed), name, self.network.latency_s)
         return link
 
     def run(self, story: Callable[[Simulation], Coroutine[Any, Any, T]]) -> T:
-        """Run `story` in a process of its own, until it has ended; then everything ends."""
+        """Run the scenario `story` in its own simulated process, close the simulation, and return the result."""
         try:
             return self.timeline.run(self._director, story(self))
         finally:
             self.close()
 
     def close(self) -> None:
-        """End everything. Only what was learned stays."""
+        """Stop all processes. The history remains available."""
         self.history.close(self.now)
         for process in self.timeline.processes:
             self.history.unconsumed(process)
         self.timeline.close()
 
-    # --- who takes part
+    # --- members and clients
 
     async def add_member(self, name: str, *, rate: float = 1.0, offset_s: float | None = None) -> SimulatedMember:
-        """A member that has joined. A name that was used before is the same machine, restarted."""
+        """Start a member and wait until it has joined. Reusing a name simulates a restart of that machine."""
         member = self.make_member(name, rate=rate, offset_s=offset_s)
         await member.process.run(member.cluster.start_member())
         return member
@@ -172,47 +168,47 @@ class Simulation:
     def make_member(
         self, name: str, *, rate: float = 1.0, offset_s: float | None = None, config: ClusterConfig | None = None
     ) -> SimulatedMember:
-        """A member whose process runs, and which has not joined yet. `config` replaces that of the stage."""
+        """Create a member and its process without joining. `config` overrides the stage's configuration."""
         return SimulatedMember(self, name, rate=rate, offset_s=offset_s, config=config)
 
     async def add_client(self, name: str) -> SimulatedClient:
-        """A process that only calls."""
+        """Start a client, which calls grains but hosts none."""
         client = SimulatedClient(self, name)
         await client.process.run(client.cluster.start_client())
         self.clients.append(client)
         return client
 
     def member(self, name: str) -> SimulatedMember | None:
-        """The living member on the machine with this name."""
+        """Return the live member on the named machine, or None."""
         return next((member for member in self.members if member.name == name), None)
 
     def owner(self, identity: str, kind: str) -> SimulatedMember | None:
-        """The first living member on which the identity is active."""
+        """Return the first live member on which the grain is active, or None."""
         return next((member for member in self.members if identity in member.active(kind)), None)
 
     # --- the database
 
     def shard(self, number: int = 0) -> MemoryShard:
-        """A shard's data, to look at and to damage."""
+        """Return a shard of the primary database, to inspect or corrupt its data."""
         return self.primary.shard(NAME, number)
 
     async def open_database(self) -> None:
-        """Begin the history of the database without a quarantine, as if it had been in use for long."""
+        """Initialize the database without the initial quarantine."""
         await open_storage(MemoryIdentityStorage(self.primary, shards=self.stage.shards), NAME)
 
     def connect_to(self, database: SimulatedDatabase, members: Iterable[SimulatedMember]) -> None:
-        """Let these members' next operations go to another server."""
+        """Send the future database operations of these members to `database`."""
         for member in members:
             member.storage.database = database
 
     # --- time
 
     async def sleep(self, seconds: float) -> None:
-        """Let true time pass; only in the story's own process."""
+        """Sleep in true simulated time. Call it only from the scenario's own process."""
         await asyncio.sleep(seconds)
 
     async def until(self, condition: Callable[[], Any], timeout_s: float = 30.0) -> None:
-        """Wait until something has become true; AssertionError when it does not in time."""
+        """Poll `condition` in virtual time. Raises AssertionError if it is still false after `timeout_s`."""
         deadline = self.now + timeout_s
         while not condition():
             if self.now >= deadline:
@@ -224,7 +220,7 @@ class Simulation:
 
 
 class _Participant:
-    """A process with a `Cluster` in it."""
+    """A simulated process that runs a `Cluster`."""
 
     def __init__(
         self,
@@ -268,11 +264,11 @@ class _Participant:
         return self.system.id
 
     def spawn(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
-        """Run `work` in this process."""
+        """Start `work` as a task in this process."""
         return self.process.spawn(work)
 
     async def request(self, identity: str, kind: str, message: object, timeout: float | None = None) -> Any:
-        """Send a request from this process, as `Cluster.request` does, whichever process awaits it."""
+        """Run `Cluster.request` in this process. Any process may await the result."""
         return await self.process.run(self.cluster.request(identity, kind, message, timeout))
 
     def _draw_ulid(self) -> str:
@@ -283,7 +279,7 @@ class _Participant:
 
 
 class SimulatedMember(_Participant):
-    """A member on the machine with its name."""
+    """A cluster member in a simulated process. `name` identifies its machine."""
 
     def __init__(
         self,
@@ -302,32 +298,32 @@ class SimulatedMember(_Participant):
 
     @property
     def link(self) -> DatabaseLink:
-        """Connection of this process to the database."""
+        """The connection of this process to the database."""
         return self.sim.link(self.name)
 
     @property
     def is_running(self) -> bool:
-        """True if the member takes part and its process runs."""
+        """True if the member has joined, and its process is neither paused nor crashed."""
         return self.process.is_running and self.cluster.state is ClusterState.RUNNING
 
     def active(self, kind: str) -> dict[str, Any]:
-        """Activations of a kind on this member, by identity."""
+        """Return this member's activations of a kind, by identity."""
         node = self.cluster._node
         hosted = None if node is None else node.activator.kinds.get(kind)
         return {} if hosted is None else hosted.active
 
     def crash(self, *, power: bool = True) -> None:
-        """End its process as `kill -9` does; without `power` its streams are not reset, so no peer notices."""
+        """Kill the process, like `kill -9`. `power=False` simulates a power loss, which resets no connections."""
         if not power:
             self.sim.network.powerless.add(self.name)
         self.process.crash()
 
     def pause(self, seconds: float) -> None:
-        """Stop its process, as SIGSTOP does, for a while."""
+        """Pause the process for `seconds`, like SIGSTOP."""
         self.process.pause(seconds)
 
     async def leave(self) -> None:
-        """Shut it down in good order, and end its process."""
+        """Shut the member down gracefully, and end its process."""
         await self.process.run(self.cluster.shutdown())
         self.process.crash()
 
@@ -338,12 +334,12 @@ class SimulatedMember(_Participant):
 
 
 class SimulatedClient(_Participant):
-    """A process that only calls."""
+    """A cluster client in a simulated process."""
 
     async def call(
         self, identity: str, kind: str, message: object, timeout: float | None = None, *, operation: Any = None
     ) -> Any:
-        """A request that the history records, with what became of it. `operation` says what it means to a checker."""
+        """Send a request and record it in the history. Checkers see `operation`, which defaults to `message`."""
         return await self.process.run(self._call(identity, kind, message, timeout, operation))
 
     async def _call(self, identity: str, kind: str, message: object, timeout: float | None, operation: Any) -> Any:

@@ -1,12 +1,11 @@
-"""A storm: load and random faults from one seed; then healing, and the question who still answers.
+"""Randomized fault tests: apply load and seeded faults, heal them, and check safety and liveness.
 
-    storm = Storm(stage=Stage(kinds=..., messages=...), load=shoppers, probe=look)
+    storm = Storm(stage=Stage(kinds=..., messages=...), load=shoppers, probe=read_carts)
     report = run_storm(storm, seed=17)
     assert not report.violations, explain(storm, report)
 
-A report says everything that is needed to have the same run again: the seed, and the schedule that was drawn
-from it. `explain` cuts the schedule down to the faults without which nothing goes wrong, runs it once more, and
-tells what happened around the first violation.
+A report contains the seed and the fault schedule, which reproduce the run. `explain` shrinks the schedule to the faults
+needed for the failure, and lists the events before the first violation.
 """
 
 from __future__ import annotations
@@ -31,40 +30,40 @@ Load = Callable[[Simulation, SimulatedClient], Iterable[Coroutine[Any, Any, None
 Probe = Callable[[Simulation, SimulatedClient], Iterable[Callable[[], Coroutine[Any, Any, Any]]]]
 
 CUTS_MAX: Final = 60
-"""Runs that `explain` spends on finding the smallest schedule."""
+"""Maximum number of runs that `explain` spends on shrinking a schedule."""
 
 WINDOW_S: Final = 2.0
-"""Time before the violation that `explain` covers."""
+"""Length of the event log that `explain` shows before a violation."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Storm:
-    """Work that is run under faults, and what is asked of it."""
+    """The definition of a randomized fault test: the workload, the faults and the checks."""
 
     stage: Stage
     load: Load
-    """Tasks that run in the client's process, for as long as the storm lasts."""
+    """Returns the coroutines that run in the client's process throughout the storm."""
 
     probe: Probe = lambda sim, client: ()
-    """Calls that must succeed once all faults are over; each is repeated until it does, or time is up."""
+    """Returns the calls that must succeed after healing. Each is retried for up to `answers_within_s`."""
 
     checks: Callable[[Simulation], Iterable[Checker]] = lambda sim: ()
-    """Checkers of this storm, which run beside the checkers that every storm has."""
+    """Returns custom checkers, which run in addition to the standard ones."""
 
     faults: Sequence[str] = ALL_FAULTS
     every_s: tuple[float, float] = (0.1, 1.6)
-    """Pause from fault to fault."""
+    """Minimum and maximum interval between faults."""
 
     storm_s: float = 3.0
     members: int = 3
     drift: float = 0.02
-    """Clocks of members are up to this much too fast or too slow."""
+    """Maximum clock drift of a member, as a fraction."""
 
     prepare: Callable[[Simulation], object] = lambda sim: None
-    """Called before anything else; for substitutes."""
+    """Called before the run starts, for example to install test doubles."""
 
     def schedule(self, seed: int) -> list[Fault]:
-        """The faults that a seed means."""
+        """Return the fault schedule for a seed."""
         lease = self.stage.config.lease
         return draw_schedule(
             random.Random(f"{seed}/schedule"),
@@ -78,14 +77,14 @@ class Storm:
 
     @property
     def answers_within_s(self) -> float:
-        """I12: how long after healing the last identity may take to answer."""
+        """Time after healing within which every probe must succeed (I12)."""
         lease = self.stage.config.lease
         return lease.ttl_s + 3 * lease.quarantine_s + 2 * lease.renew_interval_s + 1.0
 
 
 @dataclass(frozen=True, slots=True)
 class StormReport:
-    """Result of a run."""
+    """The result of one run of a `Storm`."""
 
     seed: int
     schedule: list[Fault]
@@ -95,23 +94,23 @@ class StormReport:
 
     @property
     def fingerprint(self) -> str:
-        """Equal for equal runs."""
+        """A hash of the history, which is equal for identical runs."""
         return self.history.fingerprint()
 
     @property
     def answered(self) -> int:
-        """Calls that were answered."""
+        """Number of calls that got a response."""
         return sum(call.is_answered for call in self.history.calls)
 
 
 def run_storm(storm: Storm, seed: int, schedule: Sequence[Fault] | None = None) -> StormReport:
-    """One run. `schedule` replaces the one that the seed means."""
+    """Run a storm once. `schedule` overrides the faults generated from the seed."""
     with quiet(), _without_garbage_collection():
         return _run(storm, seed, storm.schedule(seed) if schedule is None else list(schedule))
 
 
 def _run(storm: Storm, seed: int, schedule: list[Fault]) -> StormReport:
-    """Run without garbage collection, which has much to do as soon as this has returned."""
+    """Run the storm. A separate function, so that its locals are freed before garbage collection resumes."""
     sim = Simulation(storm.stage, seed=seed)
     storm.prepare(sim)
     checks: list[Checker] = [*PROTOCOL]
@@ -152,7 +151,7 @@ async def _run_under_faults(storm: Storm, sim: Simulation, schedule: Sequence[Fa
 
 
 async def _probe(storm: Storm, sim: Simulation, client: SimulatedClient) -> None:
-    """I12: everything that is probed answers."""
+    """Check liveness after healing: every probe must eventually succeed (I12)."""
     deadline = sim.now + storm.answers_within_s
     for number, probe in enumerate(storm.probe(sim, client)):
         while True:
@@ -171,7 +170,7 @@ async def _ended(task: asyncio.Task[None]) -> None:
 
 
 def smallest_schedule(storm: Storm, report: StormReport) -> StormReport:
-    """The run with the fewest faults that still breaks one of the promises that `report` says were broken."""
+    """Shrink the schedule of a failed run, and return the smallest run found that violates one of the same rules."""
     rules = {violation.rule for violation in report.violations}
     best, runs = report, 0
     size = max(1, len(report.schedule) // 2)
@@ -190,7 +189,7 @@ def smallest_schedule(storm: Storm, report: StormReport) -> StormReport:
 
 
 def explain(storm: Storm, report: StormReport) -> str:
-    """Describe what broke, how to repeat it, and what happened around it."""
+    """Format a failure report: the violations, the full and the shrunk schedule, and the preceding events."""
     smallest = smallest_schedule(storm, report)
     lines = [f"seed {report.seed}: {len(report.violations)} violations"]
     lines += [f"  {violation}" for violation in report.violations[:10]]
@@ -204,7 +203,7 @@ def explain(storm: Storm, report: StormReport) -> str:
 
 
 def window(history: History, at: float, seconds: float = WINDOW_S) -> Iterator[str]:
-    """Return the events in the time before `at`, a line each."""
+    """Yield one line for each event in the `seconds` before `at`."""
     events: list[tuple[float, str]] = [(note.at, f"fault     {note.text}") for note in history.notes]
     for interval in history.intervals:
         events.append((interval.began, f"acts      {interval}"))
@@ -222,7 +221,7 @@ def window(history: History, at: float, seconds: float = WINDOW_S) -> Iterator[s
 
 @contextmanager
 def quiet() -> Iterator[None]:
-    """Context without log lines: thousands of faults make tens of thousands."""
+    """Suppress dbgrains logging, which injected faults would flood."""
     logger = logging.getLogger("dbgrains")
     before = logger.level
     logger.setLevel(logging.CRITICAL)
@@ -234,7 +233,7 @@ def quiet() -> Iterator[None]:
 
 @contextmanager
 def _without_garbage_collection() -> Iterator[None]:
-    """Context without garbage collection, which would make two runs of one seed differ."""
+    """Disable garbage collection, whose timing would make runs nondeterministic."""
     was_enabled = gc.isenabled()
     gc.disable()
     try:

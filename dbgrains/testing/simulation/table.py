@@ -1,8 +1,7 @@
-"""The user's own database, as far as fencing is concerned: rows that refuse a smaller token than they carry.
+"""A simulated external database that enforces fencing tokens, and the log of grain state operations.
 
-What a grain does with `context.token` when its state is not in dbgrains: write the token with the data, and let
-the database refuse writes with an older one. Rows are never lost here, whatever happens to the members'
-database, so an acknowledged write that is missing at the end is the cluster's fault.
+A grain that stores data outside dbgrains writes `context.token` with it, and the database rejects older tokens.
+`TokenTable` never loses rows, so an acknowledged write that is missing at the end is a bug in the cluster.
 """
 
 from __future__ import annotations
@@ -18,28 +17,28 @@ LATENCY_S: Final = 0.001
 
 
 class OldTokenError(Exception):
-    """The row was written by a later activation."""
+    """The write was rejected because a newer activation has written or claimed the row."""
 
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """A value, and the token of the activation that wrote it."""
+    """A value, and the fencing token of the activation that wrote it."""
 
     value: Any = None
     token: int = 0
 
 
 class TokenTable:
-    """Rows by key. No process is ever cut off from it."""
+    """A key-value table that enforces fencing tokens. Faults never make it unreachable."""
 
     def __init__(self, timeline: Timeline) -> None:
         self.rows: dict[str, Row] = {}
         self.refused = 0
-        """Writes with an old token."""
+        """Number of writes rejected for a stale token."""
         self._timeline = timeline
 
     async def read(self, key: str, token: int = 0) -> Any:
-        """The value; with a token also claims the row, so that older activations cannot write it any more."""
+        """Return the value. Passing `token` also claims the row, which fences off older activations."""
         await asyncio.sleep(LATENCY_S)
         row = self.rows.get(key, Row())
         if token > row.token:
@@ -48,7 +47,7 @@ class TokenTable:
         return row.value
 
     async def write(self, key: str, value: Any, token: int) -> None:
-        """Store a value. OldTokenError when the row carries a larger token."""
+        """Store a value. Raises OldTokenError if the row has a newer token."""
         await asyncio.sleep(LATENCY_S)
         row = self.rows.get(key, Row())
         if token < row.token:
@@ -58,16 +57,16 @@ class TokenTable:
         await asyncio.sleep(LATENCY_S)
 
 
-# Fenced writes of grains' states, as the database executed them.
+# The log of grain state operations, as the database executed them.
 #
-# What a database holds is a line of writes per state, each made on top of the one before. A line is cut where the
-# database loses something, and forks where a replica takes over; `Saved.before` says on what a write really came to
-# stand, by a book that is kept beside the data: what the data says is what is to be judged.
+# The writes to each state form a chain. Data loss truncates the chain, and a failover forks it. `Saved.before` records
+# the actual predecessor of a write. It is tracked separately from the stored data, because the stored data is what the
+# checkers verify.
 
 
 @dataclass(frozen=True, slots=True)
 class Saved:
-    """A write that was accepted."""
+    """An accepted write."""
 
     at: float
     key: str
@@ -76,15 +75,15 @@ class Saved:
     version: int
     payload: bytes | None
     lost_at: float
-    """Time at which this database last lost something; infinite where it had been replaced, so that none follows it."""
+    """Time of this database's last data loss. Infinite for a replaced primary, whose writes have no successors."""
 
     before: Saved | None = field(repr=False, compare=False)
-    """Write that this one is based on; None: it is the first, or what was before it has been lost."""
+    """The preceding write, or None if this is the first or the earlier ones were lost."""
 
 
 @dataclass(frozen=True, slots=True)
 class Loaded:
-    """Value that was read, and the write that should have been found."""
+    """A read, and the write that it should have returned."""
 
     at: float
     key: str
@@ -94,7 +93,7 @@ class Loaded:
 
 @dataclass(slots=True)
 class States:
-    """All of a run, over all databases, in the order in which they were executed."""
+    """All state reads and writes of a run, across all database servers, in execution order."""
 
     saved: list[Saved] = field(default_factory=list)
     loaded: list[Loaded] = field(default_factory=list)

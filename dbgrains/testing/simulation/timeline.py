@@ -1,15 +1,13 @@
-"""Virtual time for several processes at once.
+"""A deterministic scheduler for several simulated processes in virtual time.
 
-Each simulated process has an event loop of its own, and one timeline runs them all in one thread: every loop
-that has something to do makes one round, in a fixed order; when none has, time jumps to the next timer or
-event. A process that is paused is a loop that is not run: none of its timers fire, its memory stays, and when
-it goes on its clocks have moved. A process that crashed is never run again.
+Each process has its own event loop, and the timeline runs them all in one thread, in a fixed order. When every loop is
+idle, time jumps to the next timer or event. A paused process is not scheduled: it keeps its memory, its timers do not
+fire, and its clock has advanced when it resumes. A crashed process never runs again.
 
-What happens between processes (a packet that arrives, a server that executes) is an event of the timeline and
-belongs to no process, so that it happens although the process that asked for it stands still.
+Activity between processes, such as a packet's arrival or a database operation, is a timeline event. It belongs to no
+process, so it happens even while the sender is paused.
 
-The order of everything depends on nothing but the program and its seeds: not on addresses, hashes or the wall
-clock.
+Execution order depends only on the code and its seeds, never on memory addresses, hashes or the wall clock.
 """
 
 from __future__ import annotations
@@ -29,15 +27,15 @@ from dbgrains.testing.virtual_clock import EPOCH_S, NEVER, RESOLUTION_S, Deadloc
 T = TypeVar("T")
 
 ROUNDS_MAX: Final = 20_000
-"""Rounds of event loops at one instant; a program that needs more never lets time pass."""
+"""Limit on event-loop iterations at one instant, to detect livelocks."""
 
 
 class ProcessCrashedError(RuntimeError):
-    """The process in which something was to run has crashed."""
+    """The process that was asked to run a coroutine has crashed."""
 
 
 class TimelineEvent:
-    """Event that will happen at a time, unless it is cancelled."""
+    """A scheduled callback that runs outside any process."""
 
     __slots__ = ("act", "at", "is_cancelled")
 
@@ -47,39 +45,39 @@ class TimelineEvent:
         self.is_cancelled = False
 
     def cancel(self) -> None:
-        """Let it not happen."""
+        """Prevent the callback from running."""
         self.is_cancelled = True
 
 
 class Timeline:
-    """Time, the processes that live in it, and what happens between them."""
+    """The simulated time, and the scheduler of all processes and events."""
 
     def __init__(self) -> None:
         self.now = 0.0
-        """Seconds; the only true time. Processes' own clocks may be slow or fast."""
+        """The true time in seconds. The clocks of processes may drift from it."""
         self.processes: list[SimulatedProcess] = []
-        """Processes that run or are paused, oldest first."""
+        """Running and paused processes, oldest first."""
         self.on_round: Callable[[SimulatedProcess], object] | None = None
-        """Called after each round of a process's event loop: whatever it did, it did in that round."""
+        """Called after a process has run, before any other process runs or time advances."""
         self._events: list[tuple[float, int, TimelineEvent]] = []
         self._numbers = itertools.count()
         self._hashes = itertools.count()
         self._gone: list[SimulatedProcess] = []
 
     def after(self, seconds: float, act: Callable[[], object]) -> TimelineEvent:
-        """Have `act` called in so many seconds, outside of all processes."""
+        """Schedule `act` to run after `seconds`, outside any process."""
         event = TimelineEvent(self.now + max(0.0, seconds), act)
         heapq.heappush(self._events, (event.at, next(self._numbers), event))
         return event
 
     def process(self, name: str, *, rate: float = 1.0, offset_s: float = 0.0) -> SimulatedProcess:
-        """A new process. Its clock shows `offset_s` more than the true time, and runs `rate` times as fast."""
+        """Create a process. Its clock starts `offset_s` ahead of the true time, and runs `rate` times as fast."""
         process = SimulatedProcess(self, name, rate=rate, offset_s=offset_s)
         self.processes.append(process)
         return process
 
     def run(self, process: SimulatedProcess, story: Coroutine[Any, Any, T]) -> T:
-        """Let time pass until `story`, which runs in `process`, has ended; return what it returns."""
+        """Run the simulation until the coroutine `story` finishes in `process`, and return its result."""
         task = process.loop.create_task(story, name="story")
         while True:
             self._run_all()
@@ -88,7 +86,7 @@ class Timeline:
             self._jump()
 
     def close(self) -> None:
-        """End every process: cancel what runs in it, with time standing still."""
+        """Cancel the tasks of every process and close their loops, without advancing the time."""
         self.on_round = None
         self._events.clear()
         for process in [*self._gone, *self.processes]:
@@ -97,7 +95,7 @@ class Timeline:
         self._gone.clear()
 
     def _run_all(self) -> None:
-        """Let all processes do what they have to do now, and what that gives the others to do, until all wait."""
+        """Run all processes at the current instant until all are idle."""
         now = self.now
         ran = True
         for _ in range(ROUNDS_MAX):
@@ -108,13 +106,13 @@ class Timeline:
                 if (process.loop._ready or process.wakes_at <= now) and process.is_running:
                     ran = True
                     if not process._run_until_idle():
-                        raise self._stands_still()
+                        raise self._livelock_error()
                     if self.on_round is not None:
                         self.on_round(process)
-        raise self._stands_still()
+        raise self._livelock_error()
 
     def _jump(self) -> None:
-        """Move on to the next moment at which anything happens: a process wakes, or an event comes before."""
+        """Advance to the next timer or event, and run the events that are due."""
         events = self._events
         at = events[0][0] if events else NEVER
         for process in self.processes:
@@ -129,7 +127,7 @@ class Timeline:
             if not event.is_cancelled:
                 event.act()
 
-    def _stands_still(self) -> DeadlockError:
+    def _livelock_error(self) -> DeadlockError:
         return DeadlockError(f"time stands still at {self.now:.6f} s: {self._waiting()}")
 
     def _waiting(self) -> str:
@@ -144,7 +142,7 @@ class Timeline:
 
 
 class SimulatedProcess:
-    """One operating system process: an event loop, a clock, and whether it runs."""
+    """A simulated operating system process with its own event loop and clock."""
 
     def __init__(self, timeline: Timeline, name: str, *, rate: float, offset_s: float) -> None:
         self.timeline = timeline
@@ -153,11 +151,11 @@ class SimulatedProcess:
         self.is_paused = False
         self.has_crashed = False
         self.wakes_at = NEVER
-        """Time at which its first timer is due, in true time; or before that, when the timer was cancelled."""
+        """True time of the earliest timer. May be too early if that timer was cancelled."""
         self.loop = ProcessLoop(self)
         self.clock = ProcessClock(self.loop)
         self.errors: list[str] = []
-        """Exceptions that no code has handled."""
+        """Unhandled exceptions reported by the event loop."""
         self.on_pause: list[Callable[[SimulatedProcess], object]] = []
         self.on_crash: list[Callable[[SimulatedProcess], object]] = []
         self._offset_s = offset_s - timeline.now * (rate - 1.0)
@@ -165,52 +163,52 @@ class SimulatedProcess:
         self._callers: dict[asyncio.Future[Any], None] = {}
         self._resumes_at = 0.0
 
-    # --- its clock
+    # --- clock
 
     @property
     def local_now(self) -> float:
-        """Time that the clock of this process shows."""
+        """The current time on this process's clock."""
         return self.timeline.now * self.rate + self._offset_s
 
     def true_time(self, local: float) -> float:
-        """Time at which the clock of this process shows `local`; as long as its rate stays."""
+        """Convert a time on this process's clock to true time, assuming that its rate does not change."""
         return (local - self._offset_s) / self.rate
 
     def change_rate(self, rate: float) -> None:
-        """Let its clock run faster or slower from now on."""
+        """Change the clock's rate from now on, without a jump."""
         self._offset_s += self.timeline.now * (self.rate - rate)
         self.rate = rate
-        self._look_at_timers()
+        self._update_wakes_at()
 
-    # --- whether it runs
+    # --- lifecycle
 
     @property
     def is_running(self) -> bool:
         return not self.is_paused and not self.has_crashed
 
     def pause(self, seconds: float) -> None:
-        """Stop it where it is, as SIGSTOP does, and let it go on later."""
+        """Pause the process like SIGSTOP, and resume it after `seconds`."""
         if self.has_crashed:
             return
         self.is_paused = True
         self._resumes_at = max(self._resumes_at, self.timeline.now + seconds)
         self.timeline.after(seconds, self._resume_in_time)
-        for tell in self.on_pause:
-            tell(self)
+        for notify in self.on_pause:
+            notify(self)
 
     def resume(self) -> None:
-        """Let it go on now."""
+        """Resume a paused process immediately."""
         self.is_paused = False
         self._resumes_at = 0.0
 
     def crash(self) -> None:
-        """End it between two instructions: nothing of it is ever run again."""
+        """Kill the process without any cleanup. Pending `run` calls raise ProcessCrashedError."""
         if self.has_crashed:
             return
         self.has_crashed = True
         self.timeline._ended(self)
-        for tell in self.on_crash:
-            tell(self)
+        for notify in self.on_crash:
+            notify(self)
         callers, self._callers = self._callers, {}
         for caller in callers:
             if not caller.done():
@@ -220,17 +218,17 @@ class SimulatedProcess:
         if self.is_paused and self.timeline.now >= self._resumes_at:
             self.resume()
 
-    # --- what runs in it
+    # --- tasks
 
     def spawn(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
-        """Run `work` in this process."""
+        """Start `work` as a task in this process."""
         task = self.loop.create_task(work)
         self._held.add(task)
         task.add_done_callback(self._held.discard)
         return task
 
     async def run(self, work: Coroutine[Any, Any, T]) -> T:
-        """Run `work` in this process, and wait for it in the caller's. ProcessCrashedError when it never ends."""
+        """Run `work` in this process and await it from any process. Raises ProcessCrashedError if this one crashes."""
         if self.has_crashed:
             work.close()
             raise ProcessCrashedError(f"process {self.name} has crashed")
@@ -239,7 +237,7 @@ class SimulatedProcess:
         caller: asyncio.Future[T] = asyncio.get_running_loop().create_future()
         self._callers[caller] = None
 
-        def tell(task: asyncio.Task[T]) -> None:
+        def notify(task: asyncio.Task[T]) -> None:
             self._callers.pop(caller, None)
             if task.cancelled():
                 caller.cancel()
@@ -250,19 +248,19 @@ class SimulatedProcess:
             else:
                 caller.set_result(task.result())
 
-        self.spawn(work).add_done_callback(tell)
+        self.spawn(work).add_done_callback(notify)
         return await caller
 
-    def _look_at_timers(self) -> None:
-        """Find out when the process has something to do again."""
+    def _update_wakes_at(self) -> None:
+        """Recompute `wakes_at` from the loop's timers."""
         due_at = self.true_time(self.loop.wakes_at)
-        # What the conversion between clocks takes away must not make a timer late for ever.
+        # Treat a nearly due timer as due, or a rounding error between the clocks could postpone it forever.
         self.wakes_at = due_at if due_at > self.timeline.now + RESOLUTION_S else 0.0
 
     def _run_until_idle(self) -> bool:
-        """Do all that can be done at this instant. False when there is no end to that."""
+        """Run everything that is ready at this instant. Return False on a livelock."""
         loop = self.loop
-        around = asyncio_events._get_running_loop()  # of an async test, or another simulation
+        around = asyncio_events._get_running_loop()  # from an async test or another simulation
         caller = asyncio.current_task(around) if around is not None else None
         if caller is not None:  # since Python 3.14, a thread has one current task for all of its loops
             _leave_task(caller.get_loop(), caller)
@@ -277,11 +275,11 @@ class SimulatedProcess:
             asyncio_events._set_running_loop(around)
             if caller is not None:
                 _enter_task(caller.get_loop(), caller)
-            self._look_at_timers()
+            self._update_wakes_at()
         return not loop._ready
 
     def _dispose(self) -> None:
-        """Cancel everything, also what does not want to end, and close the loop."""
+        """Cancel all tasks, repeatedly if they resist, and close the loop."""
         self.loop.set_exception_handler(lambda loop, context: None)
         for _ in range(100):
             tasks = self.loop.unfinished()
@@ -290,7 +288,7 @@ class SimulatedProcess:
             for task in tasks:
                 task.cancel()
             self._run_until_idle()
-            self.loop._skipped_s += 60.0  # whatever waits for a time has waited long enough
+            self.loop._skipped_s += 60.0  # expire any timeouts that tasks are waiting for
         self.loop.close()
 
     def __repr__(self) -> str:
@@ -299,7 +297,7 @@ class SimulatedProcess:
 
 
 class ProcessClock:
-    """An `ActorSystem` clock that shows its process's time."""
+    """An `ActorSystem` clock that reads the time of a simulated process."""
 
     def __init__(self, loop: ProcessLoop) -> None:
         self.now = loop.time
@@ -310,7 +308,7 @@ class ProcessClock:
 
 
 class ProcessLoop(RoundLoop):
-    """The event loop of one process; run round by round by the timeline."""
+    """The event loop of one simulated process, driven by the timeline."""
 
     def __init__(self, process: SimulatedProcess) -> None:
         super().__init__()
@@ -341,7 +339,7 @@ class ProcessLoop(RoundLoop):
         return task
 
     def unfinished(self) -> list[asyncio.Task[Any]]:
-        """The tasks that still run, oldest first."""
+        """Return the unfinished tasks, oldest first."""
         tasks = [reference() for reference in self._tasks]
         return [task for task in tasks if task is not None and not task.done()]
 
@@ -351,8 +349,7 @@ class ProcessLoop(RoundLoop):
 
 
 class _NumberedFuture(asyncio.Future[Any]):
-    """Future whose hash is a number and not an address, so that a set of these has the same order in every run. Most
-    are never asked for it."""
+    """A future hashed by a lazily assigned sequence number, so that set order is the same in every run."""
 
     _number: int
 
@@ -371,9 +368,9 @@ class _NumberedTask(asyncio.Task[Any]):
 
 
 def running_process() -> SimulatedProcess:
-    """The simulated process whose code runs now. RuntimeError outside of one."""
+    """Return the current simulated process. Raises RuntimeError outside a simulation."""
     loop = asyncio.get_running_loop()
     process: SimulatedProcess | None = getattr(loop, "process", None)
     if process is None:
-        raise RuntimeError(f"{loop!r} is no simulated process's: this runs outside of the simulation")
+        raise RuntimeError(f"{loop!r} does not belong to a simulated process: this runs outside of the simulation")
     return process

@@ -235,7 +235,7 @@ async def test_every_identity_can_be_in_a_path(prefix: str):
         ("POST", "/shop/x", "", 404, "POST /KIND/ID/METHOD"),
         ("POST", "/shop//name", "", 400, "identity: got ''"),
         ("POST", "/shop/%00/name", "", 400, "control character"),
-        ("POST", "/shop/%FF/name", "", 400, "no UTF-8"),
+        ("POST", "/shop/%FF/name", "", 400, "not percent-encoded UTF-8"),
         ("GET", "/shop/x/name", "", 405, "call it by POST"),
         ("POST", "/shop/x/order", "{", 400, "invalid JSON"),
         ("POST", "/shop/x/order", "[1]", 422, "Expected `object`, got `array`"),
