@@ -1,6 +1,6 @@
-// The pages of the dashboard. Every two seconds they ask for what they show, as JSON, and change what is different.
+// The dashboard's pages. Each polls its JSON every two seconds, and patches the DOM with the differences.
 //
-// All texts from the cluster go through `h`, which makes text nodes and attributes of them, never HTML.
+// All data from the cluster goes through `h`, which creates text nodes and attributes, never HTML.
 
 import { h } from "./elements.js";
 
@@ -11,19 +11,19 @@ const ROWS = 12;
 const main = document.getElementById("main");
 const status = document.getElementById("status");
 const pause = document.getElementById("pause");
-const done = document.getElementById("done"); // says what became of the last action
-const shown = new Set(); // the lists that are shown whole
-let largest = ""; // the field by which members are ordered; without one those with troubles come first
+const done = document.getElementById("done"); // shows the result of the last action
+const shown = new Set(); // the expanded lists
+let largest = ""; // sort field of the members; by default, unhealthy members come first
 let token = "";
 let last = null;
 let turn = 0;
-let heard = Date.now(); // when the last answer came
+let heard = Date.now(); // time of the last response
 let cluster = "";
-let isNew = false; // the reader has just come to this page
+let isNew = false; // the user has just navigated to this page
 
 // --- making elements ---------------------------------------------------------------------------------------
 
-// Makes `old` look like `fresh`, and keeps the elements: the focus and the scrolling stay where they are.
+// Patches `old` to match `fresh`. Reusing the elements preserves the focus and scroll position.
 function morph(old, fresh) {
   if (old.nodeName !== fresh.nodeName) {
     old.replaceWith(fresh);
@@ -41,8 +41,8 @@ function morph(old, fresh) {
   while (old.childNodes.length > children.length) old.lastChild.remove();
 }
 
-// Renews what `main` shows. Rows move, and the focus follows its link or button: Enter must do what the reader has seen.
-// If that is gone, the next one in the list has the focus.
+// Re-renders `main`. The focus follows its link or button when rows move, so that Enter acts on what the user saw. If
+// that element is gone, the next one in the list gets the focus.
 function renew(content) {
   const labelOf = (element) => element.getAttribute("href") ?? element.getAttribute("aria-label");
   const focused = document.activeElement;
@@ -51,12 +51,12 @@ function renew(content) {
   morph(main, h("main", { id: "main", tabindex: "-1" }, content));
   if (!isInside || (focused.isConnected && labelOf(focused) === label)) return;
   const same = label && [...main.querySelectorAll("a, button, pre")].find((element) => labelOf(element) === label);
-  focused.blur(); // a screen reader reads its new name
+  focused.blur(); // so that a screen reader announces the new name
   (same || (focused.isConnected ? focused : document.getElementById("heading"))).focus({ preventScroll: true });
 }
 
-// Columns are [title, cell, options]: `number` aligns right, `extra` is left out on a phone, `by` is the field of the
-// members by which a click on the title orders them. `below` makes what needs the whole width, in a row of its own.
+// Columns are [title, cell, options]. `number` aligns right, `extra` is hidden on phones, and `by` is the member field
+// to sort by when the title is clicked. `below` renders full-width content in a separate row.
 function table(columns, rows, below = () => null) {
   const style = ({ number, extra } = {}) => [number && "number", extra && "extra"].filter(Boolean).join(" ") || undefined;
   return h("table", {},
@@ -106,16 +106,16 @@ function grains(kind, after, text) {
   return h("a", { class: "name", href: `#/grains/${encodeURIComponent(nameOf(kind, after))}` }, text);
 }
 
-// `host.01JG5Z…` is the name of a node and a number that each start of it has anew.
+// A member ID such as `host.01JG5Z…` is the node name plus an ID that is generated at each start.
 function member(id) {
   const dot = id.lastIndexOf(".");
   return h("span", { title: id }, dot < 0 ? id : [id.slice(0, dot), h("span", { class: "quiet" }, ` ${id.slice(-4)}`)]);
 }
 
-// A text as it was written, which the keyboard can scroll.
+// Preformatted text that can be scrolled with the keyboard.
 const block = (label, text) => h("pre", { tabindex: "0", role: "group", "aria-label": label }, text);
 
-// The heading of a page. It gets the focus when the reader comes to the page, so that the keyboard goes on from there.
+// The page heading. It gets the focus after navigation, so that keyboard navigation continues from there.
 const heading = (text, attributes) => h("h2", { id: "heading", tabindex: "-1", ...attributes }, text);
 
 // --- the cluster -------------------------------------------------------------------------------------------
@@ -124,11 +124,11 @@ const JOB_PROBLEMS = { no_method: "Jobs whose method no member has", overdue: "O
 
 const someOf = (names, count) => (names.length > count ? `${names.slice(0, count).join(", ")} and ${names.length - count} more` : names.join(", "));
 
-// The members that don't reach one member, without those that reach few others: these are cut off themselves.
+// The members that cannot reach a given member, excluding those that are themselves cut off from most others.
 const isCutOff = (one, all) => one.unreachable.length > 0 && 2 * one.unreachable.length >= all.length - 1;
 const unreachedBy = (one, all) => all.filter((other) => other.unreachable.includes(one.id) && !isCutOff(other, all)).map((other) => other.id);
 
-// Troubles of members, the worst first: a sentence about one member if it has the trouble, and the words for several.
+// Member problems, most severe first: a function that describes an affected member, and the text for several.
 const TROUBLES = [
   [(one) => one.state === "no answer" && `doesn't answer: ${one.error}`, "don't answer"],
   [(one) => one.storage && `can start no new grains: ${one.storage}`, "can start no new grains"],
@@ -138,13 +138,13 @@ const TROUBLES = [
   [(one, all) => one.members !== null && one.members !== all.length && `knows ${one.members} ${one.members === 1 ? "member" : "members"}, not ${all.length}`, "don't know the same members as this page"],
 ];
 
-// The place of a member's worst trouble in the list; its length if there is none.
+// The index of a member's most severe problem, or the length of the list if it has none.
 function worst(one, all) {
   const found = TROUBLES.findIndex(([of]) => of(one, all));
   return found < 0 ? TROUBLES.length : found;
 }
 
-// One line for each trouble, however many members have it: those that are silent must not be lost among others.
+// One line per problem, however many members have it, so that unresponsive members stand out.
 function troubledMembers(all) {
   return TROUBLES.map(([of, together]) => {
     const found = all.filter((one) => of(one, all));
@@ -157,7 +157,7 @@ function troubledMembers(all) {
   }).filter(Boolean);
 }
 
-// The progress of a deployment: members whose classes are older than those of a member that was started later.
+// The progress of a rolling upgrade: members whose grain classes are older than those of a newer member.
 function versions(view) {
   const older = view.members.filter((one) => one.outdated_kinds.length);
   if (!older.length) return [];
@@ -308,7 +308,7 @@ function grainsPage(view) {
   ];
 }
 
-// What the figures of topics count. Those of other extensions have only their names.
+// Descriptions of the topic statistics. Other extensions' statistics show only their names.
 const FIGURES = {
   published: "messages that topics have accepted", refused: "messages that overloaded topics have refused",
   delivered: "messages that subscribers have handled", failed: "messages that a subscriber did not handle",
@@ -435,7 +435,7 @@ function grainCard(view, hasActions, title = null) {
     hasActions && report?.token ? h("p", {}, h("button", { "aria-label": `End this activation of ${name}`, onclick: end }, "End this activation")) : null);
 }
 
-// Its declared states. Values are JSON, and shown as text.
+// The grain's declared state. Values are JSON, rendered as text.
 function stateOf(state) {
   return [
     h("h2", {}, "State"),
@@ -460,7 +460,7 @@ function grainPage(found) {
   ];
 }
 
-// Somebody has typed an identity alone.
+// The user typed an identity without a kind.
 function kindsOf(identity, view) {
   const kinds = view.kinds.map((kind) => kind.name).filter((name) => !name.startsWith("dbgrains.")).sort();
   return [
@@ -491,7 +491,7 @@ async function act(name, body, question, answer) {
 
 const PAGES = { __proto__: null, "": clusterPage, kinds: kindsPage, extensions: extensionsPage, reminders: remindersPage, grain: grainPage, grains: grainsPage, topic: topicPage };
 
-// The page, and the name of its grain as it goes into a URL. People may have typed the address.
+// The current page and its URL-encoded grain name. The user may have edited the URL.
 function route() {
   const [page, ...rest] = location.hash.replace(/^#\/?/, "").split("/");
   try {
@@ -512,7 +512,7 @@ function show(found) {
 }
 
 async function refresh() {
-  const mine = ++turn; // an answer to an earlier question may come later
+  const mine = ++turn; // responses can arrive out of order
   const [page, name] = route();
   try {
     const found = await ask(page === "grain" && name.includes("%2F") ? `grain?name=${name}` : page === "grains" || page === "topic" ? `${page}?name=${name}` : page === "reminders" ? page : "cluster");
@@ -522,22 +522,22 @@ async function refresh() {
     entitle();
     document.body.classList.remove("stale");
     status.className = "";
-    status.removeAttribute("role"); // the time is for eyes only
-    const isCopied = last !== null && !getSelection().isCollapsed; // a selected text stays as it is
+    status.removeAttribute("role"); // do not announce the time to screen readers
+    const isCopied = last !== null && !getSelection().isCollapsed; // do not disturb a text selection
     status.textContent = isCopied ? "The page stands still while text is selected" : `Cluster ${cluster}, as of ${time(heard / 1000)}`;
     if (!isCopied) show(found);
   } catch (error) {
     if (mine !== turn) return;
     document.body.classList.add("stale");
     const text = error instanceof TypeError || error.name === "TimeoutError" ? `No answer since ${time(heard / 1000)}. Does the dashboard still run?` : error.message;
-    if (status.className === "bad" && status.textContent === text) return; // it would be read aloud again
+    if (status.className === "bad" && status.textContent === text) return; // a screen reader would repeat it
     status.className = "bad";
     status.setAttribute("role", "alert");
     status.textContent = text;
   }
 }
 
-// Tabs, the history and screen readers tell pages apart by their titles.
+// Tabs, the history and screen readers identify pages by their titles.
 function entitle() {
   const [page, name] = route();
   const link = document.querySelector("nav a[aria-current]");
@@ -555,7 +555,7 @@ async function run() {
 function enter() {
   const given = /^#token=(.+)$/.exec(location.hash);
   if (given) {
-    localStorage.setItem("dbgrains-token", given[1]); // for other tabs too; no other port of this machine sees it
+    localStorage.setItem("dbgrains-token", given[1]); // shared with other tabs, but not other ports
     history.replaceState(null, "", "#/");
   }
   token = localStorage.getItem("dbgrains-token") ?? "";

@@ -1,4 +1,4 @@
-// Makes an element. Texts become text nodes and attributes, never HTML.
+// Creates an element. Strings become text nodes and attributes, never HTML.
 export function h(name, attributes, ...children) {
   const element = document.createElement(name);
   for (const [key, value] of Object.entries(attributes ?? {})) {

@@ -1,10 +1,10 @@
 // The page of a gateway: lists the methods of its OpenAPI document, and calls them.
 //
-// Everything comes from this server. Texts go through `h`, which makes text nodes of them, never HTML.
+// All resources come from this server. Strings go through `h`, which creates text nodes, never HTML.
 
 import { h } from "./elements.js";
 
-const DEPTH_MAX = 6; // a class may contain itself
+const DEPTH_MAX = 6; // schemas can be recursive
 const EVENTS_SHOWN_MAX = 1000;
 
 const main = document.getElementById("main");
@@ -16,7 +16,7 @@ let schemas = {};
 
 const resolved = (schema) => (schema?.$ref ? schemas[schema.$ref.split("/").pop()] ?? {} : schema ?? {});
 
-// The name of a type, as people write it: `Order`, `text`, `list of Line`.
+// A human-readable type name: `Order`, `text`, `list of Line`.
 function typeOf(schema, depth = 0) {
   if (schema?.$ref) return schema.$ref.split("/").pop();
   if (!schema || depth > DEPTH_MAX) return "anything";
@@ -29,7 +29,7 @@ function typeOf(schema, depth = 0) {
   return schema.format ? `${schema.type} (${schema.format})` : schema.type ?? schema.title ?? "anything";
 }
 
-// A value to begin with: what has to be there, and nothing else.
+// An initial example value, with only the required fields.
 function exampleOf(schema, depth = 0) {
   const found = resolved(schema);
   if (depth > DEPTH_MAX) return null;
@@ -93,7 +93,7 @@ async function read(response, body) {
     if (done) return;
     body.append(value);
   }
-  await parts.cancel(); // ends the method, too
+  await parts.cancel(); // also cancels the method
   body.append("\n… and more, which this page does not read");
 }
 
