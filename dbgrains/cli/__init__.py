@@ -1,15 +1,17 @@
-"""The command `dbgrains`; needs the `cli` extra.
+"""The `dbgrains` command-line interface. Needs the `cli` extra.
 
-To add a command, write its function in a file here (`demo_command` is the shortest example, `cluster_commands` has
-those that ask a running cluster) and add it to `COMMANDS` in `application`. What it asks members is in
-`management/member/operator`. Then describe it in docs/cli.md: `tests/multiprocess/test_cli.py` runs the lines there
-that begin with `$ dbgrains`, with `--timeout 30`, and expects exit code 0. It has a list of the commands that don't ask
-a cluster; their tests are in `tests/unit/cli` and `tests/multiprocess`.
+To add a command, write its function in a module here and list it in `COMMANDS` in `application`. `demo_command` is a
+short example, and `cluster_commands` shows how to query a running cluster. Members handle such queries in
+`management/member/operator`.
 
-    options, output               options that several commands have; exit codes and `--json`
-    observer                      the client with which commands join a cluster to look at it
-    program, worker_processes     load the cluster of a user's program, and run it in several processes
-    doctor_*, finding             the checks of `dbgrains doctor`, and the result of one
+Then document the command in docs/cli.md. `tests/multiprocess/test_cli.py` runs each line there that starts with `$
+dbgrains`, with `--timeout 30`, and expects exit code 0. It exempts the commands that need no cluster, which are tested
+in `tests/unit/cli` and `tests/multiprocess`.
+
+    options, output               shared options; exit codes and `--json`
+    observer                      the cluster client that commands use
+    program, worker_processes     load an application's cluster, and supervise its worker processes
+    doctor/                       the checks of `dbgrains doctor`
 """
 
 from __future__ import annotations
@@ -19,8 +21,8 @@ import sys
 
 
 def main() -> None:
-    """Run the command line. Without the `cli` extra, say which package is missing."""
-    gc.disable()  # imports leave hardly any garbage, and looking for it takes a fifth of their time
+    """Run the CLI. Without the `cli` extra, exit with the name of the missing package."""
+    gc.disable()  # imports create little garbage, but collections take a fifth of their time
     try:
         from dbgrains.cli.application import application_for
 

@@ -1,4 +1,4 @@
-"""The commands of `dbgrains`: each is a function in a file beside this one, listed in `COMMANDS`."""
+"""The Typer application. Each command is a function in a sibling module, listed in `COMMANDS`."""
 
 from __future__ import annotations
 
@@ -39,18 +39,18 @@ COMMANDS: Final = {
     "bench": "bench_command:bench",
     "doctor": "doctor.command:doctor",
 }
-"""The file and the function of each command, in the order of the help."""
+"""The module and function of each command, in help order."""
 
 _USAGE_ERROR: Final[Any] = typer.BadParameter.__base__
-"""The base class of errors about arguments. Its name is click's in some releases of typer, and private in others."""
+"""Base class of usage errors. Depending on the Typer version, it comes from Click or is private."""
 
 
 OTHER_NAMES: Final = {"state": "why KIND/ID --state", "retry": "reminders --retry-failed"}
-"""Commands that people look for under these names."""
+"""Suggestions for command names that users commonly guess."""
 
 
 class _Command(TyperCommand):
-    """A command whose help shows flags as what they are: they take no value."""
+    """A command that shows flags without a metavar, and redacts credentials in usage errors."""
 
     def get_params(self, ctx: Any) -> list[Any]:
         return [_as_flag(one) for one in super().get_params(ctx)]
@@ -69,7 +69,7 @@ class _Command(TyperCommand):
 
 
 def _without_credentials(message: str, arguments: Sequence[str]) -> str:
-    """Hide misplaced arguments that may contain a password, such as a database URL without its option."""
+    """Redact misplaced arguments that may contain a password, such as a database URL without its option."""
     for argument in arguments:
         if ("://" in argument and "@" in argument) or "password=" in argument:
             value = re.sub(r"^--[\w-]+=(?=.)", "", argument)
@@ -84,7 +84,7 @@ def _as_flag(option: Any) -> Any:
 
 
 class _Commands(TyperGroup):
-    """Prints errors about arguments as JSON when `--json` was given, as commands do with all other errors."""
+    """A command group that prints usage errors as JSON under `--json`, like all other errors."""
 
     def get_params(self, ctx: Any) -> list[Any]:
         return [_as_flag(one) for one in super().get_params(ctx)]
@@ -130,7 +130,7 @@ def before_each_command(
 
 
 def pass_on(context: typer.Context, name: str, given: Mapping[str, Any]) -> None:
-    """Let options that stand before a command count as if they stood behind it."""
+    """Forward the options given before a command to that command, as its defaults."""
     command = cast(Any, context.command).commands[name]
     known = {one.name for one in command.params}
     defaults = {}
@@ -142,7 +142,7 @@ def pass_on(context: typer.Context, name: str, given: Mapping[str, Any]) -> None
         if option.name not in known:
             raise typer.BadParameter(f"--{option.name.replace('_', '-')}: `dbgrains {name}` has no such option")
         defaults[option.name] = given[option.name]
-        if declared.envvar:  # it would count more than a default
+        if declared.envvar:  # the variable would take precedence over a default
             os.environ.pop(declared.envvar, None)
     context.default_map = {name: defaults}
 
@@ -151,7 +151,7 @@ with_address_options(before_each_command, hidden=True)
 
 
 def application_for(arguments: Sequence[str]) -> typer.Typer:
-    """The command line. If the arguments begin with a command, only that one is loaded, which starts much faster."""
+    """Build the CLI. If the arguments start with a command, import only that command, for a faster start."""
     application = typer.Typer(cls=_Commands, no_args_is_help=True, pretty_exceptions_enable=False)
     application.callback()(before_each_command)
     for name in [name for name in arguments[:1] if name in COMMANDS] or COMMANDS:

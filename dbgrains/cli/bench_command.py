@@ -1,7 +1,7 @@
-"""`dbgrains bench`: measures what a call from a client to one member process costs on this machine.
+"""`dbgrains bench`: measure the throughput and latency of calls from a client to one member process.
 
-Use it to compare machines, networks and Redis servers. The project's own benchmarks, with their floors and targets, are
-`make bench` in a checkout.
+Use it to compare machines, networks and Redis servers. For the project's own benchmarks, with baselines and targets,
+run `make bench` in a checkout.
 """
 
 from __future__ import annotations
@@ -68,7 +68,7 @@ async def _measured(seconds: float, redis_url: str | None, *, quiet: bool) -> li
 
 
 async def measure(seconds: float, redis_url: str | None, step: Callable[[str], None]) -> list[dict[str, Any]]:
-    """Measure, in the order of the layers: Redis, first calls, calls, saved state."""
+    """Benchmark Redis round trips, activations, calls and state writes, in that order."""
     async with AsyncExitStack() as stack:
         name = f"bench-{uuid.uuid4().hex[:8]}"
         if redis_url is None:
@@ -79,8 +79,7 @@ async def measure(seconds: float, redis_url: str | None, step: Callable[[str], N
         redis.start()
         stack.push_async_callback(redis.stop)
         cluster = await stack.enter_async_context(client_cluster(redis_url, name))
-        # Without a hard fence: it would end this member when the machine stands still, and nothing would start it
-        # again.
+        # Disable the hard fence: it would kill the member if the machine stalls, and nothing would restart it.
         arguments = ("--redis", redis_url, "--cluster", name, "--with-parent", "--hard-fence", "off")
         await stack.enter_async_context(await MemberProcess.start(MEMBER_MODULE, *arguments))
         step("a new database waits before it grants anything")
@@ -100,7 +99,7 @@ async def measure(seconds: float, redis_url: str | None, step: Callable[[str], N
 
 
 async def _ready(cluster: Cluster) -> None:
-    """Wait until the member is known and Redis grants leases."""
+    """Wait until the member has joined and can activate grains."""
     try:
         async with asyncio.timeout(JOIN_TIMEOUT_S):
             while not cluster.member_list.members:
@@ -110,7 +109,7 @@ async def _ready(cluster: Cluster) -> None:
     try:
         await cluster.request("first", KIND, ReadCounter(), timeout=REQUEST_TIMEOUT_S)
     except RequestError as error:
-        await _called_again(_reads(cluster), "first", error)
+        await _retry(_reads(cluster), "first", error)
 
 
 def _asks_redis(redis: ScriptClient, name: str) -> Call:
@@ -135,13 +134,13 @@ def _saves(cluster: Cluster) -> Call:
 
 
 async def timed(name: str, call: Call, grains: list[str], callers: int, seconds: float | None) -> dict[str, Any]:
-    """Call for `seconds`, or each grain once. Every caller calls at least once.
+    """Call for `seconds`, or each grain once if `seconds` is None. Every caller calls at least once.
 
-    A call that fails is made again, even if it may have run: a machine that stands still for a moment breaks links and
-    ends leases, and the number of calls to a grain doesn't matter here. The latency includes the repetitions.
+    Failed calls are retried even if they may have run: a brief stall of the machine can break connections and expire
+    leases, and duplicates are harmless here. Latencies include the retries.
     """
     latencies = Latencies()
-    began = perf_counter()  # the loop's own clock stands still during a step
+    began = perf_counter()  # the loop's clock does not advance within an iteration
     until = math.inf if seconds is None else began + seconds
     once: Iterator[str] = iter(grains)
 
@@ -155,7 +154,7 @@ async def timed(name: str, call: Call, grains: list[str], callers: int, seconds:
             try:
                 await call(grain)
             except RequestError as error:
-                await _called_again(call, grain, error)
+                await _retry(call, grain, error)
             then, now = now, perf_counter()
             latencies.add(now - then)
             if now >= until:
@@ -178,10 +177,10 @@ async def timed(name: str, call: Call, grains: list[str], callers: int, seconds:
     }
 
 
-async def _called_again(call: Call, grain: str, error: RequestError) -> None:
-    """Repeat a call that failed with `error` until it succeeds or takes too long."""
-    give_up_at = perf_counter() + REQUEST_TIMEOUT_S
-    while perf_counter() < give_up_at:
+async def _retry(call: Call, grain: str, error: RequestError) -> None:
+    """Retry a call that failed with `error` until it succeeds or `REQUEST_TIMEOUT_S` has passed."""
+    deadline = perf_counter() + REQUEST_TIMEOUT_S
+    while perf_counter() < deadline:
         await asyncio.sleep(PAUSE_S)
         try:
             await call(grain)

@@ -1,4 +1,4 @@
-"""`dbgrains call`: calls a method of a grain, with JSON."""
+"""`dbgrains call`: call a grain method with JSON arguments."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def call(
             show_json({"error": error})
         else:
             details = f" {json.dumps(answer.details, ensure_ascii=False, default=str)}" if answer.details else ""
-            # The text of other exceptions begins with the method, and has the type in it.
+            # The message of any other exception already includes the method and the type.
             kind_of_error = f"{answer.type_name}: " if answer.code != GrainError.code else ""
             say(f"{kind_of_error}{answer}{details}", stderr=True)
         sys.exit(EXIT_BAD_NEWS)

@@ -1,4 +1,4 @@
-"""`dbgrains members`, `where` and `activations`: commands that look at a running cluster."""
+"""`dbgrains members`, `where` and `activations`: inspect a running cluster."""
 
 from __future__ import annotations
 
@@ -80,7 +80,7 @@ def _member_table(cluster: str, found: list[dict[str, Any]]) -> FittingTable:
 
 
 def _differences(members: list[dict[str, Any]]) -> list[str]:
-    """Each difference once. During an upgrade every old member tells it of every new one, and the other way round."""
+    """List each version difference once. During an upgrade, every pair of an old and a new member reports it."""
     pairs: dict[str, list[str]] = {}
     for one in members:
         for told in one["differences"]:

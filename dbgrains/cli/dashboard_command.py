@@ -1,4 +1,4 @@
-"""`dbgrains dashboard`: serves the dashboard of a cluster to the browsers of this machine."""
+"""`dbgrains dashboard`: serve a cluster's dashboard on localhost."""
 
 from __future__ import annotations
 

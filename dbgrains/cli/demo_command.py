@@ -1,4 +1,4 @@
-"""`dbgrains demo`: plays the demo of `dbgrains/demo/`."""
+"""`dbgrains demo`: run the demo in `dbgrains/demo/`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`dbgrains drain`: makes one member leave."""
+"""`dbgrains drain`: shut one member down gracefully."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ from dbgrains.errors import DbgrainsError, RequestTimeoutError
 from dbgrains.management.member.operator import DescribeMember, DrainBegun, DrainMember, MemberDescription
 from dbgrains.model.topology import Member
 
-LOOK_INTERVAL_S: Final = 0.2
+POLL_INTERVAL_S: Final = 0.2
 BEYOND_BUDGET_S: Final = 5.0
-"""Time that leaving takes besides ending the grains."""
+"""Extra time to wait beyond the member's drain timeout, for the rest of its shutdown."""
 
 
 @looks_at_cluster()
@@ -58,7 +58,7 @@ async def _drain(address: Address, name: str, force: bool, *, quiet: bool) -> di
         with progress:
             bar = progress.add_task("grains that have ended", total=begun.activations)
             while remaining is not None and loop.time() < deadline:
-                await asyncio.sleep(LOOK_INTERVAL_S)
+                await asyncio.sleep(POLL_INTERVAL_S)
                 remaining = await _remaining(observer, member, remaining)
                 progress.update(bar, completed=begun.activations - (remaining or 0))
         return {
@@ -70,9 +70,9 @@ async def _drain(address: Address, name: str, force: bool, *, quiet: bool) -> di
 
 
 async def _remaining(observer: Observer, member: Member, before: int) -> int | None:
-    """Number of grains that have not ended; None once the member has gone.
+    """Return the number of grains that are still active, or None once the member is gone.
 
-    The member disappears from the list before its grains have ended, so the list is no help here.
+    A draining member leaves the membership list before its grains are deactivated, so it is polled directly.
     """
     try:
         told = await observer.ask(member, DescribeMember(), MemberDescription)

@@ -1,4 +1,4 @@
-"""`dbgrains end`: ends one grain, also while it hangs in a method."""
+"""`dbgrains end`: deactivate a grain, even if it is stuck in a method."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`dbgrains events`: what has happened to the members lately."""
+"""`dbgrains events`: list recent membership events."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from dbgrains.cli.options import AsJson, looks_at_cluster
 from dbgrains.cli.output import carry_out, say, show_json
 from dbgrains.management.client.survey import SharedEvent, Survey
 
-LOOK_INTERVAL_S: Final = 1.5
+POLL_INTERVAL_S: Final = 1.5
 
 
 @looks_at_cluster()
@@ -53,7 +53,7 @@ async def _follow(address: Address, *, as_json: bool) -> None:
 
 
 async def new_events(survey: Survey) -> AsyncIterator[SharedEvent]:
-    """All events, and then each new one, without an end."""
+    """Yield all recorded events, then poll for new ones forever."""
     known: set[tuple[float, str, str]] = set()
     while True:
         found = (await survey.look()).events[::-1]
@@ -61,7 +61,7 @@ async def new_events(survey: Survey) -> AsyncIterator[SharedEvent]:
             if (event.at, event.what, event.about) not in known:
                 yield event
         known = {(event.at, event.what, event.about) for event in found}
-        await asyncio.sleep(LOOK_INTERVAL_S)
+        await asyncio.sleep(POLL_INTERVAL_S)
 
 
 def described(event: SharedEvent) -> str:

@@ -1,4 +1,4 @@
-"""`dbgrains export` and `dbgrains import`: take what grains have saved to another database."""
+"""`dbgrains export` and `dbgrains import`: back up grain data, or move it to another database."""
 
 from __future__ import annotations
 
@@ -22,10 +22,10 @@ from dbgrains.cli.output import EXIT_BAD_NEWS, EXIT_GOOD, carry_out, counted, sa
 from dbgrains.errors import ConfigError
 from dbgrains.reminders.memory import MemoryReminderStore
 
-TOLD_EVERY_S: Final = 2.0
+PROGRESS_INTERVAL_S: Final = 2.0
 
 NAMED_MAX: Final = 10
-"""Grains that are named when some were left out."""
+"""Maximum number of skipped grains that are listed by name."""
 
 Postgres = Annotated[
     str, typer.Option("--postgres", metavar="URL", help="The PostgreSQL that has the states and reminders, not Redis.")
@@ -94,35 +94,37 @@ def import_(
 
 async def _export(address: Address, path: Path, kind: str, postgres: str) -> tuple[Exported, bool]:
     """Export to a file. Also returns whether the file is one snapshot."""
-    place = _place(address, postgres)
-    await place.open(is_new=False)
+    backend = _backend(address, postgres)
+    await backend.open(is_new=False)
     try:
         source = "--postgres" if postgres else "Redis" if address.program is None else "--program"
         head = Head(FORMAT, address.cluster, kind, source)
-        with ExportWriter(path, head, resumes=not place.has_snapshots) as writer:  # resuming would mix two snapshots
-            found = await export_grains(place, writer, kind, program=address.program, on_progress=_progress("exported"))
+        with ExportWriter(path, head, resumes=not backend.has_snapshots) as writer:  # resuming would mix two snapshots
+            found = await export_grains(
+                backend, writer, kind, program=address.program, on_progress=_progress("exported")
+            )
             writer.finish(found.changing)
-            return found, place.has_snapshots
+            return found, backend.has_snapshots
     finally:
-        await place.close()
+        await backend.close()
 
 
 async def _import(address: Address, path: Path, postgres: str, line_mb_max: int) -> tuple[Imported, list[str]]:
-    """Import a file. Also returns the grains that its export has left out."""
+    """Import a file. Also returns the grains that its export skipped."""
     try:
         _, end = check_export(path, line_mb_max)
     except OSError as error:
         raise ConfigError(f"{path} can't be read: {error.strerror}") from error
-    place = _place(address, postgres)
-    await place.open(is_new=True)
+    backend = _backend(address, postgres)
+    await backend.open(is_new=True)
     try:
-        return await import_grains(place, path, on_progress=_progress(f"of {end.grains:,} imported")), end.left_out
+        return await import_grains(backend, path, on_progress=_progress(f"of {end.grains:,} imported")), end.left_out
     finally:
-        await place.close()
+        await backend.close()
 
 
-def _place(address: Address, postgres: str) -> ExportBackend:
-    """The database that the options name, or that the program uses."""
+def _backend(address: Address, postgres: str) -> ExportBackend:
+    """Return the backend for the database given in the options, or used by `--program`."""
     if postgres:
         if is_typed(address.redis_url, REDIS_VARIABLE):
             raise ConfigError(
@@ -152,7 +154,7 @@ def _place(address: Address, postgres: str) -> ExportBackend:
 
 
 def _check_same_postgres(given: PostgresStateStore, program: Any) -> None:
-    """Raise ConfigError if there is a program, and it keeps its states in another database."""
+    """Raise ConfigError if `--program` is given and stores its state in a different database."""
     if program is None:
         return
     used = program.states.pool.place if isinstance(program.states, PostgresStateStore) else "no PostgreSQL"
@@ -164,7 +166,7 @@ def _check_same_postgres(given: PostgresStateStore, program: Any) -> None:
 
 
 def _name_database(done: str, address: Address, postgres: str) -> None:
-    """Warn that one database was used: only the program knows whether the service keeps something in the other."""
+    """Warn that only one database was used. Without `--program`, data in a second database cannot be detected."""
     if postgres or address.program is None:
         used, other = ("PostgreSQL", "Redis") if postgres else ("Redis", "PostgreSQL")
         helps = "--program instead of --postgres" if postgres else "--program"
@@ -175,9 +177,9 @@ def _reminders_of(program: Any) -> ListedReminders | None:
     try:
         store: Any = program.reminders.store
     except ConfigError:
-        return None  # those beside the states, if there are any
+        return None  # fall back to the reminders stored with the state
     if isinstance(store, MemoryReminderStore):
-        return None  # they end with the process that has them
+        return None  # in-memory reminders cannot be exported
     if not hasattr(store, "grains"):
         raise ConfigError(f"{store!r} can't tell which grains have reminders; expected a method `grains`")
     found: ListedReminders = store
@@ -185,29 +187,29 @@ def _reminders_of(program: Any) -> ListedReminders | None:
 
 
 def _progress(what: str) -> Callable[[int], None]:
-    """Tells now and then how many grains are done."""
-    told_at = time.monotonic()
+    """Return a callback that prints the progress at most every `PROGRESS_INTERVAL_S`."""
+    reported_at = time.monotonic()
 
-    def tell(count: int) -> None:
-        nonlocal told_at
-        if time.monotonic() >= told_at + TOLD_EVERY_S:
-            told_at = time.monotonic()
+    def report(count: int) -> None:
+        nonlocal reported_at
+        if time.monotonic() >= reported_at + PROGRESS_INTERVAL_S:
+            reported_at = time.monotonic()
             say(f"{count:,} {what}", stderr=True)
 
-    return tell
+    return report
 
 
 def _waiting() -> Callable[[float], None]:
-    """Tells once why nothing happens, however many shards wait."""
-    is_told = False
+    """Return a callback that explains the quarantine wait once, however many shards report it."""
+    is_reported = False
 
-    def tell(wait_s: float) -> None:
-        nonlocal is_told
-        if not is_told:
-            is_told = True
+    def report(wait_s: float) -> None:
+        nonlocal is_reported
+        if not is_reported:
+            is_reported = True
             say(f"Waiting {math.ceil(wait_s)} s: Redis is new, was restarted, or had no members.", stderr=True)
 
-    return tell
+    return report
 
 
 def _name(what: str, grains: list[str], *, stderr: bool = False) -> None:

@@ -1,4 +1,4 @@
-"""`dbgrains find` and `dbgrains index`: grains by what they have saved, also those that are not active."""
+"""`dbgrains find` and `dbgrains index`: query grains by their stored state, whether or not they are active."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ SHOWN: int = 100
 
 PAGE: int = 500
 
-LOOK_AGAIN_S: float = 0.5
+POLL_INTERVAL_S: float = 0.5
 
 Kind = Annotated[str, typer.Argument(metavar="KIND", help="Such as order.")]
 
@@ -69,7 +69,7 @@ async def _count(address: Address, search: FindTyped) -> int:
 
 
 async def _find(address: Address, asked: FindTyped, limit: int) -> tuple[list[str], str]:
-    """The identities, and the place to go on after if there are more."""
+    """Return the matching identities, and a cursor if there are more."""
     found: list[str] = []
     after = asked.after
     async with observing(address) as observer:
@@ -111,4 +111,4 @@ async def _index(address: Address, kind: str, *, shows: bool) -> IndexProgress:
             if shows and progress.looked_at != shown:
                 shown = progress.looked_at
                 say(f"{progress.looked_at:,} grains looked at, {progress.added:,} added", stderr=True)
-            await asyncio.sleep(LOOK_AGAIN_S)
+            await asyncio.sleep(POLL_INTERVAL_S)

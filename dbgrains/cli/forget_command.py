@@ -1,4 +1,4 @@
-"""`dbgrains forget`: removes all that is stored for one grain."""
+"""`dbgrains forget`: delete all stored data of one grain."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""Observer: the client that the commands join a cluster with, to look at it.
+"""The cluster client that CLI commands use to inspect a cluster.
 
-It reads the list of members from where they keep it, and asks the members for everything else. Its lookup places no
-grains, so it needs no lease times and can't activate a grain by mistake.
+It reads the membership list from the cluster provider, and queries members for everything else. Its identity lookup is
+a stub, so it needs no matching lease settings and cannot activate a grain by accident.
 """
 
 from __future__ import annotations
@@ -39,37 +39,37 @@ CLUSTER_VARIABLE: Final = "DBGRAINS_CLUSTER"
 OBSERVER_LEASE: Final = LeaseConfig(
     ttl_s=8.0, renew_interval_s=2.2, margin_s=2.4, gap_s=2.3, quarantine_s=8.0, storage_timeout_s=2.0
 )
-"""Lease settings of a process without a lease: only the timeouts matter."""
+"""Lease settings for the CLI, which holds no lease. Only the timeouts matter."""
 
 
 LISTS: Final = "{dg:*:members}:R"
-"""Keys of the lists of members, one for each cluster."""
+"""Key pattern of the membership lists of all clusters."""
 
 SCAN_S: Final = 1.0
 
-SCANNED_AT_ONCE: Final = 1_000
+SCAN_COUNT: Final = 1_000
 
 
 @dataclass(frozen=True, kw_only=True)
 class Address:
-    """The name of a cluster, and how to reach it."""
+    """The name of a cluster, and the settings for connecting to it."""
 
     cluster: str
     redis_url: str | None = field(default=None, repr=False)
     consul_url: str | None = None
-    """The Consul that has the list of members, if one has it."""
+    """The Consul agent that holds the membership list, if any."""
 
     in_kubernetes: bool = False
-    """True if the list is in the namespace of the pod in which the command runs."""
+    """True if the membership list is in the Kubernetes namespace of the current pod."""
 
     program: Cluster | None = field(default=None, repr=False)
-    """The cluster object of the members' program, which is not started. Its provider comes before the others."""
+    """The application's unstarted `Cluster`. Its provider takes precedence over the other settings."""
 
     tls: TlsConfig | None = None
     timeout_s: float = 5.0
 
     def of_program(self, cluster: Cluster) -> Address:
-        """This address with what the program of the members says: the name, the provider and the certificates."""
+        """Return a copy that uses the application's provider, and by default its cluster name and TLS settings."""
         tls = self.tls or (cluster.remote.config.tls if cluster.remote is not None else None)
         return replace(self, cluster=self.cluster or cluster.name, program=cluster, tls=tls)
 
@@ -88,7 +88,7 @@ class Address:
 
     @property
     def is_in_redis(self) -> bool:
-        """True if Redis has the list of members."""
+        """True if the membership list is read from `redis_url`."""
         return self.consul_url is None and not self.in_kubernetes and self.program is None
 
     def provider(self) -> ClusterProvider:
@@ -106,12 +106,12 @@ def _without_credentials(deployment: object) -> str:
 
 
 class Observer(Inspector):
-    """A connection to one cluster, which `observing` makes: an `Inspector` that finds members by what was typed."""
+    """An `Inspector` that also resolves the member names that users type. Create it with `observing`."""
 
     cluster: Cluster
 
     def member(self, name: str) -> Member:
-        """The member with this id, or the only one whose id begins or ends so, or both: `vm BAZ9`."""
+        """Find a member by its ID, or by a unique prefix, suffix or both, as in `vm BAZ9`."""
         begin, _, end = name.partition(" ")
         found = [member for member in self.members if member.id == name]
         found = found or [one for one in self.members if begin and one.id.startswith(begin) and one.id.endswith(end)]
@@ -122,7 +122,7 @@ class Observer(Inspector):
         raise ClusterStateError(f"{what} of cluster {self.cluster.name!r} called {name!r}: {self._described()}")
 
     def check_hosted(self, kind: str) -> None:
-        """Raise ClusterStateError when no member hosts this kind: the name is wrong, or its members are away."""
+        """Raise ClusterStateError if no member hosts this kind, because it is misspelled or its members are down."""
         kinds = {hosted for member in self.members for hosted in member.kinds}
         if kind not in kinds:
             hosted = ", ".join(sorted(kinds)) or "none"
@@ -150,7 +150,7 @@ async def observing(address: Address) -> AsyncIterator[Observer]:
 
 
 async def clusters_beside(address: Address) -> list[str]:
-    """Names of clusters with members in the Redis of `address`; those that are found in a moment."""
+    """Return the other clusters with members in the same Redis. Best effort: the scan stops after `SCAN_S`."""
     found: set[str] = set()
     if not address.is_in_redis:
         return []
@@ -160,15 +160,15 @@ async def clusters_beside(address: Address) -> list[str]:
     client.start()
     try:
         async with asyncio.timeout(SCAN_S):
-            place: Any = b"0"
+            cursor: Any = b"0"
             while True:
-                place, keys = await client.command("SCAN", place, "MATCH", LISTS, "COUNT", SCANNED_AT_ONCE)
+                cursor, keys = await client.command("SCAN", cursor, "MATCH", LISTS, "COUNT", SCAN_COUNT)
                 names = (key.decode() if isinstance(key, bytes) else str(key) for key in keys)
                 found.update(name.removeprefix("{dg:").removesuffix(":members}:R") for name in names)
-                if int(place) == 0:
+                if int(cursor) == 0:
                     break
     except (StorageError, TimeoutError):
-        pass  # a permission is missing, or it has very many keys
+        pass  # no SCAN permission, or too many keys
     finally:
         await client.stop()
     return sorted(found - {address.cluster})

@@ -1,6 +1,6 @@
-"""Options that several commands have: which cluster, where its list of members is, and how to reach them.
+"""Shared options that select a cluster, its provider and its TLS settings.
 
-A command that is decorated with `looks_at_cluster` has all of them, and gets one `Address`.
+The `looks_at_cluster` decorator adds them to a command, and passes them as one `Address`.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ def use_transport(name: str | None) -> None:
 
 
 def grain_named(text: str) -> tuple[str, str]:
-    """Kind and identity of the grain that `KIND/ID` names."""
+    """Parse `KIND/ID` into the kind and the identity."""
     try:
         return read_grain_name(text)
     except DbgrainsError as error:
@@ -57,22 +57,22 @@ def grain_named(text: str) -> tuple[str, str]:
 
 
 def who_asks() -> str:
-    """The name under which members log what an operator asked for."""
+    """Return the user and host name that members log with an operator's action."""
     user = os.environ.get("USER") or os.environ.get("USERNAME") or "somebody"
     return f"{user} on {socket.gethostname()}"
 
 
 def typed_name(kind: str, identity: str) -> str:
-    """The name of a grain as it is typed in a shell."""
+    """Format a grain's name as a shell argument."""
     return shlex.quote(f"{kind.replace('%', '%25').replace('/', '%2F')}/{identity}")
 
 
 def looks_at_cluster(
     *, needs_name: bool = True, uses_every_redis: bool = False
 ) -> Callable[[Callable[..., None]], Callable[..., None]]:
-    """Decorator for commands: replaces the parameter `address` by the options of `address_of`.
+    """Decorate a command to replace its `address` parameter with the options of `address_of`.
 
-    A `--redis` that differs from that of `--program` is rejected, unless the command `uses_every_redis`.
+    A `--redis` that differs from the Redis of `--program` is rejected, unless `uses_every_redis` is true.
     """
 
     def decorate(command: Callable[..., None]) -> Callable[..., None]:
@@ -98,7 +98,7 @@ def looks_at_cluster(
 
 
 def address_options(*, hidden: bool = False) -> list[inspect.Parameter]:
-    """The options of `address_of`, in a panel of their own at the end of a command's help."""
+    """Return the options of `address_of`, grouped in a separate help panel."""
     found = list(inspect.signature(address_of, eval_str=True).parameters.values())
     for one in found:
         declared = get_args(one.annotation)[1]
@@ -109,9 +109,9 @@ def address_options(*, hidden: bool = False) -> list[inspect.Parameter]:
 def with_address_options(
     command: Callable[..., None], own: Iterable[inspect.Parameter] | None = None, *, hidden: bool = False
 ) -> None:
-    """Let typer see the options of `address_of` in the signature of `command`, besides its own parameters.
+    """Add the options of `address_of` to the signature of `command`, which Typer inspects.
 
-    `own`: those parameters, if they are not in its signature. `hidden`: leave them out of its help.
+    `own` overrides the command's own parameters. `hidden` omits the added options from the help.
     """
     if own is None:
         own = inspect.signature(command, eval_str=True).parameters.values()
@@ -190,7 +190,7 @@ def is_typed(value: str | None, variable: str) -> bool:
 
 
 def _cluster_of(program: str) -> Cluster:
-    """The cluster object of a program, which has other members."""
+    """Load the application's `Cluster`, which must have a cluster provider."""
     try:
         cluster = load_cluster(program)
     except Exception as error:

@@ -1,9 +1,9 @@
 """Output and exit codes of all commands.
 
-With `--json` standard output holds exactly one JSON value, also after an error; without it, tables for people. Logs and
-progress go to standard error.
+With `--json`, stdout holds exactly one JSON value, even after an error. Otherwise it holds text and tables. Logs and
+progress go to stderr.
 
-All that a cluster tells is printed by `say`, `table` and `show_json`: a customer's text in it can't steer the terminal.
+Print all data from a cluster with `say`, `table` or `show_json`, which prevent terminal escape injection.
 """
 
 from __future__ import annotations
@@ -28,26 +28,26 @@ from dbgrains.util.visible_text import one_line, one_line_of_json
 
 EXIT_GOOD: Final = 0
 EXIT_BAD_NEWS: Final = 1
-"""Exit code when the command did its work and found a problem: no members, a broken promise, a failed check."""
+"""The command ran and found a problem, such as no members, lost data or a failed check."""
 EXIT_COULD_NOT_RUN: Final = 2
-"""Exit code for a wrong argument, or when something is missing: Redis, a member, a permission."""
+"""The command could not run: an argument is invalid, or Redis, a member or a permission is missing."""
 EXIT_INTERRUPTED: Final = 130
 LOG_WIDTH: Final = 120
 WIDTH_MAX: Final = 1_000
-"""Width in which each table is measured."""
+"""Width used to measure the natural size of a table."""
 
 T = TypeVar("T")
 
 
 def console(*, stderr: bool = False) -> Console:
-    """The console for tables. Without a terminal its lines are wide, so that logs are not wrapped at 80 columns."""
+    """Return a Rich console. Without a terminal it is `LOG_WIDTH` wide, so that logs do not wrap at 80 columns."""
     found = Console(stderr=stderr)
     return found if found.is_terminal else Console(stderr=stderr, width=LOG_WIDTH)
 
 
 def carry_out(work: Callable[[], Coroutine[Any, Any, T]], *, as_json: bool) -> T:
-    """Run the work of a command on an event loop. Errors end the process with a sentence instead of a traceback."""
-    # What the library logs on the way is for when something goes wrong.
+    """Run a command's coroutine. Expected errors exit with a message instead of a traceback."""
+    # Show only errors from the library's log.
     structlog.configure(
         wrapper_class=structlog.make_filtering_bound_logger(logging.ERROR),
         logger_factory=structlog.PrintLoggerFactory(sys.stderr),
@@ -63,19 +63,19 @@ def carry_out(work: Callable[[], Coroutine[Any, Any, T]], *, as_json: bool) -> T
 
 
 def could_not_run(text: str, kind: str, *, as_json: bool) -> NoReturn:
-    """Print the reason and end the process."""
+    """Print an error and exit with `EXIT_COULD_NOT_RUN`."""
     if as_json:
         show_json({"error": {"type": kind, "text": text}})
     else:
         first, *others = text.splitlines() or [""]
         say(first, stderr=True)
-        for line in others:  # indented, so that none of a quoted text looks like ours
+        for line in others:  # indented, so that quoted text cannot pose as our output
             say(f"  {line}", stderr=True)
     sys.exit(EXIT_COULD_NOT_RUN)
 
 
 def show_json(value: object, *, indent: int | None = 2) -> None:
-    """Print a JSON value: that of a command, or one line of many."""
+    """Print a JSON value. `indent=None` prints a single line, for JSON Lines output."""
     print("\n".join(json_lines(value, indent=indent)), flush=True)
 
 
@@ -88,12 +88,12 @@ def say(line: str, *, stderr: bool = False) -> None:
 
 
 def plain(text: str) -> Text:
-    """Text that is shown as it is: names in it may look like markup, or have signs that steer a terminal."""
+    """Return literal text, with markup disabled and control characters escaped."""
     return Text(one_line(text))
 
 
 class FittingTable:
-    """Table that leaves out columns where the terminal is too narrow for all. Its cells are `plain`."""
+    """A table that omits optional columns on a narrow terminal. String cells are escaped with `plain`."""
 
     def __init__(self, title: str, columns: Sequence[str]) -> None:
         self._title = title
@@ -101,37 +101,37 @@ class FittingTable:
         self._rows: list[Sequence[str | Text]] = []
 
     def add_row(self, *cells: str | Text) -> None:
-        """Add a row; columns without a cell stay empty."""
+        """Add a row. Missing trailing cells stay empty."""
         self._rows.append(cells)
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> Iterator[Table]:
-        whole = self._made(leave_out="")
+        whole = self._render(leave_out="")
         is_too_wide = console.measure(whole, options=options.update(max_width=WIDTH_MAX)).maximum > options.max_width
-        yield self._made(leave_out="?") if is_too_wide else whole
+        yield self._render(leave_out="?") if is_too_wide else whole
 
-    def _made(self, leave_out: str) -> Table:
+    def _render(self, leave_out: str) -> Table:
         made = Table(title=plain(self._title), title_justify="left")
-        kept = [place for place, name in enumerate(self._columns) if not leave_out or leave_out not in name[:2]]
-        for place in kept:
-            name = self._columns[place]
+        kept = [index for index, name in enumerate(self._columns) if not leave_out or leave_out not in name[:2]]
+        for index in kept:
+            name = self._columns[index]
             made.add_column(name.lstrip("?>"), justify="right" if ">" in name[:2] else "left")
         for cells in self._rows:
-            chosen = [cells[place] for place in kept if place < len(cells)]
+            chosen = [cells[index] for index in kept if index < len(cells)]
             made.add_row(*(plain(cell) if isinstance(cell, str) else cell for cell in chosen))
         return made
 
 
 def table(title: str, *columns: str) -> FittingTable:
-    """Make a table. Columns whose names begin with > hold numbers; those with ? are left out on a narrow terminal."""
+    """Create a table. A `>` before a column name aligns it right, and a `?` makes it optional."""
     return FittingTable(title, columns)
 
 
 def short_id(member_id: str) -> str:
-    """The id of a member as the dashboard shows it: `vm BAZ9`, the node and the end of its number."""
+    """Abbreviate a member ID like the dashboard does: the node name and the last four characters, as in `vm BAZ9`."""
     node, dot, number = member_id.rpartition(".")
     return f"{node} {number[-4:]}" if dot else member_id
 
 
 def counted(count: int, thing: str) -> str:
-    """Format a number of things: 1 member, 1,200 members."""
+    """Format a count with its noun: 1 member, 1,200 members."""
     return f"{count:,} {thing}" if count == 1 else f"{count:,} {thing}s"

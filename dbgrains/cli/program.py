@@ -1,4 +1,4 @@
-"""Loading the cluster object of a user's program, named as `shop:cluster`, `shop` or `shop.py`."""
+"""Load an application's `Cluster` from a reference such as `shop:cluster`, `shop` or `shop.py`."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ from dbgrains.errors import ConfigError
 
 
 def load_cluster(program: str) -> Cluster:
-    """Import a program and return its cluster, which is not started.
+    """Import an application and return its unstarted cluster.
 
-    Without a name behind the colon it is `cluster`, or the only cluster of the module. A function is called. What the
-    program itself raises while it is imported comes through.
+    The name after the colon defaults to `cluster`, or to the module's only cluster. If it names a function, the
+    function is called. Exceptions raised during the import propagate.
     """
     path, _, name = program.partition(":")
     module = _imported(path)
@@ -38,7 +38,7 @@ def load_cluster(program: str) -> Cluster:
 
 
 def _imported(path: str) -> ModuleType:
-    """Import a module from the current folder, or a file from its own."""
+    """Import a module from the working directory, or a file from its own directory."""
     file = Path(path)
     is_file = file.suffix == ".py" or len(file.parts) > 1
     folder = (Path.cwd() / file).parent if is_file else Path.cwd()
@@ -49,7 +49,7 @@ def _imported(path: str) -> ModuleType:
         return importlib.import_module(name)
     except ModuleNotFoundError as error:
         if error.name is None or not f"{name}.".startswith(f"{error.name}."):
-            raise  # a module that the program imports
+            raise  # one of the application's own imports is missing
         near = get_close_matches(name, [one.stem for one in folder.glob("*.py")], 1)
         raise ConfigError(
             f"there is no module {error.name!r} in {folder}" + (f"; did you mean {near[0]}?" if near else "")

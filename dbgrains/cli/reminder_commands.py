@@ -1,4 +1,4 @@
-"""`dbgrains reminders`: what is to be called, what failed for good, and how to try that again."""
+"""`dbgrains reminders`: list scheduled and failed reminders, and retry or remove them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`dbgrains run`: runs the cluster of a program as a member of this machine, or as several."""
+"""`dbgrains run`: run an application's cluster in one or more member processes."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from dbgrains.testing.member_process import parent_gone
 from dbgrains.testing.redis_server import EmbeddedRedis, RedisServerError
 
 WORKER_VARIABLE: Final = "DBGRAINS_WORKER"
-"""Set in processes that another `dbgrains run` has started, to their number. They end with it."""
+"""Set to the worker count in the children of a supervising `dbgrains run`. They exit with their parent."""
 
 LOG_FORMAT: Final = "%(asctime)s %(levelname)-7s %(message)s"
 
@@ -72,7 +72,7 @@ def run(
 
 
 def _frames_of_program(frames: TracebackType | None) -> TracebackType | None:
-    """Leave out the frames before the program's first one: those of the command line and of the import."""
+    """Skip the CLI and importlib frames that precede the application's first frame."""
     while frames is not None and frames.tb_frame.f_globals.get("__name__", "").partition(".")[0] in _NOT_OF_PROGRAM:
         frames = frames.tb_next
     return frames
@@ -89,7 +89,7 @@ def _run(cluster: Cluster) -> int:
 
 
 async def _supervise(program: str, workers: int, log_level: str, *, reload: bool, dev: bool) -> int:
-    """Run members in processes of their own."""
+    """Run and supervise the members as child processes."""
     if reload:
         check_installed("--reload", "watchfiles", extra="cli")
     os.environ[WORKER_VARIABLE] = str(workers)
@@ -97,7 +97,7 @@ async def _supervise(program: str, workers: int, log_level: str, *, reload: bool
     async with AsyncExitStack() as stack:
         if dev:
             url = DEFAULT_REDIS_URL
-            if _answers(url):
+            if _is_listening(url):
                 print(f"Using the server at {url}.", file=sys.stderr)
             else:
                 await stack.enter_async_context(EmbeddedRedis(port=urlsplit(url).port, skip_quarantine=True))
@@ -106,8 +106,8 @@ async def _supervise(program: str, workers: int, log_level: str, *, reload: bool
         return await WorkerProcesses(command, workers).run(Path.cwd() if reload else None)
 
 
-def _answers(url: str) -> bool:
-    """True if something listens there."""
+def _is_listening(url: str) -> bool:
+    """True if the URL's port accepts connections."""
     parts = urlsplit(url)
     try:
         socket.create_connection((parts.hostname, parts.port), timeout=1.0).close()

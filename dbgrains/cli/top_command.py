@@ -1,4 +1,4 @@
-"""`dbgrains top`: a table of what the cluster does, which is renewed until Ctrl-C."""
+"""`dbgrains top`: show live cluster activity until Ctrl-C."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ from dbgrains.management.client.lost_members import LostMember
 from dbgrains.management.client.survey import ClusterView, MemberView, Survey
 
 FIRST_RATES_S: Final = 2.2
-"""Time until members can tell rates, after the first question has begun the measurement."""
+"""Delay until members can report rates. The first query starts the measurement."""
 
 ROWS: Final = 10
 
@@ -78,14 +78,14 @@ async def _watch(address: Address, interval_s: float) -> ClusterView:
 
 
 def tables(view: ClusterView, height: int | None) -> Group:
-    """The lines about what needs attention, and the tables, for a terminal with so many lines; None: all members."""
+    """Render the alerts and tables for a terminal of `height` lines. None shows all members."""
     rows = None if height is None else max(3, height - 32 - len(view.lost[:ROWS]) - len(view.bottlenecks[:ROWS]))
     news = [*_versions(view), *map(_lost, view.lost[:ROWS]), *map(_bottleneck, view.bottlenecks[:ROWS])]
     return Group(*(plain(line) for line in news), _members(view, rows), _running(view), _methods(view))
 
 
 def _versions(view: ClusterView) -> list[str]:
-    """The progress of a deployment; empty when all members have the same version."""
+    """Describe the progress of a rolling upgrade. Empty if all members have the same version."""
     older = [member for member in view.members if member.outdated_kinds]
     if not older:
         return []
@@ -159,5 +159,5 @@ def _methods(view: ClusterView) -> FittingTable:
 
 
 def rate(per_s: float | None) -> str:
-    """Format a rate; empty if it is unknown."""
+    """Format a rate, or return "" if it is unknown."""
     return "" if per_s is None else f"{per_s:,.1f}" if 0 < per_s < 10 else f"{per_s:,.0f}"

@@ -1,4 +1,4 @@
-"""`dbgrains why`: says why a grain doesn't answer."""
+"""`dbgrains why`: diagnose why a grain does not respond."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ def _show_state(state: StateView) -> None:
 
 
 def _show(view: GrainView) -> None:
-    """Print the facts behind the sentences."""
+    """Print the details that support the findings."""
     record, report = view.record, view.report
     if not record.member_id and (report is None or report.state == "not here"):
         return

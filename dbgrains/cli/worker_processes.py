@@ -1,9 +1,9 @@
-"""WorkerProcesses: several processes of one command, kept running until a signal comes.
+"""Supervise several worker processes until a signal arrives.
 
-A process that ends by itself is replaced, after a pause that grows while that happens again and again. A process that
-was told to leave is not replaced. The command ends if one can't start as it is configured; but a replacement that can't
-start is tried again while others serve, since a program or a password may just be changing. The children end with this
-process, also when it is killed: their standard input ends then.
+A worker that exits unexpectedly is restarted with exponential backoff. A drained worker is not replaced. A
+configuration error stops all workers, unless it occurs in a replacement while others are serving: the code or a
+password may be changing, so that worker is retried. Workers exit when their stdin closes, so they never outlive the
+supervisor.
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ from typing import Final
 from dbgrains.member_process import EXIT_LEFT, EXIT_MISCONFIGURED
 from dbgrains.util.backoff import backoff_s
 
-PAUSE_FIRST_S: Final = 0.5
-PAUSE_MAX_S: Final = 10.0
+BACKOFF_FIRST_S: Final = 0.5
+BACKOFF_MAX_S: Final = 10.0
 
-LASTING_S: Final = 30.0
-"""A process that ran this long had no trouble at its start, so the next pause is short again."""
+BACKOFF_RESET_S: Final = 30.0
+"""Uptime after which a worker's restart backoff is reset."""
 
 
 class WorkerProcesses:
@@ -34,15 +34,15 @@ class WorkerProcesses:
         self._count = count
         self._running: set[Process] = set()
         self._replaced: set[Process] = set()
-        """Processes that were ended so that others load the changed program."""
+        """Workers that were stopped for a reload."""
         self._stopping = asyncio.Event()
         self._changed = asyncio.Event()
         self._code = EXIT_LEFT
 
     async def run(self, reload_folder: Path | None = None) -> int:
-        """Keep them running until SIGTERM or SIGINT, and return the exit code. A second signal kills them.
+        """Supervise the workers until SIGTERM or SIGINT, and return the exit code. A second signal kills them.
 
-        With `reload_folder` they are replaced when a Python file below it has changed.
+        With `reload_folder`, the workers restart when a Python file in that directory tree changes.
         """
         loop = asyncio.get_running_loop()
         for number in (signal.SIGTERM, signal.SIGINT):
@@ -72,11 +72,11 @@ class WorkerProcesses:
             _send(process, number)
 
     async def _keep_running(self, *, reloads: bool) -> None:
-        """Run one process after the other."""
+        """Run one worker, and restart it as needed."""
         failures, is_replacement = 0, False
         while not self._stopping.is_set():
             began_at = asyncio.get_running_loop().time()
-            # In a session of its own, Ctrl-C reaches this process alone, which passes it on.
+            # Use a new session, so that Ctrl-C reaches only the supervisor, which forwards it.
             process = await asyncio.create_subprocess_exec(*self._command, stdin=PIPE, start_new_session=True)
             self._running.add(process)
             if self._stopping.is_set():
@@ -84,7 +84,7 @@ class WorkerProcesses:
             code = await process.wait()
             self._running.discard(process)
             if self._stopping.is_set():
-                self._code = self._code or (128 - code if code < 0 else code)  # as a shell tells a signal
+                self._code = self._code or (128 - code if code < 0 else code)  # the shell's convention
             elif process in self._replaced:
                 self._replaced.discard(process)
             elif reloads:
@@ -95,10 +95,10 @@ class WorkerProcesses:
                 self._code = code
                 self._stop()
             elif code == EXIT_LEFT:
-                return  # an operator wants one member fewer
+                return  # drained by an operator
             else:
-                failures = 1 if asyncio.get_running_loop().time() - began_at > LASTING_S else failures + 1
-                pause_s = backoff_s(failures - 1, first_s=PAUSE_FIRST_S, max_s=PAUSE_MAX_S, jitter=0.0, random=0.0)
+                failures = 1 if asyncio.get_running_loop().time() - began_at > BACKOFF_RESET_S else failures + 1
+                pause_s = backoff_s(failures - 1, first_s=BACKOFF_FIRST_S, max_s=BACKOFF_MAX_S, jitter=0.0, random=0.0)
                 print(f"A member ended with exit code {code}. Another one starts in {pause_s:g} s.", file=sys.stderr)
                 with suppress(TimeoutError):
                     async with asyncio.timeout(pause_s):
@@ -123,7 +123,7 @@ class WorkerProcesses:
 
 
 def _send(process: Process, number: signal.Signals) -> None:
-    """Signal a process. If it has just died, `process.terminate` would take its exit code away from `process.wait`."""
+    """Signal a process. Avoids `process.terminate`, which can reap a dead child and lose its exit code."""
     if process.returncode is None:
         with suppress(ProcessLookupError):
             os.kill(process.pid, number)

@@ -1,10 +1,10 @@
 """Generate grains from .proto files.
 
-Start reading with `plugin`: protoc runs it as `protoc-gen-dbgrains`. It reads the services of a file (`model`) and
-writes a Python module for them (`render`); `names` turns names of a .proto into names of Python.
+Start with `plugin`, which protoc runs as `protoc-gen-dbgrains`. `model` parses the services of a file, `render` writes
+their Python module, and `names` maps .proto names to Python names.
 
-Most users don't call protoc themselves. `command` is `python -m dbgrains.codegen`, which runs protoc and the plugin and
-adapts protoc's own modules for the messages (`messages`). `build_hook` does this when hatch builds a package.
+Most users run `python -m dbgrains.codegen` (`command`) instead of protoc. It runs protoc and the plugin, then patches
+protoc's message modules (`messages`). `build_hook` runs that step in a Hatch build.
 
-Nothing here imports the runtime. The generated modules do: `dbgrains.api.generated` is what they share.
+This package does not import the runtime. Generated modules use it through `dbgrains.api.generated`.
 """

@@ -1,4 +1,4 @@
-"""`python -m dbgrains.codegen`."""
+"""Entry point of `python -m dbgrains.codegen`."""
 
 from __future__ import annotations
 

@@ -24,7 +24,7 @@ _KNOWN: Final = frozenset(
 
 
 class GrainBuildHook(BuildHookInterface[Any]):
-    """Generates before the package is built, and adds the files to it even if version control ignores them."""
+    """Generates the modules before a build, and includes them even if version control ignores them."""
 
     PLUGIN_NAME = "dbgrains"
 
@@ -36,7 +36,7 @@ class GrainBuildHook(BuildHookInterface[Any]):
 
 
 def job_of(config: dict[str, Any], root: Path) -> Job:
-    """Read the table in pyproject.toml. CommandError names what is wrong with it."""
+    """Parse the hook's table in pyproject.toml. Raises CommandError if it is invalid."""
     table = "[tool.hatch.build.hooks.dbgrains]"
     for name in config:
         if name not in _KNOWN:
@@ -63,5 +63,5 @@ def job_of(config: dict[str, Any], root: Path) -> Job:
 
 @hookimpl
 def hatch_register_build_hook() -> type[GrainBuildHook]:
-    """The entry point for hatch."""
+    """Register the build hook with Hatch."""
     return GrainBuildHook

@@ -1,8 +1,7 @@
 """`python -m dbgrains.codegen FILES --proto-path DIR --out DIR`: generate messages and grains.
 
-For the given files and all that they import it writes what protoc writes for Python (`_pb2.py` and `_pb2.pyi`), and
-beside them the grains of the given files. With `--check` it writes nothing, and fails when a file is not as it would be
-written. `generate` does the work.
+It writes protoc's Python output (`_pb2.py` and `_pb2.pyi`) for the given files and their imports, and a grain module
+for each given file with services. `--check` writes nothing, and fails if a file is stale. Start with `generate`.
 """
 
 from __future__ import annotations
@@ -33,16 +32,16 @@ _HELP: Final = {
     "File not found": "Name the folder in which each import is found: --proto-path DIR, several times if need be",
     "invalid UTF-8": "An option in a .proto has text that is not UTF-8: save the file as UTF-8",
 }
-"""Remedies for errors of protoc, by a part of their text."""
+"""Hints for protoc errors, keyed by a substring of the message."""
 
 
 class CommandError(Exception):
-    """Raised when nothing can be generated; the text is for the user."""
+    """Code generation failed. The message is shown to the user."""
 
 
 @dataclass(frozen=True)
 class Job:
-    """The files to generate from, and where to write."""
+    """The inputs, output directory and options of one generator run."""
 
     files: Sequence[Path]
     proto_paths: Sequence[Path]
@@ -56,7 +55,7 @@ class Job:
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run the command. Returns 0: done, 1: stale or wrong, 2: wrong arguments."""
+    """Run the command. Returns 0 on success, and 1 for errors or stale files. Usage errors exit with 2."""
     parser = argparse.ArgumentParser(
         prog="python -m dbgrains.codegen", description="Generate grains from .proto files."
     )
@@ -94,7 +93,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 
 def write(job: Job) -> list[Path]:
-    """Generate; returns what was written. Grains that were generated for services that are gone are removed."""
+    """Write the generated files and return their paths. Also delete the modules of removed services."""
     generated = generate(job)
     for path in left_over(job, generated):
         path.unlink()
@@ -108,7 +107,7 @@ def write(job: Job) -> list[Path]:
 
 
 def stale_files(job: Job) -> dict[Path, str]:
-    """The files that are missing or not as they would be written, each with the reason."""
+    """Return the files that are missing, outdated or obsolete, each with the reason."""
     generated = generate(job)
     kept = {path: path.read_text(encoding="utf-8") for path in generated if path.exists()}
     stale: dict[Path, str] = {}
@@ -116,14 +115,14 @@ def stale_files(job: Job) -> dict[Path, str]:
         if path not in kept:
             stale[path] = "it is missing"
         elif without_protobuf(kept[path]) != without_protobuf(text):
-            module = path.with_suffix(".py")  # a stub doesn't say who wrote it
+            module = path.with_suffix(".py")  # stubs have no version header
             before, now = protobuf_of(kept.get(module, "")), protobuf_of(generated[module])
             stale[path] = "it differs" if before in ("", now) else f"protobuf {before} wrote it, and this is {now}"
     return stale | dict.fromkeys(left_over(job, generated), "its .proto has no services any more")
 
 
 def left_over(job: Job, generated: Iterable[Path]) -> list[Path]:
-    """Modules with grains of the given files that would not be written now, because the services are gone."""
+    """Return previously generated grain modules whose .proto no longer has services."""
     modules = (job.out / grain_file(_name_in(job.proto_paths, file)) for file in job.files)
     return [
         path
@@ -133,7 +132,7 @@ def left_over(job: Job, generated: Iterable[Path]) -> list[Path]:
 
 
 def generate(job: Job) -> dict[Path, str]:
-    """The text of every file that belongs to `job`. CommandError when it cannot be generated."""
+    """Return the contents of all files of `job`, by path. Raises CommandError on failure."""
     for path in [*job.proto_paths, *job.files]:
         if not path.exists() and not any((root / path).exists() for root in job.proto_paths):
             raise CommandError(f"{path}: there is no such file or directory")
@@ -167,14 +166,14 @@ def generate(job: Job) -> dict[Path, str]:
         }
     texts |= {file.name: file.content for file in response.file}
     if not imports.relative and not imports.package:
-        _tell_hidden(job.out, {name.partition("/")[0] for name in texts if "/" in name})
+        _warn_of_shadowed(job.out, {name.partition("/")[0] for name in texts if "/" in name})
     return {job.out / name: text for name, text in texts.items()}
 
 
-def _tell_hidden(out: Path, folders: Iterable[str]) -> None:
-    """Tell which folders Python will not look into, because a module or package has the same name."""
+def _warn_of_shadowed(out: Path, folders: Iterable[str]) -> None:
+    """Warn about generated directories that are shadowed by an importable module of the same name."""
     for folder in sorted(folders):
-        if (out / folder / "__init__.py").exists():  # a package of the user, who sees to its place on the path
+        if (out / folder / "__init__.py").exists():  # the user's own package
             continue
         found = importlib.util.find_spec(folder)
         if found is not None and found.origin is not None:
@@ -185,7 +184,7 @@ def _tell_hidden(out: Path, folders: Iterable[str]) -> None:
 
 
 def find_protoc() -> list[str]:
-    """The command that runs protoc: grpcio-tools' when installed, else the one on PATH."""
+    """Return the protoc command: from grpcio-tools if it is installed, otherwise from PATH."""
     if importlib.util.find_spec("grpc_tools") is not None:
         import grpc_tools
 
@@ -199,14 +198,14 @@ def find_protoc() -> list[str]:
 
 
 def options_directory() -> Path:
-    """Folder of `dbgrains/grain_options.proto`: in the installed package, or beside it in the sources."""
+    """Return the include directory of `dbgrains/grain_options.proto`, in an installation or a checkout."""
     installed = Path(__file__).parent / "include"
     return installed if installed.exists() else Path(__file__).parents[2] / "protos"
 
 
 def _name_in(roots: Sequence[Path], file: Path) -> str:
-    """The path of a file below the directory in which protoc finds it."""
-    for root in roots:  # as it was named first: a link lies where it was put
+    """Return the path of a file relative to its proto path."""
+    for root in roots:  # try the unresolved path first, so that a symlink keeps its own location
         if file.exists() and file.absolute().is_relative_to(root.absolute()):
             return file.absolute().relative_to(root.absolute()).as_posix()
     for root in roots:

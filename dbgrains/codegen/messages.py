@@ -1,4 +1,4 @@
-"""Adapt protoc's own modules for messages, so that strict type checkers accept them and a package can hold them."""
+"""Patch protoc's message modules, so that they pass strict type checks and can be imported from a package."""
 
 from __future__ import annotations
 
@@ -19,35 +19,32 @@ _KEYWORD_DEFINITION: Final = re.compile(
     rf"^( *)(?:class )?(?:{'|'.join(keyword.kwlist)})(?:: |\().*\n(?:\1 .*\n)*",
     re.MULTILINE,
 )
-"""The definition of a message, an enum or one of its values, when its name is a keyword of Python."""
+"""The definition of a message, enum or enum value whose name is a Python keyword."""
 _KEYWORD_TYPE: Final = re.compile(r"(?:\w+_pb2\.)?(?:getattr\([\w.]+, '\w+'\)|globals\(\)\['\w+'\])")
-"""A reference to such a definition, as protoc writes it."""
+"""A reference to a keyword-named definition, as protoc writes it."""
 _VERSION: Final = re.compile(r"^# Protobuf Python Version: (?P<version>.+)$|^    \d+,$", re.MULTILINE)
-"""The version of protobuf: in a module's head, and in the call that checks it."""
+"""The protobuf version, in a module's header and in its runtime version check."""
 
 
 def adapt(text: str, path: PurePath, modules: Container[str], imports: Imports) -> str:
-    """Adapt the module or stub `text`, which protoc wrote to `path`. `modules` are all that are written with it."""
+    """Patch the module or stub `text` that protoc wrote to `path`. `modules` lists all modules of the same run."""
     text = _strict(text) if path.suffix == ".pyi" else text
     return _with_imports(text, path.with_suffix("").as_posix().replace("/", "."), modules, imports)
 
 
 def protobuf_of(module: str) -> str:
-    """The version of protobuf that wrote a module of messages; empty for any other text."""
+    """Return the protobuf version that generated a message module, or "" for any other text."""
     found = _VERSION.search(module)
     return found["version"] if found else ""
 
 
 def without_protobuf(module: str) -> str:
-    """The text without the version of protobuf: many releases write the same otherwise."""
+    """Strip the protobuf version, because many releases generate otherwise identical code."""
     return _VERSION.sub("", module)
 
 
 def _strict(text: str) -> str:
-    """Give types to the arguments of messages, and leave out definitions whose names are keywords.
-
-    No stub can name those.
-    """
+    """Add missing types to message constructors, and remove keyword-named definitions, which stubs cannot have."""
     text = re.sub(r"(?<!as )\b_Mapping\b(?!\[)", "_Mapping[str, object]", text)
     text = text.replace("**kwargs)", "**kwargs: object)")
     text, count = _KEYWORD_TYPE.subn("_Any", _KEYWORD_DEFINITION.sub("", text))
@@ -55,7 +52,7 @@ def _strict(text: str) -> str:
 
 
 def _with_imports(text: str, importer: str, modules: Container[str], imports: Imports) -> str:
-    """Change the imports between protoc's modules, which are absolute, to be like those of the grains."""
+    """Rewrite protoc's absolute imports between message modules in the style given by `imports`."""
 
     def moved(found: re.Match[str]) -> str:
         module = found["star"] or ".".join(filter(None, [found["package"], found["name"]]))

@@ -1,7 +1,7 @@
-"""Read the services of .proto files, as plain values.
+"""Convert the services of parsed .proto files to plain data.
 
-`read_files` takes what protoc has parsed. A service that cannot become a grain is refused with its file and line. A
-method that takes a stream is left out, and named in `File.left_out`.
+`read_files` takes protoc's descriptors. An unsupported service is rejected with its file and line. Client-streaming
+methods are skipped, and listed in `File.left_out`.
 """
 
 from __future__ import annotations
@@ -23,26 +23,26 @@ TIMEOUT_MS_MAX: Final = 3_600_000
 _LATER: Final = "_reenter"
 _CONTROL: Final = re.compile(r"[\x00-\x1f\x7f-\x9f]")
 _SERVICES, _METHODS = 6, 2
-"""Field numbers of services and methods: protoc writes positions in a file with them."""
+"""Descriptor field numbers of services and methods, used in the paths of source locations."""
 
 
 class ProtoError(Exception):
-    """Raised for a .proto that cannot become grains; the text begins with its file and line."""
+    """A .proto cannot be turned into grains. The message starts with the file and line."""
 
 
 @dataclass(frozen=True)
 class MessageType:
-    """A message type, and where Python finds it."""
+    """A message type and its Python location."""
 
     full_name: str
     module: str
     path: tuple[str, ...]
-    """The name within the module, after the names of the messages around it."""
+    """The name within the module, preceded by the names of the enclosing messages."""
 
 
 @dataclass(frozen=True)
 class ProtoMethod:
-    """An rpc. `request` and `response` are None for google.protobuf.Empty."""
+    """An RPC method. `request` and `response` are None for google.protobuf.Empty."""
 
     name: str
     attribute: str
@@ -60,7 +60,7 @@ class ProtoMethod:
 
 @dataclass(frozen=True)
 class ProtoService:
-    """A service, which becomes a kind of grains."""
+    """A service, which becomes a grain kind."""
 
     name: str
     kind: str
@@ -79,11 +79,11 @@ class File:
     name: str
     services: tuple[ProtoService, ...]
     left_out: tuple[str, ...] = ()
-    """Parts of the .proto that are not here, and why: a line each."""
+    """One warning for each part of the .proto that was skipped."""
 
 
 def read_files(protos: Sequence[FileDescriptorProto], wanted: Sequence[str]) -> list[File]:
-    """Read the files of `wanted` that have services. `protos` are all files that protoc has parsed."""
+    """Read the files in `wanted` that have services. `protos` includes all their imports."""
     with_services = [proto for proto in protos if proto.name in wanted and proto.service]
     if not with_services:
         raise ProtoError(
@@ -102,12 +102,12 @@ def read_files(protos: Sequence[FileDescriptorProto], wanted: Sequence[str]) -> 
 
 
 class _FileReader:
-    """Reads a file, and knows the line of each service and method."""
+    """Reads and validates the services of one file, and reports errors with line numbers."""
 
     def __init__(self, proto: FileDescriptorProto, types: Mapping[str, MessageType]) -> None:
         self._proto = proto
         self._types = types
-        self._places = {tuple(place.path): place for place in proto.source_code_info.location}
+        self._locations = {tuple(place.path): place for place in proto.source_code_info.location}
         self._left_out: list[str] = []
         self._has_unreadable_comments = False
 
@@ -124,12 +124,12 @@ class _FileReader:
         for number, service in enumerate(services):
             for earlier in services[:number]:
                 if service.getter == earlier.getter:
-                    self._refuse(
+                    self._reject(
                         (_SERVICES, number),
                         f"services {earlier.name} and {service.name} would both be {service.getter}(); rename one",
                     )
                 if service.kind == earlier.kind:
-                    self._refuse(
+                    self._reject(
                         (_SERVICES, number),
                         f"services {earlier.name} and {service.name} are both of kind {service.kind!r}; "
                         "give one another: option (dbgrains.grain) = { kind: ... }",
@@ -139,9 +139,9 @@ class _FileReader:
         said: options.GrainOptions = cast(Any, service.options.Extensions)[options.grain]
         self._check_known(said, path, f"service {service.name}", "(dbgrains.grain)")
         if said.HasField("idle_timeout_ms") and not said.idle_timeout_ms:
-            self._refuse(path, f"service {service.name}: idle_timeout_ms is 0; leave it out, or say how long")
+            self._reject(path, f"service {service.name}: idle_timeout_ms is 0; leave it out, or say how long")
         if _CONTROL.search(said.kind):
-            self._refuse(path, f"service {service.name}: kind {said.kind!r} has a control character; leave that out")
+            self._reject(path, f"service {service.name}: kind {said.kind!r} has a control character; leave that out")
         package = f"{self._proto.package}." if self._proto.package else ""
         methods = {
             (*path, _METHODS, n): self._method(service, method, (*path, _METHODS, n))
@@ -170,14 +170,14 @@ class _FileReader:
         taken: dict[str, str] = {}
         for place, method in methods.items():
             if method.attribute.startswith("_"):
-                self._refuse(
+                self._reject(
                     place,
                     f"{service.name}.{method.name}: names that begin with an underscore are those of base classes; "
                     "rename it",
                 )
             for name in (method.attribute, f"{method.attribute}{_LATER}"):
                 if name in taken:
-                    self._refuse(
+                    self._reject(
                         place,
                         f"{service.name}.{taken[name]} and {service.name}.{method.name} both need the Python name "
                         f"{name!r}; rename one",
@@ -189,16 +189,16 @@ class _FileReader:
         said: options.MethodOptions = cast(Any, method.options.Extensions)[options.method]
         self._check_known(said, path, where, "(dbgrains.method)")
         if said.HasField("timeout_ms") and not said.timeout_ms:
-            self._refuse(path, f"{where}: timeout_ms is 0; leave it out, or say how long")
+            self._reject(path, f"{where}: timeout_ms is 0; leave it out, or say how long")
         if said.timeout_ms > TIMEOUT_MS_MAX:
-            self._refuse(path, f"{where}: timeout_ms is {said.timeout_ms}; no call may take longer than an hour")
+            self._reject(path, f"{where}: timeout_ms is {said.timeout_ms}; no call may take longer than an hour")
         response = self._type(method.output_type)
         if said.oneway and (response is not None or method.server_streaming):
-            self._refuse(path, f"{where} is oneway, so it answers nothing: let it return {EMPTY}")
+            self._reject(path, f"{where} is oneway, so it answers nothing: let it return {EMPTY}")
         if said.readonly and said.reentrant:
-            self._refuse(path, f"{where} is readonly and reentrant; reentrant allows more, so leave out readonly")
+            self._reject(path, f"{where} is readonly and reentrant; reentrant allows more, so leave out readonly")
         if method.server_streaming and response is None:
-            self._refuse(
+            self._reject(
                 path, f"{where} streams {EMPTY}, which is always empty; use a message of your own for the items"
             )
         return ProtoMethod(
@@ -222,30 +222,30 @@ class _FileReader:
         return None if full_name == EMPTY else self._types[full_name]
 
     def _check_known(self, said: Message, path: tuple[int, ...], where: str, option: str) -> None:
-        """Refuse options of a newer generator: the user relies on them, and this one would ignore them."""
+        """Reject options from a newer generator, which this version would otherwise silently ignore."""
         known = type(said)()
         known.CopyFrom(said)
         known.DiscardUnknownFields()
         if known.ByteSize() != said.ByteSize():
             fields = ", ".join(field.name for field in said.DESCRIPTOR.fields)
-            self._refuse(path, f"{where}: {option} says something that this generator does not know; it knows {fields}")
+            self._reject(path, f"{where}: {option} says something that this generator does not know; it knows {fields}")
 
     def _comment(self, path: tuple[int, ...]) -> str:
-        place = self._places.get(path)
+        place = self._locations.get(path)
         if place is None:
             return ""
         text: Any = place.leading_comments or place.trailing_comments
-        if isinstance(text, bytes):  # protobuf could not decode it, and no .proto says its encoding
+        if isinstance(text, bytes):  # not UTF-8, and a .proto declares no encoding
             self._has_unreadable_comments = True
             return ""
         lines = [line.strip().removeprefix("*").strip() for line in text.strip().splitlines()]
         return "\n".join(lines).strip()
 
-    def _refuse(self, path: tuple[int, ...], why: str) -> NoReturn:
+    def _reject(self, path: tuple[int, ...], why: str) -> NoReturn:
         raise ProtoError(f"{self._at(path)}: {why}")
 
     def _at(self, path: tuple[int, ...]) -> str:
-        place = self._places.get(path)
+        place = self._locations.get(path)
         return f"{self._proto.name}:{place.span[0] + 1}" if place is not None and place.span else self._proto.name
 
 

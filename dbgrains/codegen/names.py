@@ -1,4 +1,4 @@
-"""Turn names of a .proto into names of Python."""
+"""Map .proto names to Python names."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ _TAKEN: Final = frozenset(
         "cluster_identity", "cluster_kind", "context", "on_receive", "on_started", "on_stopped", "on_stopping",
     }
 )  # fmt: skip
-"""Names that every grain has already, so that no method may have them."""
+"""Reserved names, which generated methods must not use."""
 _WORD: Final = re.compile(r"(?<=[a-z0-9])(?=[A-Z])|(?<=[A-Z])(?=[A-Z][a-z])")
 
 
@@ -22,18 +22,18 @@ def snake_case(name: str) -> str:
 
 
 def method_name(rpc: str) -> str:
-    """The Python name of an rpc, with an underscore at the end if the name is taken."""
+    """Return the Python name of an RPC method, with a trailing underscore if the name is reserved."""
     name = snake_case(rpc)
     return f"{name}_" if keyword.iskeyword(name) or name in _TAKEN else name
 
 
 def grain_file(proto: str) -> str:
-    """The file that is written for a .proto: `shop/counter.proto` -> `shop/counter_grain.py`."""
+    """Return the path of the generated grain module: `shop/counter.proto` -> `shop/counter_grain.py`."""
     return f"{_module(proto).replace('.', '/')}_grain.py"
 
 
 def message_module(proto: str) -> str:
-    """The module that protoc writes for a .proto: `shop/counter.proto` -> `shop.counter_pb2`."""
+    """Return the name of protoc's message module: `shop/counter.proto` -> `shop.counter_pb2`."""
     return f"{_module(proto)}_pb2"
 
 
@@ -43,12 +43,12 @@ def is_importable(module: str) -> bool:
 
 
 def alias(module: str) -> str:
-    """A name for an imported module that no other module has, the way protoc writes it."""
+    """Return a unique import alias for a module, using protoc's scheme."""
     return module.replace("_", "__").replace(".", "_dot_")
 
 
 def relative(module: str, importer: str) -> tuple[str, str]:
-    """The parts of `from PACKAGE import NAME` by which the module `importer` reaches `module`."""
+    """Return PACKAGE and NAME for a relative `from PACKAGE import NAME` of `module` in `importer`."""
     target, own = module.split("."), importer.split(".")[:-1]
     shared = 0
     while shared < len(own) and shared < len(target) - 1 and own[shared] == target[shared]:
@@ -58,11 +58,11 @@ def relative(module: str, importer: str) -> tuple[str, str]:
 
 
 def absolute(module: str, prefix: str) -> tuple[str, str]:
-    """The parts of `from PACKAGE import NAME` that reach `module` from anywhere, below the package `prefix`."""
+    """Return PACKAGE and NAME for an absolute `from PACKAGE import NAME` of `module` under `prefix`."""
     package, _, name = f"{prefix}.{module}".strip(".").rpartition(".")
     return package, name
 
 
 def _module(proto: str) -> str:
-    """The module of a .proto. A dot in its name separates packages, as protoc has it."""
+    """Return the module name of a .proto. As in protoc, a dot in the file name separates packages."""
     return proto.removesuffix(".proto").replace("-", "_").replace("/", ".")

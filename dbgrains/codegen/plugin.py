@@ -1,13 +1,13 @@
-"""`protoc-gen-dbgrains`, the plugin of protoc. It reads parsed files from stdin and writes generated modules to stdout.
+"""`protoc-gen-dbgrains`, the protoc plugin. It reads parsed files from stdin and writes generated modules to stdout.
 
     protoc --python_out=out --pyi_out=out --dbgrains_out=out counter.proto
     protoc ... --dbgrains_opt=imports=relative
     protoc ... -I. -I$(python -m dbgrains.codegen --include-dir)
 
-The last is for files that import `dbgrains/grain_options.proto`.
+The last form is for files that import `dbgrains/grain_options.proto`.
 
-Options: `imports=absolute` (the default) or `imports=relative`, and `package=...`, the package that absolute imports
-begin with. `respond` does the work.
+The options are `imports=absolute` (the default), `imports=relative`, and `package=...`, a prefix for absolute imports.
+Start with `respond`.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ import sys
 from google.protobuf.compiler.plugin_pb2 import CodeGeneratorRequest, CodeGeneratorResponse
 from google.protobuf.descriptor_pb2 import EDITION_MAX, EDITION_PROTO2
 
-# Registers the options, so that they are read with the rest.
+# Importing this registers the option extensions, so that protobuf parses them.
 from dbgrains import grain_options_pb2  # noqa: F401
 from dbgrains.codegen.model import ProtoError, read_files
 from dbgrains.codegen.names import grain_file
@@ -25,19 +25,19 @@ from dbgrains.codegen.render import Imports, render
 
 
 def main() -> int:
-    """The entry point. Returns 0 also for errors in a .proto, because protoc shows those."""
+    """Run the plugin. Returns 0 even for errors in a .proto, which protoc reports itself."""
     request = CodeGeneratorRequest.FromString(sys.stdin.buffer.read())
     sys.stdout.buffer.write(respond(request).SerializeToString())
     return 0
 
 
 def respond(request: CodeGeneratorRequest) -> CodeGeneratorResponse:
-    """The generated files for `request`, or the error. What is left out is told on stderr, which protoc passes on."""
+    """Return the generated files or an error. Warnings go to stderr, which protoc passes through."""
     response = CodeGeneratorResponse(
         supported_features=CodeGeneratorResponse.FEATURE_PROTO3_OPTIONAL
         | CodeGeneratorResponse.FEATURE_SUPPORTS_EDITIONS,
         minimum_edition=EDITION_PROTO2,
-        maximum_edition=EDITION_MAX,  # editions change fields, and only services and names are read here
+        maximum_edition=EDITION_MAX,  # editions affect only fields, which this plugin does not read
     )
     try:
         imports = read_options(request.parameter)

@@ -1,7 +1,7 @@
-"""Write the Python module for a .proto with services.
+"""Render the Python module for a .proto with services.
 
-For each service `render` writes a constant per method, the base class that users implement, the actor that hosts it,
-the client, and the function that makes a client. `tests/typing` has examples of the result.
+For each service, `render` emits a constant per method, the base class that users implement, the actor that hosts it,
+the client and a client factory. `tests/typing` has examples of the output.
 """
 
 from __future__ import annotations
@@ -22,15 +22,15 @@ SIGNATURE: Final = "Written by protoc-gen-dbgrains."
 
 @dataclass(frozen=True)
 class Imports:
-    """The imports by which generated modules reach the messages."""
+    """The import style that generated modules use for message modules."""
 
     relative: bool = False
-    """Relative imports. The modules are in a package then."""
+    """Use relative imports, which requires the output to be a package."""
     package: str = ""
-    """The package that everything is generated into, for absolute imports."""
+    """The package prefix for absolute imports."""
 
     def place(self, module: str, importer: str) -> tuple[str, str]:
-        """The parts of `from PACKAGE import NAME` by which the module `importer` reaches `module`."""
+        """Return PACKAGE and NAME for a `from PACKAGE import NAME` of `module` in `importer`."""
         return relative(module, importer) if self.relative else absolute(module, self.package)
 
 
@@ -169,7 +169,7 @@ def _client(service: ProtoService) -> Iterator[str]:
 
 
 def _signature(function: str, parameters: list[str], returned: str) -> Iterator[str]:
-    """The `def` line of a method; broken when it is long."""
+    """Render a method's `def` line, with one parameter per line if it is too long."""
     start = f"    {function}("
     end = f") -> {returned}:"
     line = f"{start}{', '.join(parameters)}{end}"
@@ -225,7 +225,7 @@ def _is_well_known(module: str) -> bool:
 
 
 def _has_keyword(type: MessageType) -> bool:
-    """True if the message has a name that Python cannot write after a dot: a keyword."""
+    """True if the message's name, or that of an enclosing message, is a Python keyword."""
     return any(keyword.iskeyword(name) for name in type.path)
 
 
@@ -243,12 +243,12 @@ def _class(type: MessageType | None) -> str:
 
 
 def _text(value: str) -> str:
-    """A string literal with double quotes."""
+    """Render a double-quoted string literal."""
     return '"' + value.replace("\\", "\\\\").replace('"', '\\"') + '"'
 
 
 def _docstring(text: str, depth: int) -> Iterator[str]:
-    """Write `text`, which may contain anything, as a docstring: each line as it is, long ones broken."""
+    """Render arbitrary text as a docstring, with escaping and line wrapping."""
     indent = "    " * depth
     safe = text.replace("\\", "\\\\").replace('"""', '\\"\\"\\"')
     lines = [part for line in safe.splitlines() for part in (textwrap.wrap(line, WIDTH - len(indent)) or [""])]

@@ -1,7 +1,6 @@
-"""The application behind `dbgrains demo` and `compose.yaml`: counters that survive the death of their member.
+"""The application behind `dbgrains demo` and `compose.yaml`: counters that survive the crash of their member.
 
-Start reading with `story`, which plays the demo, or with `counter`, the grain. `members` starts the cluster, `load`
-calls the counters and checks them afterwards, `news` does the same with a topic, and `screen` shows the results.
-
-`member` and `driver` are programs that can be run by themselves.
+Start with `story`, the demo's script, or with `counter`, the grain. `members` starts the cluster, `load` increments and
+verifies the counters, `news` publishes and verifies topic messages, and `screen` shows the results. `member` and
+`driver` can also be run directly.
 """

@@ -1,11 +1,11 @@
-"""Counter: the grain of the demo, which keeps its value in Redis.
+"""The demo's counter grain, which stores its value in Redis.
 
-An increment is acknowledged after it was saved. The save is fenced: it carries the token of the activation, so a member
-that was paused, cut off or blocked can't overwrite what its successor has written.
+An increment is acknowledged after it has been saved. Each write carries the activation's fencing token, so a paused,
+partitioned or evicted member cannot overwrite its successor's data.
 
-The database lookup has a record of each activation, and the token is compared with that (`Counter`). Other lookups have
-no records. There the token is written beside the value, and a smaller one is refused (`TokenCounter`, `TokenStates`).
-Any database can do that for a grain.
+With the database lookup, the token is checked against the activation's record (`Counter`). Other lookups have no such
+records, so the token is stored with the value and older tokens are rejected (`TokenCounter`, `TokenStates`). That
+technique works with any database.
 """
 
 from __future__ import annotations
@@ -40,9 +40,10 @@ elseif token ~= ARGV[1] then
 end
 return found[2] or '0'
 """
-"""A Lua script that reads the value and refuses smaller tokens from now on.
+"""Lua script that reads the value and fences off older tokens.
 
-Tokens have more than 53 bits, so they are compared as text."""
+Tokens exceed the 53 bits of a Lua number, so they are compared as strings.
+"""
 
 SAVE: Final = """
 if redis.call('HGET', KEYS[1], 'token') ~= ARGV[1] then
@@ -54,15 +55,15 @@ return 'ok'
 
 
 class Increment(msgspec.Struct, frozen=True):
-    """Add one. The answer is the new CounterValue."""
+    """Adds one, and returns the new `CounterValue`."""
 
 
 class ReadCounter(msgspec.Struct, frozen=True):
-    """Read the counter. The answer is its CounterValue."""
+    """Returns the current `CounterValue`."""
 
 
 class CounterValue(msgspec.Struct, frozen=True):
-    """The value of a counter, and the activation that gave it."""
+    """The value of a counter, and the activation that returned it."""
 
     value: int
     member_id: str
@@ -73,7 +74,7 @@ MESSAGES: Final = (Increment, ReadCounter, CounterValue)
 
 
 class Counter:
-    """A counter with the database lookup. When a save fails, the actor fails too and restarts from the stored value."""
+    """The counter for the database lookup. A failed save restarts the actor from the stored value."""
 
     def __init__(self) -> None:
         self._state: RedisGrainState[int] | None = None
@@ -94,7 +95,7 @@ class Counter:
 
 
 class TokenCounter:
-    """A counter with a lookup that keeps no records."""
+    """The counter for lookups without activation records."""
 
     def __init__(self, states: TokenStates) -> None:
         self._states = states
@@ -115,7 +116,7 @@ class TokenCounter:
 
 
 class TokenStates:
-    """The stored values of one member's counters. It is an extension of the cluster."""
+    """A cluster extension that stores counter values with their fencing tokens."""
 
     def __init__(self, redis_url: str, cluster_name: str) -> None:
         self._client = RedisClient(RedisTarget.parse(redis_url), timeout_s=TIMEOUT_S, needed="+eval")
@@ -123,18 +124,18 @@ class TokenStates:
         self._started = False
 
     async def load(self, kind: str, identity: str, token: int) -> int:
-        """Read the value; from now on older activations can't write it."""
+        """Read the value, and fence off older activations."""
         return int(await self._run(LOAD, kind, identity, token))
 
     async def save(self, kind: str, identity: str, token: int, value: int) -> None:
-        """Save the value; StateFencedError when a younger activation has loaded it."""
+        """Save the value. Raises StateFencedError if a newer activation has loaded it."""
         await self._run(SAVE, kind, identity, token, value)
 
     async def start(self, cluster: Cluster) -> None:
-        """Do nothing: a grain may start before this is called, so the first one connects."""
+        """Do nothing. Grains can activate before extensions start, so the client connects on first use."""
 
     async def stop(self) -> None:
-        """Disconnect. Grains stop later, but they write nothing then."""
+        """Disconnect. Grains are deactivated later, but do not write at that point."""
         if self._started:
             await self._client.stop()
 
@@ -145,5 +146,5 @@ class TokenStates:
         key = self._prefix + key_form(kind, identity)
         reply = await self._client.command("EVAL", script, 1, key, *arguments)
         if reply == b"fenced":
-            raise StateFencedError(f"{kind}/{identity:.80}: a younger activation has the value")
+            raise StateFencedError(f"{kind}/{identity:.80}: a newer activation owns the value")
         return bytes(reply)

@@ -1,9 +1,9 @@
-"""A program that increments counters until it is stopped, and prints what it sees once a second.
+"""A load generator that increments counters and prints statistics every second.
 
     python -m dbgrains.demo.driver --redis redis://localhost:6379
 
-When it is stopped (by SIGTERM, Ctrl-C, or after `--seconds`), it finishes the calls under way, reads all counters and
-says whether an acknowledged increment is missing. Its exit code says the same.
+On SIGTERM, Ctrl-C or after `--seconds`, it finishes the calls in flight and reads all counters. Its output and exit
+code report whether an acknowledged increment is missing.
 """
 
 from __future__ import annotations

@@ -1,10 +1,10 @@
-"""Load: increments counters as fast as they answer, and checks afterwards that no acknowledged increment is missing.
+"""Increment counters as fast as possible, then verify that no acknowledged increment was lost.
 
-Each counter has its own caller, so that a member that is away delays only its own counters. Only a limited number of
-calls is under way at a time. A call that takes long no longer counts for that limit, because it only waits for a
-member: otherwise the counters of a dead member would soon stop all others.
+Each counter has its own caller, so an unavailable member delays only its own counters. `WINDOW` limits the calls in
+flight. A slow call releases its slot, because calls to a dead member would otherwise fill the window and block all
+others.
 
-`Ledger` has the promises that were made to callers, `Latencies` the times, and `DemoReport` the results of the demo.
+`Ledger` records the outcome of each call, `Latencies` their durations, and `DemoReport` the results.
 """
 
 from __future__ import annotations
@@ -30,19 +30,19 @@ SLOW_S: Final = 0.1
 PAUSE_AFTER_ERROR_S: Final = 0.2
 
 REQUEST_TIMEOUT_S: Final = 10.0
-"""Timeout of a call: longer than a fail-over, so that callers see a slow answer instead of an error."""
+"""Longer than a failover, so that callers see a slow response instead of an error."""
 
 BUCKETS_PER_DOUBLING: Final = 8
-"""Neighbouring buckets differ by 9 %, which is precise enough for the demo."""
+"""Adjacent buckets differ by 9%, which is precise enough for the demo."""
 
 SMALLEST_S: Final = 10e-6
 
 BUCKETS: Final = 27 * BUCKETS_PER_DOUBLING
-"""Number of buckets: enough for 20 minutes."""
+"""Enough buckets for latencies of up to 20 minutes."""
 
 
 class Load:
-    """Callers for `counters`, from `start` until `stop`."""
+    """Runs one caller per counter, from `start` until `stop`."""
 
     def __init__(
         self,
@@ -52,7 +52,7 @@ class Load:
         *,
         on_answer: Callable[[str, str], None] | None = None,
     ) -> None:
-        """`on_answer` is called with counter and member id for each acknowledged increment."""
+        """`on_answer` is called with the counter and the member ID for each acknowledged increment."""
         self.progress = LoadProgress()
         self._cluster = cluster
         self._counters = counters
@@ -60,46 +60,46 @@ class Load:
         self._on_answer = on_answer
         self.window = asyncio.Semaphore(WINDOW)
         self.waiting = 0
-        """Number of calls that have taken longer than `SLOW_S` and still wait."""
+        """Number of calls in flight that have exceeded `SLOW_S`."""
         self._stopping = False
         self._interval = Latencies()
         self._callers: list[asyncio.Task[None]] = []
 
     def start(self) -> None:
-        self._callers = [asyncio.create_task(self._call_on(counter)) for counter in self._counters]
+        self._callers = [asyncio.create_task(self._run_caller(counter)) for counter in self._counters]
 
     async def stop(self) -> None:
-        """Finish the calls under way, then stop."""
+        """Wait for the calls in flight, then stop."""
         self._stopping = True
         for _ in self._counters:
-            self.window.release()  # wake the callers that wait, so that they end
+            self.window.release()  # wake the waiting callers, so that they exit
         await asyncio.gather(*self._callers)
 
     async def abort(self) -> None:
-        """Cancel the calls under way; their outcome is unknown."""
+        """Cancel the calls in flight. Their outcome is unknown."""
         for caller in self._callers:
             caller.cancel()
         await asyncio.gather(*self._callers, return_exceptions=True)
 
     def take_latencies(self) -> Latencies:
-        """The latencies since the last call of this method."""
+        """Return and reset the latencies of the current interval."""
         taken, self._interval = self._interval, Latencies()
         return taken
 
-    async def _call_on(self, counter: str) -> None:
+    async def _run_caller(self, counter: str) -> None:
         loop = asyncio.get_running_loop()
         while True:
             await self.window.acquire()
             if self._stopping:
                 return
-            place = _CallSlot(self)
-            slow = loop.call_later(SLOW_S, place.wait_outside)
+            slot = _CallSlot(self)
+            slow = loop.call_later(SLOW_S, slot.wait_outside)
             started = loop.time()
             try:
                 answered = await self._increment(counter)
             finally:
                 slow.cancel()
-                place.leave()
+                slot.leave()
             if answered:
                 self.progress.latencies.add(loop.time() - started)
                 self._interval.add(loop.time() - started)
@@ -125,7 +125,7 @@ class Load:
 
 
 class _CallSlot:
-    """A call that counts for the limit at first, and no longer once it is slow."""
+    """A call's slot in the concurrency window, which is released early if the call is slow."""
 
     __slots__ = ("_in_window", "_load")
 
@@ -134,7 +134,7 @@ class _CallSlot:
         self._in_window = True
 
     def wait_outside(self) -> None:
-        """Let another call begin in the place of this slow one."""
+        """Release the slot while the call continues."""
         self._in_window = False
         self._load.waiting += 1
         self._load.window.release()
@@ -147,7 +147,7 @@ class _CallSlot:
 
 
 class Latencies:
-    """Latencies of calls, counted in buckets: the memory stays the same for any number of calls."""
+    """A latency histogram with logarithmic buckets and constant memory."""
 
     def __init__(self) -> None:
         self._counts = [0] * BUCKETS
@@ -161,7 +161,7 @@ class Latencies:
         self.longest_s = max(self.longest_s, seconds)
 
     def quantile_s(self, fraction: float) -> float:
-        """The upper bound of the bucket with this quantile; 0 while there are no calls."""
+        """Return the upper bound of the bucket that holds this quantile, or 0 if there are no samples."""
         wanted, seen = fraction * self.count, 0
         for bucket, count in enumerate(self._counts):
             seen += count
@@ -169,26 +169,23 @@ class Latencies:
                 return min(SMALLEST_S * float(2 ** (bucket / BUCKETS_PER_DOUBLING)), self.longest_s)
         return 0.0
 
-    def __repr__(self) -> str:
-        return f"Latencies({self.count}, p50={self.quantile_s(0.5):.6f}, p99={self.quantile_s(0.99):.6f})"
-
 
 @dataclass
 class LoadProgress:
-    """Counts of what the callers have seen so far."""
+    """Statistics of the load so far."""
 
     latencies: Latencies = field(default_factory=Latencies)
     places: dict[str, str] = field(default_factory=dict)
-    """The member id of the last answer, by counter."""
+    """ID of the member that last responded, by counter."""
     errors: Counter[str] = field(default_factory=Counter)
     """Number of errors by class."""
 
 
 class Ledger:
-    """The outcome of increments by counter, as callers were told.
+    """The outcomes of increments by counter, as callers observed them.
 
-    Each increment ends in one of three ways: acknowledged, certainly not done, or unknown (it may have run). The value
-    of a counter is right when it has all acknowledged increments, and beyond them at most the unknown ones.
+    Each increment is acknowledged, known not to have run, or unknown. A counter is correct if it includes all
+    acknowledged increments, plus at most the unknown ones.
     """
 
     def __init__(self, starting_values: Mapping[str, int] | None = None) -> None:
@@ -213,7 +210,7 @@ class Ledger:
         self._acknowledged[counter] += 1
 
     def failed(self, counter: str, error: Exception) -> None:
-        """Note an increment that failed. Only an error that says "not started" proves that nothing was done."""
+        """Record a failed increment. Its outcome is unknown unless it was rejected or never started."""
         certain = isinstance(error, DbgrainsError) and error.outcome in (Outcome.NOT_STARTED, Outcome.REJECTED)
         if certain:
             self.not_done += 1
@@ -221,11 +218,11 @@ class Ledger:
             self._unknown[counter] += 1
 
     def abandoned(self, counter: str) -> None:
-        """Note an increment whose caller has stopped waiting."""
+        """Record an increment whose call was cancelled."""
         self._unknown[counter] += 1
 
     def check(self, values: Mapping[str, int]) -> list[Discrepancy]:
-        """Find the counters that have too small or too large a value. A missing counter counts as 0."""
+        """Return the counters whose value is too small or too large. A missing counter is treated as 0."""
         found = []
         for counter in sorted(self.counters() | values.keys()):
             value = values.get(counter, 0)
@@ -237,7 +234,7 @@ class Ledger:
 
 @dataclass(frozen=True, slots=True)
 class Discrepancy:
-    """A counter whose value breaks a promise."""
+    """A counter with lost or duplicated increments."""
 
     counter: str
     value: int
@@ -252,16 +249,16 @@ class Discrepancy:
 
 @dataclass
 class DemoReport:
-    """The results of the demo: for the screen, for `--json`, and for the exit code."""
+    """The results of the demo, used for the screen, `--json` and the exit code."""
 
     members: int
     counters: int
     spread: dict[str, int]
     """Number of counters by member name, before the kill."""
     seconds: float = 0.0
-    """Time for which the counters were incremented after all of them were active."""
+    """Duration of the load after all counters were activated."""
     calls_per_s: float = 0.0
-    """Acknowledged increments per second in that time, including the outage."""
+    """Acknowledged increments per second over that duration, including the outage."""
     acknowledged: int = 0
     not_done: int = 0
     unknown: int = 0
@@ -272,30 +269,30 @@ class DemoReport:
     counters_of_killed: int = 0
     back_elsewhere: int = 0
     first_back_s: float | None = None
-    """Time from the SIGKILL to the first answer of one of its counters."""
+    """Time from the SIGKILL to the first response from one of the killed member's counters."""
     last_back_s: float | None = None
     given_up_s: float | None = None
-    """Time from the SIGKILL until the client learned that the members had blocked it."""
+    """Time from the SIGKILL until the client saw that the member was evicted."""
     replaced_s: float | None = None
-    """Time from the start of the process that replaces it until that had joined."""
+    """Time that the replacement process took to start and join."""
     healed_s: float | None = None
-    """Time from then until all members agreed on the list of members with the new one."""
+    """Time from the replacement's join until all members agreed on the membership."""
     newcomers_of_healed: int = 0
-    """Counters that were called for the first time after that and are on the new member."""
+    """Number of new counters that were then placed on the replacement."""
     sum_of_counters: int = 0
     discrepancies: list[str] = field(default_factory=list)
-    """Counters with too small or too large a value; each is a broken promise."""
+    """Counters with lost or duplicated increments."""
     news_published: int = 0
-    """Messages to the topic that were delivered, according to the answers that their producer got."""
+    """Number of topic messages that were acknowledged as delivered."""
     news_missing: int = 0
-    """Delivered messages that did not arrive; each is a broken promise."""
+    """Number of acknowledged messages that never arrived."""
     news_repeated: int = 0
     exit_codes: dict[str, int] = field(default_factory=dict)
-    """Exit codes of the members that were asked to leave."""
+    """Exit codes of the members after their graceful shutdown."""
 
     @property
     def ok(self) -> bool:
-        """True if all acknowledged increments are there, all counters came back, and all members left in order."""
+        """True if nothing was lost, every counter failed over, and every member shut down gracefully."""
         return (
             not self.discrepancies
             and not self.news_missing

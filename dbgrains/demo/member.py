@@ -1,9 +1,9 @@
-"""A program that runs one member of the demo.
+"""Run one member of the demo cluster.
 
     python -m dbgrains.demo.member --redis redis://localhost:6379
 
-It hosts counters until it gets a signal, then drains and leaves. With `--with-parent`, which `dbgrains demo` uses, it
-also leaves when its parent ends.
+It hosts counters until a signal arrives, then shuts down gracefully. With `--with-parent`, which `dbgrains demo` uses,
+it also shuts down when its parent exits.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ def main() -> int:
     parser.add_argument("--ready-file", type=Path, default=None, help="touched every second while this is a member")
     parser.add_argument("--with-parent", action="store_true", help="announce, and leave when standard input ends")
     options = parser.parse_args()
-    structlog.configure(logger_factory=structlog.PrintLoggerFactory(sys.stderr))  # all events, for people
+    structlog.configure(logger_factory=structlog.PrintLoggerFactory(sys.stderr))  # all levels, human-readable
 
     async def until(cluster: Cluster) -> None:
         tasks = []
@@ -74,9 +74,9 @@ def main() -> int:
 
 
 async def _stay_ready(path: Path) -> None:
-    """Touch `path` as long as the event loop runs, so that its age tells how long ago this member was well.
+    """Touch `path` every second, as a heartbeat of the event loop.
 
-    This is not done in a worker thread: grains may keep those busy, and a busy member would look dead.
+    This does not use a worker thread: grains may occupy all of them, and a busy member would then look dead.
     """
     while True:
         path.touch()  # noqa: ASYNC240  it takes microseconds

@@ -1,6 +1,6 @@
-"""The cluster of the demo: cluster objects for members and clients, and the member processes.
+"""The demo cluster: its member and client configurations, and the member processes.
 
-`member_cluster` and `client_cluster` show how a program puts a cluster together.
+`member_cluster` and `client_cluster` show how an application assembles a cluster.
 """
 
 from __future__ import annotations
@@ -34,11 +34,12 @@ from dbgrains.testing.redis_server import free_port
 CLUSTER: Final = "demo"
 
 LEASE: Final = LeaseConfig.fast()
-"""Short lease times, because people watch: the counters of a killed member are back after three seconds. A new database
-grants nothing for the first five, because it might have forgotten the owners."""
+"""A short lease, so that a killed member's counters fail over in three seconds. An empty database is quarantined for
+five seconds, because it may have lost its ownership records.
+"""
 
 LOOKUPS: Final = ("db", "partition", "consistent-hash")
-"""Names of lookups: records in Redis, owners that remember their grains, or the list of members alone."""
+"""Lookup names: records in Redis, a directory partitioned over the members, or hashing on the membership list."""
 
 MEMBER_MODULE: Final = "dbgrains.demo.member"
 
@@ -51,7 +52,7 @@ FORGET_TIMEOUT_S: Final = 5.0
 READERS: Final = 64
 
 READ_TIMEOUT_S: Final = 30.0
-"""Timeout of a read: enough for a fail-over, and for the quarantine after a restart of Redis."""
+"""Long enough for a failover, and for the quarantine after a Redis restart."""
 
 log = get_logger(__name__)
 
@@ -65,7 +66,7 @@ def member_cluster(
     *,
     hard_fence: Literal["kill", "off"] | None = None,
 ) -> Cluster:
-    """Make the cluster object of a process that hosts counters."""
+    """Create the `Cluster` of a process that hosts counters."""
     extensions: list[Extension] = [Topics(RedisSubscriberStore(redis_url))]
     counters = Props.from_producer(Counter)
     if lookup != "db":
@@ -97,7 +98,7 @@ def client_cluster(redis_url: str, name: str = CLUSTER, lookup: str = "db") -> C
 
 
 def lookup_of(name: str, redis_url: str) -> IdentityLookup:
-    """Make a lookup by its name in `LOOKUPS`; ConfigError for another name."""
+    """Create a lookup by its name in `LOOKUPS`. Raises ConfigError for any other name."""
     match name:
         case "db":
             return DbIdentityLookup(RedisIdentityStorage(redis_url))
@@ -109,7 +110,7 @@ def lookup_of(name: str, redis_url: str) -> IdentityLookup:
 
 
 class DemoFailedError(DbgrainsError):
-    """The cluster did not get far enough to play the demo."""
+    """The cluster did not become ready for the demo in time."""
 
 
 class MemberProcesses:
@@ -119,7 +120,7 @@ class MemberProcesses:
         self._arguments = ("--redis", redis_url, "--cluster", cluster, "--lookup", lookup, "--with-parent")
 
     async def start(self, node: str, port: int = 0) -> MemberProcess:
-        """Start another process, or one that takes the place of another."""
+        """Start a member process, replacing any earlier entry for `node`."""
         process = await MemberProcess.start(
             MEMBER_MODULE, "--node", node, "--port", str(port or free_port()), *self._arguments
         )  # fmt: skip
@@ -134,7 +135,7 @@ class MemberProcesses:
 
 @asynccontextmanager
 async def member_processes(redis_url: str, cluster: str, lookup: str, count: int) -> AsyncIterator[MemberProcesses]:
-    """Start `count` member processes m1, m2 and so on, and end all of them after the context."""
+    """Start `count` member processes named m1, m2 and so on, and terminate them on exit."""
     async with AsyncExitStack() as stack:
         processes = MemberProcesses(stack, redis_url, cluster, lookup)
         names = [f"m{number + 1}" for number in range(count)]
@@ -149,10 +150,9 @@ async def member_processes(redis_url: str, cluster: str, lookup: str, count: int
 
 
 async def all_agree(cluster: Cluster, ids: Collection[str]) -> None:
-    """Wait until the client and all members see exactly these members; DemoFailedError when that takes too long.
+    """Wait until the client and all members see exactly these members. Raises DemoFailedError on timeout.
 
-    A grain stays on the member where it was activated. Callers that begin while only some members are known would put
-    all grains there.
+    Grains stay where they were activated, so load that starts too early would skew the placement.
     """
     check = cluster.gossip.register_consensus_check(GossipKeys.TOPOLOGY)
     try:
@@ -179,7 +179,7 @@ def port_of(process: MemberProcess) -> int:
 
 
 async def read_counters(cluster: Cluster, counters: Sequence[str]) -> dict[str, int]:
-    """Read all `counters`, which activates them where they are not active."""
+    """Read all `counters`, activating them if necessary."""
     values: dict[str, int] = {}
     remaining = iter(counters)
 
@@ -199,7 +199,7 @@ async def read_counters(cluster: Cluster, counters: Sequence[str]) -> dict[str, 
 
 
 async def forget_cluster(redis_url: str, name: str) -> None:
-    """Delete all keys of the cluster `name` on a server that is not ours. It must have no members any more."""
+    """Delete all keys of the cluster `name` from a user's Redis. Its members must have stopped."""
     client = RedisClient(RedisTarget.parse(redis_url), timeout_s=FORGET_TIMEOUT_S, needed="+scan +unlink")
     client.start()
     try:

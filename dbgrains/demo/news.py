@@ -1,7 +1,7 @@
-"""News: the topic of the demo. A client publishes to it and receives from it while a member is killed.
+"""The demo's topic. A client publishes and subscribes to it while a member is killed.
 
-The producer waits until each message was delivered, and publishes a batch again when the outcome is unknown. The
-subscriber gets each message at least once. So no message may be missing at the end; some may have come twice.
+The producer waits for delivery, and retries a batch whose outcome is unknown. The subscription is at-least-once. No
+acknowledged message may be missing at the end, but duplicates are allowed.
 """
 
 from __future__ import annotations
@@ -24,14 +24,14 @@ CLOSE_TIMEOUT_S: Final = 30.0
 
 
 class NewsFeed:
-    """Publishes numbers until it is stopped, and notes which ones arrive."""
+    """Publishes consecutive numbers until it is stopped, and records which ones arrive."""
 
     def __init__(self, cluster: Cluster) -> None:
         self.published = 0
-        """Number of messages that were delivered, according to the answers that the producer got."""
+        """Number of messages that were acknowledged as delivered."""
         self.repeated = 0
         self.epochs: set[int] = set()
-        """Epochs of the messages: each activation of the topic has another one."""
+        """The topic epochs seen, one for each activation of the topic."""
         self._received: set[int] = set()
         self._acknowledged: set[int] = set()
         self._cluster = cluster
@@ -39,7 +39,7 @@ class NewsFeed:
 
     @property
     def missing(self) -> int:
-        """Number of messages that were reported as delivered and did not arrive."""
+        """Number of acknowledged messages that never arrived."""
         return len(self._acknowledged - self._received)
 
     async def start(self) -> None:
@@ -47,7 +47,7 @@ class NewsFeed:
         self._task = asyncio.create_task(self._publish(), name="demo news")
 
     async def stop(self) -> None:
-        """Publish the messages that still wait, and stop."""
+        """Flush the pending messages, and stop."""
         task, self._task = self._task, None
         if task is not None:
             task.cancel()
@@ -65,7 +65,7 @@ class NewsFeed:
 
     async def _publish(self) -> None:
         settings = BatchingProducerConfig(
-            wait_for="delivered", on_error=_again, publish_timeout_s=10.0, close_timeout_s=CLOSE_TIMEOUT_S
+            wait_for="delivered", on_error=_retry_batch, publish_timeout_s=10.0, close_timeout_s=CLOSE_TIMEOUT_S
         )
         number = 0
         async with self._cluster.batching_producer(TOPIC, settings) as producer:
@@ -81,5 +81,5 @@ class NewsFeed:
             self._acknowledged.add(number)
 
 
-async def _again(retries: int, error: Exception, batch: PubSubBatch) -> PublishingErrorDecision:
+async def _retry_batch(retries: int, error: Exception, batch: PubSubBatch) -> PublishingErrorDecision:
     return PublishingErrorDecision.retry_batch_after(0.1)

@@ -1,4 +1,4 @@
-"""The output of the demo: a live table in a terminal, lines in a log, or nothing."""
+"""The demo's output: a live table for terminals, plain lines for logs, or nothing."""
 
 from __future__ import annotations
 
@@ -32,22 +32,22 @@ class MemberLine:
 
 @dataclass(frozen=True)
 class ScreenView:
-    """The state of the cluster at a moment, as its client sees it."""
+    """A snapshot of the cluster, as the client sees it."""
 
     members: Sequence[MemberLine]
     calls_per_s: float
     latency_p50_s: float
     latency_p99_s: float
     waiting: int
-    """Counters that have not answered since their member was killed."""
+    """Number of counters that have not responded since their member was killed."""
 
 
 class Screen(Protocol):
     def tell(self, text: str) -> None:
-        """Print a sentence."""
+        """Print a line of narration."""
 
     def show(self, view: ScreenView) -> None:
-        """Show the present state."""
+        """Show the current state."""
 
     def finish(self, report: DemoReport) -> None:
         """Print the results."""
@@ -60,7 +60,7 @@ class Screen(Protocol):
 
 
 class SilentScreen:
-    """Prints nothing: `--json` prints the report itself."""
+    """Prints nothing, for `--json`."""
 
     def tell(self, text: str) -> None:
         """Show nothing."""
@@ -81,7 +81,7 @@ class SilentScreen:
 
 
 class PlainScreen(SilentScreen):
-    """Prints one line for each sentence and one per second, for a log."""
+    """Prints the narration and one status line per second, for logs."""
 
     def __init__(self, console: Console) -> None:
         self._console = console
@@ -106,7 +106,7 @@ class PlainScreen(SilentScreen):
 
 
 class LiveScreen:
-    """Shows a live table, with the sentences above it."""
+    """Shows a live table below the narration."""
 
     def __init__(self, console: Console) -> None:
         self._console = console

@@ -1,8 +1,7 @@
-"""The demo that `dbgrains demo` plays: members run, one is killed, and its counters come back elsewhere.
+"""The script of `dbgrains demo`: start members, kill one, and watch its counters fail over.
 
-`play` starts everything; `_Story.play` has the six acts in their order. Members are processes, and the client is this
-one. The screen and the report show what the client has seen: the answers that it got, and the accounts that it keeps of
-them.
+`play` starts everything, and `_Story.play` runs the steps. Members are subprocesses, and this process is the client.
+The screen and the report show only what the client has observed.
 """
 
 from __future__ import annotations
@@ -37,13 +36,13 @@ from dbgrains.membership.member_list import TopologyChanged
 from dbgrains.testing.redis_server import EmbeddedRedis
 
 KILL_AFTER: Final = 0.4
-"""Share of the time after which a member is killed. The rest shows how its grains come back."""
+"""Fraction of the run after which a member is killed. The remainder shows the recovery."""
 
 RETURN_TIMEOUT_S: Final = 30.0
-"""Longest wait for the last counter of the killed member, whatever `seconds` says."""
+"""Maximum wait for the killed member's counters to fail over, regardless of `seconds`."""
 
 NEWCOMERS_PER_MEMBER: Final = 20
-"""Number of counters per member that are called for the first time after the killed member was replaced."""
+"""Number of new counters per member that are activated after the killed member has been replaced."""
 
 VIEW_INTERVAL_S: Final = 0.25
 
@@ -54,7 +53,7 @@ class DemoSettings:
     counters: int = 1000
     seconds: float = 12.0
     redis_url: str | None = field(default=None, repr=False)
-    """The URL of a Redis server; None starts an embedded one."""
+    """The URL of a Redis server, or None to start an embedded one."""
 
     lookup: str = "db"
     """A name in `LOOKUPS`."""
@@ -71,7 +70,7 @@ class DemoSettings:
 
 
 async def play(settings: DemoSettings, screen: Screen) -> DemoReport:
-    """Play the demo and report what was seen. No process is left behind, whatever happens."""
+    """Run the demo and return its report. All subprocesses are stopped, even after an error."""
     async with AsyncExitStack() as stack:
         name = f"demo-{uuid.uuid4().hex[:8]}"
         url = settings.redis_url
@@ -105,7 +104,7 @@ class _Story:
         self._killed = ""
         self._dead_id = ""
         self._killed_at = 0.0
-        self._homeless: set[str] = set()
+        self._orphaned: set[str] = set()
         self._back_s: list[float] = []
 
     async def play(self) -> DemoReport:
@@ -119,7 +118,7 @@ class _Story:
             started, acknowledged = self._loop.time(), self._ledger.acknowledged
             await self._until(started + KILL_AFTER * settings.seconds)
             self._kill(report)
-            await self._all_back()
+            await self._wait_for_failover()
             await self._heal(report)
             await self._until(started + settings.seconds)
             report.seconds = self._loop.time() - started
@@ -132,12 +131,12 @@ class _Story:
             await self._load.abort()
             await self._news.stop()
         await self._account(report)
-        self._tell_news(report)
+        self._report_topic(report)
         await self._leave(report)
         return report
 
     async def _spread(self, report: DemoReport) -> None:
-        """Act 1: call each counter once, which activates it."""
+        """Step 1: activate each counter by calling it."""
         progress = self._load.progress
         if self._settings.redis_url is not None:
             self._screen.tell(f"On your Redis, the first call may wait for up to {LEASE.quarantine_s:g} s.")
@@ -155,35 +154,37 @@ class _Story:
             + ", ".join(f"{count} on {name}" for name, count in report.spread.items())
             + ". They did not have to be created first."
         )
-        progress.latencies = Latencies()  # from here on: the wait for a new database says nothing
+        progress.latencies = Latencies()  # discard the startup latencies
 
     def _kill(self, report: DemoReport) -> None:
-        """Act 2: kill the member with the most counters."""
+        """Step 2: kill the member with the most counters."""
         hosted = self._hosted()
         self._killed = max(hosted, key=lambda name: hosted[name])
         dead_id = self._dead_id = id_of(self._processes.members[self._killed])
-        self._homeless = {counter for counter, place in self._load.progress.places.items() if place == dead_id}
-        report.killed, report.counters_of_killed = self._killed, len(self._homeless)
+        self._orphaned = {counter for counter, place in self._load.progress.places.items() if place == dead_id}
+        report.killed, report.counters_of_killed = self._killed, len(self._orphaned)
         self._killed_at = self._loop.time()
         self._states[self._killed] = "killed"
-        self._cluster.system.event_stream.subscribe(TopologyChanged, lambda change: self._given_up(change, report))
+        self._cluster.system.event_stream.subscribe(
+            TopologyChanged, lambda change: self._on_topology_change(change, report)
+        )
         self._processes.members[self._killed].kill()
-        self._screen.tell(f"SIGKILL for {self._killed}, which hosts {len(self._homeless)} counters. The others go on.")
+        self._screen.tell(f"SIGKILL for {self._killed}, which hosts {len(self._orphaned)} counters. The others go on.")
 
-    async def _all_back(self) -> None:
-        """Act 3: wait until its counters answer again, from other members, after its lease has run out."""
+    async def _wait_for_failover(self) -> None:
+        """Step 3: wait until the killed member's lease has expired and its counters respond from other members."""
         deadline = self._loop.time() + RETURN_TIMEOUT_S
-        while self._homeless and self._loop.time() < deadline:
+        while self._orphaned and self._loop.time() < deadline:
             await asyncio.sleep(0.05)
 
-    def _given_up(self, change: TopologyChanged, report: DemoReport) -> None:
-        """Note that the members agree on the death of the killed one, and that the client knows it."""
+    def _on_topology_change(self, change: TopologyChanged, report: DemoReport) -> None:
+        """Record when the client sees that the killed member has been evicted."""
         if report.given_up_s is None and self._dead_id not in change.topology:
             report.given_up_s = self._loop.time() - self._killed_at
             self._screen.tell(f"The other members blocked {self._killed} {report.given_up_s:.1f} s after the SIGKILL.")
 
     async def _heal(self, report: DemoReport) -> None:
-        """Act 4: start another process with the name and port of the killed one. It joins as a new member."""
+        """Step 4: start a replacement with the same name and port. It joins as a new member."""
         name = self._killed
         began = self._loop.time()
         process = await self._processes.start(name, port_of(self._processes.members[name]))
@@ -206,7 +207,7 @@ class _Story:
         )
 
     async def _account(self, report: DemoReport) -> None:
-        """Act 5: read all counters and compare them with what callers were told."""
+        """Step 5: read all counters, and compare them with the ledger."""
         values = await read_counters(self._cluster, self._counters)
         progress = self._load.progress
         report.acknowledged, report.unknown = self._ledger.acknowledged, self._ledger.unknown
@@ -219,8 +220,8 @@ class _Story:
         report.sum_of_counters = sum(values.values())
         report.discrepancies = [str(found) for found in self._ledger.check(values)]
 
-    def _tell_news(self, report: DemoReport) -> None:
-        """Act 5, continued: report whether all messages to the topic have arrived."""
+    def _report_topic(self, report: DemoReport) -> None:
+        """Step 6: report missing and duplicate topic messages."""
         news = self._news
         report.news_published, report.news_missing, report.news_repeated = news.published, news.missing, news.repeated
         lives = f"{len(news.epochs)} lives" if len(news.epochs) > 1 else "one life"
@@ -239,10 +240,10 @@ class _Story:
         name = self._names.get(member_id)
         if name is not None:
             self._answers[name] += 1
-        if counter in self._homeless and member_id != self._dead_id:
-            self._homeless.discard(counter)
+        if counter in self._orphaned and member_id != self._dead_id:
+            self._orphaned.discard(counter)
             self._back_s.append(self._loop.time() - self._killed_at)
-            if not self._homeless:
+            if not self._orphaned:
                 self._screen.tell(
                     f"All {len(self._back_s)} counters of {self._killed} are back on other members, with their values: "
                     f"the first after {self._back_s[0]:.1f} s, the last after {self._back_s[-1]:.1f} s."
@@ -283,5 +284,5 @@ class _Story:
             calls_per_s=sum(paces.values()),
             latency_p50_s=latencies.quantile_s(0.5),
             latency_p99_s=latencies.quantile_s(0.99),
-            waiting=len(self._homeless),
+            waiting=len(self._orphaned),
         )

@@ -1,14 +1,15 @@
-"""Telemetry: what a process tells monitoring systems about its part of the cluster.
+"""Metrics, tracing and request context.
 
-    metrics          the catalogue: name, meaning and unit of each metric, and the function that reads it
-    prometheus       these metrics as a page for Prometheus, and as a collector for its Python client
-    opentelemetry    these metrics as instruments of OpenTelemetry
-    call_metrics     calls by kind, method and outcome
-    tracing          spans of OpenTelemetry for calls
-    instrumentor     metrics and spans without a line of code, by the command `opentelemetry-instrument`
-    request_context  values that travel with calls, and log lines that have them
+    metrics          the catalog: each metric's name, description, unit and reader
+    prometheus       exports the metrics as a Prometheus page or collector
+    worker_metrics   merges the Prometheus pages of a web server's workers
+    opentelemetry    exports the metrics as OpenTelemetry instruments
+    call_metrics     call durations by kind, method and outcome
+    tracing          OpenTelemetry spans for calls; `incoming` continues external traces
+    instrumentor     auto-instrumentation with `opentelemetry-instrument`
+    request_context  values that propagate with calls, and their log fields
 
-Start reading with `metrics`. Most metrics are read only when a monitoring system asks, from counters that dbgrains has
-anyway. `call_metrics`, `tracing` and `request_context` look at each call: they are extensions, and cost nothing in
-clusters without them.
+Start with `metrics`. Most metrics are read at scrape time, from counters that dbgrains maintains anyway.
+`call_metrics`, `tracing` and `request_context` intercept every call, so they are extensions and cost nothing unless
+enabled.
 """

@@ -1,9 +1,9 @@
-"""CallMetrics: counts the calls that this member runs, and how long they take.
+"""Measure the number and duration of the calls that this member runs.
 
     Cluster("shop", kinds=[Cart], extensions=[CallMetrics()])
 
-An extension, because it has to look at each call. What it has counted is in the catalogue (`metrics`) as one histogram
-by kind, method and outcome. `opentelemetry.observe` lets it record each call there as well.
+This is an opt-in extension because it intercepts every call. `metrics` exposes the data as one histogram by kind,
+method and outcome. `opentelemetry.observe` also records each call in OpenTelemetry.
 """
 
 from __future__ import annotations
@@ -30,28 +30,28 @@ if TYPE_CHECKING:
 Outcome: TypeAlias = Literal["ok", "error", "cancelled"]
 
 Listener: TypeAlias = Callable[[str, float, str], None]
-"""Called after each call with the method (`cart/add`), its duration in seconds, and the type of its error or ''."""
+"""Called after each call with the method (`cart/add`), the duration in seconds, and the error type or ""."""
 
 BOUNDS_S: Final = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.075, 0.1, 0.25, 0.5, 0.75, 1.0, 2.5, 5.0, 7.5, 10.0)
-"""Upper bounds of the buckets: those of OpenTelemetry's conventions for RPC, and two for methods that never wait."""
+"""Upper bounds of the buckets: OpenTelemetry's RPC defaults, plus two smaller ones for fast methods."""
 
 METHODS_MAX: Final = 1_000
-"""Methods with figures of their own. Those of further kinds are counted together, as `OTHER`."""
+"""Cardinality limit for methods. Further methods are aggregated as `OTHER`."""
 
 ERROR_TYPES_MAX: Final = 100
-"""Types of errors that listeners are told by name. Further ones are told as `OTHER`."""
+"""Cardinality limit for error types. Further types are reported as `OTHER`."""
 
 OTHER: Final = "_OTHER"
 
 
 class DurationHistogram:
-    """Durations of calls, counted in buckets."""
+    """A histogram of call durations, with the buckets in `BOUNDS_S`."""
 
     __slots__ = ("counts", "sum_s")
 
     def __init__(self) -> None:
         self.counts = [0] * (len(BOUNDS_S) + 1)
-        """Calls up to each bound and above the one before. The last ones took longer than any bound."""
+        """Non-cumulative count of each bucket. The last entry counts the calls above the largest bound."""
         self.sum_s = 0.0
 
     def add(self, duration_s: float) -> None:
@@ -63,9 +63,9 @@ _Outcomes: TypeAlias = defaultdict[Outcome, DurationHistogram]
 
 
 class CallMetrics:
-    """Extension that measures the methods of the grains on this member, from their first line to their end.
+    """An extension that measures how long the grain methods on this member run.
 
-    The time before that, in which a call finds its grain and waits in the mailbox, does not count.
+    The duration excludes routing, activation and time in the mailbox.
     """
 
     def __init__(self) -> None:
@@ -74,13 +74,13 @@ class CallMetrics:
         self._error_types: set[str] = set()
 
     async def start(self, cluster: Cluster) -> None:
-        """Do nothing: it works from the first call on."""
+        """Do nothing: no setup is needed."""
 
     async def stop(self) -> None:
         """Do nothing."""
 
     def around_request(self, request: Request) -> Request:
-        """Leave requests as they are."""
+        """Return `request` unchanged."""
         return request
 
     def around_method(self, method: GrainMethod) -> Around:
@@ -96,7 +96,7 @@ class CallMetrics:
         return around
 
     def read(self) -> Iterable[tuple[dict[str, str], DurationHistogram]]:
-        """Return what was counted, by labels. May be called from another thread."""
+        """Return the histograms with their labels. Safe to call from another thread."""
         return [
             ({"kind": kind, "method": method, "outcome": outcome}, histogram)
             for (kind, method), outcomes in list(self._methods.items())
@@ -104,7 +104,7 @@ class CallMetrics:
         ]
 
     def _ended(self, outcomes: _Outcomes, name: str, duration_s: float, error: BaseException | None) -> None:
-        if isinstance(error, GeneratorExit | JobSuspended):  # a stream was closed, or a job waits
+        if isinstance(error, GeneratorExit | JobSuspended):  # a closed stream, or a suspended job
             error = None
         outcome: Outcome = (
             "ok" if error is None else "cancelled" if isinstance(error, asyncio.CancelledError) else "error"
@@ -116,17 +116,14 @@ class CallMetrics:
                 listener(name, duration_s, error_type)
 
     def _counted_type(self, error: BaseException) -> str:
-        """The type of an error, or `OTHER` for those beyond the first `ERROR_TYPES_MAX`."""
+        """Return the error's type, or `OTHER` once `ERROR_TYPES_MAX` types have been seen."""
         found = error_type_of(error)
         if found in self._error_types or len(self._error_types) < ERROR_TYPES_MAX:
             self._error_types.add(found)
             return found
         return OTHER
 
-    def __repr__(self) -> str:
-        return f"CallMetrics(methods={len(self._methods)})"
-
 
 def error_type_of(error: BaseException) -> str:
-    """The type of an error as OpenTelemetry's `error.type`: the name of its class."""
+    """Return the class name of an error, for OpenTelemetry's `error.type`."""
     return type(error.error if isinstance(error, InvalidValue) else error).__qualname__

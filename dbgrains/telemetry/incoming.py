@@ -1,4 +1,4 @@
-"""incoming_trace: continues the trace of a caller outside the cluster, such as an HTTP client."""
+"""Continue the trace of a caller outside the cluster, such as an HTTP client."""
 
 from __future__ import annotations
 
@@ -11,20 +11,20 @@ from dbgrains.telemetry.request_context import VALUES_BYTES_MAX, request_values
 
 @contextmanager
 def incoming_trace(headers: Mapping[str, str]) -> Iterator[None]:
-    """Let the calls in this block belong to the trace that these headers name, if any. Other headers are ignored, and
-    what is longer than calls can carry.
+    """Make the calls in this block part of the trace in the W3C `headers`, if there is one.
 
-    Does nothing to OpenTelemetry where an instrumentation of the server has begun a span already.
+    Other headers are ignored, as are headers that exceed the size limit of the request context. If the server's
+    instrumentation has already started a span, that span stays current.
     """
     trace: dict[str, str] = {}
     left = VALUES_BYTES_MAX
-    for name in ("traceparent", "tracestate", "baggage"):  # the first one matters most
+    for name in ("traceparent", "tracestate", "baggage"):  # in order of priority
         value = headers.get(name)
         if value is not None and (size := len(name) + len(value.encode())) <= left:
             trace[name] = value
             left -= size
     with request_values(trace):
-        if not trace or "opentelemetry.trace" not in sys.modules:  # then no tracer is there either
+        if not trace or "opentelemetry.trace" not in sys.modules:  # OpenTelemetry is not in use
             yield
             return
         from opentelemetry.context import attach, detach

@@ -1,6 +1,6 @@
-"""Traces and metrics without a line of code: `opentelemetry-instrument program.py`.
+"""Auto-instrumentation: `opentelemetry-instrument program.py`.
 
-That command finds `DbgrainsInstrumentor` by its entry point, as it finds those of web frameworks and database drivers.
+That command discovers `DbgrainsInstrumentor` through its entry point.
 """
 
 from __future__ import annotations
@@ -19,22 +19,22 @@ if TYPE_CHECKING:
 
 
 class DbgrainsInstrumentor:
-    """Gives each cluster that is made from now on `Tracing` and `CallMetrics`, unless it has them."""
+    """Adds `Tracing` and `CallMetrics` to every cluster created afterwards, unless it already has them."""
 
     _original: Any = None
-    """`Cluster.__init__` as it was; None while nothing is instrumented. Shared, as `Cluster` is."""
+    """The original `Cluster.__init__`, or None if it is not patched. Class-level, because the patch is global."""
 
     def instrument(
         self, *, tracer_provider: TracerProvider | None = None, meter_provider: MeterProvider | None = None, **_: object
     ) -> None:
-        """Begin. The providers are those that the process has configured, unless others are given."""
+        """Patch `Cluster`. The providers default to the global OpenTelemetry providers."""
         if DbgrainsInstrumentor._original is not None:
             return
         original = DbgrainsInstrumentor._original = Cluster.__init__
 
         @wraps(original)
         def init(cluster: Cluster, *args: Any, extensions: Any = (), **options: Any) -> None:
-            if isinstance(extensions, list | tuple):  # `Cluster` refuses anything else better
+            if isinstance(extensions, list | tuple):  # let `Cluster` reject other types
                 if not any(isinstance(extension, Tracing) for extension in extensions):
                     extensions = [Tracing(tracer_provider), *extensions]
                 if not any(isinstance(extension, CallMetrics) for extension in extensions):
@@ -45,7 +45,7 @@ class DbgrainsInstrumentor:
         Cluster.__init__ = cast(Any, init)  # type: ignore[method-assign]
 
     def uninstrument(self, **_: object) -> None:
-        """End; clusters that were made meanwhile go on as they are."""
+        """Remove the patch. Existing clusters stay instrumented."""
         if DbgrainsInstrumentor._original is not None:
             Cluster.__init__ = DbgrainsInstrumentor._original  # type: ignore[method-assign]
             DbgrainsInstrumentor._original = None

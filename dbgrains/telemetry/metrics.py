@@ -1,7 +1,7 @@
-"""The catalogue of metrics: each is defined in `METRICS`, with the function that reads it.
+"""The metrics catalog: `METRICS` defines each metric and the function that reads it.
 
-To add a metric, append it there. `prometheus` and `opentelemetry` export all that are in the catalogue, and `make docs`
-writes docs/metrics.md from it. Labels must have few values: a kind or a state, never the identity of a grain.
+To add a metric, append it there. `prometheus` and `opentelemetry` export the whole catalog, and `make docs` generates
+docs/metrics.md from it. Labels must have low cardinality: a kind or a state, never a grain identity.
 """
 
 from __future__ import annotations
@@ -27,47 +27,47 @@ from dbgrains.reminders.messages import JobProblem
 from dbgrains.telemetry.call_metrics import CallMetrics, DurationHistogram
 
 READ_S: Final = 2.0
-"""Time that the event loop gets to read the metrics for another thread."""
+"""Timeout for reading the metrics on the event loop from another thread."""
 
 Sample: TypeAlias = tuple[Mapping[str, str], float | DurationHistogram]
-"""Labels and value."""
+"""The labels and value of one time series."""
 
 
 class Type(Enum):
-    """Type of a metric, as Prometheus and OpenTelemetry distinguish them."""
+    """The metric types of Prometheus and OpenTelemetry."""
 
     COUNTER = "counter"
-    """Only grows while the process lives."""
+    """Increases monotonically for the lifetime of the process."""
 
     GAUGE = "gauge"
 
     HISTOGRAM = "histogram"
-    """Each value is a `DurationHistogram`. Only read for Prometheus: OpenTelemetry has to be told each single call."""
+    """Values are `DurationHistogram`s. Prometheus only, because OpenTelemetry records each call separately."""
 
 
 @dataclass(frozen=True, slots=True)
 class Metric:
-    """One metric. `name` ends with its unit, as Prometheus wants it; counters get `_total` there."""
+    """The definition of a metric. `name` ends with its unit, and Prometheus appends `_total` to counters."""
 
     name: str
     type: Type
     meaning: str
     read: Callable[[Cluster], Iterable[Sample]]
     labels: str = ""
-    """Names of its labels, if it has any."""
+    """Comma-separated label names."""
 
     unit: str = "1"
-    """Unit in UCUM, for OpenTelemetry."""
+    """The UCUM unit, for OpenTelemetry."""
 
     alert: str = ""
-    """Condition for an alert; empty when the figure is only for looking at."""
+    """A suggested alert condition, or "" if the metric is informational."""
 
 
 def read(cluster: Cluster) -> Sequence[tuple[Metric, list[Sample]]]:
-    """Read all metrics that exist for this cluster, from any thread.
+    """Read all metrics that apply to this cluster. Safe to call from any thread.
 
-    Metrics servers and exporters have threads of their own. What they ask for changes in that of the event loop, and is
-    read there. If it doesn't come to that in time, there is only its lag.
+    Exporters run in their own threads, so the read is scheduled on the event loop, which owns the data. If that times
+    out, only the event loop lag is returned.
     """
     loop = cluster.system.loop_elsewhere
     if loop is None:
@@ -161,7 +161,7 @@ def _mailboxes(cluster: Cluster) -> Iterable[Sample]:
 
 
 def _lookup(name: str) -> Callable[[Cluster], Iterable[Sample]]:
-    """Read a figure that only some lookups have."""
+    """Return a reader for an attribute that only some lookups have."""
 
     def read(cluster: Cluster) -> Iterable[Sample]:
         value = None if cluster.is_client else getattr(cluster.lookup, name, None)
@@ -190,9 +190,9 @@ def _operation_counts(cluster: Cluster) -> OperationCounts:
     return OperationCounts(counts) if isinstance(counts, OperationCounts) else OperationCounts()
 
 
-def _outbox(place: int) -> Callable[[Cluster], Iterable[Sample]]:
-    """Read the number (0) or the bytes (1) of the messages that wait to be sent."""
-    return lambda cluster: [] if cluster.remote is None else [({}, cluster.remote.waiting[place])]
+def _send_queues(index: int) -> Callable[[Cluster], Iterable[Sample]]:
+    """Return a reader for the messages (0) or bytes (1) in the send queues."""
+    return lambda cluster: [] if cluster.remote is None else [({}, cluster.remote.waiting[index])]
 
 
 def _lag(cluster: Cluster) -> Iterable[Sample]:
@@ -206,7 +206,7 @@ def _storage(cluster: Cluster) -> Iterable[Sample]:
     return [({}, float(not cluster.lookup.trouble))]
 
 
-def _places(cluster: Cluster) -> Iterable[Sample]:
+def _location_cache(cluster: Cluster) -> Iterable[Sample]:
     if cluster.state is not ClusterState.RUNNING:
         return []
     counts = cluster.pid_cache_statistics
@@ -214,7 +214,7 @@ def _places(cluster: Cluster) -> Iterable[Sample]:
 
 
 def _remote(*fields: str, label: str = "direction") -> Callable[[Cluster], Iterable[Sample]]:
-    """Read counters of the links. With several fields, their names end with the value of the label."""
+    """Return a reader for connection counters. With several fields, each name's suffix is the label value."""
 
     def read(cluster: Cluster) -> Iterable[Sample]:
         if cluster.remote is None:
@@ -226,7 +226,7 @@ def _remote(*fields: str, label: str = "direction") -> Callable[[Cluster], Itera
 
 
 def _topics(field: str) -> Callable[[Cluster], Iterable[Sample]]:
-    """Read one of `TopicStatistics`."""
+    """Return a reader for a field of `TopicStatistics`."""
 
     def read(cluster: Cluster) -> Iterable[Sample]:
         for extension in cluster.extensions:
@@ -237,7 +237,7 @@ def _topics(field: str) -> Callable[[Cluster], Iterable[Sample]]:
 
 
 def _jobs(problem: JobProblem) -> Callable[[Cluster], Iterable[Sample]]:
-    """Read a count from the cached report on this member's queues."""
+    """Return a reader for a count in the cached health report of this member's reminder queues."""
 
     def read(cluster: Cluster) -> Iterable[Sample]:
         if cluster.is_client or cluster.state is not ClusterState.RUNNING:
@@ -396,7 +396,7 @@ METRICS: Final = (
         "dbgrains_places",
         Type.COUNTER,
         "Calls whose grain was remembered to be somewhere, or not",
-        _places,
+        _location_cache,
         labels="result",
     ),
     Metric(
@@ -421,12 +421,12 @@ METRICS: Final = (
         labels="direction",
         unit="By",
     ),
-    Metric("dbgrains_outbox_messages", Type.GAUGE, "Messages that wait to be sent to other processes", _outbox(0)),
+    Metric("dbgrains_outbox_messages", Type.GAUGE, "Messages that wait to be sent to other processes", _send_queues(0)),
     Metric(
         "dbgrains_outbox_bytes",
         Type.GAUGE,
         "Their bytes",
-        _outbox(1),
+        _send_queues(1),
         unit="By",
         alert="near `RemoteConfig.outbox_bytes_max`: a peer reads too slowly",
     ),

@@ -1,4 +1,4 @@
-"""Metrics for OpenTelemetry; needs the extra `otel`. Start reading with `observe`."""
+"""Export metrics to OpenTelemetry with `observe`. Needs the `otel` extra."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ RPC_SYSTEM: Final = "dbgrains"
 """Value of `rpc.system.name`."""
 
 _OBSERVED: Final[WeakKeyDictionary[Cluster, list[MeterProvider | None]]] = WeakKeyDictionary()
-"""The providers that have the metrics of a cluster already."""
+"""The meter providers with which each cluster is already registered."""
 
 
 def observe(cluster: Cluster, meter_provider: MeterProvider | None = None) -> None:
-    """Make an instrument for each metric. None: the provider that the process has configured.
+    """Register an instrument for each metric of `cluster`. `meter_provider` defaults to the global provider.
 
-    A second call for the same cluster and provider does nothing.
+    Calling it again with the same cluster and provider has no effect.
     """
     providers = _OBSERVED.setdefault(cluster, [])
     if meter_provider in providers:
@@ -45,12 +45,12 @@ def observe(cluster: Cluster, meter_provider: MeterProvider | None = None) -> No
 
 
 class _Collection:
-    """The metrics of one collection. It asks for each instrument by itself, and all are read together for the first."""
+    """Reads all metrics once per collection, although the SDK calls each instrument's callback separately."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self._left: dict[str, list[metrics.Sample]] = {}
-        """Samples that haven't been asked for yet, by the name of the metric."""
+        """Samples of the current collection that have not been requested yet, by metric name."""
 
     def callback(self, metric: metrics.Metric) -> Callable[[CallbackOptions], Iterable[Observation]]:
         return lambda _: [
@@ -61,7 +61,7 @@ class _Collection:
 
     def _samples(self, name: str) -> list[metrics.Sample]:
         samples = self._left.pop(name, None)
-        if samples is None:  # the next collection has begun
+        if samples is None:  # a new collection has started
             found = {metric.name: samples for metric, samples in metrics.read(self._cluster)}
             left = {metric.name: found.get(metric.name, []) for metric in metrics.METRICS}
             samples = left.pop(name)
@@ -70,7 +70,7 @@ class _Collection:
 
 
 def _recorder(cluster: Cluster, meter: Meter) -> Listener:
-    """Make the histogram of calls, named and labelled by the conventions for RPC."""
+    """Return a listener that records call durations, following the semantic conventions for RPC."""
     durations = meter.create_histogram(
         "rpc.server.call.duration",
         "s",

@@ -1,7 +1,7 @@
-"""Metrics for Prometheus; needs the extra `prometheus`.
+"""Export metrics to Prometheus. Needs the `prometheus` extra.
 
-`page` is what `/metrics` answers: in `dbgrains.asgi.health_app`, or on a port of its own with `MetricsServer`. An
-application that has a registry of its own adds a collector to it:
+`page` renders `/metrics` for `dbgrains.asgi.health_app`, and `MetricsServer` serves the metrics on a separate port. An
+application with its own registry adds a collector instead:
 
     REGISTRY.register(ClusterCollector(cluster))
 """
@@ -38,18 +38,18 @@ _BOUNDS = [*map(str, BOUNDS_S), "+Inf"]
 
 
 class ClusterCollector(Collector):
-    """Collector for the registries of `prometheus_client`.
+    """A collector for `prometheus_client` registries.
 
-    Each metric has the labels `cluster` and `member`. The latter is the address of this process in the cluster, which
-    stays the same when it joins again.
+    Each metric has the labels `cluster` and `member`. `member` is the process's cluster address, which is stable across
+    rejoins.
     """
 
     def __init__(self, *clusters: Cluster) -> None:
-        """Several clusters of one process need one collector: the text format has each metric in one place."""
+        """Pass all clusters of a process to one collector, because the text format allows each metric only once."""
         self._clusters = clusters
 
     def describe(self) -> list[Metric]:
-        """Tell the registry nothing beforehand: what there is depends on the cluster's parts."""
+        """Return nothing, because the available metrics depend on the cluster's components."""
         return []
 
     def collect(self) -> Iterator[Metric]:
@@ -64,7 +64,7 @@ class ClusterCollector(Collector):
                 for labels, value in samples:
                     texts = [cluster.name, cluster.system.address, *(labels[name] for name in names)]
                     if isinstance(value, DurationHistogram):
-                        counts = accumulate(value.counts)  # Prometheus counts in each bucket those below it, too
+                        counts = accumulate(value.counts)  # Prometheus buckets are cumulative
                         family.add_metric(texts, list(zip(_BOUNDS, counts, strict=True)), value.sum_s)
                     else:
                         family.add_metric(texts, value)
@@ -72,28 +72,28 @@ class ClusterCollector(Collector):
 
 
 def page(cluster: Cluster) -> bytes:
-    """The metrics of one cluster in Prometheus' text format."""
+    """Render the metrics of one cluster in the Prometheus text format."""
     registry = CollectorRegistry(auto_describe=False)
     registry.register(ClusterCollector(cluster))
     return generate_latest(registry)
 
 
 class MetricsServer:
-    """Extension that answers `/metrics` on a port, for members that are no web service.
+    """An extension that serves `/metrics` on a port, for members without a web server.
 
         Cluster("shop", kinds=[Cart], extensions=[MetricsServer(host="0.0.0.0")])
 
-    By default only this machine reaches it. Several processes on one machine need a port each.
+    It listens on loopback by default. Each process on a machine needs its own port.
     """
 
     def __init__(self, port: int = 9464, *, host: str = "127.0.0.1") -> None:
         self.port = check_count("port", port, minimum=0, maximum=65_535)
-        """The port; 0 until the start chooses a free one."""
+        """The listening port. If it was 0, `start` replaces it with a free port."""
         self._host = check_text("host", host)
         self._serving: tuple[WSGIServer, Thread] | None = None
 
     async def start(self, cluster: Cluster) -> None:
-        """Begin to listen. ConfigError if another process has the port."""
+        """Start listening. Raises ConfigError if the port cannot be bound."""
         registry = CollectorRegistry(auto_describe=False)
         registry.register(ClusterCollector(cluster))
         try:
@@ -103,13 +103,13 @@ class MetricsServer:
         self.port = self._serving[0].server_port
 
     async def stop(self) -> None:
-        """End the server, after the request that it answers now."""
+        """Stop the server after its current request."""
         if self._serving is None:
             return
         (server, serving), self._serving = self._serving, None
         loop, ended = asyncio.get_running_loop(), asyncio.Event()
 
-        def end() -> None:  # waits for the request, which waits for the event loop
+        def end() -> None:  # runs in a thread, because the current request needs the event loop
             server.shutdown()
             serving.join()
             server.server_close()

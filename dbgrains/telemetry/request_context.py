@@ -1,13 +1,13 @@
-"""Request context: small values that travel with calls, such as a tenant, a request's id, or a W3C `traceparent`.
+"""Request context: small values that propagate with calls, such as a tenant, a request ID or a W3C `traceparent`.
 
     cluster = Cluster("shop", kinds=[Cart], extensions=[RequestContext()])      # in each process
 
     with request_values(tenant="acme"):
         await cluster.grain(Cart, "ada").add("tea")
 
-    current_request().values["tenant"]                # in the method, and in those that it calls, on any member
+    current_request().values["tenant"]                # in the method and everything it calls, on any member
 
-They are headers of requests. Processes without the extension ignore them, and don't pass them on.
+The values are sent as request headers. Processes without the extension neither read nor forward them.
 """
 
 from __future__ import annotations
@@ -33,15 +33,15 @@ if TYPE_CHECKING:
     from dbgrains.grains.method import GrainMethod
 
 VALUES_BYTES_MAX: Final = 8_192
-"""Bytes of all names and values together; each call carries them. W3C's baggage has the same limit."""
+"""Limit on the total size of names and values, which every call carries. W3C baggage has the same limit."""
 
 
 VALUES_MAX: Final = 32
-"""Values in one request context; each call carries all of them."""
+"""Limit on the number of values in a request context."""
 
 
 class CurrentRequest:
-    """The call for which the running code works, with the values that it came with."""
+    """The call that the current code is handling, with its request context."""
 
     __slots__ = ("_headers", "_own", "_values", "identity", "kind", "method")
 
@@ -50,13 +50,13 @@ class CurrentRequest:
         self._own: Headers | None = None
         self._values: Mapping[str, str] | None = None
         self.kind = kind
-        """Kind of the grain; empty outside of grains, as the next two."""
+        """The grain's kind. Outside grains, `kind`, `identity` and `method` are empty."""
         self.identity = identity
         self.method = method
 
     @property
     def values(self) -> Mapping[str, str]:
-        """The values, by name; cannot be changed."""
+        """A read-only mapping of the request context's values."""
         if self._values is None:
             self._values = MappingProxyType({name.removeprefix(PREFIX): text for name, text in self.headers.items()})
         return self._values
@@ -69,7 +69,7 @@ class CurrentRequest:
 
     @property
     def log_fields(self) -> dict[str, str]:
-        """Fields for log lines: where the code runs, the trace's id, and the application's values."""
+        """Log fields: the current grain and method, the trace ID, and the application's values."""
         fields = {name: text for name, text in self.values.items() if name not in W3C_NAMES}
         if self.kind:
             fields |= {"kind": self.kind, "identity": self.identity}
@@ -85,7 +85,7 @@ class CurrentRequest:
 
 
 def _span_trace_id() -> str:
-    """The id of the trace to which the running code belongs, if the process traces with OpenTelemetry."""
+    """Return the current OpenTelemetry trace ID, or "" if there is none."""
     tracing = sys.modules.get("opentelemetry.trace")
     if tracing is None:
         return ""
@@ -98,15 +98,16 @@ _CURRENT: Final = ContextVar("dbgrains_request", default=_NONE)
 
 
 def current_request() -> CurrentRequest:
-    """Return the call for which the running code works. Outside of grains: the values set by `request_values`."""
+    """Return the call being handled. Outside grains, it holds only the values set by `request_values`."""
     return _CURRENT.get()
 
 
 @contextmanager
 def request_values(values: Mapping[str, str] | None = None, /, **more: str) -> Iterator[None]:
-    """Let the calls that are made in this block carry these values, besides those that the code runs with already.
+    """Add values to the request context of the calls made in this block.
 
-    A mapping is for names that are no Python names. Calls find nothing of this in a cluster without `RequestContext`.
+    Pass a mapping for names that are not Python identifiers. The values propagate only in clusters with the
+    `RequestContext` extension.
     """
     current = _CURRENT.get()
     more = {**(values or {}), **more}
@@ -132,10 +133,10 @@ def _header_name(name: object) -> str:
 
 
 class RequestContext:
-    """Extension that lets the values of `request_values` travel with calls. Each process needs one."""
+    """An extension that propagates the values of `request_values` with calls. Add it in every process."""
 
     async def start(self, cluster: Cluster) -> None:
-        """Do nothing: it works from the first call on."""
+        """Do nothing: no setup is needed."""
 
     async def stop(self) -> None:
         """Do nothing."""
@@ -147,7 +148,7 @@ class RequestContext:
             identity: str, kind: str, message: object, timeout: float | None = None, headers: Headers | None = None
         ) -> Any:
             if own := _CURRENT.get().headers:
-                # A header that is there already is newer: a tracer has put it there.
+                # Existing headers take precedence, because the tracer's are newer.
                 headers = with_headers(headers, {**own, **(headers or {})})
             return request(identity, kind, message, timeout, headers)
 
@@ -162,7 +163,7 @@ class RequestContext:
         return around
 
     def carry(self, headers: Headers) -> Headers:
-        """Add the current values, but for a header that is there already: a tracer's is newer."""
+        """Add the current values to `headers`. Existing headers take precedence, because the tracer's are newer."""
         own = _CURRENT.get().headers
         return {**own, **headers} if own else headers
 
@@ -171,7 +172,7 @@ class RequestContext:
         return _Current(CurrentRequest(headers, kind, identity, method))
 
     def around_step(self, _: Any, __: str) -> AbstractContextManager[object]:
-        """Change nothing."""
+        """Return a no-op context manager."""
         return nullcontext()
 
     def __repr__(self) -> str:
@@ -179,7 +180,7 @@ class RequestContext:
 
 
 class _Current:
-    """Context manager that makes a request the current one."""
+    """Context manager that sets the current request."""
 
     __slots__ = ("_request", "_token")
 
@@ -196,14 +197,14 @@ class _Current:
 
 
 class RequestFields(logging.Filter):
-    """Filter for the handlers of `logging` that adds the fields of the current request to each record.
+    """A filter for `logging` handlers that adds the current request's fields to each record.
 
-    Each is an attribute of its own, as formatters for JSON expect it. `request` has them all as text, and always
-    exists: `logging.Formatter("%(levelname)s %(message)s %(request)s")`.
+    Each field becomes a record attribute, as JSON formatters expect. The `request` attribute always exists, and holds
+    all fields as one string: `logging.Formatter("%(levelname)s %(message)s %(request)s")`.
     """
 
     def filter(self, record: logging.LogRecord) -> bool:
-        """Add the fields; a record keeps what it has."""
+        """Add the fields, without overwriting existing attributes."""
         fields = _CURRENT.get().log_fields
         record.__dict__.setdefault("request", " ".join(f"{name}={value!r}" for name, value in fields.items()))
         for name, value in fields.items():
@@ -212,7 +213,7 @@ class RequestFields(logging.Filter):
 
 
 def add_request_fields(_: object, __: str, event: MutableMapping[str, Any]) -> MutableMapping[str, Any]:
-    """Add the fields of the current request to an event; a processor for structlog."""
+    """Add the current request's fields to an event. Use it as a structlog processor."""
     for name, value in _CURRENT.get().log_fields.items():
         event.setdefault(name, value)
     return event

@@ -1,9 +1,9 @@
-"""Tracing: spans of OpenTelemetry for calls; needs the extra `otel`.
+"""OpenTelemetry tracing of grain calls. Needs the `otel` extra.
 
     Cluster("shop", kinds=[Cart], extensions=[Tracing()])                       # in each process
 
-Each call gets two spans: that of the caller ends with the answer, and that of the member is its child and lasts as long
-as the method. The headers of the request carry the trace from one to the other.
+Each call has two spans. The client span ends with the response, and its child, the server span, covers the method.
+Request headers propagate the trace context.
 """
 
 from __future__ import annotations
@@ -54,31 +54,32 @@ if TYPE_CHECKING:
     from dbgrains.grains.method import GrainMethod
 
 IDENTITY: Final = "dbgrains.identity"
-"""Attribute with the identity of the grain."""
+"""Span attribute for the grain identity."""
 
 
 WAIT_SHOWN_NS: Final = 5_000_000
-"""Shortest time in the mailbox, or until the grain has started, that gets a span."""
+"""Minimum time spent in the mailbox or waiting for activation that gets its own span."""
 
 
 class Tracing:
-    """Extension that makes spans for the calls that this process makes and runs.
+    """An extension that creates spans for the calls that this process sends and handles.
 
-    The SDK takes longer to make a span and throw it away than a call takes. So where its sampler records a share of all
-    traces, `_is_recorded` draws that share, and a call that begins none carries nothing. That counts for all that
-    follows from it. A trace that others have begun, and don't record, is passed on without spans.
+    Creating and discarding an unsampled span in the SDK costs more than a call. With a ratio-based sampler, this
+    extension therefore makes the sampling decision itself. An unsampled call carries no trace headers, and the calls
+    that it causes are not traced either. An unsampled trace from an external caller is propagated without spans.
     """
 
     traces = True
-    """Calls name their trace if it is recorded: see `actor.propagation.UNTRACED`."""
+    """Sampled calls carry their trace context. See `actor.propagation.UNTRACED`."""
 
     needs_headers = True
-    """True: methods that are called without headers need nothing. See `activation.interceptor.Interceptor`."""
+    """Calls without headers bypass this interceptor. See `activation.interceptor.Interceptor`."""
 
     def __init__(self, tracer_provider: TracerProvider | None = None, *, identities: bool = True) -> None:
-        """None: the provider that the process has configured.
+        """`tracer_provider` defaults to the global provider.
 
-        Without `identities` spans name the methods only. Texts of errors, which may name grains, are left out then too.
+        `identities=False` omits grain identities and topic names from spans, as well as error messages, which may
+        contain them.
         """
         self._provider = tracer_provider
         self._find_tracer()
@@ -88,29 +89,29 @@ class Tracing:
     def _find_tracer(self) -> None:
         self._tracer: Any = get_tracer("dbgrains", __version__, self._provider)
         sampler = getattr(self._tracer, "sampler", None)  # the SDK's tracer has one
-        self._share = 1.0 if sampler is None else _share_of(sampler.get_description())
+        self._ratio = 1.0 if sampler is None else _sampling_ratio(sampler.get_description())
         self._root_tracer: Any = self._tracer
-        if self._share < 1.0:
+        if self._ratio < 1.0:
             from opentelemetry.sdk.trace.sampling import ALWAYS_ON
 
             self._root_tracer = copy(self._tracer)
             self._root_tracer.sampler = ALWAYS_ON
 
     def _is_recorded(self, parent: Span, *, begins: bool) -> bool:
-        """True if what follows from `parent` gets a span. Without a parent a trace may begin here, if `begins`."""
+        """True if a child of `parent` is sampled. Without a parent, sample a new trace only if `begins` is true."""
         if parent is INVALID_SPAN:
-            return begins and random() < self._share
+            return begins and random() < self._ratio
         return parent.get_span_context().trace_flags.sampled
 
     async def start(self, cluster: Cluster) -> None:
-        """Take the provider that the process has configured meanwhile."""
+        """Resolve the tracer again, since the global provider may have been set after construction."""
         self._find_tracer()
 
     async def stop(self) -> None:
         """Do nothing."""
 
     def around_request(self, request: Request) -> Request:
-        """Make a span for each request, and let its headers name it."""
+        """Create a client span for each sampled request, and inject it into the headers."""
 
         async def request_in_span(
             identity: str, kind: str, message: object, timeout: float | None = None, headers: Headers | None = None
@@ -120,10 +121,10 @@ class Tracing:
                 span = self._begin(f"{kind}/{method}", identity, SpanKind.CLIENT, links=_cause_in(headers))
             elif message.content.contexts is None:
                 span = self._begin_message("publish", "publish", identity, SpanKind.PRODUCER)
-            else:  # a batch of a producer: each message belongs to the trace of the code that gave it
+            else:  # a producer's batch, whose messages carry their own trace contexts
                 span = INVALID_SPAN
             with _Current(self, span, set_span_in_context(span)):
-                if trace := _written():
+                if trace := _trace_headers():
                     headers = with_headers(headers, trace)
                 return await request(identity, kind, message, timeout, headers)
 
@@ -134,14 +135,14 @@ class Tracing:
             turn = CURRENT_TURN.get()
             if not self._is_recorded(get_current_span(), begins=turn is None or not turn.is_method):
                 follow = request
-                if get_current():  # the id of a trace, or baggage
-                    headers = with_headers(headers, _written())
+                if get_current():  # an unsampled trace, or baggage
+                    headers = with_headers(headers, _trace_headers())
             return follow(identity, kind, message, timeout, headers)
 
         return request_in_trace
 
     def around_method(self, method: GrainMethod) -> Around:
-        """Make a span for each call, below that of its caller."""
+        """Create a server span for each sampled call, as a child of the caller's span."""
         name = f"{method.kind}/{method.name}"
 
         def around(context: TypedCell, headers: Headers) -> AbstractContextManager[object] | None:
@@ -156,11 +157,11 @@ class Tracing:
         return around
 
     def carry(self, headers: Headers) -> Headers:
-        """Add the current span, of which anything that follows will be a child."""
-        return {**headers, **_written()}
+        """Inject the current trace context into `headers`."""
+        return {**headers, **_trace_headers()}
 
     def around_message(self, context: Any, method: str, headers: Headers) -> AbstractContextManager[object]:
-        """Make a span for a message that came with a trace. Traces begin with calls, not with timers or hooks."""
+        """Create a span for a message with a sampled trace context. Timers and hooks never start a new trace."""
         sender = extract(headers, Context())
         cause = get_current_span(sender).get_span_context()
         if not cause.trace_flags.sampled:
@@ -173,14 +174,14 @@ class Tracing:
             if identity and self._identities:
                 span.set_attribute(IDENTITY, identity)
         else:
-            # A hook or a callback has a name of its own. Any other message has a sender.
+            # Hooks and callbacks have their own names, whereas a sent message is named after its type.
             is_message = method == type(context.message).__name__
             span = self._begin(name, identity, SpanKind.SERVER if is_message else SpanKind.INTERNAL, sender)
         return _Current(self, span, set_span_in_context(span, sender))
 
     @contextmanager
     def around_step(self, context: Any, step: str) -> Iterator[None]:
-        """Make a span for work of dbgrains itself, if it is part of a trace."""
+        """Create a span for an internal operation, if a trace is being recorded."""
         if not get_current_span().is_recording():
             yield
             return
@@ -189,7 +190,7 @@ class Tracing:
             yield
 
     def _show_wait(self, since_ns: int, identity: str, caller: Context) -> None:
-        """Make a span for the time that a call has waited for its turn, if that was long."""
+        """Create a span for the time that a call was queued, if it reaches `WAIT_SHOWN_NS`."""
         now_ns = time.time_ns()
         if now_ns - since_ns >= WAIT_SHOWN_NS:
             self._tracer.start_span("wait", caller, attributes=self._identity(identity), start_time=since_ns).end(
@@ -241,8 +242,8 @@ class Tracing:
         return f"Tracing(identities={self._identities})"
 
 
-def _share_of(sampler: str) -> float:
-    """The share of traces that a sampler records, by its description; 1.0 if the sampler must be asked."""
+def _sampling_ratio(sampler: str) -> float:
+    """Parse the sampling ratio from a sampler's description. Return 1.0 if the sampler must decide itself."""
     root = sampler.removeprefix("ParentBased{root:").partition(",")[0]
     if root == "AlwaysOffSampler":
         return 0.0
@@ -250,15 +251,15 @@ def _share_of(sampler: str) -> float:
     return 1.0 if share is None else float(share[1])
 
 
-def _written() -> Headers:
-    """Return the headers that name the trace of the running code."""
+def _trace_headers() -> Headers:
+    """Return the headers for the current trace context."""
     headers: dict[str, str] = {}
     inject(headers)
     return headers
 
 
 def _cause_in(headers: Headers | None) -> Sequence[Link]:
-    """Return a link to the trace in which this call was asked for, if that was long ago."""
+    """Return a link to the earlier trace that scheduled this call, if any."""
     if not headers or CAUSE_HEADER not in headers:
         return ()
     cause = extract({"traceparent": headers[CAUSE_HEADER]}, Context())
@@ -266,7 +267,7 @@ def _cause_in(headers: Headers | None) -> Sequence[Link]:
 
 
 class _Attached:
-    """Context manager in which a context without a span is the current one."""
+    """Context manager that attaches an OpenTelemetry context without starting a span."""
 
     __slots__ = ("_context", "_token")
 
@@ -283,7 +284,7 @@ class _Attached:
 
 
 class _Current:
-    """Context manager in which a span is the current one, and at whose end it ends."""
+    """Context manager that makes a span current, and ends it on exit."""
 
     __slots__ = ("_context", "_span", "_token", "_tracing")
 

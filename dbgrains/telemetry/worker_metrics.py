@@ -1,8 +1,8 @@
-"""One page of metrics for all workers of a web server.
+"""Merge the metrics of all workers of a web server into one page.
 
-The workers of `uvicorn --workers` share one port, and each request reaches any of them. If each told only its own
-counters, Prometheus would read now these and now those, and take each smaller number for a new beginning. So the worker
-that is asked asks the others, as members of its cluster, and answers for all.
+The workers of `uvicorn --workers` share a port, so each scrape reaches an arbitrary worker. If each reported only its
+own counters, Prometheus would mistake the jumps for counter resets. The scraped worker therefore queries the others
+through the cluster, and responds for all of them.
 """
 
 from __future__ import annotations
@@ -21,16 +21,16 @@ from dbgrains.management.member.operator import FURTHER_ANSWERS
 from dbgrains.telemetry.prometheus import page
 
 ANSWER_S: Final = 2.0
-"""Time that the other workers get; Prometheus itself waits for 10 s."""
+"""Timeout for the other workers, well below Prometheus's default scrape timeout of 10 s."""
 
 DESCRIPTORS_MAX: Final = 1000
-"""File descriptors that are looked at. A server opens its port early, and the system gives the lowest free number."""
+"""Number of file descriptors to scan. A server opens its socket early, so the descriptor is low."""
 
 
 async def page_of_workers(cluster: Cluster, port: int | None) -> bytes:
-    """The metrics of all members on this machine that serve `port`, sorted by member.
+    """Return the metrics of all members on this machine that serve `port`, sorted by member.
 
-    A comment at the end names members that have not answered: they are too slow, or of a version that can't tell.
+    Trailing comments list the members that timed out or whose version does not support the query.
     """
     own = page(cluster)
     if port is None or cluster.is_client or cluster.state is not ClusterState.RUNNING:
@@ -58,7 +58,7 @@ def _host(address: str) -> str:
 
 
 def _serves(port: int) -> bool:
-    """True if this process has a socket with this port of its own: it listens there, or its parent has opened it."""
+    """True if this process has a socket bound to `port`, whether it opened or inherited it."""
     for descriptor in range(DESCRIPTORS_MAX):
         with suppress(OSError), socket.fromfd(descriptor, socket.AF_INET, socket.SOCK_STREAM) as found:
             if found.getsockname()[1:2] == (port,):
@@ -67,7 +67,7 @@ def _serves(port: int) -> bool:
 
 
 def _joined(pages: Iterable[bytes]) -> bytes:
-    """Put the samples of each metric together, as the format demands."""
+    """Merge pages, grouping the samples of each metric as the text format requires."""
     samples: dict[bytes, list[bytes]] = {}
     for text in pages:
         for family in re.split(rb"^(?=# HELP )", text, flags=re.MULTILINE)[1:]:

@@ -37,7 +37,7 @@ async def test_who_was_followed_by_another_writes_and_reads_nothing(states: Toke
     await states.load("counter", "1", old)
     await states.load("counter", "1", new)
 
-    with pytest.raises(StateFencedError, match="a younger activation"):
+    with pytest.raises(StateFencedError, match="a newer activation"):
         await states.save("counter", "1", old, 1)
     with pytest.raises(StateFencedError):
         await states.load("counter", "1", old)

@@ -1,1 +1,1 @@
-"""`dbgrains doctor` and its checks."""
+"""`dbgrains doctor` and its checks. Start with `command`."""

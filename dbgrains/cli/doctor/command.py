@@ -1,7 +1,7 @@
-"""`dbgrains doctor`: examines the container, Redis, Consul or Kubernetes, the clocks, and the ports of the members.
+"""`dbgrains doctor`: check the container, Redis, Consul or Kubernetes, the clocks and the members.
 
-`doctor_container` looks at the limits of the container, `doctor_program` at what a program sets, and `doctor_members`
-at the members themselves.
+`container` checks resource limits, `program` the application's settings, `members` their reachability, and `jobs`
+reminders and jobs.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from dbgrains.util.clock import BOOT_CLOCK
 
 PINGS: Final = 50
 SLOW_S: Final = 0.1
-"""Median latency above which Redis is too slow: renewals leave little of the margin."""
+"""Median latency above which lease renewals use up too much of the safety margin."""
 CLOCK_OFF_S: Final = 5.0
 
 STATUS_STYLES: Final = {"ok": "green", "warning": "yellow", "problem": "red"}
@@ -103,7 +103,7 @@ async def _examine_redis(server: Deployment, timeout_s: float) -> list[Finding]:
 
 
 async def _examine_registry(server: str, registry: Registry, address: Address) -> list[Finding]:
-    """Read the list of members as they do, again and again, and ask for the right to change it."""
+    """Measure the latency of reading the membership list, and check the permission to write it."""
     if not address.cluster:
         return [Finding(server, "warning", "not examined: permissions depend on the cluster", "add --cluster NAME")]
     took: list[float] = []
@@ -116,13 +116,13 @@ async def _examine_registry(server: str, registry: Registry, address: Address) -
     except StorageError as error:
         return [Finding(server, "problem", str(error), "docs/providers.md has what members need there")]
     else:
-        return [_judged(f"{server} latency", took, server), *await _rights(server, registry)]
+        return [_latency_finding(f"{server} latency", took, server), *await _permissions(server, registry)]
     finally:
         await registry.close()
 
 
-async def _rights(server: str, registry: Registry) -> list[Finding]:
-    """Check that members may register. That is a warning, because an operator may have another token than they."""
+async def _permissions(server: str, registry: Registry) -> list[Finding]:
+    """Check the permission to register. A failure is only a warning, since members may use other credentials."""
     check: Callable[[], Awaitable[None]] | None = getattr(registry, "check_rights", None)
     if check is None:
         return []
@@ -174,7 +174,7 @@ def _role(where: str, info: Mapping[str, Any]) -> Finding:
     if role != "master":
         primary = f"{info.get('master_host', '?')}:{info.get('master_port', '?')}"
         return Finding(f"{where} role", "problem", f"replica of {primary}", "connect to the primary")
-    if str(info.get("min_slaves_good_slaves")) == "0":  # told only where min-replicas-to-write is set
+    if str(info.get("min_slaves_good_slaves")) == "0":  # only reported if min-replicas-to-write is set
         advice = "bring a replica back, or set min-replicas-to-write to 0: writes are refused"
         return Finding(f"{where} role", "problem", "primary without the replicas that it needs", advice)
     return Finding(f"{where} role", "ok", f"primary with {info.get('connected_slaves', 0)} replicas")
@@ -186,11 +186,11 @@ async def _latency(where: str, client: RedisClient) -> Finding:
         began = time.perf_counter()
         await client.command("PING")
         took.append(time.perf_counter() - began)
-    return _judged(f"{where} latency", took, "Redis")
+    return _latency_finding(f"{where} latency", took, "Redis")
 
 
-def _judged(check: str, took: list[float], server: str) -> Finding:
-    """Judge what the durations of single calls mean for renewals."""
+def _latency_finding(check: str, took: list[float], server: str) -> Finding:
+    """Rate the measured latencies against the timeout of lease renewals."""
     median, worst = statistics.median(took), max(took)
     found = f"median {1000 * median:.2f} ms, slowest of {len(took)} {1000 * worst:.2f} ms"
     deadline_s = LeaseConfig().storage_timeout_s
@@ -247,7 +247,7 @@ def _memory(where: str, info: Mapping[str, Any]) -> Finding:
 
 
 async def _clock(where: str, client: RedisClient) -> Finding:
-    """Compare the clock of the server with ours. Leases don't depend on it, but logs and certificates do."""
+    """Measure the server's clock skew. Leases do not depend on it, but logs and certificates do."""
     before = time.time()
     seconds, microseconds = await client.command("TIME")
     off_s = int(seconds) + int(microseconds) / 1e6 - (before + time.time()) / 2
@@ -258,7 +258,7 @@ async def _clock(where: str, client: RedisClient) -> Finding:
 
 
 def _boot_clock() -> Finding:
-    """Check that this machine has a clock that goes on while it is suspended, as leases need."""
+    """Check for a clock that advances during system suspend, which leases need."""
     if hasattr(time, BOOT_CLOCK):
         return Finding("clock of leases", "ok", f"{BOOT_CLOCK}: goes on while this machine is suspended")
     return Finding("clock of leases", "warning", f"no {BOOT_CLOCK}", "don't suspend a machine of this kind")

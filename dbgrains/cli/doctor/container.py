@@ -1,7 +1,7 @@
-"""Checks of the container in which `dbgrains doctor` runs: what it may use, and whether signals reach the member.
+"""Check the container that runs `dbgrains doctor`: resource limits and signal delivery.
 
-Run it where a member runs: `kubectl exec deploy/shop -- dbgrains doctor`. All is read from /proc and /sys. Outside of
-containers these name no limits, and the checks find nothing.
+Run it next to a member: `kubectl exec deploy/shop -- dbgrains doctor`. The checks read /proc and /sys, and report
+nothing outside a container.
 """
 
 from __future__ import annotations
@@ -17,17 +17,17 @@ SHELLS: Final = frozenset({"ash", "bash", "busybox", "dash", "sh", "zsh"})
 MEMORY_SHARE_MAX: Final = 0.9
 
 _MARKS: Final = (".dockerenv", "run/.containerenv")
-"""Files that Docker and Podman make."""
+"""Marker files created by Docker and Podman."""
 
 PLATFORMS: Final = {"KUBERNETES_SERVICE_HOST": "pods", "ECS_CONTAINER_METADATA_URI_V4": "tasks"}
-"""Variables that Kubernetes and Amazon ECS set, and what members are there."""
+"""Environment variables that identify Kubernetes and Amazon ECS, with each platform's term for its workloads."""
 
 
 def examine_container(root: Path = Path("/")) -> list[Finding]:
-    """Look for limits that stop members, and for a first process that keeps signals from them."""
+    """Check the CPU and memory limits, and whether PID 1 forwards SIGTERM."""
     found = [_first_process(root)] if _is_container(root) else []
     group = _control_group(root)
-    return [finding for finding in (*found, _processor_time(group), _memory(group)) if finding is not None]
+    return [finding for finding in (*found, _cpu(group), _memory(group)) if finding is not None]
 
 
 def _is_container(root: Path) -> bool:
@@ -35,7 +35,7 @@ def _is_container(root: Path) -> bool:
 
 
 def _first_process(root: Path) -> Finding | None:
-    """Check who gets SIGTERM. A shell that waits for a program does not pass it on."""
+    """Check which process receives SIGTERM. A shell does not forward it to its child."""
     command = _text(root / "proc/1/cmdline").replace("\0", " ").strip()
     if not command:
         return None
@@ -47,29 +47,29 @@ def _first_process(root: Path) -> Finding | None:
 
 
 def _control_group(root: Path) -> Path:
-    """The folder with the limits of this process (cgroup v2)."""
+    """Return the cgroup v2 directory of this process."""
     own = next((line[3:] for line in _text(root / "proc/self/cgroup").splitlines() if line.startswith("0::")), "/")
     return root / "sys/fs/cgroup" / own.lstrip("/")
 
 
-def _processor_time(group: Path) -> Finding | None:
+def _cpu(group: Path) -> Finding | None:
     quota, _, period = _text(group / "cpu.max").partition(" ")
     if not quota.isdecimal():
-        return None  # "max", or no control groups
+        return None  # "max", or no cgroups
     processors = int(quota) / int(period)
-    held_back_s = _counters(group / "cpu.stat").get("throttled_usec", 0) / 1e6
+    throttled_s = _counters(group / "cpu.stat").get("throttled_usec", 0) / 1e6
     found = f"limited to {processors:g} processors"
-    if not held_back_s:
+    if not throttled_s:
         return Finding("processor time", "ok", f"{found}, and not held back so far")
     advice = "request processor time instead of limiting it: a member that is held back looks dead"
-    return Finding("processor time", "warning", f"{found}, held back for {held_back_s:.1f} s in all", advice)
+    return Finding("processor time", "warning", f"{found}, held back for {throttled_s:.1f} s in all", advice)
 
 
 def _memory(group: Path) -> Finding | None:
     limit = _text(group / "memory.max")
     if not limit.isdecimal():
         return None
-    files = _counters(group / "memory.stat").get("inactive_file", 0)  # given back when memory is needed
+    files = _counters(group / "memory.stat").get("inactive_file", 0)  # reclaimable page cache
     used = int(_text(group / "memory.current") or 0) - files
     found = f"{used / 2**20:,.0f} MiB used of {int(limit) / 2**20:,.0f} MiB"
     if killed := _counters(group / "memory.events").get("oom_kill", 0):
@@ -80,7 +80,7 @@ def _memory(group: Path) -> Finding | None:
 
 
 def _counters(path: Path) -> dict[str, int]:
-    """The lines `name number` of a file."""
+    """Parse a file of `name number` lines."""
     return {name: int(number) for name, _, number in (line.partition(" ") for line in _text(path).splitlines())}
 
 

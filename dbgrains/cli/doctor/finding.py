@@ -1,4 +1,4 @@
-"""Finding: the result of one check of `dbgrains doctor`."""
+"""The result type of the `dbgrains doctor` checks."""
 
 from __future__ import annotations
 

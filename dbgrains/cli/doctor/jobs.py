@@ -1,4 +1,4 @@
-"""The checks of `dbgrains doctor` for jobs and reminders that have failed, name a missing method or are overdue."""
+"""Check for jobs and reminders that have failed, refer to a missing method or are overdue."""
 
 from __future__ import annotations
 
@@ -38,5 +38,5 @@ async def examine_jobs(cluster: Cluster) -> list[Finding]:
 
 
 def _name_of(row: ReminderRow) -> str:
-    """Receiver and method. The method of a job includes its receiver already."""
+    """Format the receiver and the method. A job's method already includes its receiver."""
     return row.method if "/" in row.method else f"{row.kind}/{row.identity}.{row.method}"

@@ -1,6 +1,7 @@
-"""Checks of the members that are listed: does each answer, and if not, is it dead or is its address wrong?
+"""Check that each registered member responds, and diagnose those that do not.
 
-Both look the same from here. But only a living member renews its entry in the list.
+A dead member and a wrong address cause the same connection error. They differ in that only a live member renews its
+registration.
 """
 
 from __future__ import annotations
@@ -18,14 +19,14 @@ from dbgrains.management.member.operator import DescribeMember, MemberDescriptio
 from dbgrains.model.topology import Member
 from dbgrains.remote.transport.addresses import is_loopback, split
 
-LOOK_INTERVAL_S: Final = 0.1
+POLL_INTERVAL_S: Final = 0.1
 
 WATCHED_MAX_S: Final = 10.0
-"""Longest time for which an entry is watched. The settings for slow fail-overs renew every four seconds."""
+"""Maximum time to watch a registration. The failover lease preset renews every four seconds."""
 
 
 async def examine_members(address: Address) -> list[Finding]:
-    """Ask each member for its kinds, and find out what is wrong with those that don't answer, and with jobs."""
+    """Query each member, diagnose the unreachable ones, and check the jobs."""
     async with observing(address) as observer:
         if not observer.members:
             advice = "start a member, or correct --cluster"
@@ -57,7 +58,7 @@ def _check(member: Member) -> str:
 
 
 async def _explain(observer: Observer, member: Member, error: DbgrainsError) -> Finding:
-    """The reason why a member doesn't answer."""
+    """Diagnose why a member does not respond."""
     left_s = await _left_without_renewal(observer, member)
     if left_s is not None and left_s < math.inf:
         refuses = isinstance(error, UnreachableError) and error.refused
@@ -74,10 +75,10 @@ async def _explain(observer: Observer, member: Member, error: DbgrainsError) -> 
 
 
 async def _left_without_renewal(observer: Observer, member: Member) -> float | None:
-    """Time for which a member that has stopped renewing stays listed: infinite if it renews, None if it can't be seen.
+    """Return the remaining TTL of a registration that is not being renewed: infinity if it is, None if unknown.
 
-    `LeaseConfig` has members renew at least three times in the time that an entry lasts. So the next renewal of a
-    living one comes before half of the time that its entry has left.
+    `LeaseConfig` requires at least three renewals per TTL, so a live member renews before half of the remaining TTL has
+    passed.
     """
     provider, loop = observer.cluster.provider, asyncio.get_running_loop()
     if not isinstance(provider, RedisProvider):
@@ -85,7 +86,7 @@ async def _left_without_renewal(observer: Observer, member: Member) -> float | N
     left_s = await provider.entry_left_s(member.id)
     watch_until = loop.time() + min(left_s / 2, WATCHED_MAX_S)
     while loop.time() < watch_until:
-        await asyncio.sleep(LOOK_INTERVAL_S)
+        await asyncio.sleep(POLL_INTERVAL_S)
         before_s, left_s = left_s, await provider.entry_left_s(member.id)
         if left_s > before_s:
             return math.inf

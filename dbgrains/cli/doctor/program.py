@@ -1,6 +1,6 @@
-"""Checks of what a program sets: `dbgrains doctor --program shop:cluster`, where its members run.
+"""Check an application's settings: `dbgrains doctor --program shop:cluster`, run where its members run.
 
-Its certificate is tried on itself: a handshake in memory finds what the other members would refuse.
+An in-memory TLS handshake with the application's own certificate finds errors that would make other members reject it.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ _HANDSHAKE_ROUNDS: Final = 3
 
 
 def redis_of(cluster: Cluster) -> Iterator[Deployment]:
-    """The Redis servers with the leases and the members of a program."""
+    """Yield the Redis deployments that hold the application's leases and membership list."""
     if isinstance(cluster.lookup, DbIdentityLookup) and isinstance(cluster.lookup.storage, RedisIdentityStorage):
         yield cluster.lookup.storage.deployment
     if isinstance(cluster.provider, RedisProvider):
@@ -39,7 +39,7 @@ def redis_of(cluster: Cluster) -> Iterator[Deployment]:
 
 
 def examine_settings(remote: RemoteConfig) -> list[Finding]:
-    """Check the address that the other members are told, and the certificate."""
+    """Check the advertised address and the certificate."""
     host = remote.advertised_host or remote.host
     found = [_address(host)]
     if remote.tls is not None:
@@ -66,7 +66,7 @@ def _address(host: str) -> Finding:
 
 
 def _certificate(tls: TlsConfig, name: str) -> Finding:
-    """Let the certificate be checked as the other members check it."""
+    """Verify the certificate in the same way as other members do."""
     check = "certificate"
     try:
         certificates = CertificateFiles(tls).current()
