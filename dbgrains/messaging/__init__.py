@@ -1,5 +1,12 @@
-"""The caller's side of a call: locates the grain, sends the request and retries it.
+"""The caller's side of a grain call: locates the grain, sends the request, and retries it.
 
-Start with `client`, where a call begins. `dispatcher` finds the member, with `location_cache` and `placement`. `call`
-is the future that the caller awaits, and `retry` decides whether a failed attempt is sent again.
+client, grain_client   where a call starts, outside and inside a grain. Start with `RequestPath.send_request`
+call                   the future that the caller awaits, and its timeout errors
+dispatcher             sends each attempt. `Dispatcher.failed` decides whether a failed call is retried
+route, retry           the retry loop for one grain, and its rules for backoff and redirects
+location_cache         which member hosts each remote grain
+placement              which member should host a new activation
+relay                  reaches a member through a third one
+store_and_forward      buffers the one-way calls of grains
+digest                 detects an idempotency key that is reused for another message
 """

@@ -80,13 +80,13 @@ class ClusterCall(Future):
         self.number = dispatcher.next_number()
         """Smaller than the number of any later call."""
         self.location: Target | CachedLocation | None = None
-        """Where the last attempt was sent. None if it went straight to this member's activator."""
+        """The last attempt's destination. None if it went straight to this member's activator."""
         self.request_id = 0
         """The request's ID in its send queue; 0 if it is in none."""
         self.refused_by: tuple[str, ...] = ()
         """The members whose rejections `Dispatcher.on_refused` has handled, once per rejection."""
         self.last_error: DbgrainsError | None = None
-        """Why the last attempt failed."""
+        """The last attempt's error."""
         self.unknown_outcome: DbgrainsError | None = None
         """The error of the first attempt that may have run. A later attempt's error must not hide it."""
         self._dispatcher = dispatcher
@@ -173,7 +173,7 @@ class ClusterCall(Future):
             raise
 
     def reason_after(self, error: DbgrainsError) -> DbgrainsError:
-        """Why the call has not run. A redirect to a member that already rejected it does not replace the rejection."""
+        """The reason to report on a timeout. A redirect to a member that has rejected the call does not replace it."""
         is_redirected_back = isinstance(error, MovedError) and error.member_id in self.refused_by
         return self.last_error if is_redirected_back and self.last_error is not None else error
 

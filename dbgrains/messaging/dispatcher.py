@@ -54,7 +54,7 @@ if TYPE_CHECKING:
 _NO_MEMBERS: Final[frozenset[str]] = frozenset()
 
 STALL_S: Final = 3.0
-"""How long new calls wait for earlier calls to a member that has left. By default, a link that stalls for longer is
+"""Longest wait of new calls for earlier calls to a member that has left. By default, a link that stalls for longer is
 closed, so the earlier calls have arrived or failed by then."""
 
 RefusalHook: TypeAlias = Callable[[ClusterCall, DbgrainsError, tuple[str, ...]], Coroutine[Any, Any, "Member"] | None]

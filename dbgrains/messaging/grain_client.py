@@ -175,7 +175,7 @@ class GrainMessaging:
         self.one_way_calls.store((kind, identity), message, call)
 
     def buffered_kinds(self) -> set[str]:
-        return set(self.one_way_calls.told.values())
+        return set(self.one_way_calls.buffered.values())
 
     def is_from_draining_turn(self, sender: Sender) -> bool:
         return isinstance(sender, ClusterCall) and sender.is_of_last_turn

@@ -1,7 +1,7 @@
-"""MemberChooser: chooses the member on which a new activation is started.
+"""Chooses the member that hosts a new activation.
 
-Each kind has a strategy for that (`ClusterKind.member_strategy`); those that come with dbgrains are in
-`model/placement`. Identity lookups ask for a member when an identity is active nowhere.
+Identity lookups call this for a grain that is not active anywhere. Each kind has a strategy
+(`ClusterKind.member_strategy`); the built-in ones are in `model.placement`.
 """
 
 from __future__ import annotations
@@ -28,15 +28,16 @@ if TYPE_CHECKING:
     from dbgrains.membership.member_list import MemberList
 
 NEAR: Final = "near:"
-"""Begins a label that names a kind whose grains start near their callers. Its text is the label that counts."""
+"""Prefix of the member label for a kind that is placed near its callers. The value is the name of the label that caller
+and host must share.
+"""
 
 NO_LOADS: Final[Mapping[str, int]] = MappingProxyType({})
 
 
 class MemberChooser:
-    """Chooses the member for a new activation, by the strategy of its kind.
-
-    Kinds that only other members know use rendezvous hashing, near this process if their hosts say so.
+    """Applies each kind's strategy. A kind that is not registered here uses rendezvous hashing, or what its hosts'
+    labels specify.
     """
 
     def __init__(
@@ -47,54 +48,52 @@ class MemberChooser:
         flapping: Callable[[], frozenset[str]],
         reliefs: Callable[[], Mapping[str, float]],
     ) -> None:
-        """`loads(kind)` returns the number of activations per member, `flapping()` members that are lost too often, and
-        `reliefs()` those that want less than their share."""
+        """`loads(kind)` returns activations per member, `flapping()` the members that keep failing, and `reliefs()` the
+        members that ask for less load.
+        """
         self._members = members
         self._loads = loads
         self._flapping = flapping
         self._reliefs = reliefs
         self._strategies: dict[str, MemberStrategy] = {kind.name: kind.member_strategy for kind in kinds}
-        self._others: dict[str, MemberStrategy] = {"": RendezvousStrategy()}
-        """Strategies for kinds that only other members know, by the label that the member shares with the caller."""
+        self._remote_strategies: dict[str, MemberStrategy] = {"": RendezvousStrategy()}
+        """Strategies for kinds that this process has not registered, by their `NEAR` label."""
         self._counts: dict[str, int] = {}
 
     def choose(
         self, kind: str, identity: str, requester: Member, avoid: frozenset[str], *, elsewhere: bool
     ) -> Member | None:
-        """Return a member that hosts the kind; None when there is none.
+        """A member that hosts the kind, or None.
 
-        Members in `avoid`, suspected and flapping ones are chosen only if there is no other. `elsewhere` excludes
-        `requester`, whatever the strategy says.
+        Members in `avoid`, suspected members and flapping members are a last resort. `elsewhere` excludes `requester`,
+        whatever the strategy.
         """
         hosts = self._members.topology.hosting(kind)
         if elsewhere:
             hosts = tuple(h for h in hosts if h.id != requester.id)
         if len(hosts) < 2:
             return hosts[0] if hosts else None
-        strategy = self._strategies.get(kind) or self._strategy_of_others(kind, hosts)
+        strategy = self._strategies.get(kind) or self._remote_strategy(kind, hosts)
         counter = self._counts.get(kind, 0)
         self._counts[kind] = counter + 1
         loads = self._loads(kind) if getattr(strategy, "needs_loads", False) else NO_LOADS
         unwanted = avoid | self._members.suspected | self._flapping()
         request = PlacementRequest(kind, identity, hosts, requester, counter, loads, self._reliefs())
-        chosen = _ask(strategy, request)
+        chosen = _run_strategy(strategy, request)
         if chosen.id in unwanted:
-            chosen = _ask(strategy, replace(request, hosts=candidates(hosts, unwanted)))
+            chosen = _run_strategy(strategy, replace(request, hosts=candidates(hosts, unwanted)))
         return chosen
 
-    def _strategy_of_others(self, kind: str, hosts: Iterable[Member]) -> MemberStrategy:
+    def _remote_strategy(self, kind: str, hosts: Iterable[Member]) -> MemberStrategy:
         label = next((found for host in hosts if (found := host.labels.get(f"{NEAR}{kind}"))), "")
-        strategy = self._others.get(label)
+        strategy = self._remote_strategies.get(label)
         if strategy is None:
-            strategy = self._others[label] = NearCallerStrategy(label)
+            strategy = self._remote_strategies[label] = NearCallerStrategy(label)
         return strategy
 
 
 def kind_labels(kinds: Iterable[ClusterKind]) -> dict[str, str]:
-    """Return labels of a member that tell other processes what they must know of its kinds.
-
-    They say which grains start near their callers, and by which indexes grains are found.
-    """
+    """The member labels that describe its kinds to other processes: near-caller placement, and index versions."""
     labels = {}
     for kind in kinds:
         if isinstance(kind.member_strategy, NearCallerStrategy):
@@ -104,8 +103,8 @@ def kind_labels(kinds: Iterable[ClusterKind]) -> dict[str, str]:
     return labels
 
 
-def _ask(strategy: MemberStrategy, request: PlacementRequest) -> Member:
-    """Return the choice of the strategy, after a check: it may be code of the application."""
+def _run_strategy(strategy: MemberStrategy, request: PlacementRequest) -> Member:
+    """Run a strategy and validate its result, because it may be application code."""
     try:
         chosen = strategy.choose(request)
     except Exception as error:

@@ -1,4 +1,4 @@
-"""The retry rules: whether, when and where a failed call is sent again.
+"""The retry rules: whether, when and where a failed call is retried.
 
 A call that certainly did not start is retried. A call that may have run is retried only if the caller has opted in,
 with an idempotent or read-only method or an idempotency key. A call that ran, or was rejected on purpose, is not.
@@ -76,7 +76,7 @@ class Attempt:
     """Members that were unreachable since the last backoff."""
 
     lease_ends: float = 0.0
-    """When the last known owner's lease expires unless it is renewed. 0 if unknown."""
+    """Expiry of the last known owner's lease, unless it is renewed. 0 if unknown."""
 
     relays: bool = False
     """True if a member is available to relay the call."""

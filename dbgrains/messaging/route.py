@@ -68,7 +68,7 @@ if TYPE_CHECKING:
     from dbgrains.model.identity import ClusterIdentity
 
 RETRY_BATCH_MAX: Final = 1_000
-"""How many calls are retried together at an overloaded member: the default capacity of a mailbox."""
+"""Number of calls that are retried together at an overloaded member: the default capacity of a mailbox."""
 
 _OVER_BUDGET: Final = RequestError(
     "this process is starting so many calls that they are queued", outcome=Outcome.NOT_STARTED
@@ -115,7 +115,7 @@ class Route:
         self.state = RouteState.SENDING
         self.target: Target | None = None
         self.in_flight: dict[ClusterCall, Target] = {}
-        self.waiting = RequestQueue[ClusterCall](dispatcher.parked)
+        self.waiting: RequestQueue[ClusterCall] = RequestQueue(dispatcher.parked)
         self._is_confirmed = False
         """True if a call has run at the target."""
         self._error: DbgrainsError | None = None
@@ -202,10 +202,11 @@ class Route:
     def add(self, call: ClusterCall) -> None:
         """Send `call` if there is a target and it would overtake no other call. Otherwise queue it."""
         dispatcher = self._dispatcher
-        may_start_trial = self._may_be_handed_over and not self.waiting and self._trial not in self.in_flight
+        has_queue = bool(self.waiting)
+        may_start_trial = not has_queue and self._trial not in self.in_flight and self._may_be_handed_over
         if may_start_trial and dispatcher.has_no_caller(call):
             self._trial = next(filter(dispatcher.has_no_caller, self.in_flight), None)
-        must_wait = self._awaits_trial(call) if self._trial in self.in_flight else bool(self.waiting)
+        must_wait = self._awaits_trial(call) if self._trial in self.in_flight else has_queue
         if self.target is not None and not must_wait:
             self._send(call, self.target)
         else:

@@ -1,8 +1,7 @@
-"""Admission: which processes may connect, and what a client can reach, by the names in their certificates.
+"""Authorization by certificate names: which processes may connect, and what a client may reach.
 
-The links ask an `Admission` once per stream, and its `Guard` once per name and stream: a message costs nothing more.
-Without an `AccessPolicy` there is neither. `cluster/access` implements both. `Refusals` logs peers that were not
-accepted, for these and all other reasons.
+`Admission` is consulted once per stream, and its `Guard` once per name and stream, so there is no cost per message.
+`cluster.access` implements both, if the cluster has an `AccessPolicy`.
 """
 
 from __future__ import annotations
@@ -18,52 +17,51 @@ if TYPE_CHECKING:
     from dbgrains.remote.serializer import Decode, WireType
 
 REFUSALS_LOGGED_MAX: Final = 10
-"""Lines per second about refused peers. The next line after that says how many were left out."""
+"""Log lines per second about rejected peers. The next line reports how many were suppressed."""
 
 
 class Guard(Protocol):
-    """Limits what the peer of one stream can reach."""
+    """Restricts what the peer of one stream can reach."""
 
     def target(self, name: str) -> Target:
-        """The receiver of messages to `name`: the real one, or one that refuses them."""
+        """The target for `name`, or a substitute that rejects its messages."""
         ...
 
     def decoder(self, wire: WireType) -> Decode:
-        """The decoder for a type of messages. That of a type which this peer must not send raises."""
+        """The decoder for a message type. It raises if this peer must not send that type."""
         ...
 
 
 class Admission(Protocol):
-    """Decides about the peers of one process."""
+    """Authorizes the peers of one process."""
 
     def refusal(self, names: Sequence[str], peer: Hello) -> str | None:
-        """The reason why a process with these names may not be what its hello says; None if it may."""
+        """The reason why a certificate with these names does not permit the role in `peer`. None if it does."""
         ...
 
     def guard(self, names: Sequence[str], peer: Hello, inbound: Inbound) -> Guard | None:
-        """The limits for a stream that this peer opened; None if it has none."""
+        """The restrictions for a stream that this peer has opened, if any."""
         ...
 
 
 class Refusals:
-    """Logs the reasons for which peers are refused. A broken client may connect a thousand times a second."""
+    """Logs rejected peers with a rate limit, because a broken client may connect a thousand times a second."""
 
     def __init__(self, log: Logger) -> None:
         self._log = log
         self._second = 0
         self._lines = 0
-        self._left_out = 0
+        self._suppressed = 0
 
     def add(self, event: str, peer: str, reason: str, **fields: str) -> None:
-        """Log one refusal, unless there were too many in this second. `fields` are added to its line."""
         second = int(asyncio.get_running_loop().time())
         if second != self._second:
             self._second = second
             self._lines = 0
         self._lines += 1
         if self._lines > REFUSALS_LOGGED_MAX:
-            self._left_out += 1
+            self._suppressed += 1
             return
-        more = {"left_out": self._left_out} if self._left_out else {}
-        self._left_out = 0
+        more = {"left_out": self._suppressed} if self._suppressed else {}
+        self._suppressed = 0
         self._log.warning(event, peer=peer, reason=reason, **fields, **more)

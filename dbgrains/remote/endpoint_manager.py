@@ -29,14 +29,14 @@ if TYPE_CHECKING:
     from dbgrains.remote.watch import PeerKey, RemoteWatches
 
 CLIENT_CONNECTS_S: Final = 2.0
-"""How long clients take to discover a new member and connect to it."""
+"""Time that clients take to discover a new member and connect to it."""
 
 log = get_logger(__name__)
 
 
 @dataclass(slots=True)
 class Peer:
-    """What this process keeps for one peer. It exists as long as the peer has an endpoint."""
+    """One peer's endpoints and connection state. It exists as long as the peer has an endpoint."""
 
     data: Endpoint | None = None
     system: Endpoint | None = None
@@ -73,7 +73,7 @@ class EndpointManager:
         self.parts = parts
         self.peers: dict[PeerKey, Peer] = {}
         self.joined_at = -math.inf
-        """When this process became a member. Infinite while it is joining."""
+        """The time at which this process became a member. Infinite while it is joining."""
         self._watches = watches
         watches.keys_of = lambda member_id: [key for key, peer in self.peers.items() if peer.incarnation == member_id]
         self._resend_watches = resend_watches

@@ -1,8 +1,4 @@
-"""Events and counters of the links to other processes.
-
-The events are published on the system's event stream. `RemoteStatistics` has the counters, which `Remote.statistics`
-returns: plain ints, so that counting costs almost nothing.
-"""
+"""The connection events on the system's event stream, and the counters behind `Remote.statistics`."""
 
 from __future__ import annotations
 
@@ -13,7 +9,7 @@ from dbgrains.remote.handshake import Hello, RefusalCode
 
 @dataclass(frozen=True, slots=True)
 class EndpointConnected:
-    """The first stream to a peer is open."""
+    """The first stream to a peer has opened."""
 
     address: str
     member_id: str
@@ -23,11 +19,11 @@ class EndpointConnected:
 
 @dataclass(frozen=True, slots=True)
 class EndpointRefused:
-    """The handshake with a peer was refused, by the peer or by this process.
+    """The peer or this process rejected a handshake.
 
-    EndpointTerminated follows if this process had opened the stream. Of the others, only those are published that were
-    refused because one of the two processes is blocked, or because a member has other settings than this process,
-    which has not joined yet or did not find that member when it joined.
+    For an outbound stream, `EndpointTerminated` follows. An inbound rejection is published only if one of the processes
+    is blocked, or if a member has different settings and this process either is still joining or did not find that
+    member when it joined.
     """
 
     address: str
@@ -35,18 +31,18 @@ class EndpointRefused:
     code: RefusalCode
     reason: str
     peer: Hello | None = None
-    """The hello of the peer, with its member id; None if it said none."""
+    """The peer's hello. None if it sent none."""
 
     about: str = ""
-    """Member id of the process that the refusal is about; empty if that isn't known."""
+    """The member ID of the process at fault. Empty if unknown."""
 
 
 @dataclass(frozen=True, slots=True)
 class EndpointTerminated:
-    """A peer was given up: it left, was replaced, refused the handshake, or could not be reached for too long.
+    """A peer is gone: it left, was replaced, rejected the handshake, or was unreachable for too long.
 
-    Its watchers were told, and the requests that waited for it have failed. Another incarnation at the same address is
-    another peer.
+    Its requests have failed, and the watchers of its actors are notified. A new incarnation at the same address is a
+    different peer.
     """
 
     address: str
@@ -56,22 +52,22 @@ class EndpointTerminated:
 
 @dataclass(slots=True)
 class RemoteStatistics:
-    """Totals since the start, over all peers."""
+    """Totals since the start, across all peers."""
 
     frames_sent: int = 0
     frames_received: int = 0
     bytes_sent: int = 0
-    """Bytes of frames, before encryption."""
+    """Frame bytes, before encryption."""
     bytes_received: int = 0
     messages_sent: int = 0
     messages_received: int = 0
     frames_malformed: int = 0
-    """Bytes that were no frame, or a frame that contradicted itself."""
+    """Frames that could not be parsed, or were inconsistent."""
     messages_undecodable: int = 0
-    """Messages of unknown type or with a broken payload. The sender of a request was told."""
+    """Messages with an unknown type or an invalid payload. Requests among them got an error response."""
     replies_late: int = 0
-    """Answers without a waiting request: too late, a second one, or an invented one."""
+    """Responses without a pending request: late, duplicate or unsolicited."""
     requests_refused: int = 0
-    """Requests that were refused because too many requests of the same peer were unanswered."""
+    """Requests rejected because their peer had too many in progress."""
     handshakes_refused: int = 0
     connections_lost: int = 0

@@ -1,7 +1,7 @@
-"""Errors on the wire: each class of the RequestError tree has one code, with the fields that it carries.
+"""Encodes errors for the wire. Each error class has a code, and some have extra fields.
 
-An error without a code of its own (a class of the application, for example) travels as its nearest ancestor that has
-one. Text and outcome are always kept. Long texts are cut, because an answer is no place for a dump.
+A class without a code, such as an application's, is sent as its nearest ancestor that has one. The message and the
+outcome are always preserved. Long strings are truncated.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from dbgrains.wire.remote_pb2 import Failure
 
 TEXT_CHARACTERS_MAX: Final = 4096
 DETAILS_BYTES_MAX: Final = 64 * 1024
-"""The largest details of a GrainError that travel."""
+"""The size limit for the encoded details of a GrainError."""
 
 _NEWER_STATE_TEXT: Final = "this member knows versions up to"
 """0.2.0 sends no `storage_cause`, so its error is recognized by this text."""
@@ -72,7 +72,6 @@ _OUTCOME_OF: Final = {wire: outcome for outcome, wire in _WIRE_OUTCOME.items()}
 
 
 def encode_failure(request_id: int, error: DbgrainsError) -> Failure:
-    """`error` as the answer to the request with this id."""
     failure = Failure(
         request_id=request_id,
         code=next((_CODE_OF[base] for base in type(error).__mro__ if base in _CODE_OF), Failure.REQUEST),
@@ -108,9 +107,7 @@ def encode_failure(request_id: int, error: DbgrainsError) -> Failure:
 
 
 def decode_failure(failure: Failure) -> DbgrainsError:
-    """The error that `encode_failure` was given, as far as it travels. A code that this version doesn't know is a
-    RequestError.
-    """
+    """Rebuild the error. An unknown code, from a newer release, becomes a RequestError."""
     cls = _CLASS_OF.get(failure.code, RequestError)
     error: DbgrainsError
     if cls is errors.ActorFailedError:
@@ -158,58 +155,56 @@ def decode_failure(failure: Failure) -> DbgrainsError:
         error.leave_open()
     elif error.outcome is not outcome:
         error.outcome = outcome
-        error.retryable = error.retryable and outcome is not Outcome.RAN  # a turn has passed it on
+        error.retryable = error.retryable and outcome is not Outcome.RAN  # a turn re-raised it
     return error
 
 
 def plain_error(
     error: errors.GrainError, traceback: str | None = None, dump: Callable[[Any], Any] | None = None
 ) -> errors.GrainError:
-    """`error`, which may be of any subclass, as a GrainError for its caller, in this process or another one.
+    """Convert any GrainError subclass to the plain GrainError that its caller gets, whether local or remote.
 
-    `dump` gives the plain form of objects in the details that msgspec doesn't know.
+    `dump` converts objects in the details that msgspec does not support.
     """
     text = text_of(error)
-    code: object = error.code  # both are of users' code, so perhaps something else than annotated
+    code: object = error.code  # application code sets both, so they may not match their annotations
     details: object = error.details
     return errors.GrainError(
         text,
         code=cut_text(code) if isinstance(code, str) else str(code),
         details=_read_details(_packed(details if isinstance(details, Mapping) else {"details": details}, dump)),
         type_name=error.type_name,
-        # Only a subclass may lack its own text. Another exception that a grain has wrapped may have had none.
+        # Fall back to the message only for a subclass. In a plain GrainError, the wrapped exception's may be empty.
         text=error.text if type(error) is errors.GrainError else error.text or text,
         traceback=error.traceback or traceback,
     )
 
 
 def cut_text(text: str, characters_max: int = TEXT_CHARACTERS_MAX) -> str:
-    """The beginning of a text, without characters that UTF-8 can't carry."""
+    """Truncate a string, and escape characters that UTF-8 cannot encode."""
     return text[:characters_max].encode("utf-8", "backslashreplace").decode()
 
 
 def _packed(given: Mapping[str, Any], dump: Callable[[Any], Any] | None = None) -> bytes:
-    """The details of a grain's error, encoded. Details that can't travel, or are too large, are replaced by the
-    reason.
-    """
+    """Encode a GrainError's details. If they are not serializable or too large, encode the reason instead."""
     if not given:
         return b""
     plain: Any = {str(key): value for key, value in given.items()}
     try:
         try:
             details = msgspec.msgpack.encode(plain, enc_hook=dump)
-        except UnicodeEncodeError:  # half an emoji, as truncated texts have
+        except UnicodeEncodeError:  # a lone surrogate, as in a truncated emoji
             plain = _readable(msgspec.to_builtins(plain, builtin_types=(bytes, datetime), enc_hook=dump))
             details = msgspec.msgpack.encode(plain)
-    except Exception as refused:  # noqa: BLE001  whatever the code of a user's class raises
-        return msgspec.msgpack.encode({"details_lost": summary_of(refused)})
+    except Exception as error:  # noqa: BLE001  an application's class may raise anything
+        return msgspec.msgpack.encode({"details_lost": summary_of(error)})
     if len(details) > DETAILS_BYTES_MAX:
-        return msgspec.msgpack.encode({"details_lost": f"{len(details)} bytes; at most {DETAILS_BYTES_MAX} travel"})
+        return msgspec.msgpack.encode({"details_lost": f"{len(details)} bytes; the limit is {DETAILS_BYTES_MAX}"})
     return details
 
 
 def _readable(plain: Any) -> Any:
-    """`plain` with question marks for characters that UTF-8 can't carry."""
+    """Replace characters that UTF-8 cannot encode with question marks."""
     if isinstance(plain, dict):
         return {_readable(key): _readable(value) for key, value in plain.items()}
     if isinstance(plain, list | tuple):
@@ -231,5 +226,5 @@ def _ms(seconds: float) -> int:
 
 
 def _last(text: str) -> str:
-    """The end of a traceback, where the error is."""
+    """Truncate a traceback from the front, because the error is at its end."""
     return cut_text(text[-TEXT_CHARACTERS_MAX:])

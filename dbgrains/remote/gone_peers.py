@@ -1,8 +1,8 @@
-"""GonePeers: peers that were given up a short while ago, so that not each message to one causes an attempt to connect.
+"""A negative cache of unreachable peers, so that not every message to one triggers a connection attempt.
 
-An entry is no judgement about a peer. It expires, and it is removed earlier if the peer connects, if it is listed as a
-member, or if this process goes on as another incarnation. Failure detection doesn't use these entries; it asks the peer
-itself (`Remote.post_probe`). Blocked members are not here, but in the block list.
+An entry is not a verdict. It expires, and is removed early if the peer connects or is listed as a member, or if this
+process rejoins. Failure detection ignores it, and probes the peer (`Remote.post_probe`). Blocked members are in the
+`BlockList` instead.
 """
 
 from __future__ import annotations
@@ -14,14 +14,14 @@ from dbgrains.errors import NotHereError, UnreachableError
 from dbgrains.remote.watch import PeerKey
 
 REPLACED_S: Final = 60.0
-"""Time for which an incarnation is not dialled after another one has answered at its address."""
+"""Time for which an incarnation is not dialled after another one has responded at its address."""
 
 GONE_MAX: Final = 10_000
-"""Remembered peers. The oldest are dropped first."""
+"""The size limit. The oldest entries are evicted."""
 
 
 class GonePeers:
-    """The peers that are not dialled now, with the reason and the time at which that ends."""
+    """The peers that are not dialled for now, each with a reason and an expiry time."""
 
     __slots__ = ("_now", "_peers")
 
@@ -30,16 +30,14 @@ class GonePeers:
         self._peers: dict[PeerKey, tuple[str, float, bool]] = {}
 
     def add(self, key: PeerKey, reason: str, for_s: float, *, is_replaced: bool = False) -> None:
-        """Add a peer that was given up. `is_replaced`: another incarnation answers at its address."""
+        """`is_replaced`: another incarnation responds at the peer's address."""
         self._peers.pop(key, None)
         self._peers[key] = (reason, self._now() + (REPLACED_S if is_replaced else for_s), is_replaced)
         while len(self._peers) > GONE_MAX:
             del self._peers[next(iter(self._peers))]
 
     def check(self, key: PeerKey) -> None:
-        """Raise NotHereError for an incarnation that was replaced, UnreachableError for another peer that was given
-        up.
-        """
+        """Raise NotHereError for a replaced incarnation, and UnreachableError for any other cached peer."""
         gone = self._peers.get(key)
         if gone is None:
             return
@@ -52,20 +50,14 @@ class GonePeers:
             raise UnreachableError(f"{key[0]} cannot be reached: {reason}; nothing was sent.")
 
     def is_replaced(self, key: PeerKey) -> bool:
-        """True if another incarnation answered at that address at the last attempt."""
         gone = self._peers.get(key)
         return gone is not None and gone[2]
 
     def forget(self, key: PeerKey) -> None:
-        """Remove a peer, so that it can be dialled again."""
         self._peers.pop(key, None)
 
     def clear(self) -> None:
-        """Remove all peers, so that they can be dialled again."""
         self._peers.clear()
 
     def __len__(self) -> int:
         return len(self._peers)
-
-    def __repr__(self) -> str:
-        return f"GonePeers({', '.join(f'{member_id} at {address}' for address, member_id in self._peers)})"

@@ -1,15 +1,13 @@
-"""Handshake: the first frame in each direction of a stream, and the decision whether two processes may talk.
+"""The first frame in each direction of a stream, and the rules for whether two processes may connect.
 
-Each side sends a `Hello`: its cluster, member id, address, protocol versions and settings. `decide` compares two
-hellos. The accepting side decides first; if it refuses, its reason names both values. The connecting side then checks
-the answer by the same rules, so a newer member can be stricter on either side. Start with `decide`; `greet` and
-`answer` exchange the hellos. A refusal is about one of the two processes (`subject_of`): the other one is right.
+Each side sends a `Hello` with its cluster, member ID, address, protocol versions and settings. `decide` compares two
+hellos. The accepting side decides first (`answer`). The connecting side then applies the same rules to the response
+(`greet`), so a newer member can be stricter in either role. A rejection names both values, and blames one of the two
+processes (`subject_of`).
 
-A stream belongs to one incarnation of one member. A process that has taken over the address has another member id, and
-is another peer.
+A stream belongs to one incarnation. A process that takes over an address has a new member ID, and is a different peer.
 
-`BlockList` has the incarnations that this process doesn't talk to. Only this process and its cluster add to it: the
-blocked members in a peer's hello are not taken over.
+`BlockList` holds the incarnations that were declared dead and evicted. It never adopts the blocks in a peer's hello.
 """
 
 from __future__ import annotations
@@ -31,22 +29,20 @@ from dbgrains.wire.remote_pb2 import Hello as WireHello
 PROTOCOL_MIN: Final = 1
 
 PROTOCOL_MAX: Final = 1
-"""The newest protocol version that this build speaks; PROTOCOL_MIN is the oldest."""
+"""PROTOCOL_MIN to PROTOCOL_MAX are the wire protocol versions that this release supports."""
 
 CLIENT_PREFIX: Final = "client:"
-"""Prefix of the address of a client: a process without an inbound port, reached over the streams that it opens."""
+"""Prefix of a client's address. A client has no port, and is reached over the streams that it opens."""
 
 LEASE_SETTINGS: Final = "; ttl="
-"""Begins the lease times in `Hello.settings`, after the settings of the lookup. Members of all releases write it so."""
+"""Separates the lookup's settings from the lease times in `Hello.settings`. Part of the wire protocol."""
 
 BLOCKED_MAX: Final = 10_000
-"""Entries that a block list keeps. The oldest are dropped first; members that old are long gone."""
+"""The size limit of a block list. The oldest entries are evicted; those members are long gone."""
 
 
 class Lane(Enum):
-    """Lane: the two streams between a pair of processes. Membership and watches have their own, so they don't queue
-    behind data.
-    """
+    """The two streams to a peer. Membership and watches have their own, so that they do not queue behind data."""
 
     DATA = 0
     SYSTEM = 1
@@ -54,40 +50,45 @@ class Lane(Enum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Hello:
-    """Hello: what a process says about itself in the first frame of each stream."""
+    """A process's identity and settings, sent in the first frame of each stream."""
 
     cluster: str = ""
     member_id: str = ""
     address: str = ""
-    """`host:port` or `client:<id>`. Empty in the argument of `Remote.start`: the address that gets bound."""
+    """`host:port` or `client:<id>`. If it is empty, `Remote.start` fills in the bound address."""
 
     settings: str = ""
-    """Settings that must be equal on both sides, as readable text."""
+    """The settings that must be equal on both sides, in readable form."""
 
     blocked: Mapping[str, str] = field(default_factory=dict)
-    """Member ids that this process doesn't talk to, with the reason."""
+    """The member IDs that this process has blocked, with the reasons."""
 
     part: frozenset[str] = frozenset()
-    """Ids of this member and of those that it reaches: its part of a split cluster. Empty if that decides nothing."""
+    """This member's side of a network partition: its own ID and those that it can reach. Empty if a database or
+    provider decides which side survives.
+    """
 
     expected_member_id: str = ""
-    """The member id that the sender wants to reach; empty accepts any."""
+    """The member ID that the sender wants to reach. Empty accepts any."""
 
     message_bytes_max: int = 0
-    """The largest message that this process accepts; 0: not said."""
+    """The largest message that this process accepts. 0 if unspecified."""
 
     traces: bool = False
-    """The requests of this process name their trace if it is recorded. So none begins with one that names none."""
+    """True if this process propagates its sampled traces, so that a request without a trace header should not start
+    one.
+    """
 
     joining: bool = False
-    """This process has not joined yet. So if it accepts a peer, that says nothing about the cluster."""
+    """True if this process has not joined yet, so that its acceptance of a peer says nothing about the cluster."""
 
     expects_members: bool = False
-    """This process has joined, and may still have to give way to members that find it. It is sent as `joining`, except
-    to a peer that it accepts: that one fits the only cluster that is known."""
+    """True if this process has joined, but may still have to yield to existing members that discover it. Sent as
+    `joining`, except to a peer that it accepts, which is compatible with the only known cluster.
+    """
 
     dialled: str = ""
-    """The address to which this process has opened the stream. Empty in an answer, and from older releases."""
+    """The address that the connecting side dialled. Empty in a response."""
 
     number: int = 1
     """Increases with each stream of the sending process. Releases before 0.2.0 send 0."""
@@ -97,8 +98,8 @@ class Hello:
     protocol_max: int = PROTOCOL_MAX
 
     earlier: frozenset[str] | None = None
-    """Ids of the members that this process found when it joined; None while it joins, when all others may have been
-    there before. Not sent: a refusal tells what follows from it.
+    """The members that this process found when it joined. None while it is joining, when any peer may be older. Not
+    sent: a rejection carries the conclusion instead.
     """
 
     @property
@@ -107,30 +108,32 @@ class Hello:
 
     @property
     def is_member(self) -> bool:
-        """True if this process has joined, and is no client."""
+        """True if this process has joined, and is not a client."""
         return not self.joining and not self.is_client
 
     def replaces(self, other: Hello) -> bool:
-        """True if this stream takes the place of the one of `other`. Both must be of one process, and on one lane."""
-        is_same_way = (self.dialled, self.expected_member_id) == (other.dialled, other.expected_member_id)
-        return is_same_way and self.number > other.number
+        """True if this stream supersedes the stream of `other`. Both must be from the same process and on the same
+        lane.
+        """
+        is_same_path = (self.dialled, self.expected_member_id) == (other.dialled, other.expected_member_id)
+        return is_same_path and self.number > other.number
 
     def was(self, member_id: str) -> bool:
-        """True if this process was `member_id` before it joined again. Its actors live on under the new member id."""
+        """True if this process was `member_id` before it rejoined. Its actors survive under the new member ID."""
         return self.blocked.get(member_id) == joined_again(self.member_id)
 
 
 def joined_again(member_id: str) -> str:
-    """The reason that a process gives for blocking its earlier incarnations; `member_id` is the present one.
+    """The reason with which a process blocks its earlier incarnations. `member_id` is the current one.
 
-    This text is part of the protocol, so don't reword it. A hello has no field for earlier incarnations: `Hello.was`
-    recognizes them by this reason in `blocked`. Members of 0.1.0 send exactly this text, and must be understood too.
+    This string is part of the wire protocol: `Hello.was` recognizes earlier incarnations by it, in 0.2.0 too. Do not
+    reword it.
     """
     return f"its process joined again as {member_id}"
 
 
 class RefusalCode(Enum):
-    """The part of the hellos that made a side refuse."""
+    """The cause of a rejected handshake."""
 
     OTHER = Refusal.OTHER
     PROTOCOL = Refusal.PROTOCOL
@@ -144,20 +147,20 @@ class RefusalCode(Enum):
 
     @property
     def is_misfit(self) -> bool:
-        """True if the two processes, as built and configured, can't be in one cluster."""
+        """True if the two processes' releases or configurations rule out a shared cluster."""
         return self in (RefusalCode.PROTOCOL, RefusalCode.SETTINGS, RefusalCode.DUPLICATE)
 
 
 @dataclass(frozen=True, slots=True)
 class Accepted:
-    """The two processes may talk, in this protocol version."""
+    """The processes may connect, with this protocol version."""
 
     protocol: int
 
 
 @dataclass(frozen=True, slots=True)
 class Refused:
-    """The two processes must not talk; the reason names both values."""
+    """The processes must not connect. The reason names both values."""
 
     code: RefusalCode
     reason: str
@@ -167,28 +170,26 @@ Verdict: TypeAlias = Accepted | Refused
 
 
 class HandshakeRefusedError(HandshakeError):
-    """The handshake was refused, by the peer or by this process."""
+    """The peer or this process rejected the handshake."""
 
     def __init__(self, message: str, code: RefusalCode, peer: Hello | None = None, about: str = "") -> None:
         super().__init__(message)
         self.code = code
         self.peer = peer
-        """The hello of the peer; None if none was read."""
+        """None if no hello was read."""
         self.about = about
-        """The member id of the process that the refusal is about, see `subject_of`."""
+        """The member ID of the process at fault. See `subject_of`."""
 
     @property
     def is_final(self) -> bool:
-        """True if this incarnation will refuse each later attempt too. A block isn't final: it may be about this
-        process, which can join again.
+        """True if that incarnation will reject all later attempts too. A block is not final, because this process may
+        rejoin.
         """
         return self.code is RefusalCode.WRONG_INCARNATION
 
 
 def decide(own: Hello, peer: Hello) -> Verdict:
-    """Decide whether a process with the hello `own` may talk to one with the hello `peer`. Both ends use the same
-    rules.
-    """
+    """Decide whether the process `own` may connect with `peer`. Both ends apply the same rules."""
     if peer.protocol_min > own.protocol_max or peer.protocol_max < own.protocol_min:
         return Refused(
             RefusalCode.PROTOCOL,
@@ -241,40 +242,36 @@ def decide(own: Hello, peer: Hello) -> Verdict:
     return Accepted(min(own.protocol_max, peer.protocol_max))
 
 
-def subject_of(code: RefusalCode, own: Hello, peer: Hello, peer_says: str = "") -> str:
-    """The member id of the process that a refusal is about. The other process has done nothing wrong.
+def subject_of(code: RefusalCode, own: Hello, peer: Hello, peer_blames: str = "") -> str:
+    """The member ID of the process that is at fault for a rejection.
 
-        one of the two is blocked       the blocked one
-        they don't fit together         the one that came later, because the cluster worked without it
+        one of them is blocked    the blocked process
+        they are incompatible     the process that joined later, because the cluster worked without it
 
-    Each process knows which members it found when it joined, so no clock is compared. `peer_says` is the answer of the
-    peer; empty if it gave none. If the two contradict each other, they joined at the same time, or apart: then the
-    newer id counts, because both know that order.
+    No clocks are compared: each process remembers which members it found when it joined. `peer_blames` is the peer's
+    conclusion, if it sent one. If the two disagree, they joined concurrently or separately, and the newer ID is blamed,
+    because both compute the same order.
 
-    Empty if that is unknown: a process of another cluster knows nothing of this one, and members don't list clients.
+    Empty if the peer belongs to another cluster or is a client, because neither appears in a membership list.
     """
     ids = own.member_id, peer.member_id
     if code is RefusalCode.BLOCKED:
-        return own.member_id if own.member_id in peer.blocked or peer_says == own.member_id else peer.member_id
+        return own.member_id if own.member_id in peer.blocked or peer_blames == own.member_id else peer.member_id
     if peer.cluster != own.cluster or peer.is_client:
         return ""
     later = own.member_id if own.earlier is None or peer.member_id in own.earlier else peer.member_id
-    return max(sorted(ids), key=by_age) if peer_says in ids and peer_says != later else later
+    return max(sorted(ids), key=by_age) if peer_blames in ids and peer_blames != later else later
 
 
 def _shared_settings(hello: Hello, other: Hello) -> str:
-    """The settings that must be equal. A client has no lease, so only those of the lookup count between it and a
-    member.
-    """
+    """The settings that must be equal. A client has no lease, so only the lookup's settings apply to it."""
     if hello.is_client or other.is_client:
         return hello.settings.partition(LEASE_SETTINGS)[0]
     return hello.settings
 
 
 def _is_client_without_settings(hello: Hello) -> bool:
-    """True if this is a client whose lookup names no settings. It places no grains, so its settings need not be
-    equal.
-    """
+    """Such a client places no grains, so it is compatible with any settings."""
     return hello.is_client and not hello.settings
 
 
@@ -289,9 +286,9 @@ def _versions(hello: Hello) -> str:
 
 
 async def greet(connection: Connection, own: Hello, timeout_s: float) -> Hello:
-    """Send our hello on a stream that this process opened, and return the peer's.
+    """The connecting side: send `own`, and return the peer's hello.
 
-    Raises HandshakeRefusedError if one of the two refuses, ConnectionLostError if no answer comes in time.
+    Raises HandshakeRefusedError if either side rejects the other, and ConnectionLostError on a timeout.
     """
     stream = AwaitableConnection(connection)
     await stream.send(Frame(hello=_to_wire(own)).SerializeToString())
@@ -314,12 +311,12 @@ async def answer(
     leaving: bool = False,
     refusal: Callable[[Hello], str | None] | None = None,
 ) -> Hello:
-    """Read the peer's hello on a stream that the peer opened, send ours, and return the peer's.
+    """The accepting side: read the peer's hello, send `own`, and return the peer's.
 
-    `refusal` returns the reason why the peer lacks the right to connect, or None. Without that right, nothing that it
-    says about this process counts.
+    `refusal` returns why the peer is not authorized, or None. An unauthorized peer's claim to have blocked this process
+    is ignored.
 
-    Raises HandshakeRefusedError after the peer was told why, ConnectionLostError if no hello comes in time.
+    Raises HandshakeRefusedError after sending the reason to the peer, and ConnectionLostError on a timeout.
     """
     stream = AwaitableConnection(connection)
     verdict: Verdict
@@ -329,9 +326,9 @@ async def answer(
         verdict = decide(own, peer)
         if leaving and isinstance(verdict, Accepted):
             verdict = Refused(RefusalCode.LEAVING, f"{_name(own)} is leaving")
-        may_fit = isinstance(verdict, Accepted) or verdict.code is RefusalCode.BLOCKED
-        if refusal is not None and may_fit and (reason := refusal(peer)) is not None:
-            # Not a code of its own: members of 0.1.0 would take that for a passing trouble, and stay.
+        is_compatible = isinstance(verdict, Accepted) or verdict.code is RefusalCode.BLOCKED
+        if refusal is not None and is_compatible and (reason := refusal(peer)) is not None:
+            # Not a new code: 0.2.0 would treat an unknown one as transient, and keep trying.
             verdict = Refused(RefusalCode.SETTINGS, f"access: {reason}")
     except HandshakeRefusedError as error:
         verdict = Refused(error.code, str(error))
@@ -352,16 +349,16 @@ async def _first_frame(connection: AwaitableConnection, timeout_s: float) -> Fra
         async with asyncio.timeout(timeout_s):
             data = await connection.receive()
     except TimeoutError:
-        raise ConnectionLostError(f"{connection.peer} did not say who it is within {timeout_s:g} s") from None
+        raise ConnectionLostError(f"{connection.peer} sent no hello within {timeout_s:g} s") from None
     if data is None:
-        raise ConnectionLostError(f"{connection.peer} closed the stream before saying who it is")
+        raise ConnectionLostError(f"{connection.peer} closed the stream before sending its hello")
     try:
         frame = Frame.FromString(data)
     except PARSE_ERRORS:
         frame = Frame()
     if not frame.HasField("hello"):
         raise HandshakeRefusedError(
-            f"the first frame of {connection.peer} is no hello ({len(data)} bytes)", RefusalCode.MALFORMED
+            f"the first frame of {connection.peer} is not a hello ({len(data)} bytes)", RefusalCode.MALFORMED
         )
     return frame
 
@@ -401,8 +398,8 @@ def _from_wire(wire: WireHello) -> Hello:
         dialled=wire.dialled,
         number=wire.number,
         lane=Lane.SYSTEM if int(wire.lane) == Lane.SYSTEM.value else Lane.DATA,
-        # Members keep no more entries than this, and millions would block the event loop. Ignoring the rest does no
-        # harm: the peer refuses the members that it blocks itself.
+        # No member has more entries than this, and millions would block the event loop. Ignoring the rest is safe,
+        # because the peer enforces its own blocks.
         blocked={blocked.member_id: blocked.reason for blocked in wire.blocked[:BLOCKED_MAX]},
         part=frozenset(wire.part[:BLOCKED_MAX]),
     )
@@ -417,33 +414,28 @@ def _code(wire: int) -> RefusalCode:
 
 @dataclass(frozen=True, slots=True)
 class BlockedMember:
-    """An incarnation that this process doesn't talk to."""
+    """An incarnation that was declared dead and evicted. This process rejects its connections."""
 
     member_id: str
     reason: str
     since: float
-    """Seconds since 1970, by the clock of the member that decided it. For people only: no code depends on it."""
+    """Unix timestamp, by the clock of the member that decided. For display only."""
 
     by: str = ""
-    """The member that decided it; empty: this process."""
+    """The member that decided. Empty for this process."""
 
 
 class BlockList:
-    """The incarnations that this process doesn't talk to, oldest first.
-
-    Entries are by member id: a process that joins again gets another one, and its new incarnation isn't blocked.
-    """
+    """The blocked incarnations, oldest first. A process that rejoins has a new member ID, which is not blocked."""
 
     def __init__(self, wall: Callable[[], float], on_block: Callable[[BlockedMember], None]) -> None:
-        """`wall` returns the seconds since 1970. `on_block` is called once for each new entry, and ends the streams to
-        that member.
-        """
+        """`wall` returns the Unix time. `on_block` is called once per new entry."""
         self._wall = wall
         self._on_block = on_block
         self._members: dict[str, BlockedMember] = {}
 
     def block(self, member_id: str, reason: str, by: str = "") -> None:
-        """Stop talking to this incarnation. Blocking it again keeps the first reason."""
+        """Block an incarnation. If it is already blocked, the first reason is kept."""
         if not member_id or member_id in self._members:
             return
         entry = BlockedMember(member_id, reason, self._wall(), by)
@@ -457,7 +449,7 @@ class BlockList:
         self._members.pop(member_id, None)
 
     def reason_of(self, member_id: str) -> str | None:
-        """The reason why this incarnation is blocked; None if it isn't."""
+        """The reason for the incarnation's block, or None if it is not blocked."""
         entry = self._members.get(member_id)
         return None if entry is None else entry.reason
 
@@ -471,8 +463,5 @@ class BlockList:
 
     @property
     def reasons(self) -> Mapping[str, str]:
-        """Member id to reason, as a hello carries them."""
+        """The reasons by member ID, for `Hello.blocked`."""
         return {entry.member_id: entry.reason for entry in self._members.values()}
-
-    def __repr__(self) -> str:
-        return f"BlockList({', '.join(self._members)})"

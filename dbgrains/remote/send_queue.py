@@ -48,10 +48,10 @@ ENCODED_TWICE_BYTES: Final = 4096
 waiting calls with the same 3 MB argument would hold 500 copies."""
 
 FAILED_INLINE_MAX: Final = 256
-"""How many requests fail in one event-loop iteration, at about 10 µs each. The rest share the time budget."""
+"""Number of requests that fail in one event-loop iteration, at about 10 µs each. The rest share the time budget."""
 
 RETURNED_MAX: Final = 10_000
-"""How many requests `lose_taken` returns to the dispatcher in one iteration to keep them in order. More would block the
+"""Limit for the requests that `lose_taken` returns in one iteration to keep them in order. More would block the
 event loop until the lease expires, so beyond this limit queued requests stay, and may overtake retried ones."""
 
 _RECEIPT_TARGET: Final = "$nobody"

@@ -1,12 +1,11 @@
-"""RemoteWatches: watches between actors of different processes.
+"""Tracks watches between actors in different processes.
 
-Two tables. `watching`: actors here that watch actors elsewhere; when the peer is given up, they are told that its
-address is terminated. `watched`: actors here that are watched from elsewhere; when the watcher's process is gone, they
-must forget it. The messages travel as system messages, at least once; this class drops the second copy of an end.
+`_watching` has the local actors that watch remote ones. When a peer is lost, they get `Terminated` with
+ADDRESS_TERMINATED. `_watched` has the local actors that are watched remotely. When the watcher's process is lost, they
+drop the watch. The messages are delivered at least once, and this class drops a duplicate `Terminated`.
 
-A process that joins again has another member id, and so have its actors. Watches survive that on both sides: the
-watcher's process sends the watch again, with the watcher's new PID or to the new PID of the watched actor. In the end
-the watcher is told the PID that it has watched.
+A process that rejoins gets a new member ID, which changes its actors' PIDs. Watches survive that on both sides, because
+the watcher's process resends them with the new PIDs. `Terminated` always names the PID that was originally watched.
 """
 
 from __future__ import annotations
@@ -21,22 +20,22 @@ from dbgrains.actor.process import Process
 from dbgrains.actor.watching import may_be_of_one_process
 
 PeerKey: TypeAlias = tuple[str, str]
-"""(address, member id); the id may be empty when only the address was named."""
+"""(address, member ID). An empty ID means whichever incarnation is at the address."""
 
 
 class RemoteWatches:
-    """The watches of one system that cross its border."""
+    """One system's watches on and by remote actors."""
 
     __slots__ = ("_find", "_keep_connected", "_watched", "_watching", "keys_of")
 
     def __init__(self, find: Callable[[str], Process | None], keep_connected: Callable[[PeerKey], None]) -> None:
-        """`find` looks up a local process by its id. `keep_connected` is called when a peer begins to watch an actor
-        here: a stream must stay open so that the end of the peer is noticed.
+        """`find` looks up a local process. `keep_connected` is called when a peer starts watching a local actor: only
+        an open stream reveals that the peer is lost.
         """
         self._find = find
         self._keep_connected = keep_connected
         self._watching: dict[PeerKey, dict[tuple[str, str], tuple[list[PID], PID]]] = defaultdict(dict)
-        """By the ids of the watched actor and its watcher: the PIDs under which it is watched, and the watcher."""
+        """By peer and (watched ID, watcher ID): the PIDs under which the actor is watched, and the watcher."""
         self.keys_of: Callable[[str], list[PeerKey]] = lambda _: []
         """Returns the peers at which a member ID is connected. Set by the `EndpointManager`."""
         self._watched: dict[PeerKey, set[tuple[PID, str]]] = defaultdict(set)
@@ -50,9 +49,8 @@ class RemoteWatches:
         self._watching[key][pair] = list(dict.fromkeys(earlier + watched)), watcher
 
     def no_longer_watching(self, watched: PID, watcher: PID) -> PID | None:
-        """Remove the watch of a local watcher.
-
-        Returns the present PID of the watched actor, or None if the watcher still watches it under another one.
+        """Remove a local watcher's watch. Returns the watched actor's current PID, or None if it is still watched under
+        another PID.
         """
         address, pair = watched.address, (watched.id, watcher.id)
         present = watched
@@ -76,16 +74,14 @@ class RemoteWatches:
         return key in self._watched
 
     def follow(self, key: PeerKey, member_id: str) -> list[tuple[PID, PID]]:
-        """Move the watches on a peer to the member id under which its process goes on. Returns pairs of watched and
-        watcher, to be sent again.
-        """
+        """Move the watches on a peer to its new member ID. Returns the (watched, watcher) pairs to resend."""
         moved = self._watching.pop(key, {})
         for pair, (pids, watcher) in moved.items():
             self._add((key[0], member_id), pair, pids, watcher)
         return [(PID(key[0], id, member_id), watcher) for (id, _), (_, watcher) in moved.items()]
 
     def all(self) -> list[tuple[PID, PID]]:
-        """All pairs of a watched actor elsewhere, with its present PID, and its watcher here."""
+        """All (watched, watcher) pairs of local watchers, with the watched actors' current PIDs."""
         return [
             (PID(address, id, member_id), watcher)
             for (address, member_id), watches in self._watching.items()
@@ -93,9 +89,8 @@ class RemoteWatches:
         ]
 
     def ended(self, who: PID, watcher_id: str) -> list[PID]:
-        """Remove the watch on a remote actor that has ended. Returns the PIDs under which it was watched.
-
-        They may have another address of its process than the one that it gives itself.
+        """Remove the watch on a remote actor that has stopped. Returns the PIDs under which it was watched, which may
+        use other addresses of its process.
         """
         pair = who.id, watcher_id
         watched = self._forget((who.address, who.member_id), pair) or self._forget((who.address, ""), pair)
@@ -124,9 +119,7 @@ class RemoteWatches:
         return key in self._watching or key in self._watched
 
     def peer_gone(self, key: PeerKey) -> None:
-        """Tell the watchers here that a peer's address is terminated: its actors may still run, but their end won't be
-        noticed.
-        """
+        """Notify local watchers that a peer is lost. Its actors may still be running, but can no longer be watched."""
         for pids, watcher in self._watching.pop(key, {}).values():
             if (process := self._find(watcher.id)) is not None:
                 for pid in pids:
@@ -134,11 +127,11 @@ class RemoteWatches:
         self.watchers_gone(key)
 
     def watchers_gone(self, key: PeerKey) -> None:
-        """Let local actors forget their watchers at a peer that can't be told anything any more."""
+        """Make local actors drop their watchers on a lost peer."""
         gone = self._watched.pop(key, set())
         others = [watches for (address, _), watches in self._watched.items() if address == key[0]]
         for watcher, target in gone:
-            # The same actor may watch again, with the new member id of its process. Actors know watchers by address.
+            # Actors identify watchers by address, so keep a watch that the watcher has renewed under a new member ID.
             if any(one.id == watcher.id and other == target for watches in others for one, other in watches):
                 continue
             process = self._find(target)

@@ -1,1 +1,7 @@
-"""Rolling upgrades: compares the contracts of kinds, and moves calls and grains to members that understand them."""
+"""Rolling upgrades of the application: keeps calls working while members run different versions of a grain class.
+
+plugin           connects this package to each incarnation. Start here
+contract_check   compares the contracts of kinds between members, and reports differences
+rerouting        the caller's side: sends a call that an older member rejected to a newer member
+version_moves    the host's side: migrates that call's grain to the newer member
+"""

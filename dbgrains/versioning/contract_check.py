@@ -1,14 +1,14 @@
-"""ContractCheck: compare the contracts of grain kinds between members.
+"""Compares the contracts of grain kinds between members.
 
-Members gossip a fingerprint for each hosted kind with a declared contract. If it differs from the fingerprint of the
-same kind in this process (hosted, or called), this member asks for the whole contract and reports the differences: in
-the log, as `KindsDiffer` on the event stream, and to operators. No member is refused. During an upgrade two versions
-run side by side, and most calls fit; a call that an older member can't read goes to a newer one (`unread_calls`).
+Members gossip a fingerprint of each hosted kind's contract. If one differs from that of the same kind in this process
+(hosted or called), this process fetches the whole contract. It reports the differences in the log, as a `KindsDiffer`
+event, and to operators. No member is rejected: most calls are compatible during a rolling upgrade, and `rerouting`
+handles the rest.
 
-While members have different fingerprints for a kind, two versions of the program run side by side. The log and the
-events say when that begins and ends, and again when it goes on for long: a deployment may have stopped half-way.
+The log and the operator events also report when a mixed-version period starts and ends, and when it lasts so long that
+the deployment may be stuck.
 
-Each fingerprint is asked for once, whichever member shows it: a hundred new members cause one question.
+Each fingerprint is fetched once, so a hundred new members cause one request.
 """
 
 from __future__ import annotations
@@ -35,24 +35,24 @@ if TYPE_CHECKING:
     from dbgrains.grains.method import GrainMethod
 
 SERVICE: Final = "$contracts"
-"""Name of the service that describes a contract: asked with a kind, answered with the shape as JSON."""
+"""The service that describes a contract. The request is a kind, and the response its shape as JSON."""
 
 TIMEOUT_S: Final = 2.0
-PAUSE_S: Final = 1.0
+RETRY_S: Final = 1.0
 ATTEMPTS_MAX: Final = 3
 KINDS_NAMED_MAX: Final = 5
-LONG_S: Final = 3600.0
-"""Time after which a member with an older version warns of it for the first time. The pause doubles each time."""
+FIRST_WARNING_S: Final = 3600.0
+"""Delay before an outdated member first logs a warning. The interval then doubles."""
 
 KNOWN_MAX: Final = 10_000
-"""Fingerprints whose differences are remembered; the oldest are forgotten, and asked for again."""
+"""Size limit of the comparison cache. The oldest are evicted, and fetched again if needed."""
 
 log = get_logger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
 class KindsDiffer:
-    """Event on the event stream of the system: the contract of a kind differs between a member and this process."""
+    """Published on the system's event stream when a kind's contract differs between a member and this process."""
 
     member_id: str
     kind: str
@@ -61,7 +61,7 @@ class KindsDiffer:
 
 
 @dataclass(frozen=True, slots=True)
-class _Question:
+class _Mismatch:
     kind: str
     fingerprint: str
     mine: str
@@ -71,26 +71,26 @@ class _Question:
 class _Comparison:
     differences: tuple[str, ...]
     missing: frozenset[str]
-    """Methods that only this process knows."""
+    """Methods that only this process has."""
 
 
 class ContractCheck:
-    """Compares contracts, for one incarnation."""
+    """Compares contracts for one incarnation."""
 
     def __init__(self, node: Node, contracts: Callable[[], Iterable[GrainContract]]) -> None:
         """`contracts` returns the contracts of the kinds that this process hosts or calls."""
         self._node = node
         self._contracts = contracts
-        self._known: dict[_Question, _Comparison] = {}
-        self._reported: set[tuple[str, _Question]] = set()
-        self._asking: asyncio.Task[None] | None = None
-        self._reminder: asyncio.TimerHandle | None = None
-        """Timer while versions are side by side."""
+        self._known: dict[_Mismatch, _Comparison] = {}
+        self._reported: set[tuple[str, _Mismatch]] = set()
+        self._fetching: asyncio.Task[None] | None = None
+        self._warning_timer: asyncio.TimerHandle | None = None
+        """Set while members run different versions."""
         self._rolled_back: set[str] = set()
-        """Kinds for which the newest member has gone back to the version of this one."""
+        """Kinds for which the newest member has rolled back to this member's version."""
 
     def start(self) -> None:
-        """Answer questions about contracts, and publish the fingerprints of the hosted kinds."""
+        """Serve this member's contracts, and gossip their fingerprints."""
         node = self._node
         if node.is_client:
             return
@@ -100,86 +100,90 @@ class ContractCheck:
             node.gossiper.publish(GossipKeys.CONTRACTS, Fingerprints(hosted))
 
     async def stop(self) -> None:
-        if self._reminder is not None:
-            self._reminder.cancel()
+        if self._warning_timer is not None:
+            self._warning_timer.cancel()
         if not self._node.is_client:
             self._node.system.registry.remove(SERVICE)
-        asking = self._asking
-        if asking is not None:
-            asking.cancel()
-            await asyncio.gather(asking, return_exceptions=True)
+        fetching = self._fetching
+        if fetching is not None:
+            fetching.cancel()
+            await asyncio.gather(fetching, return_exceptions=True)
 
-    def look(self) -> None:
-        """Compare again after a change: of members, of their fingerprints, or of the kinds called from here."""
-        questions = self._questions()
-        self._note_versions({question.kind for _, question in questions}.intersection(self._node.kinds))
-        self._note_roll_back()
-        self._reported.intersection_update(questions)
-        for member_id, question in questions:
-            found = self._known.get(question)
-            if found is not None and found.differences and (member_id, question) not in self._reported:
-                self._reported.add((member_id, question))
-                self._report(KindsDiffer(member_id, question.kind, found.differences))
-        if self._asking is None and any(question not in self._known for _, question in questions):
-            self._asking = new_task(self._ask(), name="dbgrains contracts")
-            self._asking.add_done_callback(self._asking_ended)
+    def recheck(self) -> None:
+        """Compare again, after the members, their fingerprints or the locally called kinds have changed."""
+        mismatches = self._mismatches()
+        self._track_mixed_versions({mismatch.kind for _, mismatch in mismatches}.intersection(self._node.kinds))
+        self._track_rollback()
+        self._reported.intersection_update(mismatches)
+        for member_id, mismatch in mismatches:
+            found = self._known.get(mismatch)
+            if found is not None and found.differences and (member_id, mismatch) not in self._reported:
+                self._reported.add((member_id, mismatch))
+                self._report(KindsDiffer(member_id, mismatch.kind, found.differences))
+        if self._fetching is None and any(mismatch not in self._known for _, mismatch in mismatches):
+            self._fetching = new_task(self._fetch_contracts(), name="dbgrains contracts")
+            self._fetching.add_done_callback(self._fetching_ended)
 
     def outdated_kinds(self) -> list[str]:
-        """Kinds that this member hosts in another version than the member that was started last."""
-        return sorted(kind for kind in self._changed_later() if not self._is_as_newest(kind))
+        """The hosted kinds whose version differs from the newest member's."""
+        return sorted(kind for kind in self._changed_later() if not self._matches_newest(kind))
 
     def _changed_later(self) -> set[str]:
-        """Kinds that this member hosts in another version than any member that was started later."""
+        """The hosted kinds whose version differs on any member that started later."""
         me = self._node.member.id
-        newer = {question.kind for member_id, question in self._questions() if is_older(me, member_id)}
+        newer = {mismatch.kind for member_id, mismatch in self._mismatches() if is_older(me, member_id)}
         return newer.intersection(self._node.kinds)
 
-    def _is_as_newest(self, kind: str) -> bool:
+    def _matches_newest(self, kind: str) -> bool:
         known = (member.id for member in self._node.topology.members if kind in self._node.fingerprints_of(member.id))
         return self._node.has_same_contract(max(known, key=by_age), kind)
 
-    def _note_roll_back(self) -> None:
-        """Tell operators when a member with this version has joined after members with another one."""
-        before, self._rolled_back = self._rolled_back, set(filter(self._is_as_newest, self._changed_later()))
+    def _track_rollback(self) -> None:
+        """Notify operators when a member with this version joins after members with another version."""
+        before, self._rolled_back = self._rolled_back, set(filter(self._matches_newest, self._changed_later()))
         if kinds := self._rolled_back - before:
             names = ", ".join(sorted(kinds)[:KINDS_NAMED_MAX])
-            self._tell("back to an earlier version", f"the newest member has this member's version of {names} again")
+            self._announce(
+                "back to an earlier version", f"the newest member has this member's version of {names} again"
+            )
 
-    def _note_versions(self, kinds: set[str]) -> None:
-        """Tell operators when versions begin to run side by side, and when that is over."""
-        if bool(kinds) is (self._reminder is not None):
+    def _track_mixed_versions(self, kinds: set[str]) -> None:
+        """Notify operators when a mixed-version period starts or ends."""
+        if bool(kinds) is (self._warning_timer is not None):
             return
-        if self._reminder is None:
+        if self._warning_timer is None:
             names = ", ".join(sorted(kinds)[:KINDS_NAMED_MAX])
-            self._tell("versions side by side", f"members have different versions of {names}")
-            self._reminder = asyncio.get_running_loop().call_later(LONG_S, self._remind, LONG_S)
+            self._announce("versions side by side", f"members have different versions of {names}")
+            self._warning_timer = asyncio.get_running_loop().call_later(
+                FIRST_WARNING_S, self._warn_if_outdated, FIRST_WARNING_S
+            )
         else:
-            self._reminder.cancel()
-            self._reminder = None
-            self._tell("one version again", "all members have the same version of each kind")
+            self._warning_timer.cancel()
+            self._warning_timer = None
+            self._announce("one version again", "all members have the same version of each kind")
 
-    def _tell(self, what: str, text: str) -> None:
+    def _announce(self, what: str, text: str) -> None:
         log.info(what, cluster=self._node.cluster_name, member=self._node.member.id, text=text)
         self._node.notify(what, text)
 
-    def _remind(self, after_s: float) -> None:
-        self._reminder = asyncio.get_running_loop().call_later(after_s * 2, self._remind, after_s * 2)
+    def _warn_if_outdated(self, after_s: float) -> None:
+        self._warning_timer = asyncio.get_running_loop().call_later(after_s * 2, self._warn_if_outdated, after_s * 2)
         if kinds := self.outdated_kinds():
             log.warning(
                 "this member still runs an older version", cluster=self._node.cluster_name, member=self._node.member.id,
                 kinds=kinds[:KINDS_NAMED_MAX],
-                help="replace this member to finish the deployment, or replace the newer ones to take it back",
+                help="replace this member to finish the deployment, or replace the newer ones to roll it back",
             )  # fmt: skip
 
     def differences(self) -> list[KindsDiffer]:
         return [
-            KindsDiffer(member_id, question.kind, found.differences)
-            for member_id, question in self._questions()
-            if (found := self._known.get(question)) is not None and found.differences
+            KindsDiffer(member_id, mismatch.kind, found.differences)
+            for member_id, mismatch in self._mismatches()
+            if (found := self._known.get(mismatch)) is not None and found.differences
         ]
 
     def agrees(self, member_id: str, method: GrainMethod) -> bool:
-        """True if a member is known to mean the same by the kind of `method` as this process."""
+        """True if the member is known to have the same contract as this process for the method's kind."""
         mine = self._contract(method.kind)
         return (
             mine is not None
@@ -188,12 +192,12 @@ class ContractCheck:
         )
 
     def members_without(self, method: GrainMethod) -> frozenset[str]:
-        """Members that host the kind of `method` and are known to lack it."""
+        """The members that host the method's kind, and are known to lack the method."""
         kind, mine = method.kind, self._contract(method.kind)
         if mine is None:
             return frozenset()
         found = {
-            member.id: self._known.get(_Question(kind, fingerprint, mine.fingerprint))
+            member.id: self._known.get(_Mismatch(kind, fingerprint, mine.fingerprint))
             for member in self._node.topology.hosting(kind)
             if (fingerprint := self._node.fingerprints_of(member.id).get(kind)) is not None
         }
@@ -202,39 +206,39 @@ class ContractCheck:
     def _contract(self, kind: str) -> GrainContract | None:
         return next((contract for contract in self._contracts() if contract.kind == kind), None)
 
-    def _questions(self) -> list[tuple[str, _Question]]:
-        """Members and kinds whose fingerprint differs from the one in this process."""
+    def _mismatches(self) -> list[tuple[str, _Mismatch]]:
+        """(member ID, mismatch) for each fingerprint that differs from this process's."""
         node = self._node
         mine = {contract.kind: contract for contract in self._contracts()}
         return [
-            (member.id, _Question(kind, theirs, mine[kind].fingerprint))
+            (member.id, _Mismatch(kind, theirs, mine[kind].fingerprint))
             for member in node.topology.members
             if member.id != node.member.id
             for kind, theirs in self._node.fingerprints_of(member.id).items()
             if kind in mine and mine[kind].fingerprint != theirs
         ]
 
-    async def _ask(self) -> None:
-        """Ask for unknown contracts, one after the other. Any member with a fingerprint can describe its contract."""
-        failures = Counter[_Question]()
+    async def _fetch_contracts(self) -> None:
+        """Fetch unknown contracts one at a time, each from any member that has its fingerprint."""
+        failures = Counter[_Mismatch]()
         while waiting := [
-            (member_id, question)
-            for member_id, question in self._questions()
-            if question not in self._known and failures[question] < ATTEMPTS_MAX
+            (member_id, mismatch)
+            for member_id, mismatch in self._mismatches()
+            if mismatch not in self._known and failures[mismatch] < ATTEMPTS_MAX
         ]:
-            member_id, question = waiting[0]
-            found = await self._compare(member_id, question.kind)
+            member_id, mismatch = waiting[0]
+            found = await self._compare(member_id, mismatch.kind)
             if found is None:
-                failures[question] += 1
-                await asyncio.sleep(PAUSE_S)
+                failures[mismatch] += 1
+                await asyncio.sleep(RETRY_S)
                 continue
-            self._known[question] = found
+            self._known[mismatch] = found
             if len(self._known) > KNOWN_MAX:
                 del self._known[next(iter(self._known))]
-            self.look()
+            self.recheck()
 
-    def _asking_ended(self, task: asyncio.Task[None]) -> None:
-        self._asking = None
+    def _fetching_ended(self, task: asyncio.Task[None]) -> None:
+        self._fetching = None
         if not task.cancelled() and (error := task.exception()) is not None:
             log.error("contracts not compared", **failure_fields(error))
 
@@ -245,8 +249,8 @@ class ContractCheck:
         if member is None or mine is None:
             return None
         try:
-            told = await node.ask(member, SERVICE, kind, TIMEOUT_S)
-            theirs = ContractShape.from_plain(json.loads(told))
+            description = await node.ask(member, SERVICE, kind, TIMEOUT_S)
+            theirs = ContractShape.from_plain(json.loads(description))
             missing = {method.name for method in mine.shape.methods} - {method.name for method in theirs.methods}
             return _Comparison(differences(mine.shape, theirs), frozenset(missing))
         except (DbgrainsError, ValueError, TypeError, KeyError) as error:
@@ -269,6 +273,3 @@ class ContractCheck:
             differences=list(found.differences),
         )  # fmt: skip
         self._node.system.event_stream.publish(found)
-
-    def __repr__(self) -> str:
-        return f"ContractCheck({len(self._known)} compared, {len(self._reported)} told)"

@@ -23,7 +23,7 @@ class Versioning(NodePlugin):
         self._moves.start(dispatcher, self.contracts)
 
     def contracts_changed(self) -> None:
-        self.contracts.look()
+        self.contracts.recheck()
 
     async def stop(self) -> None:
         await self.contracts.stop()

@@ -39,7 +39,7 @@ SERVICE: Final = "$moves"
 TIMEOUT_S: Final = 2.0
 
 RELEASE_S: Final = 0.005
-"""How long an idle grain gets to release its grant before this member claims it."""
+"""Time for an idle grain to release its grant before this member claims it."""
 
 RETRY_S: Final = 0.05
 """Delay before the owner is asked again. The grain may be in a long turn."""

@@ -146,7 +146,7 @@ async def test_a_member_with_another_version_that_fits_is_not_reported():
 
 
 async def test_a_member_that_cannot_tell_its_contract_is_asked_a_few_times_and_left_alone(monkeypatch):
-    monkeypatch.setattr("dbgrains.versioning.contract_check.PAUSE_S", 0.01)
+    monkeypatch.setattr("dbgrains.versioning.contract_check.RETRY_S", 0.01)
     monkeypatch.setattr("dbgrains.versioning.contract_check.ContractCheck._describe", lambda self, kind: "no contract")
     async with cluster_of(1, kinds=[Old], config=config()) as cluster:
         first = cluster.members[0]
@@ -155,7 +155,7 @@ async def test_a_member_that_cannot_tell_its_contract_is_asked_a_few_times_and_l
         check = first.system.cluster._node.plugin(Versioning).contracts
 
         await until(lambda: new.member_id in {m.id for m in first.member_list.members})
-        await until(lambda: check._asking is None and check._questions())
+        await until(lambda: check._fetching is None and check._mismatches())
 
         assert seen == []
         assert check.differences() == []

@@ -242,7 +242,7 @@ def test_files_that_cannot_be_used_are_named(tmp_path: Path, authority: trustme.
         "tls.certificate_path: .*absent.pem cannot be read: No such file": {"certificate_path": "absent.pem"},
         "tls.ca_path: .*junk.pem holds no usable PEM certificate": {"ca_path": str(junk)},
         "private key .*other.key.pem does not match certificate .*good.cert.pem": {"key_path": other.key_path},
-        "no usable PEM certificate and private key": {"certificate_path": str(junk)},
+        "not a usable PEM certificate and private key": {"certificate_path": str(junk)},
     }
     for text, change in cases.items():
         paths = {"certificate_path": good.certificate_path, "key_path": good.key_path, "ca_path": good.ca_path}
@@ -270,7 +270,7 @@ def test_a_key_that_everybody_can_read_is_mentioned(tmp_path: Path, authority: t
     with structlog.testing.capture_logs() as logs:
         CertificateFiles(config)
 
-    assert [line["event"] for line in logs] == ["private key is readable by everybody on this machine"]
+    assert [line["event"] for line in logs] == ["private key is readable by all users of this machine"]
 
 
 async def test_a_pid_of_a_plain_text_process_is_reachable_only_without_tls(peers: Peers):

@@ -402,9 +402,9 @@ def test_a_call_that_is_cancelled_while_it_waits_for_room_does_not_run(seed: int
 
 def test_many_grains_that_wait_for_room_are_looked_at_less_often(seed: int, monkeypatch: pytest.MonkeyPatch):
     looks: list[None] = []
-    look = StoreAndForward._look
-    monkeypatch.setattr("dbgrains.messaging.store_and_forward.LOOK_INTERVAL_PER_CALLER_S", 1e-3)
-    monkeypatch.setattr(StoreAndForward, "_look", lambda self: (looks.append(None), look(self)))
+    look = StoreAndForward._check_waiting
+    monkeypatch.setattr("dbgrains.messaging.store_and_forward.CHECK_INTERVAL_PER_CALLER_S", 1e-3)
+    monkeypatch.setattr(StoreAndForward, "_check_waiting", lambda self: (looks.append(None), look(self)))
 
     async def story(sim: Simulation) -> None:
         await sim.open_database()

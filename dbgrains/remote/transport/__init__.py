@@ -1,12 +1,15 @@
-"""Transport: ordered, reliable byte frames between two processes, as the links need them.
+"""Ordered, reliable streams of byte frames between two processes.
 
-A `Transport` serves one address and connects to others. A `Connection` is one open stream. It works without tasks, as
-asyncio's own transports and protocols do: `write` returns at once, and the `Receiver` is called in the step of the
-event loop in which a frame arrives. So a link can answer a request in the step that brought it. Code that prefers to
-wait wraps a connection in an `AwaitableConnection`.
+A `Transport` listens on one address and connects to others. A `Connection` is one open stream. Like asyncio's own
+transports, it uses callbacks instead of tasks: `write` returns immediately, and the `Receiver` is called in the
+event-loop iteration in which a frame arrives. `AwaitableConnection` adapts it for coroutines.
 
-Handshake, names and requests belong to the links. `http2/` and `grpcio/` connect processes; `memory_transport` and the
-network of `testing/simulation` serve tests. All pass `tests/conformance/transport_suite.py`.
+    http2/, grpcio/, factory, link_service   the two network transports, and what they share
+    addresses, binding, dialing              sockets and name resolution
+    certificates, peer_names                 TLS
+    health                                   the status behind the gRPC health service
+
+Tests use the transports of `backends.memory` and `testing.simulation`. All pass `tests/conformance/transport_suite.py`.
 """
 
 from __future__ import annotations
@@ -17,20 +20,20 @@ from typing import Final, Protocol, TypeAlias
 
 
 class Receiver(Protocol):
-    """The user of one end of a stream. Its methods must not raise, and not wait."""
+    """The callbacks of one end of a stream. They must not raise or block."""
 
     def frame_received(self, frame: bytes) -> None:
         """A frame has arrived."""
 
     def has_room(self) -> None:
-        """After a `write` that returned False there is room again, or the stream broke and the next `write` says so."""
+        """The stream accepts writes again after `write` returned False, or it broke and the next `write` will raise."""
 
     def stream_ended(self, error: str | None) -> None:
-        """The stream is over, and nothing follows. None: the other end closed it in order; otherwise it broke."""
+        """The stream has ended. `error` is None if the peer closed it gracefully."""
 
 
 class Connection(Protocol):
-    """Either end of a stream. Frames arrive whole and in order, or the stream is broken."""
+    """Either end of a stream. Frames arrive whole and in order, or the stream breaks."""
 
     @property
     def peer(self) -> str:
@@ -43,25 +46,24 @@ class Connection(Protocol):
         ...
 
     def set_receiver(self, receiver: Receiver, /) -> None:
-        """Call `receiver` from now on. Call this before `write` and `resume`."""
+        """Set the callbacks. Call this before `write` and `resume`."""
 
     def resume(self) -> None:
-        """Pass on what arrives and what has arrived, until `pause`. A new connection is paused."""
+        """Deliver buffered and new frames until `pause`. A new connection is paused."""
 
     def pause(self) -> None:
-        """Keep frames, and the news of the end, until `resume`. The other end soon has no room to write."""
+        """Buffer frames, and the end of the stream, until `resume`. This applies backpressure to the peer."""
 
     def write(self, frame: bytes, /) -> bool:
-        """Send one frame. Returns True if there is room for the next; otherwise wait for `Receiver.has_room`.
+        """Send one frame. If this returns False, wait for `Receiver.has_room` before the next one.
 
-        Raises ConnectionLostError if the stream is broken or closed. Frames that were written before that may have
-        arrived or not.
+        Raises ConnectionLostError if the stream is broken or closed. Earlier frames may or may not have arrived.
         """
         ...
 
     async def close(self, reason: str = "") -> None:
-        """End the stream. Frames that were written before still arrive if the other end reads. The receiver is not
-        called any more. A second call does nothing.
+        """Close the stream. Written frames still arrive if the peer reads. The receiver is not called again.
+        Idempotent.
         """
 
 
@@ -78,102 +80,93 @@ class Listener(Protocol):
         ...
 
     async def stop(self, grace_s: float = 0.0) -> None:
-        """Accept no more streams, give open ones `grace_s` to end, then break them. Waits for their handlers."""
+        """Stop accepting, give open streams `grace_s` to end, then abort them. Waits for their handlers."""
 
 
 class Transport(Protocol):
     """Opens and accepts connections. One instance serves one `Remote`."""
 
     async def serve(self, host: str, port: int, accept: Accept) -> Listener:
-        """Bind an address and accept connections. Raises ConfigError if it can't be bound; the text says which address
-        and why.
-        """
+        """Bind an address and accept connections. Raises ConfigError with the address and the cause if that fails."""
         ...
 
     async def connect(self, address: str) -> Connection:
-        """Open a stream to `address` (host:port), within the connect timeout.
-
-        Raises UnreachableError if no process answers there, with the cause as precisely as it can be known; nothing was
-        sent then.
+        """Open a stream to `address` (host:port) within the connect timeout. Raises UnreachableError with the cause;
+        nothing was sent then.
         """
         ...
 
     async def close(self) -> None:
-        """Break all open streams. Listeners are stopped by the code that started them."""
+        """Abort all open streams. Listeners are stopped by the code that started them."""
 
 
 class Arrivals:
-    """The receiving half of a connection, for transports to derive theirs from: they call `arrived` and `end`.
-
-    It passes frames on to the receiver, and keeps those that come while the connection is paused.
+    """Base class for the receiving half of a connection: delivers frames, or buffers them while paused. The transport
+    calls `arrived` and `end`.
     """
 
-    __slots__ = ("_error", "_is_over", "_kept", "is_paused", "receiver")
+    __slots__ = ("_buffer", "_error", "_is_over", "is_paused", "receiver")
 
     def __init__(self) -> None:
         self.receiver: Receiver = NO_RECEIVER
         self.is_paused = True
-        self._kept: deque[bytes] = deque()
+        self._buffer: deque[bytes] = deque()
         self._is_over = False
         self._error: str | None = None
 
     def set_receiver(self, receiver: Receiver) -> None:
-        """Call `receiver` from now on."""
         self.receiver = receiver
 
     def pause(self) -> None:
-        """Keep what arrives."""
         self.is_paused = True
 
     def resume(self) -> None:
-        """Pass on what was kept, and from now on what arrives."""
         self.is_paused = False
-        while self._kept and not self.is_paused:
-            frame = self._kept.popleft()
+        while self._buffer and not self.is_paused:
+            frame = self._buffer.popleft()
             self.taken(frame)
             self.receiver.frame_received(frame)
         if self._is_over and not self.is_paused:
-            self._tell_end()
+            self._report_end()
 
     def arrived(self, frame: bytes) -> None:
-        """Pass on a frame, or keep it."""
         if self.is_paused:
-            self._kept.append(frame)
+            self._buffer.append(frame)
         else:
             self.taken(frame)
             self.receiver.frame_received(frame)
 
     def end(self, error: str | None) -> None:
-        """Pass on that the stream is over, after all frames. Only the first call counts."""
+        """Report the end of the stream, after all buffered frames. Later calls are ignored."""
         if not self._is_over:
             self._is_over = True
             self._error = error
             if not self.is_paused:
-                self._tell_end()
+                self._report_end()
 
     def dismiss(self) -> None:
-        """Call the receiver no more: this end was closed."""
+        """This end was closed: discard buffered and future frames."""
         self.receiver = NO_RECEIVER
         self.resume()
 
     def taken(self, frame: bytes) -> None:
-        """Note that a frame leaves for the receiver, so that the other end may send more."""
+        """Hook for flow control, called before a frame is delivered."""
 
     @property
     def kept_count(self) -> int:
-        """The number of frames that wait for `resume`."""
-        return len(self._kept)
+        """The number of buffered frames."""
+        return len(self._buffer)
 
-    def _tell_end(self) -> None:
+    def _report_end(self) -> None:
         receiver, self.receiver = self.receiver, NO_RECEIVER
         receiver.stream_ended(self._error)
 
 
 class _NoReceiver:
-    """Takes the place of a receiver before there is one, and after the end."""
+    """The receiver before one is set, and after the stream has ended."""
 
     def frame_received(self, frame: bytes) -> None:
-        """Drop the frame: this end was closed."""
+        """Discard the frame."""
 
     def has_room(self) -> None:
         """Do nothing."""

@@ -1,4 +1,4 @@
-"""Addresses: `host:port` as text and back, with IPv6 hosts in brackets."""
+"""Parses and formats `host:port`, with IPv6 hosts in brackets."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def split(address: str) -> tuple[str, int]:
 
 
 def is_loopback(host: str) -> bool:
-    """True if only this machine can reach `host`. Other machines are assumed to reach each name but localhost."""
+    """True if only this machine can reach `host`. Any name but localhost is assumed to be reachable from others."""
     if host == "localhost":
         return True
     try:
@@ -41,9 +41,9 @@ def is_loopback(host: str) -> bool:
 
 
 def is_open(settings: str, config: RemoteConfig | GrpcServerConfig, risk: str) -> bool:
-    """True if other machines can reach the port of `config`, and need no certificate.
+    """True if other machines can reach the port without a certificate.
 
-    ConfigError unless `insecure` permits that. Its text names the settings, and the `risk`: what any caller may do.
+    Raises ConfigError unless `insecure` permits that. `risk` completes its message: what any caller could do.
     """
     if config.tls is not None or is_loopback(config.host):
         return False

@@ -1,4 +1,4 @@
-"""AwaitableConnection: a connection for code that waits for one frame after the other, as handshakes and tests do."""
+"""Adapts a `Connection` for code that awaits one frame at a time, such as handshakes and tests."""
 
 from __future__ import annotations
 
@@ -9,10 +9,8 @@ from dbgrains.remote.transport import Connection
 
 
 class AwaitableConnection:
-    """`send` and `receive` as coroutines, over the callbacks of a `Connection`.
-
-    The connection is paused whenever no caller waits in `receive`. So another receiver can take it over between two
-    frames and misses none.
+    """`send` and `receive` as coroutines. The connection is paused outside `receive`, so another receiver can take it
+    over without missing a frame.
     """
 
     def __init__(self, connection: Connection) -> None:
@@ -20,7 +18,7 @@ class AwaitableConnection:
         self.peer_names = connection.peer_names
         self.connection = connection
         self._frame: bytes | None = None
-        """The frame that has arrived and was not returned yet."""
+        """A frame that `receive` has not returned yet."""
         self._error: str | None = None
         self._has_ended = False
         self._arrival: asyncio.Future[None] | None = None
@@ -28,9 +26,9 @@ class AwaitableConnection:
         connection.set_receiver(self)
 
     async def send(self, frame: bytes) -> None:
-        """Send one frame; returns when there is room for the next. One caller at a time.
+        """Send one frame, and wait until the stream accepts the next. Not for concurrent use.
 
-        Raises ConnectionLostError if the stream is broken or closed: the frame may or may not have arrived.
+        Raises ConnectionLostError if the stream is broken or closed. The frame may or may not have arrived.
         """
         self._room = asyncio.get_running_loop().create_future()
         try:
@@ -40,9 +38,8 @@ class AwaitableConnection:
             self._room = None
 
     async def receive(self) -> bytes | None:
-        """Wait for the next frame; None if one of the ends closed the stream in order. One caller at a time.
-
-        Raises ConnectionLostError if the stream broke.
+        """The next frame, or None after a graceful close. Raises ConnectionLostError if the stream broke. Not for
+        concurrent use.
         """
         if self._frame is None and not self._has_ended:
             self._arrival = asyncio.get_running_loop().create_future()
@@ -59,22 +56,18 @@ class AwaitableConnection:
         return frame
 
     async def close(self, reason: str = "") -> None:
-        """End the stream. Frames that were sent before still arrive if the other end reads."""
         self.stream_ended(self._error)
         await self.connection.close(reason)
 
     def frame_received(self, frame: bytes) -> None:
-        """Keep one frame for the caller of `receive`."""
         self.connection.pause()
         self._frame = frame
         _wake(self._arrival)
 
     def has_room(self) -> None:
-        """Let the caller of `send` go on."""
         _wake(self._room)
 
     def stream_ended(self, error: str | None) -> None:
-        """Let the callers go on, and tell those that come later."""
         self._has_ended = True
         self._error = error
         _wake(self._arrival)

@@ -1,4 +1,4 @@
-"""Binding: sockets that listen on all addresses of a host. An address that can't be bound is named, with what helps."""
+"""Binds listening sockets, and explains how to fix an address that cannot be bound."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from dbgrains.remote.transport.addresses import is_wildcard, join
 from dbgrains.remote.transport.dialing import addresses_of
 
 NAME_TIMEOUT_S: Final = 10.0
-"""Time that the lookup of the host may take."""
+"""The timeout for resolving the host."""
 
 _BACKLOG: Final = 512
 
@@ -46,9 +46,8 @@ async def bind(host: str, port: int) -> list[socket.socket]:
 
 
 def cannot_bind(host: str, port: int, error: OSError) -> ConfigError:
-    """The error for an address that can't be bound."""
     reason = error.strerror or str(error) or "its name has no address yet"
-    if error.errno is not None and error.errno > 0:  # an error of the system, without what Python has added to it
+    if error.errno is not None and error.errno > 0:  # use the operating system's message, without Python's additions
         reason = os.strerror(error.errno)
     help = _HELP.get(error.errno or 0, "")
     return ConfigError(f"cannot bind {join(host, port)}: {reason.lower()}{help and f'. {help}'}")

@@ -1,8 +1,8 @@
-"""Certificates of the member port: read from files, checked, and read again when the files change.
+"""Loads and validates the TLS certificates, and reloads them when the files change.
 
-The connecting side checks the files before each connection, the listening side several times a second. Open streams are
-left alone. A set is refused if it is half-written, doesn't fit together or is out of its time. Then the log says so,
-and the previous set stays in use: a renewal must never take a member down.
+The connecting side checks the files before each connection, and the listening side several times a second. Open streams
+are unaffected. A set that is half-written, inconsistent or outside its validity period is rejected and logged, and the
+previous set stays in use: a renewal must never take a member down.
 """
 
 from __future__ import annotations
@@ -29,83 +29,82 @@ _IGNORE_TIME: Final = 0x200000
 """OpenSSL's X509_V_FLAG_NO_CHECK_TIME, which Python has no name for."""
 
 STRICT: Final = ssl.VERIFY_X509_STRICT
-"""Refuses certificates that don't tell everything that RFC 5280 demands. Python sets it by default from 3.13 on."""
+"""Rejects certificates that omit fields required by RFC 5280. Python sets it by default from 3.13."""
 
-LOOK_INTERVAL_S: Final = 0.1
-"""Pause between two checks of a listening side, each of which calls `stat` three times."""
+POLL_INTERVAL_S: Final = 0.1
+"""Interval at which a listener checks the files, with three `stat` calls."""
 
-RENEWING_S: Final = 3 * LOOK_INTERVAL_S
-"""A connection that TLS refuses is tried once more after this time: when all members get certificates of a new
-authority, one may see them sooner than another."""
+RENEWING_S: Final = 3 * POLL_INTERVAL_S
+"""The delay before the one retry of a connection that TLS rejected. When all members switch to a new CA, one may load
+it before another.
+"""
 
-LOOK_AGAIN_S: Final = 10.0
-"""Pause after which refused files are read again, even if they haven't changed."""
+RETRY_REJECTED_S: Final = 10.0
+"""Interval at which rejected files are reread even if they have not changed."""
 
 WRITING_S: Final = 0.1
-"""Files that haven't changed for this time are not being written."""
+"""Files that are unchanged for this long are assumed to be completely written."""
 
 READS_MAX: Final = 50
 
 _HANDSHAKE_ROUNDS: Final = 3
 
 Stamps: TypeAlias = tuple[tuple[int, int, int], ...]
-"""Time, size and number of each file, which tell whether it was replaced."""
+"""Each file's modification time, size and inode, to detect a replacement."""
 
 log = get_logger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
 class Certificates:
-    """A consistent set of certificate, key and authority, as PEM and as settings of Python's TLS."""
+    """A consistent certificate, key and CA, as PEM and as SSL contexts."""
 
     certificate: bytes
     key: bytes
     ca: bytes
     client: ssl.SSLContext = field(repr=False, compare=False)
-    """For connections that this process opens."""
 
     server: ssl.SSLContext = field(repr=False, compare=False)
-    """For connections that it accepts."""
 
 
 class CertificateFiles:
-    """The files that `TlsConfig` names, and the newest usable set in them."""
+    """The files that a `TlsConfig` names, and the latest usable set read from them."""
 
     def __init__(self, config: TlsConfig) -> None:
-        """Raises ConfigError with the name of the file if they can't be used."""
+        """Raises a ConfigError that names the file if they are unusable."""
         self.config = config
         self._stamp, self._current = self._read_first()
-        """State of the files when they were read last, and the set in use."""
-        self._refused: str | None = None
-        """The reason why the present content of the files isn't in use."""
-        self._look_again_at = 0.0
+        """The files' stamps at the last read, and the set in use."""
+        self._rejection: str | None = None
+        """The reason why the files' current content is not in use."""
+        self._retry_at = 0.0
 
     def current(self) -> Certificates:
-        """The newest set that can be used."""
+        """The latest usable set. Reloads the files if they have changed."""
         try:
             stamp = self._stamps()
             is_known = stamp == self._stamp
-            if is_known and (self._refused is None or time.monotonic() < self._look_again_at):
+            if is_known and (self._rejection is None or time.monotonic() < self._retry_at):
                 return self._current
             self._stamp = stamp
             current = _read(self.config)
         except _BeingReplacedError:
-            self._stamp = ()  # read them again next time, also if they look the same
+            self._stamp = ()  # reread next time, even if the stamps are unchanged
             return self._current
         except ConfigError as error:
-            self._look_again_at = time.monotonic() + LOOK_AGAIN_S  # a certificate that isn't yet valid may become so
-            if str(error) != self._refused:
-                self._refused = str(error)
-                log.warning("new certificates cannot be used, keeping the old ones", reason=self._refused)
+            self._retry_at = time.monotonic() + RETRY_REJECTED_S  # a certificate that isn't yet valid may become so
+            if str(error) != self._rejection:
+                self._rejection = str(error)
+                log.warning("new certificates cannot be used, keeping the old ones", reason=self._rejection)
             return self._current
-        self._refused = None
+        self._rejection = None
         if current != self._current:
             self._current = current
             log.info("certificates reloaded", certificate=self.config.certificate_path)
         return current
 
     def _read_first(self) -> tuple[Stamps, Certificates]:
-        """Read the files when the process starts. If they are being replaced just then, wait for that."""
+        """Read the files at startup. If they are being replaced, wait for that to finish."""
         reads = 0
         while True:
             reads += 1
@@ -123,17 +122,17 @@ class CertificateFiles:
 
 
 def own_certificate(config: TlsConfig) -> Mapping[str, object] | None:
-    """The certificate of this process, as Python's TLS describes that of a peer."""
+    """This process's certificate, in the format of `getpeercert()`."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(config.certificate_path, config.key_path, password="")
     return _handshake_with_itself(config, context, _IGNORE_TIME)
 
 
 def trusting(ca_path: str | Path | None, purpose: ssl.Purpose = ssl.Purpose.SERVER_AUTH) -> ssl.SSLContext:
-    """TLS settings that accept certificates of these authorities; None: of those of the system.
+    """An SSL context that trusts the CAs in `ca_path`, or the system's CAs for None.
 
-    From 3.13 on Python refuses authorities that other programs accept, such as that of Kubernetes on Amazon EKS. These
-    settings accept them with each version.
+    From 3.13, Python rejects some CAs that other software accepts, such as that of Kubernetes on Amazon EKS. This
+    context accepts them on every version.
     """
     context = ssl.create_default_context(purpose, cafile=ca_path)
     context.verify_flags &= ~STRICT
@@ -141,12 +140,10 @@ def trusting(ca_path: str | Path | None, purpose: ssl.Purpose = ssl.Purpose.SERV
 
 
 def client_context(config: TlsConfig) -> ssl.SSLContext:
-    """The TLS settings of a connecting member."""
     return _with_own_certificate(trusting(config.ca_path), config)
 
 
 def server_context(config: TlsConfig) -> ssl.SSLContext:
-    """The TLS settings of the member port."""
     context = trusting(config.ca_path, ssl.Purpose.CLIENT_AUTH)
     if config.require_peer_certificate:
         context.verify_mode = ssl.CERT_REQUIRED
@@ -160,11 +157,11 @@ def _with_own_certificate(context: ssl.SSLContext, config: TlsConfig) -> ssl.SSL
 
 
 class _BeingReplacedError(ConfigError):
-    """The files don't hold the same before and after they were checked."""
+    """The files changed while they were being validated."""
 
 
 def _read(config: TlsConfig) -> Certificates:
-    """Read and check a set. Python's TLS can check only files, so these must hold the same before and after."""
+    """Read and validate a set. The `ssl` module loads only files, so check that they did not change in between."""
     contents = _contents(config)
     try:
         _check(config)
@@ -195,7 +192,7 @@ def _check(config: TlsConfig) -> None:
                 f"tls.key_path: private key {config.key_path} does not match certificate {config.certificate_path}"
             ) from None
         raise ConfigError(
-            f"tls: {config.certificate_path} and {config.key_path} are no usable PEM certificate and private key "
+            f"tls: {config.certificate_path} and {config.key_path} are not a usable PEM certificate and private key "
             f"({error.reason or error})"
         ) from None
     _check_validity(config, context)
@@ -203,9 +200,7 @@ def _check(config: TlsConfig) -> None:
 
 
 def _check_validity(config: TlsConfig, server: ssl.SSLContext) -> None:
-    """Refuse a certificate that is expired or not yet valid. Otherwise each peer would refuse it, with a less clear
-    error.
-    """
+    """Reject a certificate that is expired or not yet valid. Otherwise every peer would, with a less clear error."""
     try:
         _handshake_with_itself(config, server, 0)
     except ssl.SSLCertVerificationError as error:
@@ -218,8 +213,8 @@ def _check_validity(config: TlsConfig, server: ssl.SSLContext) -> None:
 
 
 def _handshake_with_itself(config: TlsConfig, server: ssl.SSLContext, flags: int) -> Mapping[str, object] | None:
-    """Let Python's TLS check the certificate, with the certificate as its own authority. There is no other public way
-    to check its time.
+    """Verify the certificate in an in-memory handshake, as its own CA. The `ssl` module has no other public way to
+    check its dates.
     """
     client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     client.check_hostname = False
@@ -237,7 +232,7 @@ def _handshake_with_itself(config: TlsConfig, server: ssl.SSLContext, flags: int
 
 def _check_permissions(config: TlsConfig) -> None:
     if Path(config.key_path).stat().st_mode & stat.S_IROTH:
-        log.warning("private key is readable by everybody on this machine", key=config.key_path)
+        log.warning("private key is readable by all users of this machine", key=config.key_path)
 
 
 def _content(field: str, path: str) -> bytes:

@@ -1,15 +1,11 @@
-"""TCP connections by host name that never wait for asyncio's worker threads.
+"""Opens TCP connections by host name without using asyncio's default executor. Start with `open_socket`.
 
-`getaddrinfo` blocks, so asyncio calls it in its default executor. Applications fill that executor with blocking work of
-their own (`asyncio.to_thread`). A member that has lost its connections would wait for that work before it could connect
-again, and its leases would expire meanwhile. So each name is looked up in a thread that was started for it: one thread
-per name at a time, however many callers wait for the answer, and at most `LOOKUPS_MAX` threads.
+`getaddrinfo` blocks, so asyncio runs it in the default executor, which applications fill with their own blocking work
+(`asyncio.to_thread`). A member that has lost its connections would have to wait for that work, and its leases would
+expire. So each name is resolved in a dedicated thread, which concurrent callers share.
 
-Answers are not cached, because a name may lead to another server the next time. There is one exception: an answer
-serves callers for one more second after it came. So a name server that answers after five seconds is good enough,
-although no caller waits for that long.
-
-Start with `open_socket`.
+A result is cached for only one second, because the name may point elsewhere next time. That second lets a retry use a
+result that arrived after its first caller timed out, so a slow DNS server still works.
 """
 
 from __future__ import annotations
@@ -28,35 +24,32 @@ from dataclasses import dataclass, field
 from typing import Any, Final, TypeAlias
 
 LOOKUPS_MAX: Final = 32
-"""Lookups of different names at the same time, each in a thread of its own."""
+"""The limit for concurrent lookups of different names, and so for threads."""
 
-_KEPT_S: Final = 1.0
-"""Time for which an answer serves further callers."""
+_CACHE_S: Final = 1.0
 
 _ABANDONED_AFTER_S: Final = 30.0
-"""A lookup that takes longer counts as stuck, and the next caller begins another one."""
+"""A lookup that takes longer is considered stuck, and the next caller starts another."""
 
 Address: TypeAlias = tuple[socket.AddressFamily, Any]
-"""Family and socket address; the host in it is a number, not a name."""
+"""An address family and a socket address with a numeric host."""
 
 
 @dataclass(slots=True)
 class _Lookup:
-    """A lookup of one name, and its answer."""
-
-    began: float
+    started_at: float
     answer: Future[list[Address]] = field(default_factory=Future)
-    ended: float | None = None
+    ended_at: float | None = None
 
-    def serves(self, now: float) -> bool:
-        """True if a caller may use this answer instead of starting another lookup."""
-        if self.ended is None:
-            return now < self.began + _ABANDONED_AFTER_S
-        return now < self.ended + _KEPT_S and self.answer.exception() is None
+    def is_usable(self, now: float) -> bool:
+        """True if a caller may share this lookup instead of starting another."""
+        if self.ended_at is None:
+            return now < self.started_at + _ABANDONED_AFTER_S
+        return now < self.ended_at + _CACHE_S and self.answer.exception() is None
 
 
 class NameLookups:
-    """Looks names up in threads of its own. May be used from several threads and event loops."""
+    """Resolves names in dedicated threads. Safe to use from several threads and event loops."""
 
     def __init__(self, resolve: Callable[[str, int], list[Address]]) -> None:
         """`resolve` blocks until it has the addresses, or raises OSError."""
@@ -64,15 +57,13 @@ class NameLookups:
         self.forget()
 
     def forget(self) -> None:
-        """Begin again from empty: a forked process has none of its parent's threads."""
+        """Reset after a fork, because the child has none of the parent's threads."""
         self._lock = threading.Lock()
         self._lookups: dict[tuple[str, int], _Lookup] = {}
         self._threads = 0
 
     async def addresses_of(self, host: str, port: int, *, timeout_s: float) -> list[Address]:
-        """The addresses of a host, in the order in which to try them. Raises OSError if there are none, or
-        TimeoutError.
-        """
+        """A host's addresses, in the order to try. Raises OSError or TimeoutError."""
         if (number := _numeric(host, port)) is not None:
             return [number]
         async with asyncio.timeout(timeout_s):
@@ -81,20 +72,20 @@ class NameLookups:
     def _lookup(self, host: str, port: int) -> _Lookup:
         now = time.monotonic()
         with self._lock:
-            self._lookups = {key: one for key, one in self._lookups.items() if one.serves(now)}
+            self._lookups = {key: one for key, one in self._lookups.items() if one.is_usable(now)}
             found = self._lookups.get((host, port))
             if found is not None:
                 return found
             if self._threads >= LOOKUPS_MAX:
-                raise OSError(errno.EAGAIN, f"{host} is not looked up: {self._threads} lookups of names are under way")
+                raise OSError(errno.EAGAIN, f"{host} is not looked up: {self._threads} DNS lookups are in progress")
             lookup = self._lookups[host, port] = _Lookup(now)
             lookup.answer.set_running_or_notify_cancel()  # from here on, a cancelled caller doesn't cancel the lookup
             self._threads += 1
-        # A daemon, because a process that ends does not wait for a name server.
+        # A daemon thread, so that process exit does not wait for a DNS server.
         thread = threading.Thread(target=self._run, args=(lookup, host, port), name=f"name of {host}", daemon=True)
         try:
             thread.start()
-        except RuntimeError:  # Python 3.12.0 to 3.12.2 start no threads while the process ends, and its member leaves
+        except RuntimeError:  # Python 3.12.0 to 3.12.2 cannot start threads at exit, which is when a member leaves
             self._run(lookup, host, port)
         return lookup
 
@@ -106,11 +97,8 @@ class NameLookups:
         else:
             lookup.answer.set_result(answer)
         with self._lock:
-            lookup.ended = time.monotonic()
+            lookup.ended_at = time.monotonic()
             self._threads -= 1
-
-    def __repr__(self) -> str:
-        return f"NameLookups({self._threads} under way)"
 
 
 def _resolved(host: str, port: int) -> list[Address]:
@@ -119,9 +107,7 @@ def _resolved(host: str, port: int) -> list[Address]:
 
 
 def _without_zone(family: socket.AddressFamily, address: Any) -> Any:
-    """`fe80::1%eth0` without the interface. The address has the interface's number too, and asyncio would look up the
-    name.
-    """
+    """Strip `%eth0` from `fe80::1%eth0`, or asyncio would resolve it as a name. The address still has the scope ID."""
     return (address[0].partition("%")[0], *address[1:]) if family is socket.AF_INET6 else address
 
 
@@ -138,16 +124,16 @@ async def addresses_of(host: str, port: int, *, timeout_s: float) -> list[Addres
 async def open_socket(host: str, port: int, *, timeout_s: float, names: NameLookups = _NAMES) -> socket.socket:
     """Connect a non-blocking socket, for `asyncio.open_connection(sock=...)`. Raises OSError or TimeoutError.
 
-    Each of several addresses gets its share of the time that is left, so one that drops packets doesn't use it all.
+    The remaining time is divided among the remaining addresses, so that one that drops packets cannot use all of it.
     """
     loop = asyncio.get_running_loop()
     deadline = loop.time() + timeout_s
     addresses = await names.addresses_of(host, port, timeout_s=timeout_s)
     problem: Exception = OSError(errno.EADDRNOTAVAIL, f"{host} has no address")
     for number, (family, address) in enumerate(addresses):
-        share_s = (deadline - loop.time()) / (len(addresses) - number)
+        attempt_timeout_s = (deadline - loop.time()) / (len(addresses) - number)
         try:
-            return await _connected(family, address, share_s)
+            return await _connected(family, address, attempt_timeout_s)
         except OSError as error:  # TimeoutError is one
             problem = error
     raise problem
@@ -162,21 +148,21 @@ async def _connected(family: socket.AddressFamily, address: Any, timeout_s: floa
             await _connect(connection, address)
     except BaseException as error:
         connection.close()
-        if isinstance(error, OSError) and error.errno is not None:  # asyncio's own text leaves out the reason
+        if isinstance(error, OSError) and error.errno is not None:  # asyncio's own message omits the cause
             raise OSError(error.errno, os.strerror(error.errno)) from None
         raise
     return connection
 
 
 async def _connect(connection: socket.socket, address: Any) -> None:
-    """Do what `sock_connect` does. That of uvloop starts threads even for an address that is a number, and a process
-    that is forked after that crashes at its end, when it waits for them.
+    """Replaces `sock_connect`. In uvloop that starts threads even for a numeric address, and a process forked
+    afterwards crashes at exit when it joins them.
     """
     loop = asyncio.get_running_loop()
     if sys.platform == "win32":  # its event loop has no `add_writer`
         await loop.sock_connect(connection, address)
         return
-    with suppress(BlockingIOError, InterruptedError):  # it goes on
+    with suppress(BlockingIOError, InterruptedError):  # the connect is in progress
         connection.connect(address)
     has_ended = asyncio.Event()
     loop.add_writer(connection.fileno(), has_ended.set)
@@ -189,16 +175,16 @@ async def _connect(connection: socket.socket, address: Any) -> None:
 
 
 def send_at_once(connection: socket.socket) -> None:
-    """Let small packets leave before earlier ones are acknowledged, which takes up to 40 ms.
+    """Set TCP_NODELAY. Nagle's algorithm would delay small packets by up to 40 ms.
 
-    uvloop does the same for every socket, asyncio's own loop not for one that it is given. The connections that a
-    listening socket accepts are set as it is.
+    uvloop sets it on every socket, but asyncio's own loop not on one that it is given. Accepted sockets inherit it from
+    the listener.
     """
     connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
 
 
 def _numeric(host: str, port: int) -> Address | None:
-    """The address if `host` is a number already; None for a name."""
+    """The address if `host` is an IP address, or None for a name."""
     for family in (socket.AF_INET, socket.AF_INET6):
         with suppress(OSError):
             socket.inet_pton(family, host)

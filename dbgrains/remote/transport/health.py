@@ -1,4 +1,4 @@
-"""Health: what the standard health service, grpc.health.v1.Health, says about this process. Transports serve it."""
+"""The status that transports report through the standard gRPC health service, grpc.health.v1.Health."""
 
 from __future__ import annotations
 
@@ -13,28 +13,26 @@ SERVICE_UNKNOWN: Final = 3
 
 
 class Health:
-    """Readiness of the services of this process, for load balancers and orchestrators that don't know dbgrains.
+    """The readiness of this process's services, for load balancers and orchestrators.
 
-    The empty service name is the process as a whole, which serves while it takes part in its cluster. Other names
-    belong to the application. The messages are defined in `protos/dbgrains/remote.proto`, equal on the wire to the
-    public ones.
+    The empty service name means the whole process, which is serving while it is in its cluster. Other names belong to
+    the application. The messages in `protos/dbgrains/remote.proto` are wire-compatible with the standard ones.
     """
 
     def __init__(self) -> None:
         self._status: dict[str, int] = {"": NOT_SERVING}
         self._changed: asyncio.Future[None] | None = None
         self.is_closed = False
-        """True if nothing will change any more."""
+        """True once the status is final."""
 
     def set_serving(self, serving: bool, service: str = "") -> None:
-        """Set whether `service` can be used now."""
         status = SERVING if serving else NOT_SERVING
         if self._status.get(service) != status:
             self._status[service] = status
             self._wake()
 
     def close(self) -> None:
-        """Let no service serve any more, and end all waits for a change."""
+        """Mark all services as not serving, permanently, and wake all waiters."""
         self.is_closed = True
         self._status = dict.fromkeys(self._status, NOT_SERVING)
         self._wake()
@@ -44,7 +42,7 @@ class Health:
         return self._status.get(service, SERVICE_UNKNOWN)
 
     async def wait_for_change(self, service: str, status: int) -> int:
-        """Wait until the status of `service` isn't `status` any more, or this is closed. Returns the new status."""
+        """Wait until the service's status differs from `status`, or until `close`. Returns the new status."""
         while self.status(service) == status and not self.is_closed:
             if self._changed is None:
                 self._changed = asyncio.get_running_loop().create_future()

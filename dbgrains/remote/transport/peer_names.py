@@ -1,4 +1,4 @@
-"""Names in certificates, as an `AccessPolicy` has them: those of a peer, and those of this process."""
+"""Extracts the certificate names that an `AccessPolicy` matches against."""
 
 from __future__ import annotations
 
@@ -11,20 +11,19 @@ from dbgrains.remote.transport.certificates import own_certificate
 
 
 def names_in(certificate: Mapping[str, Any] | None) -> tuple[str, ...]:
-    """The names in a certificate as Python's TLS describes it; none without a certificate.
-
-    The common name is not among them: it isn't checked for what it says.
+    """The subject alternative names in the result of `getpeercert()`. The common name is ignored, because its content
+    is not validated.
     """
     return uniform(name for _, name in (certificate or {}).get("subjectAltName", ()) if isinstance(name, str))
 
 
 def uniform(names: Iterable[str]) -> tuple[str, ...]:
-    """Write IP addresses in one form: those of IPv6 differ between Python and gRPC."""
+    """Normalize IPv6 addresses, which Python and gRPC format differently."""
     return tuple(map(_compressed, names))
 
 
 def own_names(tls: TlsConfig) -> tuple[str, ...]:
-    """The names in the certificate of this process."""
+    """The names in this process's certificate."""
     return names_in(own_certificate(tls))
 
 

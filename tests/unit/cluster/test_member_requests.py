@@ -8,7 +8,7 @@ from collections.abc import Callable
 import pytest
 
 from dbgrains.errors import NotHereError, RequestError, RequestTimeoutError, SerializationError, UnreachableError
-from dbgrains.messaging.relay import DIRECT_AGAIN_S, MemberRequests
+from dbgrains.messaging.relay import RETRY_DIRECT_S, MemberRequests
 from dbgrains.model.topology import Member
 
 ME, PEER, THIRD, FOURTH = (Member(f"{name}.1", f"{name}:1") for name in ("me", "peer", "third", "fourth"))
@@ -77,11 +77,11 @@ async def test_a_member_behind_a_relay_is_asked_directly_again_now_and_then():
     await network.ask(THIRD)
     assert network.ways == [THIRD]
 
-    network.now += DIRECT_AGAIN_S
+    network.now += RETRY_DIRECT_S
     await network.ask(THIRD)
     assert network.ways == [None, THIRD]
 
-    network.now += DIRECT_AGAIN_S
+    network.now += RETRY_DIRECT_S
     network.open = {None}
     await network.ask(THIRD)
     await network.ask(THIRD)

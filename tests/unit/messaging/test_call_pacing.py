@@ -264,7 +264,7 @@ async def test_a_call_whose_time_ends_before_its_turn_did_not_start(cluster, log
     monkeypatch.setattr(Slices, "has_room", lambda _: False)
     monkeypatch.setattr(Slices, "let_in", lambda *_: None)  # the line never moves
 
-    with pytest.raises(RequestTimeoutError, match="very many calls at once") as caught:
+    with pytest.raises(RequestTimeoutError, match="so many calls that they are queued") as caught:
         await cluster.request("x", "kind", Say("late"), timeout=0.1)
 
     assert caught.value.outcome is Outcome.NOT_STARTED

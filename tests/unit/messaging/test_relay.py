@@ -169,7 +169,7 @@ async def test_a_relay_leads_to_members_only_and_never_to_another_relay():
     async with cluster_of(3, site=site) as cluster:
         one, relay, other = cluster.members
 
-        with pytest.raises(NotHereError, match=r"relays to members only, and 'nobody\.1' is none"):
+        with pytest.raises(NotHereError, match=r"relays to members only, and 'nobody\.1' is not a member"):
             await ask(one, relay, relay_name("nobody.1", SERVICE), Pull(member_id=one.member_id))
         with pytest.raises(NotHereError):
             in_circles = relay_name(other.member_id, relay_name(one.member_id, SERVICE))

@@ -86,5 +86,5 @@ def test_a_process_that_starts_while_its_certificates_are_renewed_waits_for_them
 def test_a_process_with_files_that_stay_unusable_says_which(config):
     Path(config.key_path).write_bytes(b"")
 
-    with pytest.raises(ConfigError, match="no usable PEM certificate and private key"):
+    with pytest.raises(ConfigError, match="not a usable PEM certificate and private key"):
         CertificateFiles(config)

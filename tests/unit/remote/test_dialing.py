@@ -104,7 +104,7 @@ async def test_a_name_server_that_never_answers_costs_a_limited_number_of_thread
         with pytest.raises(TimeoutError):
             await server.names.addresses_of(f"host-{number}", 1, timeout_s=0)
 
-    with pytest.raises(OSError, match=f"one-more is not looked up: {LOOKUPS_MAX} lookups"):
+    with pytest.raises(OSError, match=f"one-more is not looked up: {LOOKUPS_MAX} DNS lookups"):
         await server.names.addresses_of("one-more", 1, timeout_s=20)
     assert await server.names.addresses_of("127.0.0.1", 7000, timeout_s=20) == LOOPBACK
 

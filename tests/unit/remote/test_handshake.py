@@ -295,11 +295,11 @@ async def test_a_peer_that_does_not_speak_is_given_up(side: str):
     listener = await network.transport().serve("h", 2, accept)
     connection = await network.transport().connect("h:2")
     if side == "connecting":
-        with pytest.raises(ConnectionLostError, match=r"did not say who it is within 0\.05 s"):
+        with pytest.raises(ConnectionLostError, match=r"sent no hello within 0\.05 s"):
             await greet(connection, OWN, 0.05)
         ended.set()
     else:
         await ended.wait()
-        assert "did not say who it is" in str(errors[0])
+        assert "sent no hello" in str(errors[0])
     await connection.close()
     await listener.stop()

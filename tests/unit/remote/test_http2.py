@@ -15,6 +15,7 @@ from dbgrains.remote.transport.http2 import connection as http2
 from dbgrains.remote.transport.http2.connection import (
     ACK,
     CONTINUATION,
+    CONTROL_FRAMES_MAX,
     DATA,
     END_HEADERS,
     END_STREAM,
@@ -26,7 +27,6 @@ from dbgrains.remote.transport.http2.connection import (
     PREFACE,
     PRIORITY,
     PUSH_PROMISE,
-    RARE_FRAMES_MAX,
     RST_STREAM,
     SETTINGS,
     STREAMS_MAX,
@@ -347,9 +347,9 @@ BROKEN = {
     "push wanted twice": (GREETING, frame(SETTINGS, 0, 0, struct.pack(">HI", 2, 2)), "PROTOCOL_ERROR", "ENABLE_PUSH"),
     "push": (GREETING + headers(1), frame(PUSH_PROMISE, END_HEADERS, 1, bytes(4)), "PROTOCOL_ERROR", "pushes"),
     "window that overflows": (
-        GREETING, frame(WINDOW_UPDATE, 0, 0, b"\x7f\xff\xff\xff"), "FLOW_CONTROL_ERROR", "no valid change",
+        GREETING, frame(WINDOW_UPDATE, 0, 0, b"\x7f\xff\xff\xff"), "FLOW_CONTROL_ERROR", "not a valid window",
     ),
-    "window that stays": (GREETING, frame(WINDOW_UPDATE, 0, 0, bytes(4)), "PROTOCOL_ERROR", "no valid change"),
+    "window that stays": (GREETING, frame(WINDOW_UPDATE, 0, 0, bytes(4)), "PROTOCOL_ERROR", "not a valid window"),
     "window of an idle stream": (GREETING, frame(WINDOW_UPDATE, 0, 9, b"\0\0\0\x01"), "PROTOCOL_ERROR", "never opened"),
     "flood of pings": (GREETING, frame(PING, 0, 0, bytes(8)) * 2_000, "ENHANCE_YOUR_CALM", "no message"),
     "flood of settings": (GREETING, frame(SETTINGS, 0, 0) * 2_000, "ENHANCE_YOUR_CALM", "no message"),
@@ -453,7 +453,7 @@ def test_unfinished_messages_of_many_streams_are_bounded_together():
 def test_a_busy_peer_may_send_a_window_update_for_each_message():
     client, server, stream, _ = pair()
 
-    for _ in range(5 * RARE_FRAMES_MAX):
+    for _ in range(5 * CONTROL_FRAMES_MAX):
         stream.write(b"x")
         client.connection.receive(frame(WINDOW_UPDATE, 0, 1, b"\0\0\0\x06") + frame(WINDOW_UPDATE, 0, 0, b"\0\0\0\x06"))
 

@@ -13,7 +13,7 @@ from dbgrains.remote.authorization import REFUSALS_LOGGED_MAX, Refusals
 from dbgrains.remote.transport.http2.keepalive import Keepalive, KeepaliveStep, acknowledges
 from tests.waiting import until
 
-LETTERS = {KeepaliveStep.WAIT: ".", KeepaliveStep.PING: "p", KeepaliveStep.GIVE_UP: "x"}
+LETTERS = {KeepaliveStep.WAIT: ".", KeepaliveStep.PING: "p", KeepaliveStep.DISCONNECT: "x"}
 
 
 def steps(keepalive: Keepalive, signs: str, *, is_host_there: bool = False) -> str:

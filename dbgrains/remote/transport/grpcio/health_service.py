@@ -1,4 +1,4 @@
-"""HealthService: the standard health service, grpc.health.v1.Health, for servers of grpcio."""
+"""The standard health service, grpc.health.v1.Health, for grpcio servers."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from dbgrains.wire.remote_pb2 import HealthAnswer, HealthQuery
 
 
 class HealthService:
-    """Answers what a `Health` knows."""
+    """Serves the status of a `Health`."""
 
     def __init__(self, health: Health) -> None:
         self._health = health

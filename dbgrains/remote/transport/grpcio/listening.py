@@ -1,4 +1,4 @@
-"""Listening with grpcio: binds the port of a server, in plain text or with TLS whose certificates can be renewed."""
+"""Starts a grpcio server on a port, in plain text or with renewable TLS certificates."""
 
 from __future__ import annotations
 
@@ -17,18 +17,18 @@ from dbgrains.remote.transport.grpcio.tls_server import TlsServer, reserved
 from dbgrains.remote.transport.peer_names import uniform
 
 NewServer: TypeAlias = Callable[[bool], aio.Server]
-"""Makes a server with its handlers, that is not started yet. It is given True if it shares its port with other servers
-of this process: then it needs the option `grpc.so_reuseport`, and else must not have it."""
+"""Creates a server with its handlers, without starting it. The argument is True if the server shares its port with
+others in this process, and it must set `grpc.so_reuseport` accordingly.
+"""
 
 
 async def listen(
     host: str, port: int, files: CertificateFiles | None, new_server: NewServer
 ) -> tuple[aio.Server | TlsServer, int]:
-    """Start a server, and return it with its port. Without `files` it speaks plain text.
-
-    Raises ConfigError if the port can't be bound.
+    """Start a server, and return it with its port. Without `files` there is no TLS. Raises ConfigError if the port
+    cannot be bound.
     """
-    # gRPC says only that binding failed, and only on stderr: so try it before.
+    # gRPC reports no cause when binding fails, so try it here first.
     first, *others = await bind(host, port)
     family, address = first.family, first.getsockname()[0]
     for bound in (first, *others):
@@ -54,7 +54,7 @@ async def listen(
 
 
 def names_of_peer(context: aio.ServicerContext[Any, Any]) -> tuple[str, ...]:
-    """The names in the certificate of the peer. To be asked first of all: once the peer has gone, asking the context
+    """The names in the peer's certificate. Call this first: querying the context after the peer has disconnected
     crashes the process.
     """
     names = context.auth_context().get("x509_subject_alternative_name", ())

@@ -1,4 +1,4 @@
-"""GrpcProcess: whether grpcio works in this process: not after some forks."""
+"""Detects forks after which grpcio does not work."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ from weakref import WeakSet
 from dbgrains.errors import ConfigError
 
 _THREADS_END_S: Final = 0.5
-"""Longest time that a fork waits for the end of gRPC's threads. They need some milliseconds."""
+"""A fork's longest wait for gRPC's threads to exit. They take a few milliseconds."""
 
 
 class GrpcProcess:
-    """Knows if gRPC works in this process. After a fork it may not.
+    """Tracks whether gRPC is usable in this process.
 
-    A forked process lacks the threads that gRPC had, and each call would wait for them for ever. gRPC ends its threads
-    when the last of its objects is gone, so a fork after that does no harm.
+    A forked child lacks gRPC's threads, so every call would hang. gRPC stops its threads when its last object is
+    collected, and a fork after that is safe.
     """
 
     def __init__(self) -> None:
@@ -28,7 +28,7 @@ class GrpcProcess:
         self._lacks_threads = False
 
     def enter(self, user: object) -> None:
-        """Note that `user` uses gRPC until `leave`. Raises ConfigError if gRPC does not work here."""
+        """Register a user of gRPC until `leave`. Raises ConfigError if gRPC is unusable here."""
         if self._lacks_threads:
             raise ConfigError(
                 "this process cannot use grpcio: it was forked from one with a running GrpcServer or grpcio transport, "
@@ -39,11 +39,10 @@ class GrpcProcess:
         self._has_run = True
 
     def leave(self, user: object) -> None:
-        """Note that `user` uses gRPC no more."""
         self._users.discard(user)
 
     def before_fork(self) -> None:
-        """Let gRPC end its threads if it has no user any more. Its objects may wait for the garbage collection."""
+        """If gRPC has no users, collect its objects and wait for its threads to exit."""
         if self._has_run and not self._users:
             gc.collect()
             end = time.monotonic() + _THREADS_END_S
@@ -52,12 +51,12 @@ class GrpcProcess:
             self._has_run = _has_grpc_threads()
 
     def after_fork(self) -> None:
-        """Called in the new process."""
+        """Called in the child process."""
         self._lacks_threads = self._lacks_threads or self._has_run
 
 
 def _has_grpc_threads() -> bool:
-    """True if gRPC has threads in this process, or the system does not tell their names."""
+    """True if gRPC has threads in this process, or if the platform does not list thread names."""
     try:
         names = [Path(task, "comm").read_text() for task in Path("/proc/self/task").iterdir()]
     except OSError:  # no /proc, or a thread has just ended

@@ -1,14 +1,14 @@
-"""TlsServer: a port with TLS, with one gRPC server for each set of certificates that has open streams.
+"""Renews the certificates of a grpcio port by running one server per set of certificates.
 
-gRPC can ask for certificates at each handshake (`grpc.dynamic_ssl_server_credentials`). But it frees the old ones while
-other handshakes still use them, and that ends the process with a signal. So a server keeps the certificates that it was
-started with. When the files have changed, a new server listens on the same port, beside the old one, and gets all new
-connections. The old server stops listening a little later, so that peers that have just connected to it can still open
-a stream. Its streams go on until they end.
+gRPC can fetch certificates at each handshake (`grpc.dynamic_ssl_server_credentials`), but it frees the old ones while
+other handshakes still use them, which crashes the process. So a server keeps the certificates that it started with.
+When the files change, a new server listens on the same port and gets all new connections. The old server stops
+listening a little later, so that peers that have just connected can still open a stream. Its streams continue until
+they end.
 
-Two servers can listen on one port if both ask for that (SO_REUSEPORT). Then the system also admits any other process of
-the same user that asks for it, and spreads new connections over all that listen. `reserved` prevents both: it keeps
-other programs out, and sends new connections to the newest server only, so that the old one can end in order.
+Sharing the port needs SO_REUSEPORT. That would also admit any other process of the same user, and spread connections
+over all listeners. `reserved` prevents both: it keeps other processes out, and directs new connections to the newest
+server.
 """
 
 from __future__ import annotations
@@ -24,20 +24,19 @@ from typing import Final, TypeAlias
 import grpc.aio as aio
 
 from dbgrains.logger import get_logger
-from dbgrains.remote.transport.certificates import LOOK_INTERVAL_S, CertificateFiles, Certificates
+from dbgrains.remote.transport.certificates import POLL_INTERVAL_S, CertificateFiles, Certificates
 from dbgrains.util.tasks import TaskSet, new_task
 
 OVERLAP_S: Final = 2.0
-"""Time for which the old server still listens beside the new one."""
+"""Time for which the old server keeps listening after the new one has started."""
 
 STOPPING_S: Final = 0.5
-"""Time for a server to stop listening: gRPC doesn't report it, and three must not listen at once (`reserved`)."""
+"""Time for a server to stop listening. gRPC does not report that, and at most two may listen (see `_NEWEST`)."""
 
 RETRY_PAUSE_S: Final = 30.0
 
 UNTIL_THEY_END_S: Final = 10 * 365 * 86_400.0
-"""Time that the streams of an old server may last: practically without limit. Without a time, gRPC breaks them at
-once."""
+"""The grace period for an old server's streams: practically unlimited. With None, gRPC would abort them."""
 
 SO_ATTACH_REUSEPORT_CBPF: Final = 51
 """Socket option of Linux: a BPF program chooses the server for each connection. Python has no name for it."""
@@ -50,7 +49,7 @@ program returns, and becomes the first when another one joins it."""
 log = get_logger(__name__)
 
 Start: TypeAlias = Callable[[Certificates, int], Awaitable[aio.Server]]
-"""Starts a server with these certificates, which shares that port."""
+"""Starts a server with the given certificates on the shared port."""
 
 
 class TlsServer:
@@ -71,7 +70,7 @@ class TlsServer:
         self._renewing = new_task(self._renew(used, port), name="dbgrains-certificates")
 
     async def stop(self, grace_s: float | None) -> None:
-        """Stop listening, and break the streams that are still open after `grace_s`."""
+        """Stop listening, and abort the streams that are still open after `grace_s`."""
         if self._renewing is not None:
             self._renewing.cancel()
             await asyncio.gather(self._renewing, return_exceptions=True)
@@ -80,7 +79,7 @@ class TlsServer:
 
     async def _renew(self, used: Certificates, port: int) -> None:
         while True:
-            await asyncio.sleep(LOOK_INTERVAL_S)
+            await asyncio.sleep(POLL_INTERVAL_S)
             newest = self._files.current()
             if newest == used:
                 continue
@@ -105,18 +104,17 @@ class TlsServer:
 
 @contextmanager
 def reserved(family: socket.AddressFamily, host: str, port: int) -> Iterator[int]:
-    """Hold a port for the first server, which must listen when the context ends. Yields the port: a free one for 0.
-
-    Raises OSError if another process has it.
+    """Reserve a port for the first server, which must be listening when the context exits. Yields the port; 0 picks a
+    free one. Raises OSError if another process has it.
     """
-    if family == socket.AF_INET and socket.has_dualstack_ipv6():  # as gRPC does; else the system sees two ports
+    if family == socket.AF_INET and socket.has_dualstack_ipv6():  # as gRPC does; or the kernel sees two ports
         family, host = socket.AF_INET6, "::" if host == "0.0.0.0" else f"::ffff:{host}"
     with socket.socket(family, socket.SOCK_STREAM) as holder:
         if family == socket.AF_INET6:
             holder.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
         holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         holder.bind((host, port))
-        holder.listen(1)  # of two that start at the same moment, the system refuses one here
+        holder.listen(1)  # if two processes start concurrently, the kernel rejects one here
         holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)  # admits our server, which asks for the same
         yield holder.getsockname()[1]
         with suppress(OSError):  # on other systems, connections are spread over both servers

@@ -1,7 +1,7 @@
-"""Streams between members over HTTP/2, in the wire format of gRPC.
+"""The built-in transport: streams between members over HTTP/2, in gRPC's wire format.
 
-transport     `Http2Transport`: start reading here
-connection    the rules of HTTP/2, without I/O
-protocol      a connection on a socket
-keepalive     when a silent peer is given up
+transport     `Http2Transport`. Start here
+connection    the HTTP/2 state machine, without I/O
+protocol      connects that state machine to a socket
+keepalive     decides when a silent peer is declared unreachable
 """

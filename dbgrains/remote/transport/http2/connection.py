@@ -1,19 +1,18 @@
-"""HTTP/2 as far as gRPC needs it, without I/O: frames, streams, flow control, and the limits for a peer.
+"""The subset of HTTP/2 that gRPC needs, without I/O: frames, streams, flow control and resource limits.
 
-Two things are called frames. Here they are those of HTTP/2. What links call a frame (`dbgrains.remote.frame`) is a
-*message* here: one message of a gRPC call.
+In this module, a *frame* is an HTTP/2 frame. What links call a frame (`dbgrains.remote.frame`) is a gRPC *message*
+here.
 
-`Http2Connection.receive` takes the bytes of the peer as they come. What follows from them happens before it returns:
-messages go to the receivers of their streams, and answers go to `output`, a function that takes bytes. There is no
-clock: the owner calls `tick` several times a second. So each rule can be tested by bytes alone.
+`Http2Connection.receive` takes the peer's bytes. Before it returns, it passes messages to their streams' receivers, and
+outgoing bytes to `output`. There is no clock: the owner calls `tick` several times a second. So every rule can be
+tested with bytes alone.
 
-An `Http2Stream` is one gRPC call, as the messages that it carries. Most reads bring one message in one frame, and most
-writes are one. Both cases have a short way through the code (`Http2Connection.receive`, `Http2Stream.write`), because a
-general library takes longer for a frame than all other parts of a call together. Header blocks are left to `hpack`: a
-stream has three of them in its life.
+An `Http2Stream` is one gRPC call. Most reads and writes are one message in one frame, and both have a fast path
+(`Http2Connection.receive`, `Http2Stream.write`). That is why this is not a library: a general one takes longer per
+frame than all the rest of a call. Header blocks are left to `hpack`, because a stream has only three.
 
-A peer that breaks the rules of RFC 9113, or wants more than the limits below, loses its connection, or only its stream
-where the RFC says so. It is told why.
+A peer that violates RFC 9113 or the limits below loses its connection, or only its stream where the RFC says so, and is
+sent the reason.
 """
 
 from __future__ import annotations
@@ -53,14 +52,13 @@ NO_ERROR, PROTOCOL_ERROR, INTERNAL_ERROR, FLOW_CONTROL_ERROR, _, STREAM_CLOSED =
 FRAME_SIZE_ERROR, REFUSED_STREAM, CANCEL, COMPRESSION_ERROR, _, ENHANCE_YOUR_CALM = range(6, 12)
 
 FRAME_BYTES_MAX: Final = 256 * 1024
-"""The largest frame that is accepted. The event loop reads as much at a time; larger ones would be put together from
-several reads."""
+"""The largest accepted frame. The event loop reads this much at a time, so larger ones would need reassembly."""
 
 WINDOW_BYTES: Final = 4 * 1024 * 1024
-"""Bytes that the peer may send on a stream before its receiver has taken them."""
+"""The receive window of a stream."""
 
 CONNECTION_WINDOW_BYTES: Final = 4 * WINDOW_BYTES
-"""Bytes that the peer may send ahead on all streams of a connection together."""
+"""The receive window of a connection."""
 
 HEADER_BYTES_MAX: Final = 16 * 1024
 """The largest header block, encoded and decoded."""
@@ -68,21 +66,22 @@ HEADER_BYTES_MAX: Final = 16 * 1024
 STREAMS_MAX: Final = 100
 """Streams that a client may have open. Members open one per connection; health checks may share a connection."""
 
-RARE_FRAMES_MAX: Final = 1_000
-"""Frames that carry no message (pings, settings, resets, headers and so on) which a peer may send between two ticks.
-Each message that is sent allows two more, as the peer answers it with window updates."""
+CONTROL_FRAMES_MAX: Final = 1_000
+"""Limit per tick for a peer's frames without a message (pings, settings, resets, headers). Each sent message
+allows two more, for its window updates.
+"""
 
 _WINDOW_MAX: Final = 2**31 - 1
 _FIRST_WINDOW: Final = 65_535
 _FIRST_FRAME_BYTES_MAX: Final = 16_384
 _CREDIT_BYTES: Final = WINDOW_BYTES // 2
-"""The peer gets new room in steps of this size."""
+"""Window updates are sent in increments of this size."""
 
 _COPY_BYTES_MAX: Final = 16 * 1024
-"""A message up to this size is copied behind its frame header, because two writes cost more."""
+"""A message up to this size is concatenated with its frame header, because two writes cost more than the copy."""
 
 _PART_BYTES_MIN: Final = 1_000
-"""A peer that opens its window for less at a time makes us send tiny frames, and is counted."""
+"""Smaller chunks earn no control frames, so that a peer cannot force endless tiny frames with tiny window updates."""
 
 _ABANDONED_MAX: Final = 1_000
 
@@ -90,7 +89,7 @@ _FRAME: Final = struct.Struct(">HBBBI")
 """Frame header: length (16 and 8 bits), type, flags, stream."""
 
 _MESSAGE: Final = struct.Struct(">HBBBIBI")
-"""A frame header, and behind it the prefix of a gRPC message: compressed or not, length."""
+"""A frame header followed by a gRPC message prefix: compression flag and length."""
 
 _unpack_frame: Final = _FRAME.unpack_from
 _unpack_message: Final = _MESSAGE.unpack_from
@@ -112,7 +111,7 @@ def error_name(code: int) -> str:
 
 
 class Http2Error(Exception):
-    """The peer broke a rule for the whole connection."""
+    """A connection error, in the terms of RFC 9113."""
 
     def __init__(self, code: int, text: str) -> None:
         super().__init__(text)
@@ -120,20 +119,20 @@ class Http2Error(Exception):
 
 
 class Http2Owner(Protocol):
-    """The code that has the socket, and knows what the streams are for."""
+    """The callbacks of the code that owns the socket."""
 
     def headers_received(self, stream: Http2Stream, headers: HeaderList, *, is_first: bool) -> None:
-        """The first headers of a stream have come from the peer, or its last."""
+        """A stream's headers or trailers have arrived."""
 
     def settings_received(self) -> None:
-        """The peer has sent its first settings: it speaks HTTP/2."""
+        """The peer's first SETTINGS have arrived, so it speaks HTTP/2."""
 
     def connection_failed(self, reason: str) -> None:
-        """The peer broke a rule. It was told; nothing more is read."""
+        """The peer caused a connection error, and was sent GOAWAY. Nothing more is read."""
 
 
 class Http2Stream(Arrivals):
-    """One gRPC call of either side. A `frame` of `Arrivals` and `Connection` is one of its messages."""
+    """Either side of one gRPC call. What `Arrivals` and `Connection` call a frame is one of its messages."""
 
     __slots__ = (
         "_is_end_sent",
@@ -160,20 +159,20 @@ class Http2Stream(Arrivals):
         self.id = stream_id
         self.message_bytes_max = message_bytes_max
         self.window = connection.initial_window
-        """Bytes that may be sent now. Negative after the peer has reduced its windows."""
+        """The send window. Negative after the peer has reduced its initial window size."""
         self.is_finished = False
-        """True if nothing more can be written. What waits still leaves."""
+        """True if no more can be written. Queued data is still sent."""
         self.is_peer_finished = False
         self.error: str | None = None
         """The reason why the stream broke."""
         self.on_closed: Callable[[], object] | None = None
         """Called when both sides have ended the stream, or it broke."""
         self.uncredited = 0
-        """Received bytes for which the peer has not got new room."""
+        """Received bytes that no WINDOW_UPDATE has returned to the peer yet."""
         self.held_bytes = 0
-        """Bytes of `uncredited` that wait for `resume`."""
+        """The part of `uncredited` that is buffered until `resume`."""
         self.partial = bytearray()
-        """The beginning of a message."""
+        """An incomplete message."""
         self._need = 0
         self._unsent: deque[bytes | memoryview] = deque()
         self._trailers: HeaderList | None = None
@@ -188,7 +187,9 @@ class Http2Stream(Arrivals):
     # --- sending ------------------------------------------------------------------------------------------
 
     def write(self, message: bytes) -> bool:
-        """Send one message, now or as soon as the peer has room. Returns True if there is room for the next."""
+        """Send one message, or queue it until flow control allows. Returns False if the writer must wait for
+        `has_room`.
+        """
         connection = self.connection
         size = len(message) + 5
         if (
@@ -202,7 +203,7 @@ class Http2Stream(Arrivals):
             return self._write_in_parts(message)
         self.window -= size
         connection.window -= size
-        connection.rare_frames_left += 2
+        connection.control_frames_left += 2
         connection.output(_pack_message(size >> 8, size & 0xFF, DATA, 0, self.id, 0, size - 5) + message)
         if connection.is_full:
             self._wants_room = True
@@ -212,7 +213,7 @@ class Http2Stream(Arrivals):
     def _write_in_parts(self, message: bytes) -> bool:
         if self.is_finished:
             raise ConnectionLostError(self.error or "the stream was closed")
-        self.connection.rare_frames_left += 2
+        self.connection.control_frames_left += 2
         self._unsent.append(_pack_prefix(0, len(message)))
         if message:
             self._unsent.append(message)
@@ -221,7 +222,7 @@ class Http2Stream(Arrivals):
         return not self._wants_room
 
     def flush(self) -> None:
-        """Send what waits, as far as there is room now, and tell the receiver if there is more."""
+        """Send queued data as flow control allows. If all is sent, resume the writer or end the stream."""
         self._send_unsent()
         if self._unsent or self.connection.is_full:
             return
@@ -248,12 +249,12 @@ class Http2Stream(Arrivals):
             self.window -= size
             connection.window -= size
             if size >= _PART_BYTES_MIN:
-                connection.rare_frames_left += 2
+                connection.control_frames_left += 2
             connection.output(_FRAME.pack(size >> 8, size & 0xFF, DATA, 0, self.id))
             connection.output(data)
 
     def finish(self, trailers: HeaderList | None = None) -> None:
-        """Write nothing more. What waits leaves first, then `trailers`, which a server must send."""
+        """End this side after the queued data. A server must pass `trailers`."""
         if not self.is_finished:
             self.is_finished = True
             self._trailers = trailers
@@ -278,7 +279,7 @@ class Http2Stream(Arrivals):
     # --- receiving ----------------------------------------------------------------------------------------
 
     def data_received(self, data: bytes, at: int, end: int) -> None:
-        """Take the bytes from `at` to `end`, which hold messages or parts of them."""
+        """Consume `data[at:end]`, which holds whole or partial messages."""
         if self.partial:
             self.partial += memoryview(data)[at:end]
             if len(self.partial) < self._need:
@@ -313,20 +314,20 @@ class Http2Stream(Arrivals):
             self.connection.credit(self)
 
     def peer_finished(self) -> None:
-        """The peer has ended its side, in order."""
+        """The peer has ended its side gracefully."""
         if not self.is_peer_finished:
             self.is_peer_finished = True
             self.end(f"{self.connection.peer} ended the stream within a message" if self.partial else None)
-            if self.connection.is_client:  # a call is over when its server says so
+            if self.connection.is_client:  # the server's end of stream ends the call
                 self.is_finished = self._is_end_sent = True
                 self._unsent.clear()
             if self._is_end_sent:
                 self.connection.forget(self)
 
-    # --- ends ---------------------------------------------------------------------------------------------
+    # --- errors -------------------------------------------------------------------------------------------
 
     def refuse(self, status: int, text: str) -> None:
-        """Break the stream because of what the peer sent. A server says why by a status of gRPC."""
+        """Abort the stream because of invalid input. A server reports the reason as a gRPC status."""
         if self.connection.is_client or self.is_finished:
             self.reset(CANCEL, text)
             return
@@ -335,7 +336,7 @@ class Http2Stream(Arrivals):
         self.fail(text)
 
     def reset(self, code: int, reason: str) -> None:
-        """Break the stream."""
+        """Abort the stream with RST_STREAM."""
         connection = self.connection
         if self.is_open:
             connection.output(frame(RST_STREAM, 0, self.id, code.to_bytes(4, "big")))
@@ -343,7 +344,7 @@ class Http2Stream(Arrivals):
         self.fail(reason)
 
     def fail(self, reason: str) -> None:
-        """The stream is broken: tell the receiver."""
+        """Report the broken stream to the receiver."""
         self.is_finished = True
         self.error = self.error or reason
         self._unsent.clear()
@@ -355,7 +356,7 @@ class Http2Stream(Arrivals):
 
 
 class Http2Connection:
-    """One HTTP/2 connection, either side of it."""
+    """Either side of one HTTP/2 connection."""
 
     def __init__(
         self, owner: Http2Owner, output: Callable[[bytes | memoryview], object], message_bytes_max: int, *,
@@ -364,29 +365,29 @@ class Http2Connection:
         """`message_bytes_max` is the largest message that the peer may send."""
         self.is_client = is_client
         self.peer = "the peer"
-        """The address of the other end, for texts."""
+        """The peer's address, for error messages."""
         self.output = output
         self.streams: dict[int, Http2Stream] = {}
         """The open streams."""
         self.window = _FIRST_WINDOW
-        """Bytes that may be sent now on all streams together."""
+        """The send window of the whole connection."""
         self.initial_window = _FIRST_WINDOW
         """The window of a new stream."""
         self.frame_bytes_max = _FIRST_FRAME_BYTES_MAX
         self.is_full = False
-        """True if the owner can't take more messages to send now."""
+        """True while the socket's write buffer is full."""
         self.is_over = False
         self.error = ""
-        """The rule that the peer broke."""
-        self.was_heard = False
-        """True if anything came since the last `tick`."""
-        self.rare_frames_left = RARE_FRAMES_MAX
+        """The peer's protocol error, if any."""
+        self.has_received = False
+        """True if anything was received since the last `tick`."""
+        self.control_frames_left = CONTROL_FRAMES_MAX
         """Frames without a message that the peer may still send before the next `tick`."""
         self.last_peer_id = 0
         """The last stream that the peer has opened."""
         self._owner = owner
         self._message_bytes_max = message_bytes_max
-        self._kept_bytes_max = CONNECTION_WINDOW_BYTES + 2 * message_bytes_max
+        self._buffered_bytes_max = CONNECTION_WINDOW_BYTES + 2 * message_bytes_max
         self._uncredited = 0
         self._encoder = hpack.Encoder()
         self._decoder = hpack.Decoder(max_header_list_size=HEADER_BYTES_MAX)
@@ -394,19 +395,19 @@ class Http2Connection:
         """Stream and flags of a header block that continues in the next frame."""
         self._block_bytes = bytearray()
         self._going_away = ""
-        """The reason for which the peer takes no more streams."""
+        """The reason why the peer accepts no more streams."""
         self._is_greeted = False
         """True after the first settings of the peer."""
         self._preface = b"" if is_client else PREFACE
         self._rest = bytearray()
-        """Bytes that are no whole frame yet, and how many are needed."""
+        """An incomplete frame. `_need` is its full size."""
         self._need = len(self._preface) or _FRAME.size
         self._last_id = -1
         self._abandoned: dict[int, None] = {}
-        """Streams that ended here before their peer knew: what still comes for them is dropped."""
+        """Streams that this side closed first. Late frames for them are discarded."""
 
     def greet(self) -> None:
-        """Send the first bytes of this side."""
+        """Send the connection preface."""
         settings = (
             (ENABLE_PUSH, 0),
             (MAX_CONCURRENT_STREAMS, STREAMS_MAX),
@@ -422,7 +423,7 @@ class Http2Connection:
         )
 
     def open(self, headers: HeaderList) -> Http2Stream:
-        """Open a stream as a client. It is broken from the start if the server takes no more."""
+        """Open a stream as a client. It is already broken if the server has sent GOAWAY."""
         self._last_id += 2
         stream = Http2Stream(self, self._last_id, self._message_bytes_max)
         if self._going_away:
@@ -438,36 +439,35 @@ class Http2Connection:
         self.output(frame(HEADERS, flags | END_HEADERS, stream_id, block))
 
     def ping(self) -> None:
-        """Ask the peer for a sign of life."""
         self.output(frame(PING, 0, 0, b"dbgrains"))
 
     def go_away(self, code: int = NO_ERROR, text: str = "") -> None:
-        """Tell the peer to open no more streams."""
+        """Send GOAWAY: the peer must open no more streams."""
         payload = struct.pack(">II", max(self.last_peer_id, 0), code) + text.encode()[:500]
         self.output(frame(GOAWAY, 0, 0, payload))
 
     def tick(self) -> bool:
-        """Begin a new count of rare frames. Returns True if anything came since the last call."""
-        # A part of what our messages allowed is kept, because the answers to them may still be under way.
-        self.rare_frames_left = min(max(self.rare_frames_left, RARE_FRAMES_MAX), 10 * RARE_FRAMES_MAX)
+        """Renew the allowance of control frames. Returns True if anything was received since the last call."""
+        # Keep some of the allowance that our messages earned, because their window updates may be in flight.
+        self.control_frames_left = min(max(self.control_frames_left, CONTROL_FRAMES_MAX), 10 * CONTROL_FRAMES_MAX)
         for stream in self.streams.values():
-            # A sign of life for a peer on a slow line, whose ping waits behind its data.
+            # Shows liveness to a peer on a slow connection, whose ping is queued behind its data.
             if stream.uncredited - stream.held_bytes > _COPY_BYTES_MAX:
                 self.credit(stream)
-        was_heard, self.was_heard = self.was_heard, False
-        return was_heard
+        has_received, self.has_received = self.has_received, False
+        return has_received
 
     def set_full(self, is_full: bool) -> None:
-        """Stop the messages of all streams, or let them go on."""
+        """Pause or resume writing on all streams."""
         self.is_full = is_full
         if not is_full:
             self._flush()
 
     def end(self, reason: str) -> str:
-        """Break all streams, because the connection is over. Returns the reason, which may be clearer than `reason`."""
+        """The connection has ended: fail all streams. Returns the reason, which may be more precise than `reason`."""
         self.is_over = True
         if not self._is_greeted and self._rest:
-            reason = self.error = f"{self.peer} {_language(bytes(self._rest))}"
+            reason = self.error = f"{self.peer} {_guess_protocol(bytes(self._rest))}"
         streams = list(self.streams.values())
         self.streams.clear()
         for stream in streams:
@@ -488,7 +488,7 @@ class Http2Connection:
         _closed(stream)
 
     def credit(self, stream: Http2Stream) -> None:
-        """Give the peer new room for what the receiver of a stream has taken."""
+        """Send a window update for what the stream's receiver has consumed."""
         size = stream.uncredited - stream.held_bytes
         stream.uncredited -= size
         if not stream.is_peer_finished and not self.is_over:
@@ -501,13 +501,13 @@ class Http2Connection:
             self.output(frame(WINDOW_UPDATE, 0, 0, self._uncredited.to_bytes(4, "big")))
             self._uncredited = 0
 
-    # --- what arrives -------------------------------------------------------------------------------------
+    # --- receiving ----------------------------------------------------------------------------------------
 
     def receive(self, data: bytes) -> None:
-        """Act on bytes of the peer, however they are cut."""
-        self.was_heard = True
+        """Process the peer's bytes, which may be split anywhere."""
+        self.has_received = True
         if not self._rest and len(data) >= _MESSAGE.size and self._is_greeted:
-            # What nearly always comes: one whole message in one whole frame.
+            # Fast path: one whole message in one whole frame.
             high, low, kind, flags, stream_id, is_compressed, size = _unpack_message(data)
             if (
                 not (kind or flags or is_compressed)
@@ -540,14 +540,14 @@ class Http2Connection:
         at, end = 0, len(data)
         if self._preface:
             if not self._preface.startswith(data[: len(self._preface)]):
-                raise Http2Error(PROTOCOL_ERROR, f"{self.peer} {_language(data)}")
+                raise Http2Error(PROTOCOL_ERROR, f"{self.peer} {_guess_protocol(data)}")
             if end < len(self._preface):
                 self._rest += data
                 return
             at, self._preface = len(self._preface), b""
         self._need = _FRAME.size
         if not self._is_greeted and end - at > 3 and data[at + 3] != SETTINGS:
-            raise Http2Error(PROTOCOL_ERROR, f"{self.peer} {_language(data[at:])}")
+            raise Http2Error(PROTOCOL_ERROR, f"{self.peer} {_guess_protocol(data[at:])}")
         while end - at >= _FRAME.size and not self.is_over:
             high, low, kind, flags, stream_id = _unpack_frame(data, at)
             size = high << 8 | low
@@ -558,13 +558,13 @@ class Http2Connection:
                 self._need = _FRAME.size + size
                 break
             at = start + size
-            stream_id &= _WINDOW_MAX  # the first bit has no meaning
+            stream_id &= _WINDOW_MAX  # the first bit is reserved
             if self._block is not None and (kind != CONTINUATION or stream_id != self._block[0]):
                 raise Http2Error(PROTOCOL_ERROR, "a header block was interrupted by another frame")
             if kind == DATA:
                 self._data(stream_id, flags, data, start, at)
             else:
-                self._rare_frame(kind, flags, stream_id, data[start:at])
+                self._control_frame(kind, flags, stream_id, data[start:at])
         if at < end and not self.is_over:
             self._rest += memoryview(data)[at:]
 
@@ -580,33 +580,33 @@ class Http2Connection:
         stream.uncredited += size
         if stream.uncredited > WINDOW_BYTES:
             stream.reset(FLOW_CONTROL_ERROR, f"{self.peer} sent more than it may")
-            self._count_rare_frame()
+            self._count_control_frame()
             return
         if at < end:
             stream.data_received(data, at, end)
         else:
-            self._count_rare_frame()
+            self._count_control_frame()
         if flags & END_STREAM:
             stream.peer_finished()
         if stream.partial or stream.held_bytes:
-            self._check_kept()
+            self._check_buffered()
         if stream.uncredited - stream.held_bytes > _CREDIT_BYTES and stream_id in self.streams:
             self.credit(stream)
 
-    def _check_kept(self) -> None:
-        """End a connection whose streams keep too many bytes: unfinished messages, and those that wait for `resume`."""
-        kept = sum(len(stream.partial) + stream.held_bytes for stream in self.streams.values())
-        if kept > self._kept_bytes_max:
-            raise Http2Error(ENHANCE_YOUR_CALM, f"{kept} bytes wait in unfinished messages")
+    def _check_buffered(self) -> None:
+        """Fail a connection whose streams buffer too much, in incomplete messages and while paused."""
+        buffered = sum(len(stream.partial) + stream.held_bytes for stream in self.streams.values())
+        if buffered > self._buffered_bytes_max:
+            raise Http2Error(ENHANCE_YOUR_CALM, f"{buffered} bytes wait in unfinished messages")
 
-    def _count_rare_frame(self) -> None:
-        """Count a frame without a message. A peer that sends too many between two ticks loses its connection."""
-        self.rare_frames_left -= 1
-        if self.rare_frames_left < 0:
+    def _count_control_frame(self) -> None:
+        """Fail a connection that is flooded with control frames."""
+        self.control_frames_left -= 1
+        if self.control_frames_left < 0:
             raise Http2Error(ENHANCE_YOUR_CALM, "too many frames that carry no message")
 
     def _check_abandoned(self, stream_id: int, what: str) -> None:
-        """Accept a late frame for a stream that ended here first, and no other."""
+        """Tolerate a late frame only for a stream that this side closed first."""
         if stream_id not in self._abandoned:
             is_idle = not stream_id or stream_id > (self._last_id if self.is_client else self.last_peer_id)
             raise Http2Error(
@@ -614,8 +614,8 @@ class Http2Connection:
                 f"{what} came for stream {stream_id}, which {'was never opened' if is_idle else 'has ended'}",
             )
 
-    def _rare_frame(self, kind: int, flags: int, stream_id: int, payload: bytes) -> None:
-        self._count_rare_frame()
+    def _control_frame(self, kind: int, flags: int, stream_id: int, payload: bytes) -> None:
+        self._count_control_frame()
         if len(payload) != _SIZES.get(kind, len(payload)):
             raise Http2Error(FRAME_SIZE_ERROR, f"a frame of type {kind} has {len(payload)} bytes")
         if (kind in _OF_A_STREAM and not stream_id) or (kind in _OF_THE_CONNECTION and stream_id):
@@ -640,7 +640,7 @@ class Http2Connection:
             self._go_away_received(payload)
         elif kind == PUSH_PROMISE:
             raise Http2Error(PROTOCOL_ERROR, "pushes were declined")
-        # All other types are PRIORITY, which is only a wish, and extensions, which must be ignored.
+        # All other types are PRIORITY, which is only a hint, and extensions, which must be ignored.
 
     def _window_update(self, stream_id: int, more: int) -> None:
         stream = self.streams.get(stream_id)
@@ -648,7 +648,7 @@ class Http2Connection:
             self.window += more
             if not more or self.window > _WINDOW_MAX:
                 raise Http2Error(
-                    FLOW_CONTROL_ERROR if more else PROTOCOL_ERROR, f"{more} is no valid change of the window"
+                    FLOW_CONTROL_ERROR if more else PROTOCOL_ERROR, f"{more} is not a valid window increment"
                 )
             self._flush()
         elif stream is not None:
@@ -667,7 +667,7 @@ class Http2Connection:
                 raise Http2Error(FRAME_SIZE_ERROR, "an acknowledgement has no settings")
             return
         if len(payload) % 6:
-            raise Http2Error(FRAME_SIZE_ERROR, f"{len(payload)} bytes are no settings")
+            raise Http2Error(FRAME_SIZE_ERROR, f"{len(payload)} bytes are not valid settings")
         for name, value in struct.iter_unpack(">HI", payload):
             if name == HEADER_TABLE_SIZE:
                 self._encoder.header_table_size = min(value, 4096)
@@ -732,7 +732,7 @@ class Http2Connection:
         elif self.is_client:
             is_first = any(name == b":status" for name, _ in headers)
         elif not is_last:
-            raise Http2Error(PROTOCOL_ERROR, f"stream {stream_id} has more headers, and goes on after them")
+            raise Http2Error(PROTOCOL_ERROR, f"stream {stream_id} has more headers, and continues after them")
         problem = _malformed(headers, is_request=is_first and not self.is_client)
         if problem:
             stream.reset(PROTOCOL_ERROR, problem)
@@ -786,8 +786,8 @@ def _without_padding(data: bytes, at: int, end: int) -> tuple[int, int]:
     return at + 1, end - data[at]
 
 
-def _language(data: bytes) -> str:
-    """Name what a peer speaks whose first bytes are no HTTP/2."""
+def _guess_protocol(data: bytes) -> str:
+    """Describe a peer whose first bytes are not HTTP/2."""
     if data.startswith((b"\x16\x03", b"\x15\x03")):
         return "speaks TLS, and this side is configured without it (RemoteConfig.tls)"
     if b"HTTP/1" in data[:2_000] or data.startswith((b"GET ", b"POST ", b"HEAD ", b"OPTIONS ")):
@@ -796,7 +796,7 @@ def _language(data: bytes) -> str:
 
 
 def _malformed(headers: HeaderList, *, is_request: bool) -> str:
-    """Return what is wrong with the headers of a stream by RFC 9113, section 8; empty if nothing is."""
+    """Describe how the headers violate RFC 9113, section 8. Empty if they are valid."""
     pseudo: list[bytes] = []
     for position, (name, value) in enumerate(headers):
         if name.startswith(b":"):
@@ -814,7 +814,7 @@ def _malformed(headers: HeaderList, *, is_request: bool) -> str:
 
 
 def percent_encoded(text: str) -> bytes:
-    """A text as gRPC wants it in the header grpc-message."""
+    """Encode a string for the grpc-message header."""
     return b"".join(
         bytes((byte,)) if 0x20 <= byte <= 0x7E and byte != 0x25 else b"%%%02X" % byte for byte in text.encode()
     )

@@ -1,8 +1,8 @@
-"""Keepalive: when a silent peer is asked for a sign of life, and when it is given up.
+"""Decides when to ping a silent peer, and when to disconnect it.
 
-A peer may be silent because its host is gone, or because a turn there blocks the event loop. The system of its host
-tells them apart: it acknowledges packets whatever the process does. So a process that stands still is waited for
-longer than a host that is gone: until a member has lost its lease, if that is known.
+A peer may be silent because its host is down, or because a turn blocks its event loop. The host's kernel tells the two
+apart, because it acknowledges TCP segments whatever the process does. So a blocked process gets more time than a dead
+host: until its lease has expired, if the lease time is known.
 """
 
 from __future__ import annotations
@@ -24,46 +24,46 @@ _TCP_INFO: Final = getattr(socket, "TCP_INFO", None)
 _LAST_ACK_AT: Final = 56
 """Offset in `struct tcp_info` of the milliseconds since the last acknowledgement."""
 
-_ACK_SHARE_MAX: Final = 0.6
-"""The later part of the silence. A peer whose buffer is full is asked for room at intervals that double, so its last
-acknowledgement may be half as old as the silence."""
+_ACK_AGE_FRACTION_MAX: Final = 0.6
+"""Maximum age of the last acknowledgement, relative to the silence. TCP probes a full peer at doubling intervals, so it
+may be half as old.
+"""
 
 
 class KeepaliveStep(Enum):
-    """Step: what to do about a silent peer."""
+    """The action for a peer at one tick."""
 
     WAIT = 0
     PING = 1
-    GIVE_UP = 2
+    DISCONNECT = 2
 
 
 class Keepalive:
-    """Decides about one peer.
-
-    Counts ticks instead of seconds: when this process stands still, one tick is late, and the peer is not blamed.
+    """Tracks one peer. It counts ticks instead of seconds, so that a pause of this process delays one tick, and is not
+    blamed on the peer.
     """
 
     def __init__(self, interval_s: float, timeout_s: float, standstill_s: float) -> None:
         self.tick_s = min(interval_s / _TICKS_PER_INTERVAL, TICK_MAX_S)
         self._silent = 0
         self._ping_at = round(interval_s / self.tick_s)
-        self._give_up_at = self._ping_at + max(1, math.ceil(timeout_s / self.tick_s))
-        self._standstill_at = max(self._give_up_at, math.ceil(standstill_s / self.tick_s))
+        self._disconnect_at = self._ping_at + max(1, math.ceil(timeout_s / self.tick_s))
+        self._standstill_at = max(self._disconnect_at, math.ceil(standstill_s / self.tick_s))
 
     def tick(self, is_alive: bool, is_host_there: Callable[[float], bool]) -> KeepaliveStep:
-        """Call this each `tick_s`. `is_alive`: the peer has sent and read since the last call. `is_host_there` is asked
-        when the time of a silent peer is over, and gets the seconds of silence."""
+        """Call this every `tick_s`. `is_alive`: the peer has sent and read since the last call. `is_host_there` is
+        called with the seconds of silence once the timeout has passed.
+        """
         self._silent = 0 if is_alive else self._silent + 1
-        if self._silent >= self._give_up_at and (
+        if self._silent >= self._disconnect_at and (
             self._silent >= self._standstill_at or not is_host_there(self._silent * self.tick_s)
         ):
-            return KeepaliveStep.GIVE_UP
+            return KeepaliveStep.DISCONNECT
         return KeepaliveStep.PING if self._silent and self._silent % self._ping_at == 0 else KeepaliveStep.WAIT
 
 
 def acknowledges(connected: Any, silent_s: float) -> bool:
-    """True if the system at the other end of a socket has acknowledged something in the later part of `silent_s`. False
-    where this system doesn't tell."""
+    """True if the peer's kernel has acknowledged something recently. False on platforms that do not report it."""
     if _TCP_INFO is None:
         return False
     try:
@@ -73,4 +73,4 @@ def acknowledges(connected: Any, silent_s: float) -> bool:
     if len(info) < _LAST_ACK_AT + 4:
         return False
     (acknowledged_ms,) = struct.unpack_from("=I", info, _LAST_ACK_AT)
-    return bool(acknowledged_ms < silent_s * 1000 * _ACK_SHARE_MAX)
+    return bool(acknowledged_ms < silent_s * 1000 * _ACK_AGE_FRACTION_MAX)

@@ -1,7 +1,4 @@
-"""Http2Protocol: an HTTP/2 connection on a socket of the event loop, asyncio's own or uvloop.
-
-It passes bytes between the socket and `Http2Connection`, and gives up a peer that is silent (`Keepalive`).
-"""
+"""The asyncio protocol that passes bytes between a socket and an `Http2Connection`, and runs its `Keepalive`."""
 
 from __future__ import annotations
 
@@ -18,13 +15,13 @@ from dbgrains.remote.transport.link_service import CLOSE_GRACE_S, largest_frame
 from dbgrains.remote.transport.peer_names import names_in
 
 WRITE_BYTES_MAX: Final = 256 * 1024
-"""Bytes that wait for the socket before the streams must stop writing."""
+"""The high-water mark of the socket's write buffer."""
 
 _IPV4_IN_IPV6: Final = "::ffff:"
 
 
 class Http2Protocol(asyncio.Protocol):
-    """The protocol of one connection, either side."""
+    """Either side of one connection, on asyncio's own loop or uvloop."""
 
     def __init__(
         self,
@@ -36,17 +33,17 @@ class Http2Protocol(asyncio.Protocol):
         """`on_headers` gets the headers of each stream, and whether these are its first."""
         loop = asyncio.get_running_loop()
         self.connection = Http2Connection(self, _not_connected, largest_frame(config), is_client=is_client)
-        # What comes goes to the connection itself: one call less per message.
+        # Bound directly, which saves one call per message.
         self.data_received = self.connection.receive  # type: ignore[method-assign]
         self.peer_names: tuple[str, ...] = ()
         self.greeted: asyncio.Future[None] = loop.create_future()
-        """Done when the peer has shown that it speaks HTTP/2, or the connection is over."""
+        """Resolves when the peer's first SETTINGS arrive, or the connection ends."""
         self.used: asyncio.Future[None] = loop.create_future()
-        """Done when a stream was opened, or the connection is over."""
+        """Resolves when a stream is opened, or the connection ends."""
         self.lost: asyncio.Future[str] = loop.create_future()
-        """Done when the connection is over, with the reason."""
+        """Resolves to the reason when the connection ends."""
         self.closed: asyncio.Future[None] = loop.create_future()
-        """Done when the socket is closed as well."""
+        """Resolves when the socket is closed too."""
         self._on_headers = on_headers
         self._keepalive = Keepalive(config.keepalive_interval_s, config.keepalive_timeout_s, config.standstill_s)
         self._transport: Any = None
@@ -54,10 +51,10 @@ class Http2Protocol(asyncio.Protocol):
         self._unwritten = 0
         self._idle_after_s = config.idle_after_s
         self._idle_s = 0.0
-        """Time for which there was no stream."""
+        """Seconds without a stream."""
 
     async def close(self) -> None:
-        """End the connection after what was written has left, if the peer reads."""
+        """Close gracefully: flush what was written, if the peer reads."""
         if not self.lost.done():
             self.connection.go_away(NO_ERROR)
             self._end("the connection was closed")
@@ -65,11 +62,10 @@ class Http2Protocol(asyncio.Protocol):
             try:
                 await asyncio.wait({self.closed}, timeout=CLOSE_GRACE_S)
             finally:
-                self._abort_socket()  # also when the caller is cancelled
+                self._abort_socket()  # even if the caller is cancelled
             await self.closed
 
     def abort(self, reason: str) -> None:
-        """End the connection now."""
         self._lost(reason)
         self._abort_socket()
 
@@ -80,7 +76,6 @@ class Http2Protocol(asyncio.Protocol):
     # --- called by the event loop -------------------------------------------------------------------------
 
     def connection_made(self, transport: Any) -> None:
-        """Begin to speak."""
         self._transport = transport
         transport.set_write_buffer_limits(high=WRITE_BYTES_MAX)
         address = transport.get_extra_info("peername")
@@ -92,22 +87,19 @@ class Http2Protocol(asyncio.Protocol):
         self._timer = asyncio.get_running_loop().call_later(self._keepalive.tick_s, self._tick)
 
     def pause_writing(self) -> None:
-        """Let the streams wait."""
         self.connection.set_full(True)
 
     def resume_writing(self) -> None:
-        """Let the streams go on."""
         self._unwritten = sys.maxsize  # for `_tick`: the peer has read, however full the buffer is by then
         self.connection.set_full(False)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Break the streams."""
         self.closed.set_result(None)
         what = "closed the connection" if exc is None else f"is gone: {getattr(exc, 'strerror', None) or exc}"
         self._lost(f"{self.connection.peer} {what}")
 
     def _write(self, data: bytes | memoryview) -> None:
-        """Write, unless the connection has just broken: asyncio would log nearly every further piece."""
+        """Skip writes to a broken connection, because asyncio would log nearly every one."""
         if not self._transport.is_closing():
             self._transport.write(data)
 
@@ -118,29 +110,28 @@ class Http2Protocol(asyncio.Protocol):
         self._on_headers(self, stream, headers, is_first)
 
     def settings_received(self) -> None:
-        """Let the connecting side go on."""
         settle(self.greeted)
 
     def connection_failed(self, reason: str) -> None:
-        """End the connection, and let the peer read why.
+        """Close after a protocol error, in a way that lets the peer read the reason.
 
-        Closing a socket with unread data makes the system drop what was written. So what still comes is read and
-        ignored for a moment.
+        Closing a socket with unread data resets the connection and drops what was written. So input is read and
+        discarded for a short while first.
         """
         self._lost(reason)
         if self._transport.can_write_eof():
             self._transport.write_eof()
         asyncio.get_running_loop().call_later(CLOSE_GRACE_S, self._abort_socket)
 
-    # --- silence ------------------------------------------------------------------------------------------
+    # --- keepalive ----------------------------------------------------------------------------------------
 
     def _tick(self) -> None:
-        # A peer that sends but doesn't read is as good as gone. While the streams wait, only a few bytes are added.
+        # A peer that sends but does not read counts as dead. While the streams are paused, the buffer barely grows.
         unwritten = self._transport.get_write_buffer_size()
         reads = not self.connection.is_full or unwritten < self._unwritten
         self._unwritten = unwritten
         step = self._keepalive.tick(self.connection.tick() and reads, self._is_host_there)
-        if step is KeepaliveStep.GIVE_UP:
+        if step is KeepaliveStep.DISCONNECT:
             what = "silent" if reads else "not reading"
             self.abort(f"{self.connection.peer} is {what}: no sign of life within the keepalive timeout")
             return
@@ -175,10 +166,10 @@ class Http2Protocol(asyncio.Protocol):
 
 
 def settle(future: asyncio.Future[None]) -> None:
-    """End a future, unless it has ended."""
+    """Resolve a future unless it is done."""
     if not future.done():
         future.set_result(None)
 
 
 def _not_connected(data: object) -> None:
-    """Drop what is written before there is a socket, and after it was lost."""
+    """Discard output while there is no socket."""

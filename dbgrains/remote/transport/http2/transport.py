@@ -1,9 +1,7 @@
-"""Http2Transport: streams between members as calls of gRPC, on the sockets of the event loop.
+"""The built-in transport: each stream between members is a gRPC call, on its own connection.
 
-It is wire-compatible with the grpcio transport, and any gRPC client can query its health service.
-TLS is that of Python. `protocol` has a connection, `connection` the rules of HTTP/2.
-
-Each stream between members has a connection of its own. Start with `Http2Transport`, then read `Http2Listener`.
+It is wire-compatible with the grpcio transport, and any gRPC client can query its health service. TLS uses Python's
+`ssl` module. Start with `Http2Transport`, then read `Http2Listener`.
 """
 
 from __future__ import annotations
@@ -23,7 +21,7 @@ from dbgrains.remote.transport import Accept, Connection, Listener, Receiver
 from dbgrains.remote.transport.addresses import join, split
 from dbgrains.remote.transport.awaitable_connection import AwaitableConnection
 from dbgrains.remote.transport.binding import bind
-from dbgrains.remote.transport.certificates import LOOK_INTERVAL_S, CertificateFiles
+from dbgrains.remote.transport.certificates import POLL_INTERVAL_S, CertificateFiles
 from dbgrains.remote.transport.dialing import open_socket, send_at_once
 from dbgrains.remote.transport.health import SERVICE_UNKNOWN, Health
 from dbgrains.remote.transport.http2.connection import CANCEL, HeaderList, Http2Stream, percent_encoded
@@ -40,13 +38,14 @@ CHECK_PATH: Final = b"/grpc.health.v1.Health/Check"
 WATCH_PATH: Final = b"/grpc.health.v1.Health/Watch"
 
 WITHOUT_STREAM_MAX: Final = 512
-"""Accepted connections without a stream. When there is one more, the oldest is closed: a member opens its stream within
-milliseconds."""
+"""The limit for accepted connections without a stream. Beyond it the oldest is closed; a member opens its stream within
+milliseconds.
+"""
 
 HEALTH_QUERY_BYTES_MAX: Final = 4096
 
 _ACCEPT_PAUSE_S: Final = 0.5
-"""Pause after an error of the system, such as too many open files."""
+"""The backoff after an accept error, such as too many open files."""
 
 _ACCEPTED: Final = ((b":status", b"200"), (b"content-type", b"application/grpc"))
 _OK: Final = ((b"grpc-status", b"0"),)
@@ -78,7 +77,7 @@ class Http2Transport:
         try:
             await self._greet(protocol, address)
         except BaseException:
-            protocol.abort("the attempt to connect was given up")
+            protocol.abort("the connection attempt was abandoned")
             raise
         headers = (
             (b":method", b"POST"),
@@ -102,7 +101,7 @@ class Http2Transport:
                 name = self._files.config.server_name or host
                 context = self._files.current().client
                 await loop.create_connection(lambda: protocol, sock=connected, ssl=context, server_hostname=name)
-            # With TLS 1.3 a server refuses a certificate after the handshake, so wait for its first words.
+            # With TLS 1.3 a server rejects a certificate after the handshake, so wait for its first frame.
             await protocol.greeted
             if not protocol.lost.done():
                 return
@@ -121,13 +120,13 @@ class Http2Transport:
 
 
 class _StreamConnection:
-    """An end of a stream."""
+    """Adapts an `Http2Stream` to `Connection`."""
 
     def __init__(self, protocol: Http2Protocol, stream: Http2Stream, peer: str) -> None:
         self.peer = peer
         self.peer_names = protocol.peer_names
         self.stream = stream
-        # Without a method of its own in between: `write` is on the way of each call.
+        # Bound directly, because `write` is on every call's path.
         self.set_receiver: Callable[[Receiver], None] = stream.set_receiver
         self.resume: Callable[[], None] = stream.resume
         self.pause: Callable[[], None] = stream.pause
@@ -135,7 +134,7 @@ class _StreamConnection:
 
 
 class _ClientConnection(_StreamConnection):
-    """The connecting end of a stream, which has the whole connection for itself."""
+    """The connecting end of a stream. It owns the HTTP/2 connection."""
 
     def __init__(
         self, protocol: Http2Protocol, stream: Http2Stream, address: str, opened: dict[_ClientConnection, None]
@@ -162,7 +161,7 @@ class _ClientConnection(_StreamConnection):
         await self.abort()
 
     async def abort(self) -> None:
-        """Break the stream, and close its connection."""
+        """Reset the stream, and close its connection."""
         self._is_closed = True
         self.stream.reset(CANCEL, "the transport was closed")
         await self._protocol.close()
@@ -177,7 +176,7 @@ class _ServerConnection(_StreamConnection):
 
 
 def _answer_received(protocol: Http2Protocol, stream: Http2Stream, headers: HeaderList, is_first: bool) -> None:
-    """Act on the headers of a server, on the connecting side."""
+    """Handle the server's response headers or trailers."""
     found = dict(headers)
     peer = protocol.connection.peer
     encoding = found.get(b"grpc-encoding", b"identity").decode("latin-1")
@@ -192,7 +191,7 @@ def _answer_received(protocol: Http2Protocol, stream: Http2Stream, headers: Head
 
 
 class Http2Listener:
-    """A bound address, and the connections that came to it."""
+    """A bound address, and its accepted connections."""
 
     def __init__(self, config: RemoteConfig, files: CertificateFiles | None, health: Health, accept: Accept) -> None:
         self._config = config
@@ -243,10 +242,10 @@ class Http2Listener:
     # --- connections --------------------------------------------------------------------------------------
 
     async def _watch(self, files: CertificateFiles) -> None:
-        """Read new certificates soon after they came, so that the log says early if they can't be used."""
+        """Poll the certificate files, so that unusable new ones are logged early."""
         while True:
             files.current()
-            await asyncio.sleep(LOOK_INTERVAL_S)
+            await asyncio.sleep(POLL_INTERVAL_S)
 
     async def _accept_all(self, bound: socket.socket) -> None:
         loop = asyncio.get_running_loop()
@@ -255,7 +254,7 @@ class Http2Listener:
             await _readable(loop, bound)
             try:
                 accepted, address = bound.accept()
-            except BlockingIOError:  # the peer has gone again
+            except BlockingIOError:  # the peer has already disconnected
                 continue
             except OSError as error:
                 log.warning("connections cannot be accepted", port=self._port, reason=error.strerror or str(error))
@@ -288,7 +287,7 @@ class Http2Listener:
             reason = "too many connections have no stream" if self._accepting else "this member stops"
         except ssl.SSLError as error:
             reason = f"no TLS connection: {error.reason or error}"
-        except OSError:  # the peer hung up, as checks do that only connect
+        except OSError:  # the peer disconnected, as TCP health checks do
             protocol.abort("the connection broke during the TLS handshake")
         if reason:
             protocol.abort(reason)
@@ -347,7 +346,7 @@ class Http2Listener:
                 await connection.send(HealthAnswer(status=status).SerializeToString())
             stream.finish(_OK)
         except (*PARSE_ERRORS, TimeoutError):
-            stream.finish(_status(_INTERNAL, "this is no health query"))
+            stream.finish(_status(_INTERNAL, "this is not a health query"))
         except ConnectionLostError:
             pass  # the client is gone
 
@@ -357,7 +356,7 @@ def _status(code: int, text: str) -> HeaderList:
 
 
 def _refuse(stream: Http2Stream, code: int, text: str) -> None:
-    """Answer a request with a status only."""
+    """Respond with a status and no body."""
     stream.finish([*_ACCEPTED, *_status(code, text)])
 
 
