@@ -106,7 +106,7 @@ class _Receiver:
     """The number of messages in its buffered calls."""
     size_bytes: int = 0
     callers: Counter[str] = field(default_factory=Counter)
-    """Its buffered calls, counted by `mark_of` their callers."""
+    """The buffered calls, counted by `mark_of` their callers."""
     responded_at: float = -inf
     queue_length: float = inf
     """The length of its wait queue at `responded_at`. Infinite if it was not reported."""

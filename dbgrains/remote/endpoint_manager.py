@@ -84,7 +84,7 @@ class EndpointManager:
         self._probes = TaskSet(log, "peer probe failed")
         self._probing: set[tuple[str, PeerKey]] = set()
         self._stopping = TaskSet(log, "endpoint failed to stop")
-        """These tasks must continue when a caller that waits for them is cancelled."""
+        """Tasks that stop endpoints. They must continue when a caller that waits for them is cancelled."""
         self._idle_timer: asyncio.TimerHandle | None = None
 
     # --- finding endpoints --------------------------------------------------------------------------------

@@ -81,7 +81,7 @@ def test_operators_see_a_roll_back_and_which_members_are_still_to_be_replaced():
 
 
 def test_an_older_member_warns_less_and_less_often_while_two_versions_stay(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(contract_check, "LONG_S", 2.0)
+    monkeypatch.setattr(contract_check, "FIRST_WARNING_S", 2.0)
 
     async def story(sim: Simulation) -> None:
         await sim.open_database()
