@@ -32,7 +32,7 @@ def on_page_markdown(markdown: str, **_: Any) -> str:
 
 def _without_links_outside(text: str) -> str:
     """Replace links to files that the website does not have by their names."""
-    outside = "examples/|deploy/|CONTRIBUTING|CHANGELOG|SECURITY"
+    outside = "examples/|deploy/|ARCHITECTURE|CONTRIBUTING|CHANGELOG|SECURITY"
     return re.sub(rf"\[([^]]*)\]\((?:\.\./)?((?:{outside})[^)]*)\)", r"\1 (`\2`)", text)
 
 

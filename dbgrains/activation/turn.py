@@ -97,7 +97,7 @@ class RunningTurns:
         self.streams: dict[int, StreamSource] = _NO_STREAMS
         self.deferred: set[DeferredReply] = _EMPTY
         self.changed: asyncio.Future[None] | None = None
-        """Completes when a turn ends. None while nobody is in `wait_for_change`."""
+        """Completes when a turn ends. None unless a task is in `wait_for_change`."""
         self.is_finishing = False
         """True while deactivation waits for the interleaved turns."""
 

@@ -302,7 +302,7 @@ log = get_logger(__name__)
 class Phase(Enum):
     RUNNING = "running"
     CLOSING = "closing"
-    """It accepts no messages, and publishes the queued ones."""
+    """Rejects new messages, and publishes the queued ones."""
     STOPPED = "stopped"
 
 

@@ -82,7 +82,7 @@ def task_that_cannot_exit(work: Awaitable[T]) -> asyncio.Future[T]:
 
 
 class TaskSet:
-    """Background tasks that nobody has to await. A failure is logged as the event `failed`."""
+    """Background tasks that need not be awaited. A failure is logged as the event `failed`."""
 
     __slots__ = ("_failed", "_log", "_tasks")
 

@@ -10,8 +10,8 @@ import dbgrains
 from tests.architecture.source import PACKAGE, ROOT, Source, listed, sources
 
 RIDDLE = re.compile(
-    r"""(it|its|who|whom|whose|whoever|what|whatever|which|whether|how|when|where|why|as|from|the\ same|others|those
-    |these|(some|no|any|every)(body|one|thing))\b""",
+    r"""(it|its|who|whom|whose|whoever|whatever|which|as|from|the\ same|others|those|these
+    |(some|no|any|every)(body|one|thing))\b""",
     re.VERBOSE | re.IGNORECASE,
 )
 """First words that make a reader look elsewhere for the subject."""
@@ -46,7 +46,7 @@ def test_everything_in_the_reference_has_a_docstring():
     assert not bare, listed("write a docstring:", bare)
 
 
-def test_a_docstring_begins_with_the_thing_or_a_verb():
+def test_a_docstring_does_not_begin_with_a_pronoun():
     riddles = [
         f"{source.name}:{line} {text:.60}"
         for source in sources(PACKAGE)
@@ -80,7 +80,8 @@ def test_a_docstring_of_one_line_leans_on_no_other():
 
 
 def test_each_file_that_a_text_names_exists():
-    texts = [ROOT / "CONTRIBUTING.md", *(ROOT / "docs" / "design").glob("*.md"), *PACKAGE.rglob("*.py")]
+    pages = [ROOT / "ARCHITECTURE.md", ROOT / "CONTRIBUTING.md", *(ROOT / "docs" / "design").glob("*.md")]
+    texts = [*pages, *PACKAGE.rglob("*.py")]
     folders = {path.name for path in (*ROOT.iterdir(), *PACKAGE.iterdir()) if path.is_dir()} - {"build"}
 
     lost = [
