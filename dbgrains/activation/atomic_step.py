@@ -27,7 +27,7 @@ class AtomicStep(Protocol):
         """The block's reminder changes so far."""
 
     @property
-    def unanswered_reminders(self) -> Collection[str]:
+    def reminders_in_doubt(self) -> Collection[str]:
         """The reminders that were changed by an earlier write with an unknown outcome."""
 
     @property

@@ -407,8 +407,8 @@ class BatchingProducer:
     def _put(self, produced: Produced) -> None:
         """Queue a message, and start a sender unless one runs."""
         self._queue.put(produced)
-        if (context := self._publisher.grain_context) is not None:
-            record_effect(responsible_turns(context))
+        if (cell := self._publisher.grain_context) is not None:
+            record_effect(responsible_turns(cell))
         if self._sender is None or self._sender.done():
             name, context = f"dbgrains producer {self.topic}", self._context.copy()
             self._sender = new_task(self._send(), name=name, context=context, loop=self._loop)

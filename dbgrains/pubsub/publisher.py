@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Coroutine, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -45,7 +45,9 @@ from dbgrains.serialization.message_copy import FIXED, copied, copied_and_shared
 from dbgrains.util.failure_text import text_of
 
 if TYPE_CHECKING:
+    from dbgrains.activation.activation import GrainCell
     from dbgrains.config import BatchingProducerConfig
+    from dbgrains.messaging.client import Requests
     from dbgrains.pubsub.runtime import TopicRuntime
 
 WaitFor: TypeAlias = Literal["accepted", "delivered"]
@@ -109,14 +111,14 @@ class Publisher:
     when each subscriber has handled the messages or has failed.
     """
 
-    def __init__(self, requests: Any, runtime: TopicRuntime) -> None:
+    def __init__(self, requests: Requests, runtime: TopicRuntime) -> None:
         serializers, config = runtime.serializers, runtime.config
         self.propagation = runtime.system.propagation
         """Captures the context of the running code, for messages that are published later."""
         self.serializers = serializers
         self._runtime = runtime
         self._requests = requests
-        self.grain_context: Any = getattr(requests, "context", None)
+        self.grain_context: GrainCell | None = getattr(requests, "context", None)
         """The activation on whose behalf it publishes; None outside grains."""
         self._config = config
         self._bytes_max = sys.maxsize if serializers is None else int(serializers.message_bytes_max * BATCH_FRACTION)
@@ -336,7 +338,8 @@ class Publisher:
             timeout = check_positive("timeout", timeout, maximum=REQUEST_TIMEOUT_S_MAX)
         elif wait_delivered:
             timeout = self.delivery_timeout_s
-        request, headers = self._requests.send_request, with_key(None, idempotency_key)
+        request: Callable[..., Awaitable[Any]] = self._requests.send_request
+        headers = with_key(None, idempotency_key)
         if not wait_delivered:  # a grain need not wait for an unavailable topic, and its caller may have timed out
             request = getattr(self._requests, "tell" if directly else "request_apart", request)
         elif not directly and self.grain_context is not None:  # a producer outlives the caller of the turn that made it

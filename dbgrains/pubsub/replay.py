@@ -20,6 +20,7 @@ from dbgrains.serialization.plain import as_shown
 
 if TYPE_CHECKING:
     from dbgrains.activation.activation import GrainCell
+    from dbgrains.messaging.client import Requests
     from dbgrains.remote.serializer import Serializers
 
 WAIT_S: Final = 20.0
@@ -114,7 +115,7 @@ def start_text(start: str | datetime | None, argument: str = "start") -> str:
 
 
 async def replay(
-    requests: Any,
+    requests: Requests,
     topic: str,
     start: str,
     serializers: Serializers | None,

@@ -33,6 +33,7 @@ from dbgrains.pubsub.subscriptions import (
 
 if TYPE_CHECKING:
     from dbgrains.actor.process import Headers
+    from dbgrains.messaging.client import Requests
     from dbgrains.model.identity import ClusterIdentity
     from dbgrains.pubsub.rules import TopicGap
     from dbgrains.pubsub.runtime import TopicRuntime
@@ -78,7 +79,7 @@ class SubscriptionClient:
 
     async def subscribe(
         self,
-        requests: Any,
+        requests: Requests,
         topic: str,
         subscriber: Any,
         guarantee: Guarantee,
@@ -107,7 +108,7 @@ class SubscriptionClient:
             await self.send(requests, topic, change, ticket.left_s)
         return who
 
-    async def _actor_of(self, requests: Any, topic: str, handler: TopicHandler, ticket: Ticket) -> PID:
+    async def _actor_of(self, requests: Requests, topic: str, handler: TopicHandler, ticket: Ticket) -> PID:
         """The actor of a handler. If it is stopping, it is unsubscribed and replaced."""
         handlers = self._runtime.handlers
         if (pid := handlers.find(topic, handler)) is not None:
@@ -118,7 +119,7 @@ class SubscriptionClient:
 
     async def _subscribe_own(
         self,
-        requests: Any,
+        requests: Requests,
         topic: str,
         local_id: str,
         guarantee: Guarantee,
@@ -139,7 +140,13 @@ class SubscriptionClient:
                     return pid
 
     async def _send_own(
-        self, requests: Any, topic: str, own: OwnSubscription, wanted: TopicSubscription, start: str, ticket: Ticket
+        self,
+        requests: Requests,
+        topic: str,
+        own: OwnSubscription,
+        wanted: TopicSubscription,
+        start: str,
+        ticket: Ticket,
     ) -> None:
         """Subscribe an actor of this process. If it was subscribed before, it resumes, even under a new PID."""
         position = ""
@@ -157,7 +164,9 @@ class SubscriptionClient:
             changed = await self.send(requests, topic, _subscribing(wanted, start), ticket.left_s, headers)
         own.position, own.former_id = changed.position, ""
 
-    async def _subscribe_starting(self, requests: Any, topic: str, change: ChangeSubscription, ticket: Ticket) -> None:
+    async def _subscribe_starting(
+        self, requests: Requests, topic: str, change: ChangeSubscription, ticket: Ticket
+    ) -> None:
         """Subscribe a grain during its activation. If the store has the subscription, do not wait for a slow topic.
 
         A draining topic takes no requests while it waits for its subscribers, so the two would deadlock. The request
@@ -188,7 +197,7 @@ class SubscriptionClient:
 
     # --- unsubscribe ---
 
-    async def unsubscribe(self, requests: Any, topic: str, subscriber: Any, timeout_s: float) -> bool:
+    async def unsubscribe(self, requests: Requests, topic: str, subscriber: Any, timeout_s: float) -> bool:
         """Completes even if the caller is cancelled: a closed WebSocket, for example, unsubscribes in that state."""
         runtime, ticket = self._runtime, self._ticket(topic, subscriber, timeout_s)
 
@@ -214,7 +223,7 @@ class SubscriptionClient:
         return bool(await self._shielded(change_in_order(), topic, "unsubscribe failed", asyncio.Event()))
 
     async def _unsubscribe_own(
-        self, requests: Any, topic: str, pid: PID, ticket: Ticket, *, gone: bool = False
+        self, requests: Requests, topic: str, pid: PID, ticket: Ticket, *, gone: bool = False
     ) -> bool:
         with self._own.edit(topic, pid.id) as own:
             change = ChangeSubscription(own.subscription or TopicSubscription(pid), remove=True, gone=gone)
@@ -297,7 +306,12 @@ class SubscriptionClient:
     # --- requests ---
 
     async def send(
-        self, requests: Any, topic: str, change: ChangeSubscription, timeout_s: float, headers: Headers | None = None
+        self,
+        requests: Requests,
+        topic: str,
+        change: ChangeSubscription,
+        timeout_s: float,
+        headers: Headers | None = None,
     ) -> SubscriptionChanged:
         key = f"subscription.{self._runtime.system.draw_ulid()}"  # a change is idempotent, so it may be retried
         request = requests.send_request
@@ -338,7 +352,7 @@ class SubscriptionClient:
         self._runtime.summary.warning(event, about, member=member, error=type(error).__name__)
 
 
-def _is_starting(requests: Any, subscriber: PID | ClusterIdentity) -> bool:
+def _is_starting(requests: Requests, subscriber: PID | ClusterIdentity) -> bool:
     """True if a grain subscribes itself during its activation."""
     cell = requests.context if isinstance(requests, GrainRequests) else None
     return cell is not None and cell.cluster_identity == subscriber and cell.hosted.is_activating(cell.identity)

@@ -41,6 +41,7 @@ from dbgrains.reminders.schedule import from_us
 from dbgrains.reminders.slot import REMINDERS
 
 if TYPE_CHECKING:
+    from dbgrains.activation.activation import GrainCell
     from dbgrains.cluster.cluster import CoreCluster
     from dbgrains.grains.contract import GrainContract
     from dbgrains.grains.method import CallMessage, GrainMethod
@@ -230,7 +231,7 @@ def key_of(headers: Mapping[str, str]) -> str:
     return f"{WHILE_RUNNING}{digest.hexdigest()}"
 
 
-def calling_reminder(context: Any) -> tuple[str, int] | None:
+def calling_reminder(context: GrainCell) -> tuple[str, int] | None:
     """The name and version of the reminder that called the running method, if any."""
     turn = context.current_turn()
     value = None if turn is None or turn.headers is None else turn.headers.get(REMINDER_HEADER)
@@ -240,7 +241,7 @@ def calling_reminder(context: Any) -> tuple[str, int] | None:
     return unquote(name), int(version)
 
 
-def calling_outbox(context: Any) -> CallId | None:
+def calling_outbox(context: GrainCell) -> CallId | None:
     """The job that has called the running method, if any."""
     turn = context.current_turn()
     return None if turn is None else job_of(turn.headers)

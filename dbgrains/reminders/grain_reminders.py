@@ -196,7 +196,7 @@ class GrainReminders:
             await self._settle(name)
             with self._as_effect():
                 return await self._store.cancel(self._grain, name)
-        may_exist = name in block.unanswered_reminders and name not in block.reminders
+        may_exist = name in block.reminders_in_doubt and name not in block.reminders
         exists = may_exist or await self._current(block, name) is not None
         if exists:
             block.change_reminder(name, ReminderWrite(), _do_nothing)
@@ -313,7 +313,7 @@ class GrainReminders:
         """The reminder before this change. None if it does not exist, or if an in-doubt write may have changed it."""
         change = None if block is None else block.reminders.get(name)
         if change is None:
-            if block is not None and name in block.unanswered_reminders:
+            if block is not None and name in block.reminders_in_doubt:
                 return None
             return await self._store.get(self._grain, name)
         if change.at_us is None:

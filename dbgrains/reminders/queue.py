@@ -84,7 +84,7 @@ class QueueActor:
         self._reminders = reminders
         self._store = reminders.store
         self._queue = 0
-        self._cell: Any = None
+        self._cell: GrainCell
         self._tasks = TaskSet(log, "reminder queue failed")
         self._cursor = QueueCursor()
         self._clock = SetBackDetector()

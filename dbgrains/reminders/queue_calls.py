@@ -61,6 +61,7 @@ from dbgrains.reminders.store import ReminderChange, StoredReminder
 from dbgrains.util.failure_text import text_of
 
 if TYPE_CHECKING:
+    from dbgrains.activation.activation import GrainCell
     from dbgrains.messaging.call import ClusterCall
     from dbgrains.reminders.extension import Reminders
 
@@ -96,7 +97,7 @@ class QueueCalls:
     def __init__(
         self,
         reminders: Reminders,
-        cell: Any,
+        cell: GrainCell,
         spawn: Callable[[Coroutine[Any, Any, None]], asyncio.Task[None]],
         write: Callable[[ReminderChange], None],
     ) -> None:

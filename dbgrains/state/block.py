@@ -186,7 +186,7 @@ class Block:
         return ChainMap(*(block._changes.reminders for block in self._open_blocks()))
 
     @property
-    def unanswered_reminders(self) -> Collection[str]:
+    def reminders_in_doubt(self) -> Collection[str]:
         return self._session.writer.reminders_in_doubt
 
     @property

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from datetime import timedelta
 from functools import partial
-from typing import Any, Final
+from typing import TYPE_CHECKING, Final
 
 from dbgrains.errors import DbgrainsError
 from dbgrains.logger import get_logger
@@ -17,6 +17,10 @@ from dbgrains.model.identity import encoded, key_form
 from dbgrains.reminders.calls import FORGET, REMINDER_HEADER
 from dbgrains.reminders.rules import Plan
 from dbgrains.reminders.schedule import SECOND_US
+
+if TYPE_CHECKING:
+    from dbgrains.activation.activation import GrainCell
+    from dbgrains.actor.process import Headers
 
 INTERVAL_FRACTION: Final = 1 / 8
 """Fraction of `forget_after` after which an active grain resets its reminder."""
@@ -29,7 +33,7 @@ RETRY_S: Final = 60.0
 log = get_logger(__name__)
 
 
-async def confirm_expiry(context: Any, headers: Any) -> bool:
+async def confirm_expiry(context: GrainCell, headers: Headers | None) -> bool:
     """Return whether the retention reminder that sent `headers` may delete its grain. If not, reschedule it as needed.
 
     The reminder was set under the configuration of the grain's last activation. The current `forget_after` takes
@@ -51,12 +55,13 @@ async def confirm_expiry(context: Any, headers: Any) -> bool:
     return extension_us <= 0
 
 
-async def postpone_expiry(context: Any) -> None:
+async def postpone_expiry(context: GrainCell) -> None:
     """Restart the retention period of an inactive grain, because a job waits there."""
-    await _set_expiry(context, context.hosted.kind.forget_after)
+    if (forget_after := getattr(context.hosted.kind, "forget_after", None)) is not None:
+        await _set_expiry(context, forget_after)
 
 
-async def keep_alive(context: Any, forget_after: timedelta, *, is_starting: bool = False) -> None:
+async def keep_alive(context: GrainCell, forget_after: timedelta, *, is_starting: bool = False) -> None:
     """Restart the grain's retention period, now and periodically until it is deactivated.
 
     An activation fails to start if the reminder cannot be reset: the old reminder could delete what it saves.
@@ -72,7 +77,7 @@ async def keep_alive(context: Any, forget_after: timedelta, *, is_starting: bool
     context.run_later(interval_s, partial(keep_alive, context, forget_after))
 
 
-async def _set_expiry(context: Any, forget_after: timedelta, due_us: int | None = None) -> None:
+async def _set_expiry(context: GrainCell, forget_after: timedelta, due_us: int | None = None) -> None:
     reminders, grain = context.system.cluster.reminders, key_form(context.kind, context.identity)
     delay_us = _delay_us(forget_after)
     # The reminder fires once. Its plan records the period, for `confirm_expiry` and for imports.

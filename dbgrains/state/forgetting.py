@@ -31,6 +31,8 @@ from dbgrains.state.workflows.journal import PAGE_MAX
 from dbgrains.state.writer import Ended
 
 if TYPE_CHECKING:
+    from dbgrains.activation.activation import GrainCell
+    from dbgrains.actor.process import Headers
     from dbgrains.state.block import Block
 
 
@@ -44,7 +46,7 @@ async def forget(grain: Any) -> None:
     await _delete(grain.context, type(grain), session, mark_forgotten)
 
 
-async def forget_inactive(context: Any, cls: type | None, headers: Any, *, if_unused: bool) -> None:
+async def forget_inactive(context: GrainCell, cls: type | None, headers: Headers | None, *, if_unused: bool) -> None:
     """Delete a grain without decoding its state or running its code. `cls` is its class, if that declares states.
 
     With `if_unused` the request comes from the retention reminder, which `headers` identify.
@@ -58,7 +60,7 @@ async def forget_inactive(context: Any, cls: type | None, headers: Any, *, if_un
         await _delete(context, cls, session, lambda: None)
 
 
-async def _open_session(context: Any, cls: Any) -> StateSession | None:
+async def _open_session(context: GrainCell, cls: Any) -> StateSession | None:
     context.check_gate()
     session = None
     with suppress(ConfigError):  # the cluster has no state store
@@ -67,7 +69,7 @@ async def _open_session(context: Any, cls: Any) -> StateSession | None:
     return session
 
 
-async def _delete(context: Any, cls: Any, session: StateSession | None, on_deleted: Callable[[], None]) -> None:
+async def _delete(context: GrainCell, cls: Any, session: StateSession | None, on_deleted: Callable[[], None]) -> None:
     context.check_gate()
     cluster = context.system.cluster
     if session is not None and not (isinstance(session.store, ForgetsGrains) and session.store.forgets_grains):
@@ -118,7 +120,7 @@ async def _delete(context: Any, cls: Any, session: StateSession | None, on_delet
     await session.save(changes)
 
 
-async def _cancel_calls(context: Any, calls: list[CallId]) -> None:
+async def _cancel_calls(context: GrainCell, calls: list[CallId]) -> None:
     for start in range(0, len(calls), PAGE_MAX):
         store = context.system.cluster.reminders.store
         await asyncio.gather(*(remove_job(store, call) for call in calls[start : start + PAGE_MAX]))
@@ -145,13 +147,13 @@ async def _unfinished_calls(session: StateSession) -> tuple[set[str], list[CallI
     return {call.name for call in own}, others
 
 
-def _running_calls(context: Any) -> set[CallId]:
+def _running_calls(context: GrainCell) -> set[CallId]:
     turns = context.running_turns
     jobs = (job_of(turn.headers) for turn in (turns.mailbox_turn, *turns.interleaved) if turn is not None)
     return {job for job in jobs if job is not None}
 
 
-def _warn_of_duplicates(context: Any, block: Block) -> None:
+def _warn_of_duplicates(context: GrainCell, block: Block) -> None:
     """Warn if the block stores outbox calls and may run again: `forget` deletes its deduplication record."""
     call = calling_outbox(context)
     is_of_other_outbox = call is not None and call.grain != key_form(context.kind, context.identity)
@@ -167,7 +169,7 @@ def _warn_of_duplicates(context: Any, block: Block) -> None:
         )
 
 
-async def _cancel_reminders(context: Any, session: StateSession | None, unfinished: set[str]) -> None:
+async def _cancel_reminders(context: GrainCell, session: StateSession | None, unfinished: set[str]) -> None:
     """Cancel reminders that are not in the state store's database. Due calls stay, except the `unfinished` ones."""
     try:
         store = context.system.cluster.reminders.store

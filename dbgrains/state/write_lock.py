@@ -7,12 +7,15 @@ application's code runs. So a wait behind a transaction has a deadline, and fail
 from __future__ import annotations
 
 import asyncio
-from typing import Any, Final, Literal
+from typing import TYPE_CHECKING, Final, Literal
 
 from dbgrains.activation.atomic_step import step_of
 from dbgrains.activation.call_chain import calls_in
 from dbgrains.activation.turn import Turn
 from dbgrains.errors import StateError
+
+if TYPE_CHECKING:
+    from dbgrains.activation.activation import GrainCell
 
 WAIT_S: Final = 30.0
 """Timeout of a wait behind a transaction. It is extended to the caller's deadline if that is later."""
@@ -26,7 +29,7 @@ class WriteLock(asyncio.Lock):
     is_in_transaction = False
     _holder: Turn | None = None
 
-    def __init__(self, context: Any) -> None:
+    def __init__(self, context: GrainCell) -> None:
         super().__init__()
         self._context = context
 

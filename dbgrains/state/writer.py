@@ -50,7 +50,7 @@ from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator,
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
 from types import MappingProxyType
-from typing import Any, ClassVar, Final, TypeAlias, cast
+from typing import TYPE_CHECKING, Any, ClassVar, Final, TypeAlias, cast
 
 from dbgrains.activation.effects import Operation, record_effect
 from dbgrains.activation.turn import Turn, mailbox_turn, method_turn, responsible_turns, running_turn
@@ -81,6 +81,9 @@ from dbgrains.logger import get_logger
 from dbgrains.state.changes import Changes, is_retry_of, partially_overwrites
 from dbgrains.state.pending_commit import PendingCommit
 from dbgrains.state.write_lock import WriteLock
+
+if TYPE_CHECKING:
+    from dbgrains.activation.activation import GrainCell
 
 _NO_CALLS: Final = nullcontext()
 
@@ -156,7 +159,7 @@ class StateWriter:
 
     _pending_commit: PendingCommit | None = None
 
-    def __init__(self, context: Any, store: StateStore) -> None:
+    def __init__(self, context: GrainCell, store: StateStore) -> None:
         self.context = context
         self.store = store
         self.lock = WriteLock(context)

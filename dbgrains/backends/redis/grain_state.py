@@ -15,7 +15,7 @@ less likely, but asynchronous replication cannot rule it out.
 from __future__ import annotations
 
 from copy import deepcopy
-from typing import Any, Final, TypeVar, overload
+from typing import Any, Final, TypeVar, cast, overload
 
 from dbgrains.config import described
 from dbgrains.config.durability import check_durability, is_replicated
@@ -95,7 +95,9 @@ class RedisGrainState(SavedValue[T]):
                 f"state of {identity}: got durability={durability!r}, but its class declares states, which are saved "
                 "with it and wait for no replica. Pass `durability` to Cluster(...) instead"
             )
-        session = session or _LoadingSession(_LenientWriter(context, store_with_records(context, storage, durability)))
+        if session is None:
+            store = store_with_records(context, storage, durability)
+            session = _LoadingSession(_LenientWriter(cast("Any", context), store))  # a test may pass a fake context
         codec = VersionedCodec("RedisGrainState", type, TypeHistory(None, None), context, grain=identity)
         super().__init__(session, UNNAMED, codec, lambda: deepcopy(default), {})
         self._bytes_max = _BYTES_MAX

@@ -19,6 +19,7 @@ from dbgrains.model.identity import from_key_form
 from dbgrains.state.reader import StateReader
 
 if TYPE_CHECKING:
+    from dbgrains.actor.system import ActorSystem
     from dbgrains.state.declaration import Declaration
     from dbgrains.state.session import StateSession
 
@@ -32,10 +33,10 @@ class _Findings:
     """State names of one grain of each kind in a sample of the store. None until the sample is taken."""
 
 
-_findings: WeakKeyDictionary[Any, _Findings] = WeakKeyDictionary()
+_findings: WeakKeyDictionary[ActorSystem, _Findings] = WeakKeyDictionary()
 
 
-def _findings_of(system: Any) -> _Findings:
+def _findings_of(system: ActorSystem) -> _Findings:
     if system not in _findings:
         _findings[system] = _Findings()
     return _findings[system]
