@@ -30,7 +30,7 @@ TIMEOUT_S: Final = 10.0
 
 
 STARTS_MAX: Final = 10
-"""How often a grain may be activated between two chunks of its import. Beyond that, the import must be rerun."""
+"""Limit on activations of a grain between two parts of its import. Beyond that, the import must be rerun."""
 
 
 class ListedReminders(ReminderStore, Protocol):

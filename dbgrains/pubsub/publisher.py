@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, S
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, TypeAlias, cast
 from weakref import WeakSet
 
 from dbgrains.activation.deduplication import DIGEST_HEADER
@@ -59,7 +59,7 @@ BATCH_FRACTION: Final = 0.5
 """Maximum batch size as a fraction of the largest message. A delivery also needs space for subscriber ids."""
 
 DELIVERY_GRACE_S: Final = 5.0
-"""How long a publisher waits for deliveries beyond the duration of all attempts."""
+"""Time that a publisher waits for deliveries beyond the duration of all attempts."""
 
 ACCEPT_GRACE_S: Final = 5.0
 """Time for a topic to be reactivated and accept a message, after the lease of its crashed member has expired."""
@@ -152,8 +152,8 @@ class Publisher:
         `PublishResult.accepted`.
 
         With an `idempotency_key`, the publish is retried even if it may have been accepted, and the topic deduplicates
-        it until the key expires. Reusing the key for another message fails with the code `idempotency_key_reused`. So
-        does reusing the key of an `"accepted"` publish with `"delivered"`.
+        it until the key expires. The error code is `idempotency_key_reused` if the key was used for another message, or
+        if a `"delivered"` publish reuses the key of an `"accepted"` one.
         """
         taken = self.taken(message)
         digest = None if idempotency_key is None else self._early_digest([taken])
@@ -338,7 +338,7 @@ class Publisher:
             timeout = check_positive("timeout", timeout, maximum=REQUEST_TIMEOUT_S_MAX)
         elif wait_delivered:
             timeout = self.delivery_timeout_s
-        request: Callable[..., Awaitable[Any]] = self._requests.send_request
+        request = cast("Callable[..., Awaitable[Any]]", self._requests.send_request)  # a grain's has more options
         headers = with_key(None, idempotency_key)
         if not wait_delivered:  # a grain need not wait for an unavailable topic, and its caller may have timed out
             request = getattr(self._requests, "tell" if directly else "request_apart", request)

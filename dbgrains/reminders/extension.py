@@ -104,7 +104,7 @@ CALLS_MAX: Final = 10_000
 """Jobs and reminders per grain, so that a faulty grain cannot fill the database."""
 
 REMOVAL_SCANS: Final = 40
-"""How often the jobs of a method are searched for when an operator removes them."""
+"""The number of scans for the jobs of a method when an operator removes them."""
 
 REMOVAL_SCAN_S: Final = 0.05
 

@@ -116,7 +116,7 @@ class AtomicBlock(Block):
         ]
         for value in mutated + [save.of for save in saves if save.is_overtaken]:
             self._warn_once(
-                "changes in place of a failed atomic step may count twice"
+                "mutations of a failed atomic step may be applied twice"
                 if is_retried
                 else "failed atomic step left a mutation in memory, and the next save will persist it",
                 value,

@@ -46,7 +46,7 @@ class BlockState(Enum):
     """The life cycle of a block."""
 
     CLOSED = "closed"
-    """Not entered yet, or exited normally. Tasks that outlive the block save by themselves."""
+    """Not entered yet, or exited normally. The saves of tasks that outlive the block are plain saves."""
     OPEN = "open"
     FAILED = "failed"
     """Exited with an exception. Tasks that outlive the block cannot save: they would apply half of it."""

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from dbgrains.state.transaction import Transaction
 
 SETTLE_WAIT_S: Final = 2.0
-"""How long the next turn waits for a write in doubt to be settled."""
+"""Time that the next turn waits for a write in doubt to be settled."""
 
 RETRY_S: Final = 0.25
 

@@ -50,9 +50,9 @@ class ValueInMemory(Generic[T]):
         self._saved = 0
         """The number of the latest applied save."""
         self.replacements = 0
-        """How often dbgrains has replaced the value's object. The grain's own assignments are not counted."""
+        """Counts the replacements of the value's object, except the grain's own assignments."""
         self._rollbacks = 0
-        """How often the value has lost its unsaved changes in a rollback."""
+        """Counts the rollbacks in which the value has lost its unsaved changes."""
         self._rolled_back_to = 0
         """The number of the save to which the value was last rolled back."""
         self._has_unknown_fields: bool | None = None

@@ -13,8 +13,8 @@ the `StateStore`, which checks token and version atomically with the write:
 
 Lost replies
 ------------
-After a timeout or a cancellation, a write is *in doubt*. It may have been applied, or may still be on its way to the
-database. A read cannot decide that, because the write could arrive just after the read. So the writer *settles* it with
+After a timeout or a cancellation, a write is *in doubt*. It may have been applied, or may still be in flight.
+A read cannot decide that, because the write could arrive just after the read. So the writer *settles* it with
 a *barrier*: an empty write that expects the same version. Only one of the two can succeed. If the barrier succeeds, the
 write in doubt can never be applied. If it conflicts and the record has the id of the write in doubt, that write was
 applied, and memory is updated as after a normal reply.
@@ -34,7 +34,7 @@ from corrupting the new state:
 * Partial overwrite. The write in doubt changed A and B, and the next one replaces only A. It is rejected, because it
   would undo half of an atomic write.
 * Duplicate append. A method retries an append or an outbox call after another write has settled the first attempt. It
-  is rejected once, because a retry cannot be told from a second, equal item.
+  is rejected once, because a retry looks the same as a second, equal item.
 
 A transaction settles before it starts. Plain saves have these limits:
 
@@ -139,7 +139,7 @@ CLEAN: Final = Clean()
 
 @dataclass(slots=True)
 class _TurnRecord:
-    """How lost replies have affected one turn. It is stored in `Turn.extensions`, and so ends with the turn."""
+    """The effects of lost replies on one turn. It is stored in `Turn.extensions`, and so ends with the turn."""
 
     may_have_written: bool = False
     """The method's last write got no reply, so its later errors must report `MAY_HAVE_RUN`."""

@@ -111,7 +111,7 @@ class Replay:
         """Run a step whose effects cannot be rolled back."""
         is_after_forget = self._is_forgotten
         if is_after_forget:
-            self._warn("a step runs after forget: once its call has run a step, it may not be tried again if it fails",
+            self._warn("a step runs after forget: once its call has run a step, it may not be retried if it fails",
                        help="call `forget` last")  # fmt: skip
         result = await self._result_of(key, function)
         if is_after_forget:  # no result can be recorded, so another attempt would repeat the step
