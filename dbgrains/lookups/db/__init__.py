@@ -1,19 +1,27 @@
-"""The database lookup: leases, activation records and fencing tokens.
+"""The database-backed identity lookup: leases, activation records and fencing tokens.
 
-Start reading with `lookup`, which puts the parts together. Decisions, without I/O:
+Start with `lookup`, which explains the protocol and connects the modules below.
 
-    lease         what an answer to a renewal means (rules R1 to R8), and what happens to a turn when the lease ends
-    claim_rules   what follows the answer to a claim
+Where fencing happens:
 
-What acts on them, and talks to the database:
+    state writes  in the database, atomically with the write: `check_writer` in backends/redis/lua/identity/_writer.lua,
+                  backends/postgres/state.py, backends/memory/database.py
+    turns, sends  in the process: actor/fence.py compares the clock with the lease expiry, which `shard` sets
 
-    shard         keeps the lease of one shard, and the gates that turns are compared with
-    claims        claims, releases and reads records, many in one call
-    reconcile     compares activations with records: after a lapse or a loss of data, and in slow rounds
-    process_lock  proves that a process of this host is dead
-    cleanup       removes what dead members left, and lets no blocked member renew its lease
-    token_floor   tells members the largest tokens, for a database that forgot them
-    storage       says what a database must do
+Decisions, without I/O:
+
+    lease         the lease state machine and its safety rules R1 to R8
+    claim_rules   the next step after a claim succeeds or fails
+
+I/O:
+
+    shard         renews the lease of one shard and updates its gates
+    claims        claims, releases and reads records in batches
+    reconcile     compares activations with records after a lapse or data loss, and in a periodic audit
+    process_lock  proves that a process on this host is dead
+    cleanup       deletes the records of dead members and revokes the leases of blocked members
+    token_floor   gossips the highest fencing tokens, so that they keep increasing after data loss
+    storage       the protocol that a database implements
 """
 
 from __future__ import annotations
@@ -25,7 +33,7 @@ if TYPE_CHECKING:
 
 
 def __getattr__(name: str) -> Any:
-    """Find `DbIdentityLookup`, which was here in 0.1.0. Imported late: other packages import the rules of this one."""
+    """Import `DbIdentityLookup` lazily: `lease` must be importable without the modules that do I/O."""
     if name == "DbIdentityLookup":
         from dbgrains.lookups.db.lookup import DbIdentityLookup
 

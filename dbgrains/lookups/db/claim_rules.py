@@ -1,15 +1,14 @@
-"""Decides the next step of a member that claims an identity, after the claim was answered or failed. Without I/O.
+"""Decides the next step after a claim succeeds or fails. No I/O.
 
-A claim is one round trip. Each answer has one sensible next step, and each step that goes on costs an attempt or time,
-so the sequence ends within `ClaimLimits.deadline_s`:
+A claim is one round trip. Every retry uses up an attempt, so the sequence ends within `ClaimLimits.deadline_s`:
 
-    Claimed        start the grain
-    Held           send the callers to the owner
-    Quarantined    no member can be granted the identity yet: tell the callers when to ask again
-    NoLease        the database does not know our lease: renew, then claim again
-    StaleRequest   a later claim of ours has overtaken this one: claim again with a new number
-    Corrupt        the record can't be read, and repairing it is not our task: give up
-    no answer      the claim may have been applied: repeat it under the same number, which can't apply it twice
+    Claimed        activate the grain
+    Held           redirect the callers to the owner
+    Quarantined    no member can be granted the identity yet: return a retry delay to the callers
+    NoLease        the database has no valid lease for this member: renew, then retry
+    StaleRequest   a later claim by this member was applied first: retry with a new request number
+    Corrupt        the record is unreadable: fail, and do not repair it
+    no reply       the outcome is unknown: retry with the same request number, which the database deduplicates
 """
 
 from __future__ import annotations
@@ -24,14 +23,14 @@ from dbgrains.lookups.db.lease import Claimed, ClaimReply, Corrupt, Held, NoLeas
 
 @dataclass(frozen=True, slots=True)
 class Grant:
-    """The record is ours: start the grain."""
+    """This member owns the record: activate the grain."""
 
     token: int
 
 
 @dataclass(frozen=True, slots=True)
 class SendElsewhere:
-    """The record belongs to another live member: send the callers there."""
+    """Another live member owns the record: redirect the callers to it."""
 
     member_id: str
     address: str
@@ -40,12 +39,12 @@ class SendElsewhere:
 
 @dataclass(frozen=True, slots=True)
 class AskLater:
-    """Refuse for now: no member may be granted the identity."""
+    """The shard is quarantined: the callers should retry later."""
 
     retry_after_s: float
     reason: str
     at_most_s: float = 0.0
-    """The longest time until the identity can be granted. It may be granted sooner."""
+    """Upper bound on the time until the identity can be granted."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,14 +54,14 @@ class RenewFirst:
 
 @dataclass(frozen=True, slots=True)
 class ClaimAgain:
-    """Claim again under the same request number after a pause."""
+    """Retry with the same request number after a delay."""
 
     after_s: float
 
 
 @dataclass(frozen=True, slots=True)
 class ClaimAnew:
-    """Claim again under a new request number."""
+    """Retry with a new request number."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,22 +79,22 @@ ClaimStep: TypeAlias = Grant | SendElsewhere | AskLater | RenewFirst | ClaimAgai
 
 @dataclass(frozen=True, slots=True)
 class ClaimLimits:
-    """Limits for the attempts of a member to claim one identity."""
+    """Retry limits for claiming one identity."""
 
     attempts_max: int
     deadline_s: float
     attempt_s: float
-    """Time that one attempt can take. An attempt that would not end before the deadline is not begun."""
+    """Timeout of one attempt. An attempt that could outlast the deadline is not started."""
 
     pause_s: float
-    """Pause before a repetition, so that a database that refuses at once is not flooded."""
+    """Backoff between attempts, so that a database that fails fast is not flooded."""
 
     ask_again_s: float
-    """The longest time that a caller is told to wait. It is short because a closed shard may open early."""
+    """Longest retry delay returned to a caller. It is short because a quarantine may end early."""
 
     @classmethod
     def of(cls, lease: LeaseConfig) -> ClaimLimits:
-        """Three attempts, within the time that a lease would last."""
+        """Allow three attempts within the duration of one lease."""
         return cls(
             attempts_max=3,
             deadline_s=lease.ttl_s - lease.margin_s,
@@ -108,9 +107,9 @@ class ClaimLimits:
 def next_step(
     outcome: ClaimReply | DbgrainsError, attempt: int, elapsed_s: float, limits: ClaimLimits, waits_for: str = ""
 ) -> ClaimStep:
-    """The next step after attempt `attempt` (from 1) ended with `outcome`, `elapsed_s` after the first was sent.
+    """Return the next step after attempt number `attempt` (from 1), `elapsed_s` after the first was sent.
 
-    `waits_for`: see `closed_for`.
+    `waits_for` is passed to `closed_for`.
     """
     match outcome:
         case Claimed(token):
@@ -136,10 +135,7 @@ def next_step(
 
 
 def closed_for(seconds: float, waits_for: str = "") -> str:
-    """The reason why new activations have to wait, and for how long.
-
-    `waits_for`: the member whose lease has to end first, if that is the reason.
-    """
+    """Describe a quarantine for an error message. `waits_for` is the member whose lease must expire first, if any."""
     reason = "the storage started anew, lost data or was away"
     if waits_for:
         reason = f"the lease of member {waits_for}, which ended without leaving or stands still, has to run out"

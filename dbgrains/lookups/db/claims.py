@@ -1,8 +1,7 @@
-"""Calls about single records of one shard: claim a record, release it, read it.
+"""Batched operations on the activation records of one shard: claim, release and read.
 
-`Claims` turns "may this identity be activated here?" into an answer. `Releases` gives records back in the background,
-and `RecordReads` reads them. Each collects what is asked for in one loop iteration into one call (`batching.Batcher`).
-What follows the answer to a claim is decided in `claim_rules`.
+`Claims`, `Releases` and `RecordReads` each combine the requests of one event-loop iteration into one database call
+(`batching.Batcher`). `claim_rules` decides how to handle the reply to a claim.
 """
 
 from __future__ import annotations
@@ -35,10 +34,10 @@ from dbgrains.util.failure_text import failure_fields
 from dbgrains.util.tasks import TaskSet
 
 QUESTIONS_WAITING_MAX: Final = 1_024
-"""Claims, and reads, that may wait to be sent in a process without a waiting line."""
+"""Limit on queued claims, and on queued reads, if `waiting_line` is not configured."""
 
 RELEASES_WAITING_MAX: Final = 1_000_000
-"""Equal to the number of activations that a member may have: a leaving member gives them all back at once."""
+"""Equal to the activation limit of a member, which releases all its records together at shutdown."""
 
 RELEASE_ATTEMPTS_MAX: Final = 5
 
@@ -51,16 +50,15 @@ log = get_logger(__name__)
 
 
 class Claims:
-    """The identities of one shard that this member is claiming.
+    """The in-flight claims of this member on one shard.
 
-    Each identity has one `_Claim` at a time, which callers that ask for it share. A claim goes on when its callers are
-    cancelled; a record that is granted then is released again. No step runs in a caller's task, so a caller can't leave
-    an identity half claimed.
+    Concurrent callers for an identity share one `_Claim`. No step runs in a caller's task, so cancellation cannot leave
+    an identity half claimed: the claim completes, and a grant that no caller waits for is released.
 
-    A grant belongs to the era in which its claim was *sent*. If the lease lapsed while the answer was under way, the
-    gate of that era is shut, and the record is released instead of being used. A request number is valid for one era
-    too: by this number the database recognises a repeated claim, and after a roll-back it may recognise a claim whose
-    record has belonged to another member since (R2).
+    A grant belongs to the era (see `lease`) in which its claim was *sent*. If the lease lapses while the reply is in
+    flight, another member may own the record by the time it arrives. That era's gate is then shut, so the grant is
+    released unused. Request numbers are also valid for one era only. The database deduplicates claims by them, and
+    after a rollback it could match a claim whose record has since belonged to another member (R2).
     """
 
     def __init__(
@@ -94,7 +92,7 @@ class Claims:
         )
 
     def ask(self, key: str, asker: Asker) -> None:
-        """Claim `key` for `asker`, or add `asker` to the claim of `key` that is under way."""
+        """Claim `key` for `asker`, joining the in-flight claim for `key` if there is one."""
         claim = self._claims.get(key)
         if claim is not None:
             claim.askers.append(asker)
@@ -119,19 +117,19 @@ class Claims:
             return await answer
         except asyncio.CancelledError:
             if answer.done() and not answer.cancelled() and answer.exception() is None:
-                # Cancelled between the answer and its delivery: no other code knows of this grant.
+                # Cancelled after the grant arrived but before it was returned, so only this code can release it.
                 self._give_back(key, answer.result())
             raise
 
     def close(self) -> None:
-        """Claim nothing more. Claims under way go on without their callers, and what they are granted is released."""
+        """Reject new claims. In-flight claims complete, and their grants are released."""
         self._closed = True
         for claim in list(self._claims.values()):
             if claim.pausing:
                 self._fail(claim, self._unavailable(_LEAVING))
 
     def may_have_made(self, key: str, token: int) -> bool:
-        """True if the record of `key` with this token may come from a claim that is under way."""
+        """Return True if an in-flight claim may have created the record of `key` with this token."""
         claim = self._claims.get(key)
         if claim is None or claim.gate is None:
             return False  # there is no claim, or it has yet to be sent
@@ -141,7 +139,7 @@ class Claims:
         return len(self._claims)
 
     def _is_wanted(self, claim: _Claim) -> bool:
-        """False for a claim whose callers have all given up before it was sent first. It has ended then."""
+        """Fail the claim and return False if it has never been sent and no caller is still waiting."""
         if claim.gate is not None or any(asker.is_waiting for asker in claim.askers):
             return True
         self._fail(claim, self._unavailable("no caller waits any more"))
@@ -164,7 +162,7 @@ class Claims:
         return replies
 
     def _continue(self, claim: _Claim, outcome: ClaimReply | StorageError) -> None:
-        if type(outcome) is Claimed:  # nearly always, and `next_step` would say the same after any attempt
+        if type(outcome) is Claimed:  # fast path: `next_step` would return Grant
             self._granted(claim, outcome.token)
             return
         elapsed_s = self._shard.boottime() - claim.started_at
@@ -190,7 +188,7 @@ class Claims:
 
     def _again(self, claim: _Claim) -> None:
         if self._claims.get(claim.key) is not claim:
-            return  # ended by `close` during its pause
+            return  # `close` failed the claim during its backoff
         claim.pausing = False
         claim.attempt += 1
         if (reason := self._refusal(self._shard.boottime())) is not None:
@@ -211,14 +209,14 @@ class Claims:
             self._give_back(claim.key, granted)
 
     def _settle(self, claim: _Claim, admission: Admission) -> bool:
-        """Answer the callers. False when none of them waits any more."""
+        """Pass the result to the callers. Return False if none of them is still waiting."""
         del self._claims[claim.key]
         taken = False
         for asker in claim.askers:
             try:
                 taken |= asker.admitted(admission)
-            except Exception as error:  # noqa: BLE001 - other claims of this batch still need their answers
-                log.error("answer to a claim was not handled", key=claim.key, **failure_fields(error))
+            except Exception as error:  # noqa: BLE001 - the other claims in the batch still need their results
+                log.error("claim result handler failed", key=claim.key, **failure_fields(error))
                 taken = True  # an activation may have been started; if not, the audit releases the record
         return taken
 
@@ -228,7 +226,7 @@ class Claims:
             try:
                 asker.refused(error)
             except Exception as defect:  # noqa: BLE001 - as in `_settle`
-                log.error("refusal of a claim was not handled", key=claim.key, **failure_fields(defect))
+                log.error("claim error handler failed", key=claim.key, **failure_fields(defect))
 
     def _give_back(self, key: str, admission: Admission) -> None:
         if isinstance(admission, Granted):
@@ -245,15 +243,12 @@ class Claims:
 
 
 def questions_waiting_max(config: ClusterConfig) -> int:
-    """Claims or reads that may wait to be sent.
-
-    Each has a caller. With a waiting line the callers are counted where they wait, which bounds the questions, too.
-    """
+    """Return the limit on queued claims or reads. Each has a caller, so the wait queue's limit applies if set."""
     return QUESTIONS_WAITING_MAX if config.waiting_line is None else config.waiting_line.count_max
 
 
 class _Claim:
-    """One identity that is being claimed, and the callers that want the answer."""
+    """An in-flight claim and the callers waiting for it."""
 
     __slots__ = ("askers", "attempt", "gate", "key", "pausing", "request", "started_at")
 
@@ -271,11 +266,11 @@ class _Claim:
 
 
 class Releases:
-    """The records of one shard that this member is giving back.
+    """Releases the records of one shard in the background, on a best-effort basis.
 
-    A lost release costs little. The record then still names this member, so the next request for the identity comes
-    here, and the member claims the record from itself. So a record that can't be released
-    within a few renewals, or beyond `FAILED_RELEASES_MAX`, is left as it is.
+    A lost release is harmless. The record still names this member, so the next request is routed here and the member
+    claims it again. A release is therefore abandoned after `RELEASE_ATTEMPTS_MAX` attempts, or when
+    `FAILED_RELEASES_MAX` others are waiting for a retry.
     """
 
     def __init__(self, shard: Shard, storage: IdentityStorage, tasks: TaskSet) -> None:
@@ -297,19 +292,19 @@ class Releases:
         self._add(_Release(key, token, attempted))
 
     async def release(self, key: str, token: int) -> None:
-        """Release the record and wait for the first attempt. The release goes on if the caller is cancelled."""
+        """Release the record and wait for the first attempt. Cancelling the caller does not cancel the release."""
         done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self.add(key, token, lambda: None if done.done() else done.set_result(None))
         await done
 
     def retry(self) -> None:
-        """Repeat the releases that failed: the database answers again."""
+        """Retry the failed releases, now that the database is responding again."""
         releases, self._failed_before = self._failed_before, []
         for release in releases:
             self._add(release)
 
     def give_up(self) -> None:
-        """Drop all releases that are not under way: the lease has ended, so the records no longer keep others away."""
+        """Drop all queued releases. The lease has ended, so the records no longer block other members."""
         self._batcher.abandon(StorageUnavailableError("the lease of the records has ended"))
         self._failed_before.clear()
 
@@ -342,7 +337,7 @@ class Releases:
             try:
                 attempted()
             except Exception as error:  # noqa: BLE001 - as in `Claims._settle`
-                log.error("end of a release was not handled", key=release.key, **failure_fields(error))
+                log.error("release callback failed", key=release.key, **failure_fields(error))
 
 
 class _Release:

@@ -1,11 +1,11 @@
-"""Removes what dead members left in the database, and lets no blocked member renew its lease.
+"""Cleanup after dead and blocked members.
 
-Safety does not depend on this module: a member's lease runs out by itself, and its records are then claimed one by one
-when they are needed. Each class shortens a wait or frees memory:
+Safety does not depend on this module: a dead member's lease expires, and other members then claim its records on
+demand. Each class speeds up recovery or frees memory:
 
-    Sweeper             deletes the records of members whose lease ran out long ago
-    LeaseRevoker        forbids members that the cluster has blocked to renew their leases
-    DeadProcessReaper   ends the leases of dead processes of this host at once, on proof by a `ProcessLock`
+    Sweeper             deletes the records of members whose lease expired long ago
+    LeaseRevoker        prevents blocked members from renewing their leases
+    DeadProcessReaper   immediately ends the leases of processes on this host that a `ProcessLock` proves dead
 """
 
 from __future__ import annotations
@@ -23,23 +23,19 @@ from dbgrains.lookups.db.storage import IdentityStorage, SweepCode
 from dbgrains.util.periodic import StopSignal
 
 SWEPT_PER_S_MAX: Final = 2_000
-"""Records that a member deletes per second, so that the records of a large member are no burst."""
+"""Rate limit per member, so that sweeping a large member causes no load spike."""
 
 BLOCKED_MAX: Final = 1_024
-"""Blocked members whose leases are yet to be revoked. The oldest are dropped first: their leases are the most likely to
-have ended."""
+"""Limit on pending revocations. The oldest are dropped first, because their leases have most likely expired."""
 
 REAPED_PER_ROUND_MAX: Final = 16
-"""Dead processes of one round. Further ones are found in the next round."""
+"""Limit on dead processes handled in one round. The rest wait for the next round."""
 
 log = get_logger(__name__)
 
 
 class Sweeper:
-    """Deletes the records of dead members on all shards, at random intervals of about `sweep_grace_s`.
-
-    Any member may do this at any time, and two at once do no harm.
-    """
+    """Deletes the records of dead members on all shards, about every `sweep_grace_s`. Concurrent sweeps are safe."""
 
     def __init__(
         self, shards: list[Shard], storage: IdentityStorage, services: ClusterServices, stop: StopSignal
@@ -52,7 +48,7 @@ class Sweeper:
         self._log = log.bind(cluster=services.cluster_name, member=services.member.id)
 
     async def run(self) -> None:
-        """Sweep until stopped. Random intervals keep the members from sweeping all at once."""
+        """Sweep until stopped. Jitter keeps the members from sweeping simultaneously."""
         while await self._stop.pause(self._services.random.uniform(0.5, 1.5) * self._grace_s):
             for shard in self._shards:
                 try:
@@ -71,7 +67,7 @@ class Sweeper:
             reply = await self._storage.sweep(shard.number, owner, self._grace_s)
             swept += reply.deleted
             if reply.code is not SweepCode.DONE or reply.left == 0 or (left is not None and reply.left >= left):
-                break  # closed for now, alive after all, finished, or swept by another member meanwhile
+                break  # quarantined, owner is alive, finished, or no progress
             left = reply.left
             if not await self._stop.pause(max(1, reply.deleted) / SWEPT_PER_S_MAX):
                 break
@@ -80,17 +76,15 @@ class Sweeper:
 
 
 class LeaseRevoker:
-    """Forbids blocked members to renew their leases, on all shards.
+    """Prevents blocked (evicted) members from renewing their leases, on all shards.
 
-    A member that its peers can't reach may still reach the database. It would renew its lease and keep its grains, and
-    no caller could reach them until the network is repaired. So each member that learns of a block forbids the blocked
-    member to renew (KILL). The running lease is not shortened: the blocked member still stops before another one can
-    start its grains. Then its identities are free. The blocked member learns of it from the database, drops its grains
-    and joins again under another id.
+    A member that is partitioned from its peers may still reach the database. It would keep renewing its lease, and its
+    grains would be unreachable until the partition heals. So members mark a blocked member's lease as killed (KILL).
+    The current lease is not shortened, so the blocked member still stops before another can activate its grains. Its
+    next renewal fails, and it drops its grains and rejoins under a new ID.
 
-    Every member does this, because the one that decided on the block may be gone the next moment, and a repeated KILL
-    changes nothing. But a member does it only while its own lease runs: if it is cut off from the database itself, it
-    must not judge the leases of others.
+    Every member sends the idempotent KILL, because the member that decided on the block may crash. A member sends it
+    only while its own lease is valid: otherwise it may be the partitioned one.
     """
 
     def __init__(
@@ -105,7 +99,7 @@ class LeaseRevoker:
         services.on_block(self._block)
 
     async def run(self) -> None:
-        """Revoke until stopped. Members for which the database did not answer are tried again in the next round."""
+        """Revoke leases until stopped. Failed revocations are retried in the next round."""
         while await self._stop.pause(self._interval_s):
             members = list(islice(self._blocked, self._storage.batch_max))
             if members and all([await self._revoke(shard, members) for shard in self._shards]):
@@ -118,7 +112,7 @@ class LeaseRevoker:
             del self._blocked[next(iter(self._blocked))]
 
     async def _revoke(self, shard: Shard, members: list[str]) -> bool:
-        """Forbid it on one shard. False when the database did not answer, or must not be asked."""
+        """Revoke leases on one shard. Return False if the call failed or this member has no valid lease."""
         if refusal(shard.lease, shard.boottime()) is not None:
             return False
         try:
@@ -135,10 +129,10 @@ class LeaseRevoker:
 
 
 class DeadProcessReaper:
-    """Ends the leases of dead member processes of this host, which would otherwise have to run out.
+    """Ends the leases of dead member processes on this host without waiting for them to expire.
 
-    The proof of death is a `ProcessLock`. Dead processes are looked for when this process takes its own lock, which
-    usually belonged to its predecessor, and then once per renewal interval. Needs `process_lock_folder`.
+    A free `ProcessLock` proves that its owner is dead. The reaper checks at startup, when it usually takes over its
+    predecessor's lock, and then once per renewal interval. Requires `process_lock_folder`.
     """
 
     def __init__(self, storage: IdentityStorage, services: ClusterServices, stop: StopSignal) -> None:
@@ -166,7 +160,7 @@ class DeadProcessReaper:
                 self._log.warning("locks of dead processes cannot be read", error=str(error))
 
     def stop(self) -> None:
-        """Release the lock. This incarnation has given its leases back."""
+        """Release the lock. Call this after the incarnation has ended its leases."""
         self._lock.release()
 
     async def _retire(self, dead: DeadProcess) -> None:

@@ -1,52 +1,50 @@
-"""Decides whether this member may act, and with which of its activations. Functions on values, without I/O.
+"""The lease state machine: decides which activations of this member may run. Pure functions, no I/O.
 
-A member holds one lease per shard of the database and renews it. Its activations may act while that lease runs. The
-moment at which it ends is kept in a gate (`actor/fence.py`), and this is what happens to a turn then:
+A member holds and renews one lease per database shard. The expiry time is stored in a gate (`actor/fence.py`). When the
+lease expires:
 
-    * No new turn starts; messages wait, and requests are refused if the database stays away (`refuses_at`). A turn
-      that is running goes on, but its reply and its messages are refused with FencedError, and its fenced writes with
-      StateFencedError. With `hard_fence="kill"` one that blocks the event loop ends its process (docs/fencing.md).
-    * When the database answers again, the rules below decide for each activation. It resumes, or it is dropped: a turn
-      that is at an `await` is cancelled, `on_stopping` is left out, and `on_stopped` runs.
-    * Activations of kinds with `guarantee="available"` go on meanwhile, for at most `LeaseConfig.available_s`.
+    * No new turn starts. Messages wait, and requests are rejected if the database stays unavailable (`refuses_at`).
+      A running turn continues, but its reply and messages fail with FencedError, and its writes with StateFencedError.
+      With `hard_fence="kill"`, a turn that blocks the event loop kills the process (docs/fencing.md).
+    * When the database responds again, each activation either resumes or is dropped. Dropping cancels a running turn,
+      skips `on_stopping` and runs `on_stopped`.
+    * Kinds with `guarantee="available"` keep running for up to `LeaseConfig.available_s`.
 
-The partition and the consistent-hash lookup have no such leases: there the registration of the member with the provider
-decides whether its activations may act.
+The partition and consistent-hash lookups use the member's registration with the cluster provider instead.
 
-Two events need such a decision: the lease *lapsed* for a while (another member may have owned our records), or the
-database's *history broke* (it may have forgotten our records). For this, activations are grouped in **eras**: all that
-were granted, or confirmed, between two such events. At an event the current era ends and takes a *standing*, which says
-what its activations may do until the database has answered for each. Activations that are granted or confirmed from
-then on belong to the next era. A `Shard` keeps one gate per era, so an event costs the same for one activation and for
-a million, and covers those that are just being started.
+Two events put the ownership of existing activations in doubt:
 
-    Confirmed     they act while the lease runs
-    Unconfirmed   history broke under a running lease: they act until `confirm_by`, and are restored meanwhile
-    Busy          another live member holds the record: they wait, and are restored when that member releases it
-    Unverified    the lease lapsed: they wait until the database shows exactly our record
-    Forfeited     they are lost and will be dropped
+    lapse       the lease expired before it was renewed, so another member may have owned our records
+    data loss   the database restarted, failed over or was flushed, so our records may be missing. The shard starts a
+                new *generation* and a *quarantine*: it stays closed to new grants until the old leases have expired
 
-The rules that keep this safe and make it end, each named where it is applied:
+An *era* is the set of activations granted or confirmed between two such events. An event ends the current era and sets
+its *standing*, which applies until the database has confirmed each activation and so moved it to a newer era. `Shard`
+has one gate per era, so an event costs the same for any number of activations, and covers those still starting.
 
-    R1  an activation whose lease lapsed is only verified, never restored: another member may have owned its record in
-        between
-    R2  lapsed *and* history broken: dropped. Even an exact match may come from an old copy of the data. So claims
-        and re-assertions name the generation that the member knows, and the database grants and confirms nothing in any
-        other generation. A lease that is nearly over counts as lapsed: it may end on an old primary that still serves
-    R3  restoring ends when the shard opens: a record that is missing after that is lost
-    R4  unconfirmed activations stop at `confirm_by`, even though the lease is renewed
-    R5  after every renewal the member asks again about activations that wait; after twice the quarantine they are
-        dropped
-    R6  a record that the database lists under our name, and that has no activation here, is released
-        (`Reconciler.release_orphans`)
-    R7  renew_interval_s < gap_s <= margin_s, checked by `LeaseConfig`: a step of the database's clock that goes
-        unnoticed is then smaller than the margin
-    R8  while re-assertion is unfinished, renewals ask to keep the shard closed, but only within three quarantines of
-        the break. A record without an activation may come from a claim whose answer is still to come, and then
-        re-assertion is unfinished too. A record that is older than the present history can't (`may_be_new`). Otherwise
-        callers that wait for the shard to open would keep it closed
+    Confirmed     run while the lease is valid
+    Unconfirmed   data loss under a valid lease: run until `confirm_by`, while their records are restored
+    Busy          another live member holds the record: suspended, and restored when that member releases it
+    Unverified    lapse: suspended until the database shows exactly our record
+    Forfeited     will be dropped
 
-All times are this machine's boottime in seconds, except where a `LeaseReply` carries the database's.
+The code cites these safety and liveness rules by number:
+
+    R1  After a lapse a record is only verified, never restored: another member may have owned it in between.
+    R2  After a lapse *and* data loss, activations are dropped: even a matching record may come from a stale replica.
+        Claims and re-assertions therefore carry the member's generation, and the database rejects any other. A lease
+        that has almost expired is treated as lapsed: it may expire on an old primary that is still serving.
+    R3  Records can be restored only during the quarantine. A record that is missing afterwards is lost.
+    R4  Unconfirmed activations stop at `confirm_by`, even if the lease is renewed.
+    R5  Suspended activations are re-asserted after every renewal, and dropped after twice the quarantine.
+    R6  A record that names this member but has no activation is released (`Reconciler.release_orphans`).
+    R7  renew_interval_s < gap_s <= margin_s, checked by `LeaseConfig`. An undetected jump of the database's clock is
+        then smaller than the margin.
+    R8  While re-assertion is unfinished, renewals extend the quarantine, up to three quarantines after the data loss.
+        It is also unfinished while a record without an activation may belong to an in-flight claim. Records from an
+        earlier generation cannot (`may_be_new`); otherwise callers waiting for the quarantine to end would prolong it.
+
+All times are this machine's boottime in seconds, except in `LeaseReply`, which uses the database's clock.
 """
 
 from __future__ import annotations
@@ -62,26 +60,26 @@ from dbgrains.config import LAPSED_WAIT_S, LeaseConfig
 NEVER: Final = float("-inf")
 
 FAILURES_UNTIL_AWAY: Final = 2
-"""Renewals that must fail in a row until the database counts as away. A single failure may be a bad connection."""
+"""Consecutive failed renewals after which the database is considered unavailable. One may be a bad connection."""
 
 
-# --- answers of the database: `lookups/db/storage` has the calls, `claim_rules` what follows a claim ---------
+# --- database replies (`storage` defines the calls) ---
 
 
 class LeaseCode(Enum):
-    """Answer to JOIN and RENEW."""
+    """Result of JOIN and RENEW."""
 
     OK = "OK"
     REGEN = "REGEN"
-    """Renewed, but the shard's history broke since the generation that the member knew."""
+    """Renewed, but the shard has a new generation: it may have lost data."""
     REVIVED = "REVIVED"
-    """Renewed, but the row had run out in between: another member may have owned our records."""
+    """Renewed, but the lease had expired: another member may have owned our records."""
     LOST_DATA = "LOSTDATA"
-    """The database forgot this member: no row and another generation. Join again with the same id and nonce."""
+    """The lease row is missing and the generation changed. Rejoin with the same ID and nonce."""
     SWEPT = "SWEPT"
-    """The row was swept: no row and the same generation. This incarnation is over."""
+    """The lease row is missing in the same generation, so it was swept. This incarnation has ended."""
     KILLED = "KILLED"
-    """Other members decided that this incarnation must end."""
+    """Other members revoked the lease. This incarnation has ended."""
     DUPLICATE = "DUP"
     """The id belongs to a process with another nonce."""
 
@@ -94,16 +92,15 @@ class LeaseReply:
     now: float = 0.0
     expires_at: float = 0.0
     open_at: float = 0.0
-    """New grants are possible from here on; in the past while the shard is open."""
+    """End of the quarantine. In the past while the shard is open."""
     generation: int = 0
-    """Changes at every discontinuity of the shard's history."""
+    """Changes whenever the shard may have lost data."""
     token_floor: int = 0
     """The largest token of the shard so far."""
     view: int = 0
     """Counts joins, leaves and kills."""
     waits_for: str = field(default="", compare=False)
-    """A member that has stopped renewing, if the shard is closed until its lease has certainly ended. There may be more
-    of them."""
+    """A member that stopped renewing, if the shard is closed until its lease expires. There may be others."""
 
 
 class Claimed(msgspec.Struct, frozen=True, gc=False):
@@ -115,27 +112,27 @@ class Claimed(msgspec.Struct, frozen=True, gc=False):
 
 @dataclass(frozen=True, slots=True)
 class Held:
-    """A member with a running lease owns the record."""
+    """Another member with a valid lease owns the record."""
 
     token: int
     member_id: str
     address: str
     lease_left_s: float = field(default=0.0, compare=False)
-    """Time that its lease runs if it is not renewed. No other member can have the record before that."""
+    """Remaining time of the owner's lease. No other member can claim the record sooner."""
 
 
 @dataclass(frozen=True, slots=True)
 class Quarantined:
-    """The shard is closed for new grants for this long."""
+    """The shard is closed to new grants for `remaining_s`."""
 
     remaining_s: float
     reason: str = ""
-    """Empty for the common one: the storage may have lost leases."""
+    """Empty in the usual case, in which the database may have lost leases."""
 
 
 @dataclass(frozen=True, slots=True)
 class NoLease:
-    """Our own lease row is missing, expired, killed, or of another history than we know: renew first."""
+    """This member's lease is missing, expired, revoked or from another generation: renew first."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -147,7 +144,7 @@ class StaleRequest:
 
 @dataclass(frozen=True, slots=True)
 class Corrupt:
-    """The key of this record holds something else than a record. The other records of the batch are unharmed."""
+    """The record is unreadable. Other records in the batch are not affected."""
 
     detail: str
 
@@ -162,32 +159,31 @@ class ReassertCode(Enum):
     MINE = 1
     RESTORED = 2
     BUSY = 3
-    """Another live member holds it: stay suspended and ask again."""
+    """Another live member holds the record: stay suspended and retry."""
 
 
-# --- eras, and their standing after an event -------------------------------------------------------------
+# --- eras ---
 
 
 @dataclass(frozen=True, slots=True)
 class Confirmed:
-    """The records exist in the present history, and the lease has not lapsed since."""
+    """The records exist in the current generation, and the lease has not lapsed."""
 
 
 @dataclass(frozen=True, slots=True)
 class Unconfirmed:
-    """History broke while the lease ran. No member can be granted the identities before the shard opens."""
+    """Data loss under a valid lease. The quarantine keeps other members from claiming the identities."""
 
     confirm_by: float
-    """A margin before the shard can open (R4)."""
+    """One margin before the quarantine can end (R4)."""
 
     stretch_until: float
-    """Latest time to which `confirm_by` may move when the closed window is stretched (R8)."""
+    """Upper bound for `confirm_by` when the quarantine is extended (R8)."""
 
 
 @dataclass(frozen=True, slots=True)
 class Busy:
-    """Like `Unconfirmed`, but another live member holds the record, so the activations wait until the record is ours
-    again."""
+    """Like `Unconfirmed`, but suspended, because another live member holds the record."""
 
     confirm_by: float
     stretch_until: float
@@ -196,14 +192,14 @@ class Busy:
 
 @dataclass(frozen=True, slots=True)
 class Unverified:
-    """The permission of the activations lapsed at some moment before `since`."""
+    """The activations' permission to run expired at some time before `since`."""
 
     since: float
 
 
 @dataclass(frozen=True, slots=True)
 class Forfeited:
-    """Lost for good: nothing can prove any more that the records are ours."""
+    """Ownership of the records can no longer be proved."""
 
     reason: str
 
@@ -213,10 +209,7 @@ EraStanding: TypeAlias = Confirmed | Unconfirmed | Busy | Unverified | Forfeited
 
 @dataclass(frozen=True, slots=True)
 class Era:
-    """Activations of one shard that were granted or confirmed between two events, and their common standing.
-
-    Numbers are never used twice.
-    """
+    """The activations of one shard that were granted or confirmed between two events. Numbers are never reused."""
 
     number: int
     standing: EraStanding
@@ -225,7 +218,7 @@ class Era:
 
 
 class Mode(Enum):
-    """Way to settle the activations of an era."""
+    """How the activations of an era are reconciled."""
 
     RESTORE = "restore"
     VERIFY = "verify"
@@ -233,7 +226,7 @@ class Mode(Enum):
 
 
 def mode_of(era: Era, now: float, config: LeaseConfig) -> Mode:
-    """Choose what to ask the database about the era's activations now."""
+    """Choose how to reconcile the era's activations at time `now`."""
     match era.standing:
         case Forfeited():
             return Mode.DROP
@@ -249,14 +242,14 @@ class Verdict(Enum):
     """Decision about one activation after its record was re-asserted."""
 
     KEEP = "keep"
-    """The activation moves to the era in which the question was sent."""
+    """The activation moves to the era in which the request was sent."""
     WAIT = "wait"
     """The activation moves to the busy era."""
     DROP = "drop"
 
 
 def verdict(code: ReassertCode) -> Verdict:
-    """Translate an answer to REASSERT into the decision about the activation."""
+    """Map a REASSERT result to the decision about its activation."""
     match code:
         case ReassertCode.MINE | ReassertCode.RESTORED:
             return Verdict.KEEP
@@ -267,12 +260,12 @@ def verdict(code: ReassertCode) -> Verdict:
 
 
 def forfeited(era: Era, reason: str) -> Era:
-    """The era as forfeited. If it was forfeited before, the first reason stays."""
+    """Mark the era as forfeited, keeping an earlier reason if there is one."""
     return era if isinstance(era.standing, Forfeited) else replace(era, standing=Forfeited(reason))
 
 
 def broken(era: Era, now: float, confirm_by: float, stretch_until: float) -> Era:
-    """The era after history broke under a running lease."""
+    """Return the era after data loss under a valid lease."""
     match era.standing:
         case Confirmed():
             return replace(era, standing=Unconfirmed(confirm_by, stretch_until))
@@ -281,12 +274,12 @@ def broken(era: Era, now: float, confirm_by: float, stretch_until: float) -> Era
         case Busy(confirm_by=until, since=since) if now < until:
             return replace(era, standing=Busy(confirm_by, stretch_until, since))
         case _:
-            # R2, for an era that had lapsed by itself: past its confirm_by, or not verified since an earlier lapse.
+            # R2: this era had already lapsed. It is past its `confirm_by`, or still unverified.
             return forfeited(era, "its permission had lapsed when the database's history broke")
 
 
 def lapsed(era: Era, now: float) -> Era:
-    """The era after the lease lapsed within one history (R1)."""
+    """Return the era after a lapse without data loss (R1)."""
     match era.standing:
         case Confirmed() | Unconfirmed():
             return replace(era, standing=Unverified(since=now))
@@ -299,10 +292,10 @@ def lapsed(era: Era, now: float) -> Era:
 def refreshed(
     era: Era, sent_at: float, reply: LeaseReply, now: float, config: LeaseConfig, more: bool, stepped_s: float
 ) -> Era:
-    """A past era after an ordinary renewal. Its window moves with the shard's window, or has passed."""
+    """Return a past era after an ordinary renewal: its `confirm_by` follows the quarantine, or has passed."""
     match era.standing:
         case Unconfirmed(confirm_by=until) if now >= until:
-            return replace(era, standing=Unverified(since=now))  # R4, and then R1: its permission lapsed by itself
+            return replace(era, standing=Unverified(since=now))  # R4, then R1
         case Busy(confirm_by=until, since=since) if now >= until:
             return replace(era, standing=Unverified(since))
         case Unconfirmed(until, stretch_until) | Busy(until, stretch_until):
@@ -317,16 +310,16 @@ def refreshed(
 def _moved(
     until: float, stretch_until: float, sent_at: float, reply: LeaseReply, now: float, config: LeaseConfig, more: bool
 ) -> float:
-    """`confirm_by` after a renewal. The caller has subtracted by how much the database's clock was set forward."""
+    """Return `confirm_by` after a renewal. The caller has subtracted any forward jump of the database's clock."""
     closed_s = reply.open_at - reply.now
     if now + closed_s - config.margin_s < until:
         return sent_at + closed_s - config.margin_s  # the shard opens earlier than expected
-    if more:  # R8: the renewal stretched the window to a whole ttl
+    if more:  # R8: the renewal extended the quarantine to a full TTL
         return max(until, min(sent_at + min(closed_s, config.ttl_s) - config.margin_s, stretch_until))
     return until
 
 
-# --- the lease, and its changes --------------------------------------------------------------------------
+# --- lease transitions ---
 
 
 _FIRST: Final = Era(1, Confirmed())
@@ -337,77 +330,77 @@ class Phase(Enum):
 
     NEW = "new"
     LEASED = "leased"
-    """Joined. Whether it may act at a moment is `permission`, not this."""
+    """Joined. The lease may have expired since: see `permission`."""
     ENDED = "ended"
 
 
 @dataclass(frozen=True, slots=True)
 class ShardLease:
-    """All that a member knows of its lease on one shard."""
+    """A member's view of its lease on one shard."""
 
     phase: Phase = Phase.NEW
     sent_at: float = NEVER
-    """Time at which the last answered renewal left: the lease counts from here, not from the reply."""
+    """Send time of the last successful renewal. The lease is measured from the request, not the reply."""
 
     answered_at: float = NEVER
-    """The database's clock at the last answered renewal."""
+    """The database's clock at the last successful renewal."""
 
     valid_until: float = NEVER
     opens_at: float = NEVER
-    """Latest time at which the shard grants new records, by its last answer. In the past while the shard is open."""
+    """Upper bound for the end of the quarantine, as of the last reply. In the past while the shard is open."""
 
     waits_for: str = ""
-    """The member whose lease has to end before that, by the last answer; '' if the shard is closed for another reason.
-    """
+    """The member whose lease must expire before the shard opens, or ''."""
 
     generation: int = 0
     token_seen: int = 0
     """The largest token ever observed. The database never grants a token below it."""
 
     first_token: int = 0
-    """The shard's largest token when its present history began for this member. Grants since then have larger tokens,
-    because claims name the generation that they were made in."""
+    """The shard's highest token when this member first saw the current generation. Later grants have higher tokens,
+    because claims carry their generation.
+    """
 
     failures: int = 0
-    """Renewals in a row without an answer."""
+    """Consecutive failed renewals."""
 
     reconciling: bool = False
-    """History broke, and not every record of ours is accounted for yet."""
+    """True after data loss, until all of this member's records are accounted for."""
 
     current: Era = _FIRST
     past: tuple[Era, ...] = ()
-    """Eras that still have activations to settle."""
+    """Ended eras that may still have activations."""
 
     eras_made: int = 1
 
 
 @dataclass(frozen=True, slots=True)
 class Rejoin:
-    """The database forgot this member. JOIN again with the same id and nonce, and treat the answer as the renewal's."""
+    """The database lost the lease. JOIN with the same ID and nonce, and treat the reply as the renewal's."""
 
 
 @dataclass(frozen=True, slots=True)
 class Restore:
-    """History broke under a running lease. Activations go on, and must be restored before `confirm_by`."""
+    """Data loss under a valid lease. Activations keep running, and must be restored before `confirm_by`."""
 
     confirm_by: float
 
 
 @dataclass(frozen=True, slots=True)
 class Verify:
-    """The lease had lapsed. Activations wait until each is verified."""
+    """The lease lapsed. Each activation is suspended until it is verified."""
 
 
 @dataclass(frozen=True, slots=True)
 class DropHeld:
-    """All activations so far are lost."""
+    """All existing activations must be dropped."""
 
     reason: str
 
 
 @dataclass(frozen=True, slots=True)
 class Lost:
-    """This incarnation is over: the cluster does not accept it any more."""
+    """The cluster no longer accepts this incarnation."""
 
     reason: str
 
@@ -417,7 +410,7 @@ Action: TypeAlias = Rejoin | Restore | Verify | DropHeld | Lost
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """The lease after an event, and the actions that must follow beside moving the gates to `permission`."""
+    """The lease after an event, and the actions to take in addition to updating the gates."""
 
     lease: ShardLease
     actions: tuple[Action, ...] = ()
@@ -433,9 +426,9 @@ _ENDINGS: Final = {
 def renewed(
     lease: ShardLease, sent_at: float, reply: LeaseReply, now: float, config: LeaseConfig, *, more: bool = False
 ) -> Step:
-    """The lease after the answer to a JOIN or RENEW that left at `sent_at`. `now` is when the answer is looked at.
+    """Apply the reply to a JOIN or RENEW that was sent at `sent_at` and is processed at `now`.
 
-    `more`: the renewal has asked to keep the shard closed, because re-assertion is unfinished (R8).
+    `more` is True if the renewal asked to extend the quarantine (R8).
     """
     if lease.phase is Phase.ENDED:
         return Step(lease)
@@ -459,10 +452,9 @@ def renewed(
     )
     if lease.phase is Phase.NEW:
         return Step(replace(renewal, first_token=reply.token_floor))
-    # Compared before the gates move: no activation has acted since `valid_until`, and the database may have granted our
-    # records to another member at any time after that.
-    # REVIVED (the row had run out) proves a lapse only within one history. In another history the row may be an older
-    # picture of a row that was renewed in time.
+    # Check for a lapse against the old expiry, after which the database may have granted our records to others. REVIVED
+    # proves a lapse only within one generation: after data loss, the row may be a stale copy of a lease that was
+    # renewed in time.
     has_broken = reply.generation != lease.generation
     sure_until = lease.valid_until - (config.left_after_break_s() if has_broken else 0.0)  # R2
     has_lapsed = now >= sure_until or (reply.code is LeaseCode.REVIVED and not has_broken)
@@ -484,12 +476,12 @@ def renewed(
 
 
 def failed(lease: ShardLease) -> ShardLease:
-    """The lease after a renewal without an answer. The gates shut by themselves, at `valid_until`."""
+    """Record a failed renewal. The gates shut automatically at `valid_until`."""
     return replace(lease, failures=lease.failures + 1)
 
 
 def ended(lease: ShardLease, reason: str) -> ShardLease:
-    """The lease of an incarnation that is over. None of its activations ever acts again."""
+    """End the incarnation's lease. None of its activations can run again."""
     return replace(
         lease,
         phase=Phase.ENDED,
@@ -505,7 +497,7 @@ def observed(lease: ShardLease, token: int) -> ShardLease:
 
 
 def permission(lease: ShardLease, era: Era) -> float:
-    """The time until which the era's activations may act."""
+    """Return the time until which the era's activations may run."""
     match era.standing:
         case Confirmed():
             return lease.valid_until
@@ -516,11 +508,10 @@ def permission(lease: ShardLease, era: Era) -> float:
 
 
 def lenient_permission(lease: ShardLease, era: Era, available_s: float) -> float:
-    """Return the same as `permission`, for kinds with `guarantee="available"`.
+    """Return `permission` for kinds with `guarantee="available"`.
 
-    Their activations go on for at most `available_s` while it is merely unknown whether they may, at the price of two
-    activations in that time. If the record is known to be lost or to belong to another member, they stop at once, as
-    all activations do.
+    They keep running for up to `available_s` while ownership is unknown, at the risk of a duplicate activation. They
+    stop immediately once the record is known to be lost or owned by another member.
     """
     match era.standing:
         case Confirmed():
@@ -534,7 +525,7 @@ def lenient_permission(lease: ShardLease, era: Era, available_s: float) -> float
 
 
 def refusal(lease: ShardLease, now: float) -> str | None:
-    """The reason why this member must not claim now, or None if it may."""
+    """Return the reason why this member must not claim now, or None if it may."""
     if lease.phase is Phase.NEW:
         return "the member has no lease yet"
     if lease.phase is Phase.ENDED:
@@ -547,10 +538,9 @@ def refusal(lease: ShardLease, now: float) -> str | None:
 
 
 def refuses_at(lease: ShardLease) -> float:
-    """The time from which requests for suspended activations are refused instead of waiting.
+    """Return the time from which requests for suspended activations are rejected instead of queued.
 
-    Infinite while the database answers. When it answers again, requests wait within their deadlines, because it is soon
-    decided what becomes of the activations.
+    It is infinite while the database responds, because the activations are then resumed or dropped soon.
     """
     if lease.phase is Phase.LEASED and lease.failures >= FAILURES_UNTIL_AWAY:
         return lease.valid_until + LAPSED_WAIT_S
@@ -558,14 +548,14 @@ def refuses_at(lease: ShardLease) -> float:
 
 
 def next_attempt_at(lease: ShardLease, now: float, config: LeaseConfig) -> float:
-    """The time of the next renewal: a fixed rhythm from send to send, quicker while the database does not answer."""
+    """Return the time of the next renewal: a fixed interval between sends, shortened after a failure."""
     if lease.failures == 0:
         return lease.sent_at + config.renew_interval_s
     return now + min(0.2, config.renew_interval_s / 4)
 
 
 def busy_era(lease: ShardLease, window: Unconfirmed, now: float) -> tuple[ShardLease, Era]:
-    """The era for unconfirmed activations whose record another live member holds. There is one per closed window."""
+    """Get or create the `Busy` era of this quarantine."""
     confirm_by, stretch_until = window.confirm_by, window.stretch_until
     for era in lease.past:
         if isinstance(era.standing, Busy) and era.standing.confirm_by == confirm_by:
@@ -576,36 +566,35 @@ def busy_era(lease: ShardLease, window: Unconfirmed, now: float) -> tuple[ShardL
 
 
 def retired(lease: ShardLease, number: int) -> ShardLease:
-    """The lease without the past era `number`, which has no activations left."""
+    """Remove the past era `number`, which has no activations left."""
     return replace(lease, past=tuple(era for era in lease.past if era.number != number))
 
 
 def reconciled(lease: ShardLease, generation: int) -> ShardLease:
-    """The lease after a pass that settled all activations and released the orphans. It began in `generation`."""
+    """Record a complete reconciliation pass, unless the `generation` in which it started has ended."""
     return replace(lease, reconciling=False) if lease.generation == generation else lease
 
 
 def may_be_new(lease: ShardLease, token: int) -> bool:
-    """True if a record under our name with this token may have been granted in the present history."""
+    """Return True if this member's record with this token may have been granted in the current generation."""
     return token > lease.first_token
 
 
 def is_settled(lease: ShardLease) -> bool:
-    """True if nothing of an event is left to do."""
+    """Return True if nothing is left to reconcile."""
     return not lease.reconciling and not lease.past
 
 
 def _valid_until(sent_at: float, reply: LeaseReply, config: LeaseConfig) -> float:
-    # The row may have got less time than we asked for.
+    # The database may have granted a shorter lease than requested.
     return sent_at + min(config.ttl_s, reply.expires_at - reply.now) - config.margin_s
 
 
 def _confirm_window(lease: ShardLease, sent_at: float, reply: LeaseReply, config: LeaseConfig) -> tuple[float, float]:
-    """Return when unconfirmed activations must stop, and the latest time to which that may be stretched.
+    """Return the time at which unconfirmed activations must stop, and the limit for extending it.
 
-    The reply says when the shard opens. But that may be the end of a gap window, which can close early. The break
-    itself came after the last answered renewal, so the shard stays closed for at least one quarantine from there in any
-    case. The earlier of the two times counts.
+    The opening time in the reply may be that of a renewal gap, which can end early. The data loss happened after the
+    last successful renewal, so the shard stays closed for at least one quarantine from then. Use the earlier time.
     """
     confirm_by = min(sent_at + (reply.open_at - reply.now), lease.sent_at + config.quarantine_s) - config.margin_s
     return confirm_by, lease.sent_at + 3 * config.quarantine_s - config.margin_s

@@ -1,12 +1,16 @@
-"""The identity lookup over a database: at most one activation per identity, by leases, records and tokens.
+"""The identity lookup that uses a database to guarantee at most one activation per identity.
 
-The record of an identity in the database says which member may run it, and is valid exactly as long as the lease of
-that member. A member keeps a lease on every shard. Before it starts an activation it *claims* the record; before each
-turn and each effect it compares its clock with the end of the lease (`actor/fence.py`). Clients have no lease and need
-no database: they ask a member.
+1. Each member holds a *lease* on every shard of the database and renews it (`shard`).
+2. Before activating a grain, a member *claims* the identity's record (`claims`). The database grants the claim unless
+   another member with a valid lease owns the record. Each grant has a higher *fencing token* than the last.
+3. Before each turn and each outgoing message, the member checks its clock against the lease expiry (`actor/fence.py`).
+4. A process can be paused between that check and a write. So every state write carries its token, and the database
+   rejects it if the record has changed (`ValueStorage.write`).
+5. A database that may have lost data grants nothing during a *quarantine*, which outlasts the leases that it may have
+   lost. Owners restore their records in that time (`lease`, `reconcile`).
 
-`DbIdentityLookup` is what a cluster is given. Each time the member joins, it makes an `Incarnation`, which puts the
-parts of this package together: the package's docstring lists them.
+Clients hold no lease and need no database connection. `DbIdentityLookup` is the plug-in; it creates an `Incarnation`
+each time the member joins.
 """
 
 from __future__ import annotations
@@ -46,10 +50,10 @@ log = get_logger(__name__)
 
 
 class DbIdentityLookup:
-    """Finds and admits activations by records in `storage`.
+    """Locates and admits activations using the records in `storage`.
 
-    One instance serves one cluster. It may be started again after `stop`, under another member id: a member
-    whose incarnation was lost joins again in this way.
+    An instance serves one cluster. It can be restarted after `stop` under a new member ID, which is how an evicted
+    member rejoins.
     """
 
     def __init__(self, storage: IdentityStorage) -> None:
@@ -63,33 +67,33 @@ class DbIdentityLookup:
 
     @property
     def settings(self) -> str:
-        """The kind of lookup, which all members must share.
+        """The lookup type, which must match on all members.
 
-        The lease times are among the cluster's own settings. The number of shards is compared by the storage, which
-        also finds a difference between members that never met.
+        Lease timings are compared with the cluster's settings. The storage checks the shard count, which also catches
+        members that never ran at the same time.
         """
         return "lookup=db"
 
     @property
     def trouble(self) -> str:
-        """Reason why new activations have to wait now, or '' if they don't. Known without a call to the database."""
+        """The reason why new activations must wait, or '' if they can start. Does not query the database."""
         return "it has not joined" if self._incarnation is None else _trouble(self._incarnation.shards)
 
     @property
     def latency_s(self) -> float | None:
-        """Time that the slowest shard of the database took to answer the last renewal; None before the first."""
+        """Latency of the last renewal on the slowest shard, or None before the first renewal."""
         return None if self._incarnation is None else max(shard.latency_s for shard in self._incarnation.shards) or None
 
     @property
     def lease_left_s(self) -> float | None:
-        """Time for which all grains of this member may act if its lease is not renewed; None before it has one."""
+        """Time until the first of this member's leases expires, or None before it has joined."""
         if self._incarnation is None:
             return None
         return min(max(0.0, shard.gate.valid_until - shard.boottime()) for shard in self._incarnation.shards)
 
     @property
     def shard_states(self) -> Mapping[str, int]:
-        """Number of shards by what this member may do there: start grains, only keep those that run, or nothing."""
+        """Shard counts by state: open, closed (no new activations) and suspended (no valid lease)."""
         states = {"open": 0, "closed": 0, "suspended": 0}
         for shard in () if self._incarnation is None else self._incarnation.shards:
             states["suspended" if not shard.gate.is_open else "closed" if _trouble([shard]) else "open"] += 1
@@ -97,17 +101,17 @@ class DbIdentityLookup:
 
     @property
     def has_opened(self) -> bool:
-        """True if there was a moment at which new activations could start on all shards."""
+        """True if all shards have accepted new activations at some point."""
         if self._incarnation is not None:
             self._incarnation.update_grant_status()
         return self._grant_status.has_opened
 
     async def start(self, services: ClusterServices) -> None:
-        """Connect, and join every shard. A client does neither.
+        """Connect and join every shard. A client does neither.
 
-        Raises StorageConfigError, StorageAuthError or StorageUnavailableError when the database cannot be
-        used, HandshakeError when it refuses this incarnation. An empty database grants nothing for one
-        quarantine. `start` does not wait for that; `admit` returns `Later` meanwhile.
+        Raises StorageConfigError, StorageAuthError or StorageUnavailableError if the database is unusable, and
+        HandshakeError if it rejects this incarnation. An empty database starts with a quarantine. `start` does not wait
+        for it; `admit` returns `Later` until it ends.
         """
         if self._services is not None:
             raise AlreadyStartedError(f"the identity lookup of cluster {services.cluster_name!r} is already started")
@@ -141,19 +145,19 @@ class DbIdentityLookup:
         )
 
     async def locate(self, identity: ClusterIdentity, avoid: frozenset[str]) -> Member | None:
-        """The member that the kind's strategy chooses. That member claims the record, or names its owner."""
+        """Return the member chosen by the kind's placement strategy. It claims the record or redirects to the owner."""
         return self._running().choose_member(identity.kind, identity.identity, avoid)
 
     async def admit(self, identity: ClusterIdentity) -> Admission:
-        """Claim the identity's record. One round trip to the database, shared with other claims of this loop iteration.
+        """Claim the identity's record, in one round trip shared with the other claims of this loop iteration.
 
-        A record that names this member but has no activation is granted again: its release was lost, or the reply to
-        an earlier claim.
+        A record that names this member but has no activation is granted again. Its release, or the reply to an earlier
+        claim, was lost.
         """
         return await self._joined().claim(key_form(identity.kind, identity.identity))
 
     def ask(self, identity: ClusterIdentity, asker: Asker) -> None:
-        """Do as `admit`, but pass the answer to `asker`."""
+        """Callback version of `admit`."""
         if self._incarnation is not None:
             self._incarnation.ask(key_form(identity.kind, identity.identity), asker)
             return
@@ -163,23 +167,23 @@ class DbIdentityLookup:
             asker.refused(error)
 
     async def release(self, identity: ClusterIdentity, token: int) -> None:
-        """Release the record. Waits for the first attempt; if that fails, the release is repeated in the background."""
+        """Release the record and wait for the first attempt. Failures are retried in the background."""
         incarnation = self._incarnation
         if incarnation is not None:
             await incarnation.release(key_form(identity.kind, identity.identity), token)
 
     def give_back(self, identity: ClusterIdentity, token: int, released: Callable[[], None]) -> None:
-        """Do as `release`, and call `released` when it has ended."""
+        """Callback version of `release`."""
         if self._incarnation is None:
             released()
         else:
             self._incarnation.give_back(key_form(identity.kind, identity.identity), token, released)
 
     async def confirm(self, identity: ClusterIdentity, token: int, gate: Gate) -> bool:
-        """Return whether an activation that runs here has its record, after the storage denied it.
+        """Check whether a local activation still owns its record, after the storage rejected it as not the owner.
 
-        A storage that has just lost its data knows no records until their owners restore them. This record is restored
-        at once. Raises StorageUnavailableError when the storage gives no clear answer.
+        A record that is missing because of data loss is restored immediately. Raises StorageUnavailableError if
+        ownership cannot be determined.
         """
         return await self._joined().confirm(key_form(identity.kind, identity.identity), token, gate)
 
@@ -197,7 +201,7 @@ class DbIdentityLookup:
         )
 
     async def stop(self) -> None:
-        """Release all records, leave every shard and disconnect. Runs to its end even if the caller is cancelled."""
+        """Release all records, leave every shard and disconnect. Shielded from cancellation."""
         if self._stopping is None or self._stopping.done():
             self._stopping = new_task(self._stop(), name="stop identity lookup")
         await asyncio.shield(self._stopping)
@@ -229,9 +233,9 @@ class DbIdentityLookup:
 
 
 class Incarnation:
-    """The leases, claims and background work of a member under one member id, from `join` to `leave`.
+    """The leases, claims and background tasks of a member under one member ID, from `join` to `leave`.
 
-    A member that was lost joins again as a new incarnation. Only the largest tokens that it has seen are carried over.
+    An evicted member rejoins as a new incarnation, which inherits the highest tokens seen so far.
     """
 
     def __init__(
@@ -245,7 +249,7 @@ class Incarnation:
         self.services = services
         self.requests = itertools.count(1)
         self.tasks = TaskSet(log)
-        """Storage calls and passes, which end by themselves."""
+        """Storage calls and reconciliation passes, which finish without being stopped."""
         self._loops = TaskSet(log)
         self._grouping: asyncio.Task[ActivationsByGate] | None = None
         self._stop = StopSignal()
@@ -274,7 +278,7 @@ class Incarnation:
         self._grant_status = grant_status
 
     async def join(self) -> None:
-        """Take the lease of every shard, and begin to renew them. Raises the first refusal; call `leave` then."""
+        """Acquire the lease of every shard and start renewing. If this raises, call `leave`."""
         if self._fence is not None:
             self._fence.begin()
         if self._reaper is not None:
@@ -300,7 +304,7 @@ class Incarnation:
             self._loops.spawn(self._reaper.run(), "dead process reaper")
 
     def extend_hard_fence(self, shard: Shard) -> None:
-        """Move the kernel's timer along after a renewal, if there is one."""
+        """Reset the hard fence's kernel timer after a renewal."""
         if self._fence is not None and not self._is_over:
             self._fence.renewed(shard.number, shard.lease.valid_until)
 
@@ -310,9 +314,9 @@ class Incarnation:
             self._grant_status.update(self.shards, self.services.config.lease, self._log)
 
     async def activations_by_gate(self) -> ActivationsByGate:
-        """Group the activations of this member by gate, beginning after this call.
+        """Group this member's activations by gate, as of a time after this call.
 
-        Shards that ask in the same loop iteration share the result.
+        Calls in the same event-loop iteration share the result.
         """
         if self._grouping is None:
             self._grouping = self.tasks.spawn(self._group_activations(), "group activations")
@@ -324,11 +328,10 @@ class Incarnation:
         return self._parts_of(key).claims.claim(key)
 
     def ask(self, key: str, asker: Asker) -> None:
-        """Do as `claim`, but pass the answer to `asker`."""
+        """Callback version of `claim`."""
         self._parts_of(key).claims.ask(key, asker)
 
     def release(self, key: str, token: int) -> Awaitable[None]:
-        """Release a record. Failures are repeated in the background."""
         return self._parts_of(key).releases.release(key, token)
 
     def give_back(self, key: str, token: int, released: Callable[[], None]) -> None:
@@ -338,22 +341,21 @@ class Incarnation:
         return self._parts_of(key).reads.find(key)
 
     def confirm(self, key: str, token: int, gate: Gate) -> Awaitable[bool]:
-        """Return whether an activation has its record. See `Reconciler.confirm`."""
         return self._parts_of(key).reconciler.confirm(key, token, gate)
 
     def lost(self, reason: str) -> None:
-        """Shut all gates and tell the cluster, once. An incarnation that is lost on one shard is lost on all."""
+        """Shut all gates and notify the cluster, once. Losing the lease on one shard ends the whole incarnation."""
         if self._is_over:
             return
         self._shut(reason)
         self.services.lost(reason)
 
     async def leave(self) -> None:
-        """End the leases, then release the records that are left. Activations that have not stopped are fenced before.
+        """Fence the remaining activations, end the leases, then release the remaining records.
 
-        Other members can have all identities as soon as the leases have ended. The records would only take memory until
-        they are swept. Ends within about one ttl, because the leases have then run out by themselves, and within half
-        of `shutdown_timeout_s`, which leaves time for the other steps of the shutdown.
+        Other members can claim the identities as soon as the leases end; releasing only frees memory before the next
+        sweep. This takes at most about one TTL, after which the leases have expired anyway, and at most half of
+        `shutdown_timeout_s`, to leave time for the rest of the shutdown.
         """
         config = self.services.config
         deadline = self.services.clock.now() + min(config.lease.ttl_s, config.shutdown_timeout_s / 2)
@@ -374,7 +376,7 @@ class Incarnation:
             self._reaper.stop()
 
     def tokens_seen(self) -> dict[int, int]:
-        """The largest token that was ever observed, by shard."""
+        """Return the highest token observed on each shard."""
         return {shard.number: shard.lease.token_seen for shard in self.shards}
 
     async def _join(self, parts: _ShardParts) -> Exception | None:
@@ -393,24 +395,24 @@ class Incarnation:
         return await group_by_gate(self.services.activations())
 
     async def _finish_tasks(self, deadline: float) -> None:
-        """Wait for storage calls. Releases that have not been sent at the deadline are given up."""
+        """Wait for pending storage calls. Releases that are still unsent at the deadline are dropped."""
         if not await self.tasks.idle(deadline - self.services.clock.now()):
             for parts in self._parts:
                 parts.releases.give_up()
             await self.tasks.idle()
 
     async def _end_lease(self, shard: Shard) -> None:
-        """Let other members have the identities whose records are still under our name."""
+        """End the lease, so that other members can claim the records that still name this member."""
         try:
             await self.storage.leave(shard.number, shard.member_id, shard.nonce)
         except StorageError as error:
-            self._log.info("the lease runs out by itself", shard=shard.number, error=str(error))
+            self._log.info("could not end the lease, it will expire", shard=shard.number, error=str(error))
 
     async def _leave(self, shard: Shard, deadline: float) -> None:
-        """Release the records that are still under our name, then remove the lease row.
+        """Release this member's remaining records, then delete its lease row.
 
-        The row must go last: members find the records to sweep by the rows of dead members. On a shard that was not
-        joined nothing is released: records under our name belong to another process with the same member id.
+        The row goes last, because sweepers find records through the rows of dead members. Nothing is released on a
+        shard that was never joined: records with this member ID belong to another process there.
         """
         storage = self.storage
         try:
@@ -466,22 +468,20 @@ class _ShardParts:
 
 
 class GrantStatus:
-    """State of this member for the log and the health checks: whether new activations can start. Outlives an
-    incarnation.
+    """Tracks whether new activations can start, for logs and health checks. Outlives an incarnation.
 
-    A database that is new, was away or has lost data grants nothing for a while. That concerns all shards and callers
-    alike, so it is logged once, with the time that it takes. A pause that the next renewal ends is not logged: all
-    members were there, and only their renewals were late.
+    A quarantine affects all shards and callers, so it is logged once, with its duration. A quarantine that the next
+    renewal ends is not logged: the members were only late in renewing.
     """
 
     def __init__(self) -> None:
         self.has_opened = False
-        """True if there was a moment at which all shards granted new records."""
+        """True if all shards have been open at the same time at least once."""
         self._closed_since: float | None = None
         self._is_logged = False
 
     def update(self, shards: Sequence[Shard], config: LeaseConfig, log: Logger) -> None:
-        """Check the shards. Called after each answer of a shard, and when `has_opened` is read."""
+        """Update the status. Called after each renewal, and when `has_opened` is read."""
         now = shards[0].boottime()
         last = max((shard.lease for shard in shards), key=lambda lease: lease.opens_at)
         closed_s = last.opens_at - now
@@ -498,7 +498,7 @@ class GrantStatus:
 
 
 def _trouble(shards: Sequence[Shard]) -> str:
-    """Reason why new activations have to wait now, or '' if they don't."""
+    """Return the reason why new activations must wait, or '' if they can start."""
     for shard in shards:
         now = shard.boottime()
         if (reason := refusal(shard.lease, now)) is not None:

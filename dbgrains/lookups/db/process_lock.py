@@ -1,7 +1,4 @@
-"""ProcessLock: the file locks by which members of one host find out that a process is dead.
-
-`cleanup.DeadProcessReaper` ends the leases of such processes at once.
-"""
+"""File locks that prove that a member process on this host is dead. Used by `cleanup.DeadProcessReaper`."""
 
 from __future__ import annotations
 
@@ -16,14 +13,15 @@ from typing import Final
 from dbgrains.errors import ConfigError
 
 PROCESSES_MAX: Final = 256
-"""Members of one cluster on one host."""
+"""Limit on members of one cluster on one host."""
 _CONTENT_MAX: Final = 1024
 
 _OF_ONE_HOST: Final = frozenset(
     ("tmpfs", "ramfs", "ext2", "ext3", "ext4", "xfs", "btrfs", "zfs", "f2fs", "jfs", "bcachefs", "overlay")
 )
-"""File systems that no two hosts have mounted at a time. Safe ones are named, because a list of shared ones is
-never complete (nfs, virtiofs, vboxsf, gpfs, beegfs, anything by FUSE)."""
+"""File systems that only one host can mount at a time. This is an allowlist because a list of shared file systems (nfs,
+virtiofs, vboxsf, gpfs, beegfs, FUSE) is never complete.
+"""
 
 _PROC: Final = Path("/proc")
 
@@ -39,15 +37,15 @@ class DeadProcess:
 
 
 class ProcessLock:
-    """The file lock of this process, among the locks of its cluster on this host. A free lock proves a death.
+    """One of the lock files of a cluster on this host.
 
-    Each member process holds `flock` on one file for its life, and the file names its incarnation. The kernel releases
-    such a lock only when the last process that has the file open is gone: not when the process hangs, is stopped or is
-    cut off. So a process that gets the lock of another one may end the leases of that other one at once (RETIRE).
+    Each member process holds `flock` on a file that names its incarnation. The kernel releases the lock only when the
+    last process with the file open exits, not when it hangs, is stopped or is partitioned. A process that acquires
+    another's lock can therefore end that process's leases immediately (RETIRE).
 
-    The proof is valid only if both processes have met the same kernel. So the folder must be on a file system that one
-    host alone has mounted: on a shared one two hosts can hold the same lock. And a file that was written before the
-    last boot proves nothing: it may have come with a copy of the disk, while the original still runs on another host.
+    The proof requires both processes to share a kernel. The directory must be on a local file system, because two hosts
+    can hold the same lock on a shared one. Files written before the last boot are ignored: they may come from a cloned
+    disk whose original is still running on another host.
     """
 
     def __init__(self, folder: str | Path, cluster: str) -> None:
@@ -72,7 +70,7 @@ class ProcessLock:
         raise ConfigError(f"process_lock_folder: all {PROCESSES_MAX} locks in {self._folder} are taken")
 
     def dead(self) -> Iterator[DeadProcess]:
-        """Processes whose lock is free now. This process holds each lock until `settled`."""
+        """Yield the processes whose lock is free. This process holds each lock until `settled`."""
         for slot in self._slots():
             if slot == self._own_slot:
                 continue
@@ -86,9 +84,9 @@ class ProcessLock:
                 yield found
 
     def settled(self, dead: DeadProcess, *, done: bool) -> None:
-        """Release the lock of a dead process, unless it has become ours.
+        """Release a dead process's lock, unless this process has taken it over.
 
-        If not `done`, the leases of the process may still run, and `dead` finds it again.
+        If `done` is False, its leases may still be valid, and `dead` yields it again.
         """
         if dead.descriptor == self._own:
             return
@@ -97,7 +95,7 @@ class ProcessLock:
         os.close(dead.descriptor)
 
     def release(self) -> None:
-        """Release our own lock and empty its file: this incarnation has left in order."""
+        """Empty and release this process's lock file after a graceful shutdown."""
         own, self._own = self._own, None
         self._own_slot = -1
         if own is not None:
@@ -126,10 +124,10 @@ class ProcessLock:
         try:
             content = json.loads(os.pread(descriptor, _CONTENT_MAX, 0))
             if content["boot"] != self._boot:
-                return None  # written in another boot, or by a release that did not name its boot: the leases run out
+                return None  # another boot, or a release without boot IDs: let the leases expire
             return DeadProcess(str(content["member"]), str(content["nonce"]), slot, descriptor)
         except (ValueError, KeyError, TypeError):
-            return None  # empty: the process left in order; half written: it died before it had joined
+            return None  # empty after a graceful shutdown, or incomplete after a crash before joining
 
     def _slots(self) -> Iterator[int]:
         for path in self._folder.glob(f"{self._cluster}.*.lock"):
@@ -150,9 +148,6 @@ class ProcessLock:
                 "disk, such as /run/dbgrains; in a container, mount a tmpfs or a local folder of the host there"
             )
 
-    def __repr__(self) -> str:
-        return f"ProcessLock({self._folder}, {self._cluster!r}, slot={self._own_slot})"
-
 
 def _write(descriptor: int, text: str) -> None:
     os.ftruncate(descriptor, 0)
@@ -167,10 +162,10 @@ class _Mount:
 
 
 def _mount_of(folder: Path) -> _Mount | None:
-    """The mount that `folder` is on, or None on a system without `/proc`.
+    """Return the mount that contains `folder`, or None on a system without `/proc`.
 
-    The kernel names the mount of an open file. Where it doesn't (gVisor), the longest mount point above the folder is
-    taken, and the later one of two at the same place.
+    If the kernel does not report the mount ID of an open file (gVisor), use the longest matching mount point, and the
+    most recent mount if there are several.
     """
     try:
         table = (_PROC / "self/mountinfo").read_text(encoding="utf-8", errors="surrogateescape")
@@ -192,16 +187,16 @@ def _parsed(line: str) -> _Mount:
 
 
 def _mount_number(folder: Path) -> str:
-    """The number of the mount that the folder is on, or '' where the kernel doesn't name it."""
+    """Return the ID of the directory's mount, or '' if the kernel does not report it."""
     try:
         descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         try:
-            told = (_PROC / f"self/fdinfo/{descriptor}").read_text()
+            fdinfo = (_PROC / f"self/fdinfo/{descriptor}").read_text()
         finally:
             os.close(descriptor)
     except OSError:
         return ""
-    found = re.search(r"^mnt_id:\s*(\d+)", told, re.MULTILINE)
+    found = re.search(r"^mnt_id:\s*(\d+)", fdinfo, re.MULTILINE)
     return found[1] if found else ""
 
 

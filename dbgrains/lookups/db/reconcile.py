@@ -1,9 +1,7 @@
-"""Compares the activations of this member with its records, and settles the differences.
+"""Reconciles this member's activations with its records in the database.
 
-The `Reconciler` of a shard works after a lease lapsed, or after the database's history broke: activations that were
-granted before are suspended or unconfirmed until the database has answered for each of them. The `Auditor` reads all
-records in slow rounds, and finds those that were changed from outside. `lease` decides what to ask and what an answer
-means; here are the calls and their consequences.
+`Reconciler` runs after a lapse or data loss, and confirms or drops each earlier activation. `Auditor` periodically
+reads all records to detect external changes. The decisions, and the rules R1 to R8, are in `lease`.
 """
 
 from __future__ import annotations
@@ -29,20 +27,21 @@ from dbgrains.util.tasks import TaskSet
 from dbgrains.util.time_slice import in_steps
 
 AUDIT_PERIOD_S: Final = 60.0
-"""Within this time every record is read: half of it passes between rounds, half is for a round. A member with more than
-some 15,000 activations needs longer."""
+"""Target time for auditing every record: half between rounds, half for a round. A member with more than about 15,000
+activations takes longer.
+"""
 
 AUDITED_PER_S_MAX: Final = 1_000
-"""Records that are read per second. So idle grains take little of the processor, however many they are."""
+"""Rate limit for the audit, which bounds the CPU cost of idle grains."""
 
 PAGE_PAUSE_S: Final = 0.1
-"""Pause between pages of a few hundred keys, so that reading them takes little of the processor."""
+"""Delay between pages of a few hundred keys, to limit CPU use."""
 
 ACTIVATIONS_PER_STEP: Final = 2_000
-"""Activations that are grouped without a pause. They take about half a millisecond of the event loop's time."""
+"""Activations grouped before yielding to the event loop: about half a millisecond of work."""
 
 DROPS_PER_STEP: Final = 32
-"""Activations that are dropped without a pause. They are fenced already, so other tasks come first."""
+"""Activations dropped before yielding to the event loop. They are already fenced, so other tasks take priority."""
 
 ActivationsByGate: TypeAlias = Mapping[int, Sequence[Activation]]
 """Activations by the `id` of the strict gate of their era. See `group_by_gate`."""
@@ -55,20 +54,19 @@ log = get_logger(__name__)
 
 
 class Reconciler:
-    """Settles the activations of past eras on one shard, in batches.
+    """Reconciles the activations of past eras on one shard, in batches.
 
-    A pass begins after a renewal was answered, runs beside the renewals and ends at the first call that fails. The next
-    answered renewal begins another pass (R5). By the standing of an era:
+    A pass starts after a successful renewal, runs concurrently with later renewals, and stops at the first failed call.
+    The next successful renewal starts another pass (R5). The action depends on the era's standing:
 
-        Forfeited           drop its activations
-        Unverified          REASSERT, verify only: activations with exactly their record resume, others are dropped
-        Unconfirmed, Busy   REASSERT, restore: an activation whose record is ours again is confirmed, a busy one
-                            waits, others are dropped
+        Forfeited           drop the activations
+        Unverified          REASSERT to verify: resume if the record matches exactly, otherwise drop
+        Unconfirmed, Busy   REASSERT to restore: confirm if the record is ours again, wait if it is busy, otherwise drop
 
-    Then the records under this member's name that have no activation are released (R6).
+    The pass then releases this member's records that have no activation (R6).
 
-    An activation that the database confirms moves to the era that was current when the question was *sent*. If the
-    lease lapses or history breaks while the answer is under way, the activation is settled again with that era.
+    A confirmed activation moves to the era that was current when the request was *sent*. If a lapse or data loss
+    happens while the reply is in flight, that era has ended too, so the stale reply cannot resume the activation.
     """
 
     def __init__(
@@ -96,23 +94,22 @@ class Reconciler:
         self._log = log.bind(cluster=services.cluster_name, member=shard.member_id, shard=shard.number)
 
     def start_pass(self) -> None:
-        """Begin a pass if something is unsettled and no pass is running. Called after each answered renewal."""
+        """Start a pass if one is needed and none is running. Called after each successful renewal."""
         if not self._running and not decide.is_settled(self._shard.lease):
             self._running = True
             self._tasks.spawn(self._pass(), "reconcile")
 
     async def reassert(self, activations: Sequence[Activation], *, restore: bool) -> list[ReassertCode] | None:
-        """Ask the database about at most `batch_max` activations.
+        """Re-assert the records of at most `batch_max` activations.
 
-        None: the database does not know our lease, or has another history than we know.
+        Returns None if the database has no valid lease for this member, or is in another generation.
         """
         return await self._ask([(_key(activation), activation.token) for activation in activations], restore=restore)
 
     async def confirm(self, key: str, token: int, gate: Gate) -> bool:
-        """Return whether an activation under `gate` has its record, after the storage denied that a moment ago.
+        """Check whether an activation under `gate` still owns its record, restoring the record if the rules allow.
 
-        A record that the database has lost is restored, if the rules allow it. Raises StorageUnavailableError when the
-        database gives no clear answer soon.
+        Raises StorageUnavailableError if ownership cannot be determined within two renewal intervals.
         """
         shard = self._shard
         wait_s = 2 * self._config.renew_interval_s
@@ -135,9 +132,9 @@ class Reconciler:
         )
 
     async def release_orphans(self, cursor: int) -> tuple[int, bool]:
-        """Read one page of the records under our name, and release those that have no activation (R6).
+        """Read one page of this member's records, and release those that have no activation (R6).
 
-        Returns the cursor of the next page (0 after the last one), and False if a record may yet get its activation.
+        Returns the next cursor (0 after the last page), and False if a record may still get an activation.
         """
         shard, storage = self._shard, self._storage
         cursor, records = await self._records_to_check(cursor)
@@ -148,7 +145,7 @@ class Reconciler:
             if found is not None and shard.era_of(found.gate) is not None:
                 continue
             if found is not None or self._may_get_an_activation(key, identity, token):
-                complete = False  # R8: it is being dropped, or was just claimed; come back when it is decided
+                complete = False  # R8: being dropped, or just claimed; check again in the next pass
             else:
                 orphans.append((key, token))
         released = 0
@@ -159,9 +156,9 @@ class Reconciler:
         return cursor, complete
 
     async def _records_to_check(self, cursor: int) -> tuple[int, list[tuple[str, int]]]:
-        """Read a page of the records under our name. Those of activations are left out if the storage permits that."""
+        """Read a page of this member's records, skipping those with an activation if the storage can list keys."""
         shard, storage = self._shard, self._storage
-        if not hasattr(type(storage), "keys_of"):  # of the class, because a wrapper may have any attribute
+        if not hasattr(type(storage), "keys_of"):  # check the class: a proxy may appear to have any attribute
             return await storage.records_of(shard.number, shard.member_id, cursor)
         cursor, keys = await cast(KeyListing, storage).keys_of(shard.number, shard.member_id, cursor)
         find = self._services.find_activation
@@ -178,9 +175,9 @@ class Reconciler:
         return cursor, records
 
     def _may_get_an_activation(self, key: str, identity: ClusterIdentity, token: int) -> bool:
-        """True if a record without an activation may have been granted a moment ago.
+        """Return True if a record without an activation may have just been granted.
 
-        Callers that wait for the identity are no sign of that: while the shard is closed they can only wait.
+        Waiting callers alone do not imply that, because they also wait during a quarantine.
         """
         if self._claims.may_have_made(key, token):
             return True
@@ -214,7 +211,7 @@ class Reconciler:
             shard.change(lease)
             if not lease.reconciling:
                 self._log.info("all records are reconciled", generation=generation)
-        # An activation that was granted in an era may appear late, so the era is kept for the time that this can take.
+        # A granted activation can take up to the activation timeout to appear, so keep its era that long.
         now = shard.boottime()
         for era in shard.lease.past:
             if not under(activations, shard.gate_of(era)) and now - era.ended_at > self._linger_s:
@@ -246,15 +243,15 @@ class Reconciler:
         return complete
 
     def _take(self, activation: Activation, code: ReassertCode, gate: Gate, asked_in: Gate) -> bool:
-        """Act on the answer about one activation of `gate`'s era. False when it must be asked about again."""
+        """Apply the REASSERT result for one activation of `gate`'s era. Return False if it must be retried."""
         shard = self._shard
         if not _is_live(self._services, activation):
             if code is ReassertCode.RESTORED:
-                # It stopped while we asked, and its release may have arrived before our question.
+                # It stopped while the request was in flight. Its release may have been applied before the restore.
                 self._releases.add(_key(activation), activation.token)
             return True
         if not is_under(activation, gate):
-            return True  # settled by an earlier answer
+            return True  # already handled by an earlier reply
         match verdict(code):
             case Verdict.KEEP:
                 activation.change_gate(asked_in)
@@ -286,18 +283,16 @@ class Reconciler:
 
 
 class Auditor:
-    """Compares all activations with their records within a minute, and all records with their activations.
+    """Periodically checks that every activation has its record, and that every record has an activation.
 
-    The protocol never loses the record of a running grain, but people and servers do: a key is deleted by hand, or
-    evicted by a policy. An activation whose record is gone, or names another owner, is dropped, because another member
-    may be granted its identity at any moment.
+    The protocol never loses the record of an active grain, but an operator can delete the key or the server can evict
+    it. Another member could then claim the identity, so the auditor drops the activation.
 
-    A record without an activation is left by a claim whose answers were all lost, or by a release that was given up.
-    While the member lives no other member can have the identity, and the member itself may be full. So the record is
-    released.
+    A record without an activation remains if all replies to a claim were lost, or a release was abandoned. It pins the
+    identity to this member, which may be full, so the auditor releases it.
 
-    Records that were lost with the database's history are about to be restored. The audit does not take them for
-    deleted ones: in a history that the member does not know yet, the database answers none of its questions.
+    Records that are about to be restored after data loss are not mistaken for deleted ones: the database rejects
+    requests that carry an old generation.
     """
 
     def __init__(
@@ -346,7 +341,7 @@ class Auditor:
                     return
 
     async def _drop_without_lease(self, activations_by_gate: ActivationsByGate) -> None:
-        """Drop activations whose gate belongs to no era any more: they can never act again."""
+        """Drop activations whose era has been removed. Their gate never opens again."""
         known = {id(shard.gate_of(era)) for shard in self._shards for era in (*shard.lease.past, shard.lease.current)}
         without = [
             each for gate, activations in activations_by_gate.items() if gate not in known for each in activations
@@ -384,9 +379,9 @@ class Auditor:
 
 
 async def group_by_gate(activations: Iterable[Activation]) -> ActivationsByGate:
-    """Group activations by the strict gate of their era. A lenient gate counts as the strict gate beside it.
+    """Group activations by the strict gate of their era, including those that use its lenient gate.
 
-    A member may hold a million activations, so the event loop gets other turns in between.
+    A member can have a million activations, so this yields to the event loop periodically.
     """
     by_gate: dict[int, list[Activation]] = {}
     for position, activation in enumerate(activations, 1):

@@ -1,7 +1,7 @@
-"""One shard of the database as this member sees it: its lease, its gates, and the loop that renews the lease.
+"""A member's lease on one database shard, its gates, and the renewal loop.
 
-`lease` decides what an answer of the database means. `Shard` holds the resulting lease and turns it into gates, which
-every turn of an activation is compared with. `LeaseLoop` sends the renewals.
+`LeaseLoop` sends the renewals and `lease` interprets the replies. `Shard` copies the resulting expiry times to the
+gates that activations check before every turn.
 """
 
 from __future__ import annotations
@@ -37,11 +37,10 @@ log = get_logger(__name__)
 
 
 class Shard:
-    """The lease of one member on one shard, and the gates that belong to it.
+    """The lease of one member on one shard, with one gate per era.
 
-    Each era has its own gate. The gate of an era that is over stays shut, so an activation that was overlooked can't
-    act. Applying a step of the lease never waits: no other code runs between the decision and the move of the last
-    gate.
+    The gate of a removed era stays shut, so an activation that reconciliation missed cannot run. Lease changes are
+    synchronous: no task can observe a state in which only some gates have been updated.
     """
 
     def __init__(
@@ -60,27 +59,26 @@ class Shard:
         self.boottime: Final = boottime
         self.lease = ShardLease(token_seen=token_seen)
         self.wake = asyncio.Event()
-        """Set to have the lease renewed now instead of at its time."""
+        """Set this to trigger an immediate renewal."""
         self.latency_s = 0.0
-        """Time that the last answered renewal took."""
+        """Latency of the last successful renewal."""
 
         self._available_s = available_s
         self._gates: dict[int, Gate] = {}
-        self._eras: dict[int, int] = {}  # by the id of the gate: the number of its era
+        self._eras: dict[int, int] = {}  # id(gate) -> era number
         self._renewal: asyncio.Future[bool] | None = None
         self._move_gates()
 
     @property
     def gate(self) -> Gate:
-        """The gate of the current era: for grants and confirmations that the database is asked for now."""
+        """The gate of the current era, for claims and re-assertions that are sent now."""
         return self._gates[self.lease.current.number]
 
     def gate_of(self, era: Era) -> Gate:
         return self._gates[era.number]
 
     def era_of(self, gate: Gate | None) -> Era | None:
-        """The era that `gate`, strict or lenient, belongs to. None for another shard's gate, or for an era that is
-        over."""
+        """Return the era of a strict or lenient gate, or None if it was removed or belongs to another shard."""
         number = None if gate is None else self._eras.get(id(gate.origin))
         if number is None:
             return None
@@ -103,11 +101,11 @@ class Shard:
         return [gate for gate in gates if gate is not None and not gate.is_open]
 
     def observe(self, token: int) -> None:
-        """Remember the largest token. It is sent with each renewal, for a database that lost its data."""
+        """Track the highest token. Renewals send it, so that tokens keep increasing after data loss."""
         self.lease = decide.observed(self.lease, token)
 
     def next_renewal(self) -> asyncio.Future[bool]:
-        """A future for the end of the next attempt to renew: whether it was answered."""
+        """Return a future for the next renewal attempt. Its result is True if the database replied."""
         if self._renewal is None:
             self._renewal = asyncio.get_running_loop().create_future()
         return self._renewal
@@ -145,20 +143,15 @@ class Shard:
             if valid_until > gate.valid_until:
                 gate.extend(valid_until)
 
-    def __repr__(self) -> str:
-        lease = self.lease
-        eras = ", ".join(f"{era.number}:{type(era.standing).__name__}" for era in (*lease.past, lease.current))
-        return f"Shard({self.number}, {lease.phase.value}, generation={lease.generation}, {eras})"
-
 
 class LeaseLoop:
-    """Joins a shard and renews its lease, until the loop is stopped or the incarnation is lost.
+    """Joins a shard and renews its lease until the loop is stopped or the incarnation ends.
 
-    No other work runs in this loop, so nothing can delay a renewal. Claims, releases and re-assertion have their own
-    tasks and only ask for an early renewal by `Shard.wake`.
+    The loop does nothing else, so other storage calls cannot delay a renewal. Claims, releases and re-assertion run in
+    their own tasks, and request an early renewal through `Shard.wake`.
 
-    The boottime is read *before* a request leaves. The database can't have extended the lease earlier than that, so a
-    lease that is counted from there never lasts longer here than in the database.
+    The boottime is read *before* a request is sent. The database extends the lease later than that, so the lease always
+    expires locally first, however long the reply is delayed.
     """
 
     def __init__(
@@ -185,7 +178,7 @@ class LeaseLoop:
         self._refusal_timer: asyncio.TimerHandle | None = None
 
     async def join(self) -> None:
-        """Take the lease. Repeated for one ttl while the storage does not answer; then raises the storage's error."""
+        """Acquire the lease. If the storage is unavailable, retry for one TTL and then raise its error."""
         shard, config, clock = self._shard, self._config, self._services.clock
         deadline = clock.now() + config.ttl_s
         while not self._stopping:
@@ -207,14 +200,13 @@ class LeaseLoop:
             return
 
     async def run(self) -> None:
-        """Renew in a fixed rhythm, until the loop is stopped or the lease is lost."""
+        """Renew at a fixed interval until the loop is stopped or the lease is lost."""
         shard = self._shard
         while await self._is_due():
             try:
                 answered = await self._renew()
             except Exception as error:  # noqa: BLE001 - logged below
-                # A defect, here or in the storage. The loop goes on: without it the member would stay suspended
-                # for ever.
+                # A bug here or in the storage. Keep looping, or the member would stay suspended forever.
                 self._log.error("renewal failed in an unexpected way", **failure_fields(error))
                 shard.change(decide.failed(shard.lease))
                 answered = False
@@ -231,7 +223,7 @@ class LeaseLoop:
         shard.end_renewal(answered=False)
 
     def stop(self) -> None:
-        """End the loop after the renewal that is under way. The lease stays as it is."""
+        """Stop after the in-flight renewal, without ending the lease."""
         self._stopping = True
         self._shard.wake.set()
 
@@ -291,7 +283,7 @@ class LeaseLoop:
             self._services.notify("lease lapsed", f"its grains are suspended: {error}")
 
     def _refuse_requests(self) -> None:
-        """Refuse requests for suspended activations once the storage has been away for long enough."""
+        """Reject requests for suspended activations once the storage has been unavailable long enough."""
         if self._refusal_timer is not None:
             self._refusal_timer.cancel()
             self._refusal_timer = None
@@ -305,7 +297,7 @@ class LeaseLoop:
             self._refusal_timer = asyncio.get_running_loop().call_later(wait_s, self._refuse_requests)
 
     def _queue_requests(self) -> None:
-        """Let requests wait again: the storage has answered, or the loop ends, so the activations are decided soon."""
+        """Queue requests again: the storage replied or the loop is stopping, so the suspension ends soon."""
         if self._refusal_timer is not None:
             self._refusal_timer.cancel()
             self._refusal_timer = None
@@ -335,10 +327,10 @@ class LeaseLoop:
                 self._log.error("incarnation lost", reason=reason)
                 self._on_lost(reason)
             case Rejoin():
-                pass  # `_renew` has joined again already, and JOIN never answers LOST_DATA
+                pass  # `_renew` has already rejoined, and JOIN never returns LOST_DATA
 
     async def _sleep(self, seconds: float) -> None:
-        """Sleep, but end at once when a renewal is needed now."""
+        """Sleep until the delay has passed or `Shard.wake` is set."""
         wake = self._shard.wake
         if seconds > 0 and not wake.is_set():
             timer = asyncio.get_running_loop().call_later(seconds, wake.set)

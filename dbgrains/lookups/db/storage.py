@@ -3,9 +3,9 @@
 To support another database, implement this protocol and pass the suite `dbgrains.testing.conformance.identity_storage`.
 `dbgrains/backends/` has the implementations for Redis and for memory.
 
-An implementation keeps, per shard: a lease row per member incarnation, an activation record per identity (owner,
-fencing token), and a continuity guard that closes the shard for new grants after any break in the database's history.
-Times are seconds (floats) that the *database* measured or will measure; a member never sends its own clock.
+Each shard stores a lease row per member incarnation and an activation record (owner, fencing token) per identity. It
+must detect possible data loss, and then start a new generation and a quarantine without new grants (see `lease`). Times
+are in seconds on the *database's* clock; a member never sends its own.
 
 All calls are idempotent for the same arguments. All raise StorageUnavailableError (the outcome is unknown),
 StorageConfigError or StorageCorruptError (a key of the whole shard can't be read), and no other errors.
@@ -59,7 +59,7 @@ __all__ = [
 
 @dataclass(frozen=True, slots=True)
 class LeaseTerms:
-    """The times that a member renews with, in seconds. See `LeaseConfig`."""
+    """The lease timings of a member, in seconds. See `LeaseConfig`."""
 
     ttl_s: float
     gap_s: float
@@ -80,7 +80,7 @@ class Record:
 
 
 class SweepCode(Enum):
-    """Answer to SWEEP: swept, or the reason why not (the shard is closed; the owner has a lease)."""
+    """Result of SWEEP: done, or skipped because the shard is quarantined or the owner has a lease."""
 
     DONE = "OK"
     QUARANTINED = "QUAR"
@@ -98,10 +98,10 @@ class SweepReply:
 
 
 class IdentityStorage(Protocol):
-    """The calls of a lookup to its database. `key` is always `model.identity.key_form`, `shard` is `shard_of(key,
-    shards)`.
+    """The database operations that the lookup needs.
 
-    Batches carry at most `batch_max` items and never mix shards.
+    `key` is always a `model.identity.key_form`, and `shard` is `shard_of(key, shards)`. A batch has at most `batch_max`
+    items, all in one shard.
     """
 
     @property
@@ -121,20 +121,19 @@ class IdentityStorage(Protocol):
         """Disconnect. Leases and records stay as they are. Idempotent."""
 
     async def join(self, shard: int, member: str, nonce: str, address: str, token_seen: int) -> LeaseReply:
-        """Take a lease. `nonce` tells this process from another one with the same member id."""
+        """Acquire a lease. `nonce` distinguishes processes that use the same member ID."""
 
     async def renew(
         self, shard: int, member: str, nonce: str, *, token_seen: int, generation: int, more: bool
     ) -> LeaseReply:
-        """Extend the lease. `more` is True while re-assertion is unfinished: keep the shard closed a little longer."""
+        """Extend the lease. `more` is True while re-assertion is unfinished, and extends a running quarantine."""
 
     async def claim(
         self, shard: int, member: str, nonce: str, claims: Sequence[tuple[str, int]], *, generation: int
     ) -> list[ClaimReply]:
-        """Claim (key, request number) pairs. Request numbers grow per member, and a retry repeats its number.
+        """Claim (key, request number) pairs. Request numbers increase per member, and a retry reuses its number.
 
-        The answer is NoLease also where the shard has another `generation` than the member knows: in that history
-        nothing is recorded for the member.
+        Returns NoLease if the member has no valid lease, or `generation` is not the shard's current generation.
         """
 
     async def lookup(self, shard: int, keys: Sequence[str]) -> list[Record | Corrupt | None]:
@@ -154,26 +153,25 @@ class IdentityStorage(Protocol):
         generation: int,
         restore: bool,
     ) -> list[ReassertCode] | None:
-        """Verify the member's records, or restore them while the shard is closed.
+        """Verify the member's records. With `restore`, recreate missing records during a quarantine.
 
-        None: there is no lease or no shard, or the shard has another `generation` than the member knows, whose records
-        prove nothing. The member must renew first.
+        Returns None if the lease or shard is missing, or `generation` is not current. The member must then renew.
         """
 
     async def records_of(self, shard: int, member: str, cursor: int) -> tuple[int, list[tuple[str, int]]]:
         """Read a page of the (key, token) records of `member`. Start with cursor 0. The last page returns cursor 0."""
 
     async def leave(self, shard: int, member: str, nonce: str) -> bool:
-        """Give the lease back. Every activation has stopped before."""
+        """End the lease. The member has already stopped all its activations."""
 
     async def kill(self, shard: int, members: Sequence[str], view: int | None) -> list[float] | None:
         """Forbid renewal. Returns the remaining lease seconds per member, or None if the view is no longer `view`."""
 
     async def retire(self, shard: int, member: str, nonce: str) -> bool:
-        """End a lease at once, on proof that its process is dead."""
+        """End a lease immediately. The caller must have proof that the process is dead."""
 
     async def expired_members(self, shard: int, grace_s: float) -> list[str]:
-        """The members whose lease ran out more than `grace_s` ago."""
+        """Return the members whose lease expired more than `grace_s` ago."""
 
     async def sweep(self, shard: int, owner: str, grace_s: float) -> SweepReply:
         """Delete one batch of records of a member that has been dead for more than `grace_s`."""
@@ -188,16 +186,16 @@ class KeyListing(Protocol):
 
 @runtime_checkable
 class ValueStorage(Protocol):
-    """An identity storage that also keeps the declared states of grains: values and maps by name.
+    """An identity storage that also persists the declared state of grains: named values and maps.
 
-    The methods are those of `StateStore`, with the place of the record instead of the activation.
+    The methods match `StateStore`, but take a shard and key instead of an activation.
     """
 
     async def open(self, shard: int, key: str) -> StoredValues:
         """Read the values of a record."""
 
     async def write(self, shard: int, key: str, member: str, token: int, version: int, write: Write) -> SaveReply:
-        """Change values and maps, if the record of the activation is exactly (member, token)."""
+        """Write values and maps. This is the fenced write: it applies only if the record is exactly (member, token)."""
 
     async def read(self, shard: int, key: str, name: str, keys: Sequence[bytes]) -> Sequence[bytes | None]:
         """Read entries of a map."""
@@ -213,10 +211,7 @@ class ValueStorage(Protocol):
 
 @runtime_checkable
 class IndexedStorage(ValueStorage, Protocol):
-    """A ValueStorage that knows `Write.index`. Each shard has indexes of its own.
-
-    The methods are those of `IndexedStore`, for one shard.
-    """
+    """A ValueStorage that supports `Write.index`. The methods match `IndexedStore`; each shard has its own indexes."""
 
     @property
     def shards(self) -> int: ...
@@ -226,7 +221,7 @@ class IndexedStorage(ValueStorage, Protocol):
     async def keep_indexes(self, shard: int, kind: str, versions: str) -> None: ...
 
     def not_indexed(self, kind: str, versions: str) -> AsyncIterator[tuple[int, Sequence[str]]]:
-        """Look at the records of all shards."""
+        """Scan all shards for state that is missing from the indexes."""
 
     async def add_to_indexes(self, shard: int, key: str, version: int, index: IndexWrite) -> bool: ...
 

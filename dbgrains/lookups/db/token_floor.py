@@ -1,7 +1,6 @@
-"""Gossips the largest tokens that members have seen, so that a database that forgot them can be told.
+"""Gossips the highest fencing tokens that members have seen, so that tokens keep increasing after data loss.
 
-The reason and the decisions are in `model/token_floor.py`. The database learns the largest token with each renewal,
-and grants none below it.
+Each renewal sends the highest token to the database, which grants none below it. See `model/token_floor.py`.
 """
 
 from __future__ import annotations

@@ -1,3 +1,3 @@
--- Allow the script to write although the server's memory is full: it writes little, and running grains depend on it.
--- A server refuses only scripts whose first write takes memory. This one takes none, because there is no such field.
+-- Let this script write when the server is out of memory: it writes little, and active grains depend on it. Redis
+-- rejects a script only if its first write can allocate, so start by deleting a field that does not exist.
 redis.call('HDEL', KEYS[1], '')

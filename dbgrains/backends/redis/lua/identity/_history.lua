@@ -1,31 +1,32 @@
--- Find out whether data may be missing or time has jumped. Every script that grants something does this first.
+-- Detect data loss and clock jumps, and quarantine the shard. Every script that grants a record runs this first.
 --
---   nothing stored          first use, or everything was deleted     closed for `quarantine`, new generation
---   another server          restarted, or promoted from a replica    closed, new generation
---   a token is missing      the same, if scripts cannot call INFO     closed, new generation
---   silent for over `gap`   no member renewed, or the clock jumped   closed, but renew may open it early
---   clock behind `last`     stepped back                             nothing may outlast what it could have had
+-- The race: a server that lost a lease or record would grant the identity again while its owner is still running. So
+-- the shard stays closed (no record changes owner) until every lease that it may have lost has expired.
 --
--- While a shard is closed, no record gets another owner. Returns nil when there is no history and `may_begin` is false,
--- else { generation, opens, closed_until, gap_until, token, view }. The shard opens when `closed_until` and `gap_until`
--- have both passed.
+--   nothing stored          first use or flush                       closed for `quarantine`, new generation
+--   different server        restart or failover                      closed, new generation
+--   a token is missing      the same, if scripts cannot call INFO    closed, new generation
+--   idle for over `gap`     no member renewed, or the clock jumped   closed until all members renew or time out
+--   clock before `last`     the clock stepped back                   leases and quarantines are capped to full length
 --
--- Without INFO, a failover shows as a member that has `seen` a larger token than this server has granted. No new grant
--- can hide that if the failover lasted for `gap`: the shard is then closed until every member has renewed.
+-- Without INFO, a failover is detected when a member has `seen` a higher token than this server has granted. New grants
+-- cannot hide that if the failover took at least `gap`, because the shard is then closed until every member has
+-- renewed.
 -- include ../../client/_server.lua
 
--- The largest token that may have been granted before a break. Grants that were acknowledged and then lost used tokens
--- that this server doesn't know, and a server that was replaced may go on granting until this one opens. A grant takes
--- longer than a microsecond. So, from the last script on, there were no more of them than microseconds, less those of a
--- closure that was running. As tokens follow the clock, this ends where the clock is when the shard opens, and not
--- ahead of it: an empty server that takes the place of this one later begins with larger tokens. With a clock behind
--- that of before, the time since then is not known: one quarantine is taken for it.
+-- Return an upper bound for the tokens granted before a data loss. Acknowledged grants may have been lost, and a
+-- replaced primary may keep granting until this server opens. A grant takes over a microsecond, so the bound adds one
+-- token per microsecond since the last script, excluding a quarantine that was running. Tokens follow the clock, so the
+-- bound does not pass the clock's value at opening time, and an empty server that later replaces this one still starts
+-- higher. If the clock went back, the elapsed time is unknown and is taken to be one quarantine.
 local function token_after_break(token, last, closed_until, opens, quarantine)
   local since = math.max(last, closed_until)
   return math.max(token, since) + math.max(opens - since, now < last and quarantine or 0)
 end
 
--- `shorten` may replace the quarantine of a first use: see _first_quarantine.lua.
+-- Returns { generation, opens, closed_until, gap_until, token, view }, or nil if the shard is empty and `may_begin` is
+-- false. The shard opens when both `closed_until` and `gap_until` have passed.
+-- `shorten` can shorten the quarantine on first use: see _first_quarantine.lua.
 local function history(quarantine, gap, may_begin, seen, shorten)
   local stored = redis.call('HMGET', KEYS[1], 'gen', 'rid', 'ep', 'oa', 'last', 'og', 'vv', 'run', 'ix')
   local is_broken, replid, run = compare_server(stored[2], stored[8])
@@ -78,8 +79,8 @@ local function history(quarantine, gap, may_begin, seen, shorten)
     change('gn', dec(now))
     change('og', dec(gap_until))
     if last < closed_until then
-      -- The quarantine was running when the clock jumped or everything stood still. How much of it really
-      -- passed is unknown, and unlike a gap it must not be cut short: what was left of it is still left.
+      -- The gap started during a quarantine. The real elapsed time is unknown, and a quarantine must never be cut
+      -- short, so keep all of its remaining time.
       closed_until = now + (closed_until - last)
       change('oa', dec(closed_until))
     end
@@ -103,7 +104,7 @@ local function history(quarantine, gap, may_begin, seen, shorten)
   if now ~= last then
     change('last', dec(now))
     if stored[9] == stored[5] then
-      change('ix', dec(now)) -- so far all members have kept the indexes: see find.lua
+      change('ix', dec(now)) -- all members so far maintain the indexes: see find.lua
     end
   end
   if #changes > 0 then
@@ -119,8 +120,8 @@ local function history(quarantine, gap, may_begin, seen, shorten)
   }
 end
 
--- The quarantine and the gap by which a process that joins judges the history: those of the members. Its own settings may
--- be others, which the members refuse.
+-- Return the quarantine and gap of the existing members. A joining process must use these, because its own settings may
+-- differ and the members have not yet had a chance to reject it.
 local function terms_of_members(quarantine, gap)
   local terms = redis.call('HGET', KEYS[1], 'te')
   if terms then
@@ -133,8 +134,8 @@ local function remember_terms(quarantine, gap)
   redis.call('HSET', KEYS[1], 'te', dec(quarantine) .. ' ' .. dec(gap))
 end
 
--- A member that was there before the break makes sure that the closure is as long as its settings want. The first one
--- to come may have had other settings, which the members refuse.
+-- Extend the quarantine to the length configured on a member that predates the data loss. The first process to connect
+-- may have had shorter settings, which the members would reject.
 local function keep_closed(past, quarantine)
   local opens = math.min(int(redis.call('HGET', KEYS[1], 'oc')), now) + quarantine
   if now < past.closed_until and past.closed_until < opens then
@@ -148,7 +149,7 @@ local function remember_token(token)
   redis.call('HSET', KEYS[1], 'ep', dec(token))
 end
 
--- A member that was alive before the gap and has not renewed after it. The gap is over once there is none.
+-- Return a member that was alive before the gap and has not renewed since. The gap ends when there is none.
 local function missing_member()
   local gap = redis.call('HMGET', KEYS[1], 'gl', 'gn')
   local alive_at, noticed_at = int(gap[1]), int(gap[2])
@@ -161,7 +162,7 @@ local function missing_member()
   end
 end
 
--- The answer of join and renew. `waits_for` is the missing member, if the shard is closed because of it.
+-- The reply of join and renew. `waits_for` is the missing member, if that is why the shard is closed.
 local function lease_answer(code, ends, past)
   return { code, now, ends, past.opens, past.generation, past.token, past.view, past.waits_for or '' }
 end

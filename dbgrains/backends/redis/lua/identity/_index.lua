@@ -1,15 +1,15 @@
--- The indexes of the grains in one shard, see dbgrains/grains/state_index. All entries are members of one sorted set, X.
--- What a grain has in an index is also a field of its state: '#<name>'.
+-- Secondary indexes of one shard (see dbgrains/interfaces/state_index.py). All entries are in one sorted set, X. A
+-- grain's value in an index is also stored in its state hash, as '#<name>'.
 --
--- Members of 0.1.0 change the unnamed value and its version 'v', and leave 'w' as it is. So 'x' is the 'v' for which the
--- indexes were written last: with another 'v' the state counts as one whose writer has kept none.
+-- Version 0.1.0 updates the unnamed value and its version 'v' without changing 'w'. So 'x' records the 'v' at which the
+-- indexes were last written. If the two differ, the state is treated as not indexed.
 
--- The id of a write without the versions of the indexes that its writer has kept.
+-- Strip the index versions from a write ID.
 local function plain_id(id)
   return string.match(id or '', '^[^~]*')
 end
 
--- Give the grain of a state another value in an index, or none if it is false.
+-- Set a grain's value in an index, or remove it if `value` is false.
 local function index_value(state, entries, name, value)
   local kind, identity = string.match(state, '}:S:([^/]*)/(.*)$')
   local beginning, ending = kind .. '/' .. name .. '/', '\0' .. identity
@@ -28,8 +28,8 @@ local function index_value(state, entries, name, value)
   end
 end
 
--- Change what the grain of a state has in the indexes of its kind. ARGV has from `at` on: the number of new values, name
--- and value of each, the number of those to remove, name of each.
+-- Update a grain's index entries. ARGV from `at`: the number of new values, the name and value of each, the number of
+-- removals, the name of each.
 local function change_indexes(state, entries, at)
   local last = at + 2 * tonumber(ARGV[at])
   for i = at + 1, last, 2 do

@@ -1,4 +1,4 @@
--- Functions for the scripts of one shard. KEYS[1] is the shard's history (M), KEYS[2] its leases (L).
+-- Helpers for the scripts of one shard. KEYS[1] is the shard's metadata (M), KEYS[2] its leases (L).
 -- Times are microseconds on this server's clock; a Lua number holds them exactly until the year 2255.
 
 local function int(text)
@@ -9,7 +9,7 @@ local function dec(number)
   return string.format('%.0f', number)
 end
 
--- Many numbers travel as one argument, "7 8 9": the client packs each argument at a cost.
+-- Lists of numbers are sent as one argument, "7 8 9", because each argument costs the client CPU time.
 local function words(text)
   local found = {}
   for word in string.gmatch(text, '%S+') do
@@ -18,7 +18,7 @@ local function words(text)
   return found
 end
 
--- The answer about a record whose token is no number. It is not repaired here.
+-- The reply for a record whose token is not a number. The record is not repaired.
 local function no_token(found)
   return { 'BAD', "its token is '" .. string.sub(found or '', 1, 40) .. "', expected a number" }
 end
@@ -26,7 +26,7 @@ end
 local clock = redis.call('TIME')
 local now = int(clock[1]) * 1000000 + int(clock[2])
 
--- A lease row reads "ends|ttl|state|nonce|address"; state is U (up) or K (killed). Anything else is no row.
+-- A lease row is "ends|ttl|state|nonce|address"; state is U (up) or K (killed). A malformed row is ignored.
 local function parse_lease(text)
   if not text then
     return nil
@@ -57,13 +57,13 @@ local function is_running(row)
   return row and row.ends > now
 end
 
--- Whether `member` may be granted records: its lease runs, belongs to this incarnation, and was not killed.
+-- True if `member` may be granted records: its lease is valid, belongs to this incarnation, and was not killed.
 local function may_act(member, nonce)
   local row = lease(member)
   return is_running(row) and row.nonce == nonce and row.state == 'U'
 end
 
--- The view counts rows that came, went or were killed.
+-- The view is a counter of joins, leaves and kills.
 local function bump_view()
   return redis.call('HINCRBY', KEYS[1], 'vv', 1)
 end

@@ -1,15 +1,22 @@
--- Check that an activation may write the state of its grain. KEYS A S   ARGV member token version id
+-- Write fencing: `check_writer` guards every state write. KEYS A S   ARGV member token version id
 -- include ../reminders/_entry.lua
 -- include _index.lua
 local token, expected, id = ARGV[2], int(ARGV[3]), ARGV[4]
 
--- The record notes the write by which its activation has forgotten the grain. A later activation has another token.
+-- The marker that forget.lua stores in the record. It includes the token, so it does not affect later activations.
 local function note_of(write)
   return token .. ' ' .. write
 end
 
--- The version that is stored, and names of the maps that have entries. Or nil and the answer: the activation may not
--- write, or this very write has taken effect before.
+-- The race: an activation passes its local lease check and is then paused, or its write is delayed, while another
+-- member claims the grain. The script is atomic, so checking here rejects the late write. In order:
+--
+--   1. The record must have this member and token, or the write is FENCED.
+--   2. An activation that has deleted its grain (forget.lua) may only retry that deletion.
+--   3. The state must not have been written with a higher token, even if the record matches.
+--   4. The version must match, or the result is CONFLICT. A retry of an applied write is recognized by its ID.
+--
+-- Returns the stored version and the names of the maps, or nil and the reply to send.
 local function check_writer()
   local record = redis.call('HMGET', KEYS[1], 'm', 't', 'g')
   if record[1] ~= ARGV[1] or record[2] ~= token then
@@ -27,7 +34,7 @@ local function check_writer()
   end
   if version ~= expected then
     if version == expected + 1 and plain_id(stored[3]) == plain_id(id) then
-      return nil, { 'OK', version } -- the answer to our first attempt was lost
+      return nil, { 'OK', version } -- a retry: the first reply was lost
     end
     return nil, { 'CONFLICT', version }
   end
@@ -40,7 +47,7 @@ local function take()
   return ARGV[at - 1]
 end
 
--- Pass over a list of `width` arguments for each item. Returns the place of the first one, and the number of items.
+-- Skip a list with `width` arguments per item. Returns the index of its first argument and the number of items.
 local function list(width)
   local count = int(take())
   local first = at
@@ -48,14 +55,14 @@ local function list(width)
   return first, count
 end
 
--- Reminders that change with the state. KEYS[3] has those of the grain, KEYS[4] is their queue, KEYS[5] the failed ones.
--- ARGV for each: field, member, version that it must have or '', moment to look at it next or '' to remove it, due time,
--- plan, progress
+-- Reminders written atomically with the state. KEYS[3]: the grain's reminders, KEYS[4]: the queue, KEYS[5]: failed
+-- ones.
+-- ARGV for each: field, member, expected version or '', next check time or '' to remove it, due time, plan, progress
 local reminder, reminder_count = list(7)
 local last_reminder = reminder + reminder_count * 7 - 1
 local known_reminders = {}
 
--- Read them. False when one has another version than it must have.
+-- Returns false if a reminder does not have its expected version.
 local function read_reminders()
   for i = reminder, last_reminder, 7 do
     local known = redis.call('HGET', KEYS[3], ARGV[i])

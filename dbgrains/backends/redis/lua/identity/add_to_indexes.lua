@@ -1,6 +1,6 @@
--- Change what a state has in indexes, for an index that is newer than the state. KEYS S X
--- ARGV version that the state must have, versions of the indexes, then as for X in write.lua
--- Answers 1, or 0 if the state has another version. The state itself and its version stay as they are.
+-- Backfill the index entries of a state that is older than the index. KEYS S X
+-- ARGV expected state version, index versions, then as for X in write.lua
+-- Returns 1, or 0 on a version mismatch. The state and its version are unchanged.
 -- may empty and use again KEYS[2] and later ones
 -- include _index.lua
 local stored = redis.call('HMGET', KEYS[1], 'V', 'w', 'v')

@@ -1,10 +1,11 @@
--- Take records for a member. KEYS M L I A1..An   ARGV member nonce quarantine gap generation "request1 .. requestn"
--- One answer per record, in order:
+-- Claim records for a member. KEYS M L I A1..An   ARGV member nonce quarantine gap generation "request1 .. requestn"
+-- A record is granted, with a new fencing token, if the shard is open and no other member with a valid lease owns it.
+-- One result per record, in order:
 --   token                         granted; it had no owner
 --   {OK, token, previous owner}   {HELD, token, owner, address, microseconds left}
 --   {QUAR, microseconds}          {STALE, token}             {BAD, text}
--- or just {NOLEASE} when the member has no running lease here, or knows another generation. Then it is connected to two
--- servers, one of which was replaced: what that one grants is not recorded where the lease is.
+-- Returns only {NOLEASE} if the member has no valid lease here, or sent another generation. In the second case it may
+-- be connected to both an old and a new primary, and a grant on one would be missing on the server that has its lease.
 -- include _shard.lua
 -- include _history.lua
 local member = ARGV[1]
@@ -33,7 +34,7 @@ local function decide(i, owner)
     if not held then
       return no_token(record[1])
     elseif claimed == request then
-      return { 'OK', held, member } -- the answer to our first attempt was lost
+      return { 'OK', held, member } -- a retry: the first reply was lost
     elseif claimed > request then
       return { 'STALE', held }
     end
@@ -62,8 +63,8 @@ for i = 4, #KEYS do
   end
 end
 
--- Nothing was written yet. First the token, then the index, then the records: whatever fails in between,
--- no token is granted twice and no record is missing in the index.
+-- Write the token, then the index, then the records. If the script fails in between, no token is granted twice and no
+-- record is missing from the index.
 if #ids > 0 then
   remember_token(token)
   redis.call('SADD', KEYS[3], unpack(ids))

@@ -1,6 +1,6 @@
 -- reads only
--- Find members whose lease ended more than `grace` ago or is not readable. KEYS M L   ARGV grace
--- Answers {expired members, unreadable members}; the unreadable count as expired.
+-- Find members whose lease expired more than `grace` ago or is unreadable. KEYS M L   ARGV grace
+-- Returns {expired members, unreadable members}; callers treat both as expired.
 -- include _shard.lua
 local expired, unreadable = {}, {}
 local all = redis.call('HGETALL', KEYS[2])

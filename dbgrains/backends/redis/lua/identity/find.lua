@@ -1,7 +1,7 @@
 -- reads only
 -- Read or count entries of an index. KEYS M N X   ARGV kind/name version first until count ascending|descending|count
--- Returns the result, or nothing while the index is not complete. It is not if members of a release without
--- indexes have run since then: they move `last` on, and not `ix`. In a shard that nobody has used yet `ix` is ''.
+-- Returns nil while the index is incomplete. That includes after a release without index support has run, which
+-- advances `last` but not `ix`. In an unused shard `ix` is ''.
 local past = redis.call('HMGET', KEYS[1], 'last', 'ix')
 if (past[1] or '') ~= past[2] or redis.call('HGET', KEYS[2], ARGV[1]) ~= ARGV[2] then
   return false

@@ -1,8 +1,7 @@
--- Remove all that is stored for a grain in one step, if the writer still owns the record.
--- Calls of the outbox stay if they are due, and have not failed for good.
+-- Atomically delete a grain's stored data, if the writer still owns the record.
+-- Outbox calls are kept if they are due and have not failed permanently.
 -- KEYS A S R Q F X, E O for each map   ARGV member token version id, then reminders to write afterwards, as in `write`
--- The record notes it, so that nothing is written any more by this activation. The note goes when the record does.
--- Answers as `write` does, with 0 as the version.
+-- A marker in the record fences further writes by this activation. Returns the same as `write`, with version 0.
 -- may empty and use again KEYS[2] and later ones
 -- include _writer.lua
 local version, answer = check_writer()

@@ -1,4 +1,4 @@
--- Begin a lease. KEYS M L   ARGV member nonce ttl quarantine gap address token_seen is_local
+-- Acquire a lease. KEYS M L   ARGV member nonce ttl quarantine gap address token_seen is_local
 -- `is_local` is 1 for a new member that reaches a single server on loopback.
 -- include _full_memory.lua
 -- include _shard.lua

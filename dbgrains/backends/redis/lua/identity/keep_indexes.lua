@@ -1,4 +1,5 @@
--- Note that grains of a kind will be written by a program that keeps these indexes only. KEYS N   ARGV kind versions
+-- Mark a kind's indexes as incomplete unless they are in `versions`, which the caller maintains.
+-- KEYS N   ARGV kind versions
 local known = redis.call('HGETALL', KEYS[1])
 for i = 1, #known, 2 do
   local kind = string.match(known[i], '^[^/]*')

@@ -1,5 +1,5 @@
--- Forbid members to renew. KEYS M L   ARGV expected_view ('' for any) member1..membern
--- Answers {OK, left1..leftn} in microseconds: a running lease is never shortened. {CONFLICT} when the view moved.
+-- Prevent members from renewing. KEYS M L   ARGV expected_view ('' for any) member1..membern
+-- Returns {OK, left1..leftn} in microseconds, or {CONFLICT} if the view changed. A valid lease is never shortened.
 -- include _full_memory.lua
 -- include _shard.lua
 if ARGV[1] ~= '' and int(ARGV[1]) ~= int(redis.call('HGET', KEYS[1], 'vv')) then

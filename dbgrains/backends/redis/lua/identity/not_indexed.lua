@@ -1,6 +1,6 @@
 -- reads only
--- Find states whose last writer did not keep all of these indexes. KEYS S1..Sn   ARGV version1 .. versionn
--- Answers with the places of such keys.
+-- Find states whose last writer did not maintain all of these indexes. KEYS S1..Sn   ARGV version1 .. versionn
+-- Returns their positions in KEYS.
 local found = {}
 for i = 1, #KEYS do
   local stored = redis.call('HMGET', KEYS[i], 'w', 'v', 'x')

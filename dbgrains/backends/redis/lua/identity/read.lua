@@ -1,6 +1,6 @@
 -- reads only
 -- Read entries of a map. KEYS E   ARGV key1 .. keyn
--- Answers {value1, .. valuen}, false where there is none, and ends early when the values have a megabyte.
+-- Returns {value1, .. valuen}, with false for a missing key. Stops early after a megabyte of values.
 local found, size = {}, 0
 for i = 1, #ARGV do
   found[i] = redis.call('HGET', KEYS[1], ARGV[i])

@@ -1,10 +1,11 @@
 -- Check that the records of a member are still there, and restore lost ones. KEYS M L I A1..An
 -- ARGV member nonce request quarantine gap generation restore "token1 .. tokenn"
--- Per record: 1 the member has it, 2 it was missing and is restored, 3 another running member has it, 0 it is lost.
--- `restore` is 1 for a member whose own lease never lapsed; and only after a break of the history, while the
--- shard is closed for it, can a record be missing that no other member was granted. A gap loses no records.
--- Answers {} when there is no lease or no shard, and in another generation than the member knows: after a roll-back
--- a record may show its owner of before, and the lease of that one may have been renewed meanwhile.
+-- Per record: 1 owned by the member, 2 restored, 3 owned by another live member, 0 lost.
+-- `restore` is 1 only if the member's lease never lapsed. Restoring is safe only in the quarantine after data loss,
+-- when no other member can have been granted the record. A renewal gap loses no records, so it does not allow
+-- restoring.
+-- Returns {} if the lease or shard is missing, or the generation differs: after a rollback a record can show a former
+-- owner whose lease has since been renewed.
 -- include _full_memory.lua
 -- include _shard.lua
 -- include _history.lua

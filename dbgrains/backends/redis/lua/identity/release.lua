@@ -1,6 +1,6 @@
--- Delete records that a member gives back. KEYS I A1..An   ARGV member "token1 .. tokenn"
+-- Release a member's records. KEYS I A1..An   ARGV member "token1 .. tokenn"
 -- Returns how many had exactly this owner and token.
--- Needs neither clock nor history: only (member, token) decides.
+-- Needs no lease or quarantine check: a late release cannot delete a newer grant, which has another token.
 local member, released, unlisted, i = ARGV[1], 0, {}, 1
 local id_starts = #KEYS[1] - #member + 1 -- "<tag>:I:<member>" beside "<tag>:A:<id>"
 for token in string.gmatch(ARGV[2], '%S+') do

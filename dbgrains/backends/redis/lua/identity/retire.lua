@@ -1,4 +1,4 @@
--- End a lease at once. KEYS M L   ARGV member nonce   Returns 1 when the lease was that incarnation's.
+-- End a lease immediately. KEYS M L   ARGV member nonce   Returns 1 if the lease belonged to that incarnation.
 -- Call this only with proof that the process is dead: its grains may be granted again from here on.
 -- include _full_memory.lua
 -- include _shard.lua

@@ -1,6 +1,6 @@
 -- reads only
 -- Read entries of a map in the order of their keys. KEYS E O   ARGV first ('' for the smallest) until ('' for none)
--- count backwards (1 or 0). Answers {key1, value1, .. keyn, valuen}, and ends early when the values have a megabyte.
+-- count backwards (1 or 0). Returns {key1, value1, .. keyn, valuen}. Stops early after a megabyte of values.
 local low = ARGV[1] == '' and '-' or '[' .. ARGV[1]
 local high = ARGV[2] == '' and '+' or '(' .. ARGV[2]
 local keys

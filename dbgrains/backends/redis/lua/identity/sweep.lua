@@ -1,6 +1,6 @@
--- Delete records of a member that has been dead for long. KEYS M L I A1..An   ARGV owner grace quarantine gap
--- The caller read the ids from I before; a record that has moved since is only unlisted. The lease goes last:
--- it tells a member that comes back late that it is dead. Answers {OK, deleted, left}, {QUAR} or {ALIVE}.
+-- Delete the records of a long-dead member. KEYS M L I A1..An   ARGV owner grace quarantine gap
+-- The caller read the IDs from I; a record that has changed owner since is only removed from I. The lease row is
+-- deleted last, so that an interrupted sweep can be resumed. Returns {OK, deleted, left}, {QUAR} or {ALIVE}.
 -- include _full_memory.lua
 -- include _shard.lua
 -- include _history.lua

@@ -1,12 +1,12 @@
--- Write the state of a grain in one step, if the writer still owns the record.
+-- Atomically write a grain's state, if the writer still owns the record. `check_writer` does the fencing.
 -- KEYS A S, R Q F if reminders are changed, E O for each map, X if indexes are changed
 -- ARGV member token version id, then the parts for the reminders, for S, for each map and for X:
 --   R     number of reminders; for each those of `_writer.lua`
 --   S     number of values, name and payload of each; number of removed ones, name of each
 --   map   1 to remove all entries first; the key before which old ones are dropped, or ''; then as for S
---   X     as for S: names of indexes, and what the grain has in them
--- The unnamed value '' has a version of its own, too: members of 0.1.0 read and write that one alone.
--- Answers {OK, version}, {FENCED, owner}, {CONFLICT, version}, {OUTDATED, version} when a reminder has another version.
+--   X     as for S: index names and the grain's values in them
+-- The unnamed value '' also has its own version, because 0.1.0 reads and writes only that value.
+-- Returns {OK, version}, {FENCED, owner}, {CONFLICT, version}, or {OUTDATED, version} if a reminder's version differs.
 -- may empty and use again KEYS[3] and later ones
 -- include _writer.lua
 local version, maps = check_writer()
@@ -24,7 +24,7 @@ if reminder_count > 0 then
   end
   write_reminders()
 elseif count == 0 and #KEYS < 4 then
-  redis.call('HDEL', KEYS[2], '') -- so that a server whose memory is full permits to remove
+  redis.call('HDEL', KEYS[2], '') -- allow deletes when the server is out of memory: see _full_memory.lua
 end
 
 local known_maps = maps
@@ -37,7 +37,7 @@ for map = first_map, #KEYS - 1, 2 do
   end
   local kept, kept_count = list(2)
   local removed, removed_count = list(1)
-  local left = before == '' and 0 or kept_count + 1000 -- more than come, so that they become fewer
+  local left = before == '' and 0 or kept_count + 1000 -- trim more than is added, so a backlog shrinks
   while left > 0 do
     local old = redis.call('ZRANGEBYLEX', order, '-', '(' .. before, 'LIMIT', 0, math.min(left, 1000))
     if #old == 0 then
@@ -79,7 +79,7 @@ if maps ~= known_maps then
   redis.call('HSET', KEYS[2], 'm', maps)
 end
 if unnamed and id ~= plain_id(id) then
-  redis.call('HSET', KEYS[2], 'x', unnamed) -- this writer keeps the indexes, also when nothing changes there
+  redis.call('HSET', KEYS[2], 'x', unnamed) -- this writer maintains the indexes, even if none changed
 end
 if entries then
   change_indexes(KEYS[2], entries, at)
