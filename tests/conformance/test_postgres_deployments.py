@@ -242,7 +242,7 @@ async def test_a_connection_to_a_former_primary_is_given_up(database: Any):
 async def test_a_server_that_takes_no_writes_is_not_used(database: Any):
     await database.execute(f"ALTER DATABASE {database.name} SET default_transaction_read_only = on")
 
-    with pytest.raises(StorageUnavailableError, match="no server there takes writes"):
+    with pytest.raises(StorageUnavailableError, match="no server there accepts writes"):
         await cluster_on(database.dsn).start_member()
 
 

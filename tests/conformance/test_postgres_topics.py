@@ -10,7 +10,7 @@ from contextlib import nullcontext
 
 import pytest
 
-from dbgrains.backends.postgres.topics import MEASURED_AT_ONCE, PostgresSubscriberStore
+from dbgrains.backends.postgres.topics import MEASURE_BATCH, PostgresSubscriberStore
 from dbgrains.errors import StorageUnavailableError
 from dbgrains.pubsub.message_log import StoredBatch
 from dbgrains.pubsub.rules import Position
@@ -78,7 +78,7 @@ async def test_a_connection_that_falls_silent_is_replaced(server: PostgresServer
 async def test_a_long_log_is_trimmed_to_its_size_also_after_others_have_changed_it(server: PostgresServer):
     store = PostgresSubscriberStore(server.dsn, timeout_s=20.0)
     await store.start("long")
-    count = 2 * MEASURED_AT_ONCE + 500
+    count = 2 * MEASURE_BATCH + 500
 
     async def run(statement: str) -> None:
         async with store.pool.connection() as connection:

@@ -385,7 +385,7 @@ class TestCluster:
     async def test_what_is_not_a_cluster_is_said(self, servers: ClusterServers):
         async with EmbeddedRedis() as single:
             url = f"redis+cluster://127.0.0.1:{single.port}"
-            with pytest.raises(StorageConfigError, match=r"is no node of a Redis Cluster; use redis://"):
+            with pytest.raises(StorageConfigError, match=r"is not a node of a Redis Cluster; use redis://"):
                 await start_on(url)
         port = servers.servers[0].port
         with pytest.raises(StorageConfigError, match=rf"is in cluster mode.*redis\+cluster://127\.0\.0\.1:{port}"):

@@ -1,11 +1,9 @@
-"""MemoryDatabase: a database in memory for `MemoryIdentityStorage`, with the failures of a real one.
+"""An in-memory database for `MemoryIdentityStorage`, with fault injection.
 
-Its clock can be stepped. A restart or a promotion can lose the newest data, and changes the history id. Requests and
-replies pass two hooks, which may delay or lose them.
+Tests can step its clock, restart it or promote a replica with data loss, and delay or drop requests and replies.
 
-`MemoryShard` has the rules for leases and records: those of the Lua scripts in `lua/identity/`, in Python. Read the
-two side by side; a test runs both on the same operations and compares replies and contents. Times are microseconds of
-the database's clock.
+`MemoryShard` is a Python port of the Lua scripts in `backends/redis/lua/identity/`, whose comments explain the rules. A
+differential test compares their replies and contents. Times are microseconds on the database's clock.
 """
 
 from __future__ import annotations
@@ -94,16 +92,13 @@ class MemoryDatabase:
         return MemorySnapshot(self._data.copy())
 
     def restart(self, lose_after: MemorySnapshot | None = None) -> None:
-        """Restart with what is held, or without what was written after the snapshot."""
+        """Restart the database, losing everything written after the snapshot `lose_after` if one is given."""
         if lose_after is not None:
             self._data = lose_after.data.copy()
         self._restarts += 1
 
     def promote(self, lose_after: MemorySnapshot | None = None, *, seed: int | None = None) -> MemoryDatabase:
-        """Make a replica of this database the new primary, and return it.
-
-        This one goes on serving the storages that are still connected to it.
-        """
+        """Promote a replica and return it. This database keeps serving the storages still connected to it."""
         replica = MemoryDatabase(self._clock, seed=self._seed + 1 if seed is None else seed)
         replica._offset_us = self._offset_us
         replica._data = (self._data if lose_after is None else lose_after.data).copy()
@@ -111,7 +106,7 @@ class MemoryDatabase:
         return replica
 
     def stall(self) -> None:
-        """Answer nothing until `resume`. Requests that come meanwhile take effect then, if their callers still wait."""
+        """Stop responding until `resume`, which applies the pending requests whose callers are still waiting."""
         self._running.clear()
 
     def resume(self) -> None:
@@ -132,7 +127,7 @@ class MemoryDatabase:
         return self._data.layouts.setdefault(cluster, shards)
 
     async def perform(self, verb: str, step: Callable[[], T], timeout_s: float) -> T:
-        """Run one atomic step as a server would: perhaps later, perhaps without an answer."""
+        """Run one atomic operation, subject to the injected delays and failures."""
         if self._running.is_set() and self.on_request is None and self.on_reply is None:
             await asyncio.sleep(0)
             return self._perform_now(step)
@@ -160,7 +155,7 @@ class MemoryDatabase:
 
 @dataclass(frozen=True, slots=True)
 class MemorySnapshot:
-    """The contents of a database at one moment, for a restart that loses what was written later."""
+    """A point-in-time copy of a database, for simulating data loss."""
 
     data: _Data
 
@@ -180,10 +175,7 @@ class _Data:
 
 
 class MemoryShard:
-    """Leases, records and grain states of one shard.
-
-    Each method is one atomic step, as a Lua script is.
-    """
+    """The leases, records and grain state of one shard. Each method is atomic, like a Lua script."""
 
     def __init__(self) -> None:
         self.history: ShardHistory | None = None
@@ -196,26 +188,26 @@ class MemoryShard:
 
     def copy(self) -> MemoryShard:
         """Copy everything. Simulations make millions of copies; `replace` and `copy` take six times as long."""
-        twin = MemoryShard()
-        twin.history = None if self.history is None else replace(self.history)
-        twin.view = self.view
-        twin.leases = {
+        clone = MemoryShard()
+        clone.history = None if self.history is None else replace(self.history)
+        clone.view = self.view
+        clone.leases = {
             member: Lease(lease.ends, lease.ttl, lease.killed, lease.nonce, lease.address)
             for member, lease in self.leases.items()
         }
-        twin.records = {
+        clone.records = {
             key: ActivationRecord(record.owner, record.token, record.request, record.forgotten)
             for key, record in self.records.items()
         }
-        twin.indexes = {member: Index(dict(index.entries), index.last) for member, index in self.indexes.items()}
-        twin.states = {key: state.copy() for key, state in self.states.items()}
-        twin.indexes_of_states = self.indexes_of_states.copy()
-        return twin
+        clone.indexes = {member: Index(dict(index.entries), index.last) for member, index in self.indexes.items()}
+        clone.states = {key: state.copy() for key, state in self.states.items()}
+        clone.indexes_of_states = self.indexes_of_states.copy()
+        return clone
 
     # -- leases
 
     def join(self, at: Moment, terms: Terms, member: str, nonce: str, address: str, token_seen: int) -> LeaseReply:
-        # Its own settings may be others, which the members refuse.
+        # Use the existing members' terms: the joining process may have settings that they will reject.
         history = self._begin(at, terms if self.history is None else self.history.terms or terms, token_seen)
         row = self.leases.get(member)
         if row is not None and row.nonce != nonce:
@@ -468,7 +460,7 @@ class MemoryShard:
         return ""
 
     def _refusal(self, key: str, member: str, token: int) -> SaveReply | None:
-        """The answer to a writer whose token is not the record's; None if it is."""
+        """Fence a write: return FENCED unless the record has exactly this member and token."""
         record = self.records.get(key)
         if record is not None and (record.owner, record.token) == (member, token):
             return None
@@ -477,7 +469,7 @@ class MemoryShard:
     def _state(self, key: str) -> StateRecord:
         return self.states.setdefault(key, StateRecord())
 
-    # -- the guard
+    # -- data loss detection: see _history.lua
 
     def _begin(self, at: Moment, terms: Terms, token_seen: int) -> ShardHistory:
         history = self._continue(at, terms, token_seen)
@@ -522,7 +514,7 @@ class MemoryShard:
         return history
 
     def _keep_closed(self, at: Moment, terms: Terms, history: ShardHistory) -> None:
-        """Make sure that the closure is as long as a member from before the break wants it."""
+        """Extend the quarantine to the length configured on a member that predates the data loss."""
         opens = min(history.closed_at, at.now) + terms.quarantine
         if at.now < history.closed_until < opens:
             history.token += opens - history.closed_until
@@ -543,7 +535,7 @@ class MemoryShard:
         )
 
     def _missing_member(self, history: ShardHistory) -> str:
-        """A member that was alive before the gap and has not renewed after it. The gap is over once there is none."""
+        """Return a member that was alive before the gap and has not renewed since. The gap ends when there is none."""
         for member, row in self.leases.items():
             if row.ends > history.gap_began and row.ends - row.ttl < history.gap_noticed:
                 return member
@@ -590,7 +582,7 @@ class Terms:
 
 @dataclass(frozen=True, slots=True)
 class Moment:
-    """Time and history id of the database during a step."""
+    """The database's time and history ID during one operation."""
 
     now: int
     history_id: str
@@ -599,7 +591,7 @@ class Moment:
 
 @dataclass(slots=True)
 class Lease:
-    """The lease of a member. It is kept after its end, until the member is swept."""
+    """A member's lease. It is kept after it expires, until the member is swept."""
 
     ends: int
     ttl: int
@@ -616,12 +608,12 @@ class ActivationRecord:
     token: int
     request: int
     forgotten: tuple[int, str] | None = None
-    """The token of the activation that has forgotten the grain, and the id of that write. It writes no more."""
+    """The token and write ID of a `forget`. Further writes with that token are fenced."""
 
 
 @dataclass(slots=True)
 class ShardHistory:
-    """The history of a shard: what it knows about restarts, gaps and the largest token."""
+    """A shard's metadata for detecting data loss and clock jumps, and its highest token."""
 
     generation: int
     id: str
@@ -633,7 +625,7 @@ class ShardHistory:
     gap_began: int = 0
     gap_noticed: int = 0
     terms: Terms | None = None
-    """The settings of the members, by which a process that joins judges this history."""
+    """The existing members' settings, which a joining process must use."""
 
     @property
     def opens(self) -> int:

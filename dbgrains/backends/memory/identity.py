@@ -1,7 +1,7 @@
-"""MemoryIdentityStorage: leases and activation records in memory, for tests and for several members in one process.
+"""Leases and activation records in memory, for tests and for several members in one process.
 
-It gives the same answers as `RedisIdentityStorage`; one suite checks both. Storages whose members belong to one cluster
-share a `MemoryDatabase`, which has the rules and can be made to fail.
+It passes the same conformance suite as `RedisIdentityStorage`. The members of a cluster share one `MemoryDatabase`,
+which holds the logic and injects faults.
 """
 
 from __future__ import annotations
@@ -37,13 +37,13 @@ class MemoryIdentityStorage:
     forgets_grains = True
 
     is_in_this_process = True
-    """No other process shares the leases, so the lookup does not warn of a lease for tests."""
+    """Suppresses the warning about a test-only lease margin, because no other process shares the leases."""
 
     batch_max: int = 512
 
     def __init__(self, database: MemoryDatabase | None = None, *, shards: int | None = None) -> None:
         self.database = database if database is not None else MemoryDatabase()
-        """The database; setting another one connects the member to that one, also while it runs."""
+        """Assign another database to simulate a failover, even while the member runs."""
         self._wanted_shards = check_count("shards", shards) if shards is not None else None
         self._shards = 0
         self._cluster = ""
@@ -85,7 +85,7 @@ class MemoryIdentityStorage:
         return self.database.reminders(cluster)
 
     async def perform(self, verb: str, step: Callable[[], T], timeout_s: float) -> T:
-        """Run one atomic step in the database that this member is connected to."""
+        """Run one atomic operation on the currently connected database."""
         return await self.database.perform(verb, step, timeout_s)
 
     async def join(self, shard: int, member: str, nonce: str, address: str, token_seen: int) -> LeaseReply:
@@ -227,8 +227,8 @@ class MemoryIdentityStorage:
         return stored
 
     async def _on(self, shard: int, verb: str, step: Callable[[MemoryShard, Moment], T]) -> T:
-        # The request goes to this database, also if the member is connected to another one meanwhile. Its data is
-        # looked up when the step runs: it may have been flushed by then.
+        # Bind the database now, because an in-flight request does not follow a failover. Look up the shard when the
+        # operation runs, because the database may have been flushed by then.
         database = self.database
         return await self._perform(verb, lambda: step(database.shard(self._cluster, shard), database.moment))
 

@@ -1,8 +1,8 @@
 """MemoryTransport: a network in memory for tests, with several systems in one process.
 
-A frame takes one round of the event loop, and no port is bound. A test can cut two transports off from each other
-(`cut`), delay what is under way (`hold`) and break streams (`break_streams`). The transport passes the same conformance
-suite as the real one. Start with `MemoryNetwork`.
+A frame takes one event-loop iteration, and no port is bound. A test can partition two transports (`cut`), delay frames
+(`hold`) and break streams (`break_streams`). The transport passes the same conformance suite as the real one. Start
+with `MemoryNetwork`.
 
 `MemoryStream`, its ends and `MemoryListener` also serve the simulated network of `dbgrains.testing`, which has its own
 rules for delays and faults.
@@ -21,7 +21,7 @@ from dbgrains.remote.transport.addresses import join
 from dbgrains.util.tasks import new_task
 
 FRAMES_MAX: Final = 16
-"""Frames under way per direction. Further sends wait, as on a real stream."""
+"""In-flight frames per direction before backpressure applies."""
 
 OwnerT = TypeVar("OwnerT")
 
@@ -37,9 +37,7 @@ class MemoryNetwork:
         self._next_port = 10_000
 
     def transport(self, name: str | None = None) -> MemoryTransport:
-        """Create a transport in this network. `cut`, `hold` and the other faults know it by `name`, or by an address
-        that it listens on.
-        """
+        """Create a transport. Fault methods such as `cut` identify it by `name` or by a listening address."""
         return MemoryTransport(self, name)
 
     def cut(self, one: str, other: str) -> None:
@@ -121,7 +119,7 @@ class MemoryTransport:
 
 
 class MemoryStream:
-    """A stream, known to its `owners` until it ends."""
+    """A stream, registered in each of `owners` until it closes."""
 
     ends: tuple[Any, Any]
     """The connecting and the accepting `MemoryEnd`."""
@@ -145,7 +143,7 @@ class MemoryStream:
                 end.loop.call_soon(end.lose, reason)
 
     def leave(self) -> None:
-        """Let the owners forget the stream: it is over."""
+        """Unregister the stream from its owners."""
         for streams in self._owners:
             streams.pop(self, None)
 
@@ -184,7 +182,7 @@ class MemoryEnd(Arrivals):
                 self._other.deliver(None)
 
     def deliver(self, frame: bytes | None) -> None:
-        """Let a frame of the other end come here. None: that one has closed the stream."""
+        """Receive a frame from the other end. None means that the other end closed the stream."""
         self.unread.append(frame)
         self.loop.call_soon(self.read)
 
@@ -193,13 +191,13 @@ class MemoryEnd(Arrivals):
         self._stream.break_off(reason)
 
     def lose(self, reason: str) -> None:
-        """The stream broke."""
+        """Handle a broken stream, discarding unread frames."""
         self.unread.clear()
         self.end(reason)
         self.receiver.has_room()
 
     def read(self) -> None:
-        """Take the frames that have arrived, unless the network holds them."""
+        """Process the frames that have arrived, unless the stream is held."""
         while self.unread and not self._stream.is_held:
             frame = self.unread.popleft()
             if frame is None:
@@ -221,7 +219,7 @@ class MemoryEnd(Arrivals):
             other.loop.call_soon(other.make_room)
 
     def make_room(self) -> None:
-        """Let the process of this end write again."""
+        """Lift backpressure on this end."""
         self.receiver.has_room()
 
     @property

@@ -1,1 +1,4 @@
-"""PostgreSQL: state, indexes, reminders and topics. Start with `state`; `pool` connects, `url` parses URLs."""
+"""PostgreSQL: state, indexes, reminders and topics.
+
+Start with `state`, where `PostgresTransaction.write` fences state writes. `pool` connects and `url` parses URLs.
+"""

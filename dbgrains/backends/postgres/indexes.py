@@ -1,9 +1,10 @@
-"""PostgresIndexes: finds grains by their declared states in PostgreSQL; a part of `PostgresStateStore`.
+"""Secondary indexes in PostgreSQL, as a base class of `PostgresStateStore`.
 
-A row of `dbgrains_index_entries` is the entry of one grain in one index, and changes in the transaction that saves the
-states. `dbgrains_indexes` has the indexes that are complete. `dbgrains/interfaces/state_index` explains both.
+A row of `dbgrains_index_entries` is one grain's entry in one index, written in the same transaction as the state.
+`dbgrains_indexes` lists the complete indexes. See `dbgrains.interfaces.state_index`.
 
-Members of e41f445 write state without maintaining indexes. A member that sees one marks the indexes as incomplete.
+Members that run other code may write state without maintaining an index. A member that sees one marks the index as
+incomplete.
 """
 
 from __future__ import annotations
@@ -98,7 +99,7 @@ class PostgresIndexes:
     def __init__(self) -> None:
         self._kept: set[tuple[str, str]] = set()
         """Kinds for which `keep_indexes` has been done, with the versions of their indexes."""
-        self._noting = TaskSet(log, "the indexes of states were not marked")
+        self._marking_tasks = TaskSet(log, "could not mark state indexes as incomplete")
 
     def _place(self, activation: FencedContext) -> tuple[str, str]:
         raise NotImplementedError
@@ -164,37 +165,37 @@ class PostgresIndexes:
             await connection.execute(_COMPLETE, self._cluster, kind, list(versions), list(versions.values()))
         return ""
 
-    # --- members that keep no indexes ---------------------------------------------------------------------
+    # --- members that lack an index ---
 
     async def watch_members(self, cluster: CoreCluster) -> None:
-        """Note from now on which members write without the indexes that this one keeps."""
+        """Mark indexes as incomplete whenever a member hosts their kind without maintaining them."""
         kept = {name: kind.index_versions for name, kind in cluster.kinds.items() if kind.index_versions}
         if not kept:
             return
         if self.pool.lacks:
             raise StorageConfigError(f"{self!r}: {', '.join(kept)}: find needs indexes. {self.pool.lacks}")
 
-        def look(members: Sequence[Member]) -> None:
+        def check(members: Sequence[Member]) -> None:
             for member in members:
                 for kind in member.kinds & kept.keys():
                     others = member.labels.get(f"{INDEX_LABEL}{kind}", "")
                     if lacks(others, kept[kind]):
-                        self._noting.spawn(
+                        self._marking_tasks.spawn(
                             self.note_writer(encoded(kind), others), "dbgrains indexes of an older member"
                         )
 
-        look(cluster.members)
-        cluster.system.event_stream.subscribe(TopologyChanged, lambda change: look(change.joined))
+        check(cluster.members)
+        cluster.system.event_stream.subscribe(TopologyChanged, lambda change: check(change.joined))
 
     async def note_writer(self, kind: str, versions: str) -> None:
-        """Note that grains of a kind are written by a program that keeps these indexes only."""
+        """Mark a kind's indexes as incomplete unless they are in `versions`, which some writer maintains."""
         if not self.pool.lacks:
             async with self.pool.connection() as connection:
                 await connection.execute(_KEEP, self._cluster, kind, list(versions_in(versions)))
 
 
 async def change_entries(connection: Any, place: tuple[str, str], index: IndexWrite) -> None:
-    """Change what a grain has in the indexes of its kind, in the transaction of the connection."""
+    """Update a grain's index entries in the connection's current transaction."""
     kept = {name: entry_of(place[1], name, value) for name, value in index.values.items() if value is not None}
     if kept:
         await connection.execute(PUT_ENTRIES, *place, list(kept), list(kept.values()))

@@ -1,9 +1,9 @@
-"""PostgresPool: the connections of one member to PostgreSQL, as it is run in production.
+"""The connection pool of one member, built for production deployments.
 
-behind PgBouncer               noticed when it connects: then no statement is prepared, and no setting of a session
-after a fail-over              only a server that takes writes is used; a connection to a former primary ends
-a member that stands still     the server ends its transaction after `IDLE_S`, so that its grains start elsewhere
-a role that owns nothing       tables that are there are used; what the role lacks is named when the member starts
+PgBouncer          detected on connect; prepared statements and session settings are then not used
+failover           only a writable server is used; connections to a former primary are closed
+paused member      the server aborts its transaction after `IDLE_S`, so that its grains can be activated elsewhere
+restricted role    existing tables are used as they are; missing permissions are reported at startup
 """
 
 from __future__ import annotations
@@ -31,19 +31,19 @@ from dbgrains.util.own_loop import check_own_loop
 from dbgrains.util.reading_timeout import ReadingTimeout
 
 IDLE_S: Final = 20
-"""Time for which a transaction may wait for its member. The grains that it has locked start nowhere else meanwhile."""
+"""Idle timeout of a transaction. Until then, the grains whose rows it has locked cannot be activated elsewhere."""
 
 SNAPSHOT_IDLE_S: Final = 600
 """Idle timeout of a snapshot. It locks no rows, but delays VACUUM."""
 
 QUEUE_S: Final = 30.0
-"""Time after which a grain waits for a connection no longer, if none became free. Otherwise it waits on: thousands may
-want one at the same moment."""
+"""A wait for a connection fails only if none has become free for this long, so bursts of thousands of grains succeed.
+"""
 
 _IDLE: Final = "idle_in_transaction_session_timeout"
 
 _LOCK: Final = 0x6462677261696E73
-"""Number of the lock under which members create the tables, one after the other."""
+"""Advisory lock that serializes table creation."""
 
 _MISSING: Final = "SELECT name FROM unnest($1::text[]) AS name WHERE to_regclass(name) IS NULL"
 
@@ -54,14 +54,14 @@ SELECT DISTINCT needed FROM unnest($1::text[]) AS name, unnest('{SELECT,INSERT,U
 WHERE NOT has_table_privilege(name, needed)
 """
 
-_PASSING: Final = ("08", "25", "40", "53", "55", "57", "58", "XX")
-"""Classes of errors that may pass by themselves (PostgreSQL, Appendix A): of connections, resources and restarts."""
+_TRANSIENT: Final = ("08", "25", "40", "53", "55", "57", "58", "XX")
+"""SQLSTATE classes of transient errors (PostgreSQL, Appendix A): connections, resources and restarts."""
 
 log = get_logger(__name__)
 
 
 class PostgresPool:
-    """Connects when a connection is first needed. `tables` has the statement that creates each table and index."""
+    """Connects lazily. `tables` maps each table and index to its CREATE statement."""
 
     def __init__(
         self,
@@ -74,7 +74,7 @@ class PostgresPool:
         name: str,
         optional: Mapping[str, str] = MappingProxyType({}),
     ) -> None:
-        """`optional` are tables without which everything else works."""
+        """The `optional` tables may be unavailable: see `lacks`."""
         self._url = url
         self._tables = tables
         self._optional = optional
@@ -89,15 +89,15 @@ class PostgresPool:
         self._opening = asyncio.Lock()
         self._snapshot: tuple[Any, asyncio.Lock] | None = None
         """The connection of `snapshot`, and the lock that serializes its users."""
-        self._given_at = 0.0
-        """Time at which a connection was last given out."""
+        self._checked_out_at = 0.0
+        """Time of the last connection checkout."""
         self._is_closed = False
         self._is_shared = False
-        """True if a pooler gives each transaction any connection to the server."""
+        """True behind a transaction pooler such as PgBouncer."""
         self.lacks = ""
         """The reason why the optional tables can't be used; empty if they can."""
         self.reads_committed = False
-        """True if a statement outside of a transaction sees what others have written before it got its locks."""
+        """True if the database's default isolation level is READ COMMITTED."""
 
     async def open(self) -> None:
         """Connect, and create the tables that are missing."""
@@ -110,7 +110,7 @@ class PostgresPool:
 
     @asynccontextmanager
     async def connection(self) -> AsyncIterator[Any]:
-        """A connection for the length of a block. Errors of the driver leave the block as ours."""
+        """Check out a connection for the block, and translate driver errors raised in it."""
         if self._snapshot is not None:
             shared, lock = self._snapshot
             async with lock:
@@ -126,9 +126,10 @@ class PostgresPool:
 
     @asynccontextmanager
     async def transaction(self) -> AsyncIterator[Any]:
-        """A connection in a transaction that the server ends if this member stands still in it.
+        """Yield a connection in a READ COMMITTED transaction with an idle timeout.
 
-        Whatever the database's default is, each statement reads what others have written before it got its locks.
+        That level is used whatever the database's default, so each statement sees the writes committed before its
+        locks.
         """
         is_committing = False
         try:
@@ -161,17 +162,17 @@ class PostgresPool:
         loop = asyncio.get_running_loop()
         with self.translated():
             try:
-                async with ReadingTimeout(loop.time() + QUEUE_S, lambda: self._given_at + QUEUE_S):
+                async with ReadingTimeout(loop.time() + QUEUE_S, lambda: self._checked_out_at + QUEUE_S):
                     connection = await pool.acquire()
             except TimeoutError as error:
                 raise TimeoutError(f"none of {self._connections} connections was free in time") from error
-        self._given_at = loop.time()
+        self._checked_out_at = loop.time()
         return connection
 
     async def give_back(self, connection: Any, *, resets: bool = False) -> None:
-        """Let others have a connection. `resets`: the application may have changed its settings.
+        """Return a connection to the pool. Set `resets` if the application may have changed its session settings.
 
-        This doesn't fail: what was written before has been written.
+        This never raises, because the preceding write has already been committed.
         """
         try:
             if resets and not self._is_shared:
@@ -182,13 +183,13 @@ class PostgresPool:
                 await self._pool.release(connection, timeout=self._timeout_s)
 
     async def limit_idle_time(self, connection: Any) -> None:
-        """Have the server end the transaction that has just begun if this member stands still in it."""
-        if self._is_shared:  # otherwise the whole connection has that limit
+        """Set the idle timeout on a new transaction, so that a paused member cannot hold its locks."""
+        if self._is_shared:  # otherwise it is already a session setting
             await connection.execute(f"SET LOCAL {_IDLE} = '{IDLE_S}s'")
 
     @contextmanager
     def translated(self, connection: Any = None) -> Iterator[None]:
-        """Raise errors of asyncpg as ours. A connection to a server that takes no writes any more is ended."""
+        """Translate asyncpg errors into dbgrains errors. Close `connection` if its server has become read-only."""
         import asyncpg  # an optional dependency, which few programs need
 
         try:
@@ -216,21 +217,21 @@ class PostgresPool:
             asyncpg.PostgresError, asyncpg.InterfaceError, asyncpg.InternalClientError, OSError, TimeoutError,
         ) as error:  # fmt: skip
             text = (
-                f"postgres: {self._name}: {_help_for(error)}{type(error).__name__}: {str(error) or 'no answer in time'}"
+                f"postgres: {self._name}: {_hint_for(error)}{type(error).__name__}: {str(error) or 'no answer in time'}"
             )
             state = getattr(error, "sqlstate", None)
-            if state is not None and not state.startswith(_PASSING):
+            if state is not None and not state.startswith(_TRANSIENT):
                 raise StateError(f"{text}; nothing written") from error
             if connection is not None and isinstance(error, asyncpg.ReadOnlySQLTransactionError):
                 connection.terminate()
-            away = StorageUnavailableError(text)
-            away.was_sent = False  # nothing is written before a transaction commits
-            raise away from error
+            unavailable = StorageUnavailableError(text)
+            unavailable.was_sent = False  # nothing is written before a transaction commits
+            raise unavailable from error
 
     # --- connecting ---------------------------------------------------------------------------------------
 
     async def _opened(self) -> Any:
-        """The pool of asyncpg. It is made by the first one who needs it."""
+        """Return the asyncpg pool, creating it on first use."""
         if self._pool is not None and not self._is_closed:
             return self._pool
         async with self._opening:
@@ -255,7 +256,7 @@ class PostgresPool:
         return self._pool
 
     async def _connected(self) -> Any:
-        """A pool whose first connection has been tried."""
+        """Create a pool and test its first connection."""
         import asyncpg
 
         self._check_tls()
@@ -273,7 +274,7 @@ class PostgresPool:
         except BaseException:
             await pool.close()
             raise
-        # The setting has not reached the server: there is a pooler between.
+        # The setting did not reach the server, so there is a pooler in between.
         await pool.close()
         self._is_shared = True
         return await self._new_pool(**{"statement_cache_size": 0, **self._options})
@@ -294,14 +295,13 @@ class PostgresPool:
         timeout_s = self._timeout_s
 
         class Connection(asyncpg.Connection):  # type: ignore[misc]
-            """Is not reset after each use: our own statements leave nothing behind."""
+            """Skips asyncpg's reset after each use: our statements leave no session state."""
 
             def get_reset_query(self) -> str:
                 return ""
 
             async def execute(self, query: str, *arguments: Any, **options: Any) -> Any:
-                """Give a rollback a time limit. Before 0.32 asyncpg first waits, without a limit, until the server has
-                cancelled a statement whose time was over."""
+                """Time out rollbacks: before 0.32, asyncpg waits forever for a timed-out statement to be cancelled."""
                 if not query.startswith("ROLLBACK"):
                     return await super().execute(query, *arguments, **options)
                 try:
@@ -322,9 +322,9 @@ class PostgresPool:
         return await asyncpg.create_pool(self._url.dsn, **{**options, **self._options, **more})
 
     async def _prepare(self, connection: Any, tables: Mapping[str, str]) -> None:
-        """Create the tables that are missing, and check that this role may use them.
+        """Create missing tables, and check this role's permissions.
 
-        Nothing else is done to tables that are there: that would need their owner, and wait for each VACUUM.
+        Existing tables get no DDL, which would require their owner's role and block behind VACUUM.
         """
         import asyncpg
 
@@ -362,19 +362,17 @@ def _mode_of(option: object) -> str:
 
 
 def may_be_committed(error: StorageUnavailableError) -> bool:
-    """True if a transaction may have taken effect although its COMMIT failed: the server hasn't said that it has rolled
-    it back.
-    """
+    """Return True if a failed COMMIT has an unknown outcome, because the server did not report a rollback."""
     state = getattr(error.__cause__, "sqlstate", None) or ""
     return not state.startswith("40") or state == "40003"
 
 
-def _help_for(error: BaseException) -> str:
-    """The beginning of an error text, if the error alone doesn't say what helps."""
+def _hint_for(error: BaseException) -> str:
+    """Return a hint to prefix to the error message, or '' if there is none."""
     from asyncpg.exceptions import TargetServerAttributeNotMatched
 
     if isinstance(error, TargetServerAttributeNotMatched):
-        return "no server there takes writes, as during a fail-over: "
+        return "no server there accepts writes, as during a fail-over: "
     if isinstance(error, SSLCertVerificationError):
         return "the server's certificate was not accepted; check the host name, or name its CA with sslrootcert=PATH: "
     if isinstance(error, ConnectionRefusedError | FileNotFoundError | gaierror):

@@ -1,14 +1,13 @@
-"""PostgresReminderStore: reminders in PostgreSQL, beside the declared states of a `PostgresStateStore`.
+"""Reminders in PostgreSQL, in the database of a `PostgresStateStore`.
 
     states = PostgresStateStore("postgresql://localhost/shop")
     Cluster(..., extensions=[states, Reminders(states.reminder_store())])
 
-Each reminder is a row of `dbgrains_reminders`. So a transaction that writes the state of a grain can write its
-reminders, too.
+Each reminder is a row of `dbgrains_reminders`, so it can be written in the same transaction as a grain's state.
 
-A queue is read forwards, and a reminder must never appear behind the place up to which it was read. But transactions
-end in another order than they begin in. So one at a time works on a queue: it locks the queue, and reads the clock
-after that. A transaction with states does so at its end, when nothing but its commit is left.
+A queue is read with a forward-only cursor. Transactions can commit out of order, so a slow one could insert a reminder
+behind the cursor, where it would be missed. To prevent that, each transaction takes the queue's advisory lock and only
+then reads the clock. A state transaction takes the lock last, just before it commits.
 """
 
 from __future__ import annotations
@@ -30,10 +29,10 @@ if TYPE_CHECKING:
     from dbgrains.backends.postgres.state import PostgresStateStore
 
 QUEUES: Final = QUEUES_MIN
-"""Number of queues. It can't change: the rows have the numbers of theirs."""
+"""Part of the stored format: each row holds its queue number."""
 
 POLL_S: Final = 0.25
-"""Interval at which a queue is looked at, because other members write to it."""
+"""Polling interval of a queue, to pick up reminders written by other members."""
 
 PAUSE_S: Final = 0.04
 
@@ -52,8 +51,7 @@ CREATE INDEX IF NOT EXISTS dbgrains_reminders_queue
 _NOW: Final = "SELECT (extract(epoch FROM clock_timestamp()) * 1000000)::bigint"
 
 _LOCK: Final = "SELECT set_config('lock_timeout', $3, true), pg_advisory_xact_lock($1, $2)"
-"""The server limits the wait. Else each waiting connection of a frozen member would get the lock, and keep it for
-`IDLE_S`."""
+"""Without `lock_timeout`, each waiting connection of a frozen member would get the lock and hold it for `IDLE_S`."""
 
 _ENTRY: Final = "grain, name, version, due_us, plan, progress"
 
@@ -118,7 +116,7 @@ WHERE EXISTS (SELECT FROM dbgrains_reminders AS known WHERE cluster = $1 AND kno
 
 
 class PostgresReminderStore:
-    """Reminders in the database of `states`, which makes it: `PostgresStateStore.reminder_store()`."""
+    """Reminders in the database of `states`. Create it with `PostgresStateStore.reminder_store()`."""
 
     def __init__(self, states: PostgresStateStore) -> None:
         self.states = states
@@ -146,22 +144,22 @@ class PostgresReminderStore:
 
     async def next_us(self) -> int | None:
         async with self.states.pool.connection() as connection:
-            note_answer = self._clock.begin_request()
+            record_reply = self._clock.begin_request()
             server_us, first_us = await connection.fetchrow(_FIRST, self._cluster)
-        note_answer(server_us)
+        record_reply(server_us)
         return None if first_us is None else int(first_us)
 
     async def start(self, cluster: str) -> None:
         if self.states.cluster != cluster:
             raise ConfigError(
-                f"reminders of cluster {cluster!r}: {self.states!r} is no extension of it; expected "
+                f"reminders of cluster {cluster!r}: {self.states!r} is not one of its extensions; expected "
                 "extensions=[states, Reminders(states.reminder_store())]"
             )
         self._cluster = cluster
         await self.used([0])
 
     async def stop(self) -> None:
-        """Do nothing: the connections belong to the states."""
+        """Do nothing: the state store owns the connections."""
 
     async def set(
         self, grain: str, name: str, plan: str, progress: str = "{}", *, due_us: int | None, delay_us: int, keep: bool
@@ -187,7 +185,7 @@ class PostgresReminderStore:
         return StoredReminder(grain, name, version, due_us, plan, progress)
 
     async def cancel(self, grain: str, name: str) -> bool:
-        async with self.states.pool.transaction() as connection:  # if the request is late, no COMMIT follows it
+        async with self.states.pool.transaction() as connection:  # not autocommit: a timed-out request must not apply
             return str(await connection.execute(_REMOVE, self._cluster, grain, name)) != "DELETE 0"
 
     async def get(self, grain: str, name: str) -> StoredReminder | None:
@@ -204,7 +202,7 @@ class PostgresReminderStore:
             return int(await connection.fetchval(_COUNT, self._cluster, grain))
 
     async def due(self, queue: int, place: Place, count: int) -> DuePage:
-        # No grain and no name is empty: with two empty texts all reminders of the moment follow.
+        # Grains and names are never empty, so ("", "") sorts before all reminders with this timestamp.
         last = ("", "") if place.last is None else place.last
         async with self._queue(queue) as (connection, now_us):
             rows = await connection.fetch(_DUE, self._cluster, queue, now_us, place.at_us, *last, count)
@@ -240,8 +238,8 @@ class PostgresReminderStore:
 
     async def used(self, queues: Sequence[int]) -> Sequence[int]:
         async with self.states.pool.connection() as connection:
-            note_answer = self._clock.begin_request()
-            note_answer(await connection.fetchval(_NOW))
+            record_reply = self._clock.begin_request()
+            record_reply(await connection.fetchval(_NOW))
             return [row["queue"] for row in await connection.fetch(_USED, self._cluster, queues)]
 
     def grains(self, kind: str) -> AsyncIterator[Sequence[str]]:
@@ -258,11 +256,11 @@ class PostgresReminderStore:
 
     @asynccontextmanager
     async def _queue(self, queue: int) -> AsyncIterator[tuple[Any, int]]:
-        """A transaction that has the queue for itself, and the time of the reminders."""
+        """Start a transaction that holds the queue's lock. Yields the connection and the current time."""
         async with self.states.pool.transaction() as connection:
-            note_answer = self._clock.begin_request()
+            record_reply = self._clock.begin_request()
             server_us = await _lock(connection, self._cluster, queue)
-            note_answer(server_us)
+            record_reply(server_us)
             yield connection, server_us + self.states.passed_us
 
     def __repr__(self) -> str:
@@ -278,14 +276,14 @@ async def write_with_states(
     clears: bool = False,
     done_calls: Sequence[tuple[str, str]] = (),
 ) -> bool:
-    """Change reminders of a grain in the transaction of `connection`. False, and no change, when one is outdated.
+    """Change a grain's reminders in the current transaction. Return False, without changes, on a version mismatch.
 
-    `clears`: all others are removed, except calls that are due. `done_calls` are removed too: see `Write`.
+    With `clears`, all other reminders are removed, except due outbox calls. `done_calls` are also removed: see `Write`.
     """
     cluster = states.cluster
     now_us = 0
     holders = {grain, *(holder for holder, _ in done_calls)}
-    for queue in sorted({shard_of(holder, QUEUES) for holder in holders}):  # in one order, so that none deadlock
+    for queue in sorted({shard_of(holder, QUEUES) for holder in holders}):  # a fixed lock order prevents deadlocks
         now_us = await _lock(connection, cluster, queue) + states.passed_us
     if clears:
         rows = await connection.fetch(_OF_GRAIN, cluster, grain)
@@ -306,14 +304,14 @@ async def write_with_states(
 
 
 async def _lock(connection: Any, cluster: str, queue: int) -> int:
-    """Keep other transactions from a queue until this one ends. Returns the time after that."""
+    """Lock a queue until the transaction ends. Return the server's time after the lock was acquired."""
     number = zlib.crc32(f"dbgrains reminders of {cluster}".encode()) - 2**31
     await connection.execute(_LOCK, number, queue, f"{IDLE_S / 2}s")
     return int(await connection.fetchval(_NOW))
 
 
 async def _put(connection: Any, cluster: str, grain: str, name: str, change: ReminderWrite, now_us: int) -> int:
-    """Write a reminder, and have it looked at at `change.at_us`, but not before now. Returns its version."""
+    """Write a reminder, scheduled for `change.at_us` or now, whichever is later. Return its version."""
     at_us, queue = max(change.at_us or 0, now_us), shard_of(grain, QUEUES)
     return int(
         await connection.fetchval(

@@ -1,4 +1,4 @@
-"""PostgresStateStore: declared states of grains in PostgreSQL, in transactions that an application may share.
+"""Grain state in PostgreSQL, in transactions that the application can share.
 
     cluster = Cluster(..., extensions=[PostgresStateStore("postgresql://localhost/shop")])
 
@@ -7,12 +7,13 @@
         await connection.execute("INSERT INTO outbox (event) VALUES ($1)", "booked")
         await self.sold.save(self.sold.value + 1)
 
-The row of a grain in `dbgrains_grains` has the largest token that has opened it. A write first locks that row and
-compares token and version. So no other activation writes until the transaction ends, and nothing that a fenced
-activation does in it is committed. No lease is read here: any identity lookup will do.
+Fencing: a grain's row in `dbgrains_grains` holds the highest fencing token that has opened it. A write locks that row,
+then compares token and version. A new activation's `open` needs the same lock, so it either waits for the old
+activation's transaction and reads its result, or raises the token first, and that whole transaction is rolled back. No
+lease is read, so this works with any identity lookup.
 
-Start reading with `PostgresStateStore.write`. `PostgresTransaction` has the rules. `postgres_reminders` keeps reminders
-in the same database.
+The check is in `PostgresTransaction.write`, and for single-statement saves in the WHERE clauses of `_SAVED` and
+`_SAVED_FIRST`. `reminders` stores reminders in the same database.
 """
 
 from __future__ import annotations
@@ -51,10 +52,10 @@ if TYPE_CHECKING:
     from dbgrains.cluster.cluster import CoreCluster
 
 EMPTY_ROWS_S: Final = 60.0
-"""Time between two looks for rows without anything stored. No write is under way for so long."""
+"""Interval between scans for empty rows. It is longer than any write can be in flight."""
 
 PIECE: Final = 50_000
-"""Entries of a map that one statement deletes or counts, so that maps of millions need no longer answer than others."""
+"""Rows that one statement deletes or counts, so that a map with millions of entries causes no timeout."""
 
 _TABLES: Final = {
     "dbgrains_grains": """
@@ -174,13 +175,12 @@ ON CONFLICT (cluster, grain, name, key) DO UPDATE SET value = excluded.value
 
 
 class PostgresStateStore(PostgresIndexes):
-    """Keeps the declared states of a cluster's grains in PostgreSQL 12 or newer. Needs `dbgrains[postgres]`.
+    """Stores the declared state of a cluster's grains in PostgreSQL 12 or newer. Needs `dbgrains[postgres]`.
 
-    `dsn` is a URL or a libpq connection string. `options` are for `asyncpg.create_pool`, and override it.
+    `dsn` is a URL or a libpq connection string. `options` are passed to `asyncpg.create_pool`, and override `dsn`.
+    `timeout_s` limits each statement, and `connections` is the pool size of this member.
 
-    The tables, whose names begin with `dbgrains_`, are created where
-    the connection finds its schema, unless they are there. `timeout_s` limits each statement. `connections` is the
-    largest number of connections of this member.
+    Missing `dbgrains_*` tables are created in the connection's default schema.
     """
 
     forgets_grains = True
@@ -191,9 +191,9 @@ class PostgresStateStore(PostgresIndexes):
         _check_options(options)
         self._cluster = ""
         self._is_alone = False
-        """True if no other process has grains of this cluster."""
+        """True in a single-process cluster."""
         self._added: dict[str, int] = {}
-        """Numbers that are added to the tokens of grains: see `token_of`."""
+        """Token offsets by grain: see `token_of`."""
         self.pool = PostgresPool(
             parse_url(dsn, "PostgresStateStore: dsn"),
             _TABLES | REMINDER_TABLES,
@@ -208,45 +208,45 @@ class PostgresStateStore(PostgresIndexes):
         """Time that `Reminders.pass_time` has added to the server's clock, for the reminders in this database."""
 
     def reminder_store(self) -> PostgresReminderStore:
-        """The place for reminders in this database: `Reminders(states.reminder_store())`.
+        """Create a reminder store in this database: `Reminders(states.reminder_store())`.
 
-        Reminders can then be set, cancelled and acknowledged in one step with states.
+        Reminders can then be set, cancelled and acknowledged atomically with state.
         """
         return PostgresReminderStore(self)
 
     @property
     def cluster(self) -> str:
-        """Name of the cluster whose states are kept; empty before it has this extension."""
+        """The name of the cluster, or '' before the store is attached to one."""
         return self._cluster
 
     # --- as an extension ----------------------------------------------------------------------------------
 
     def attach(self, cluster: CoreCluster) -> tuple[()]:
-        """Keep the states of this cluster. It adds no kinds."""
+        """Become the state store of this cluster."""
         self.serve(cluster.name)
         cluster.states = self
         return ()
 
     def serve(self, cluster: str) -> None:
-        """Keep the states of the cluster with this name."""
+        """Bind the store to the cluster with this name."""
         if self._cluster:
             raise ConfigError(f"{self!r} belongs to cluster {self._cluster!r} already; make another one")
         self._cluster = cluster
 
     async def start(self, cluster: CoreCluster) -> None:
-        """Connect, and create the tables. Grains that start earlier do that."""
+        """Connect and create the tables, unless an earlier activation has already done so."""
         self._is_alone = cluster.provider is None
         await self.pool.open()
         self._empty.begin()
         await self.watch_members(cluster)
 
     async def stop(self) -> None:
-        """Do nothing yet: the grains save when they end."""
+        """Do nothing: grains can still save while they are deactivated."""
 
     async def detach(self) -> None:
-        """Disconnect, after the grains have ended."""
+        """Disconnect, after all grains have been deactivated."""
         await self._empty.close()
-        await self._noting.close()
+        await self._marking_tasks.close()
         await self.pool.close()
 
     # --- the store ----------------------------------------------------------------------------------------
@@ -254,8 +254,8 @@ class PostgresStateStore(PostgresIndexes):
     async def open(self, activation: FencedContext) -> StoredValues:
         place = self._place(activation)
         async with self.pool.connection() as connection:
-            # Older activations that write now are waited for, and later ones find the larger token. Where nothing is
-            # stored no row is made: strangers may ask for any number of names.
+            # This waits for an older activation's write in progress, and fences its later writes. No row is created for
+            # a grain without state, because untrusted clients can request any number of identities.
             known = await connection.fetchrow(_OPEN_STORED, *place, self.token_of(activation))
             if known is None:
                 return StoredValues(0, {})
@@ -285,7 +285,7 @@ class PostgresStateStore(PostgresIndexes):
             return await connection.fetchval(_GET_TOKEN, self.cluster, grain) or 0
 
     async def write(self, activation: FencedContext, version: int, write: Write) -> SaveReply:
-        if await self._save_at_once(activation, version, write):
+        if await self._save_in_one_statement(activation, version, write):
             return SaveReply(SaveCode.OK, version=version + 1)
         transaction = await self._begin(activation, "read_committed")
         try:
@@ -298,10 +298,10 @@ class PostgresStateStore(PostgresIndexes):
             self._empty.add(self._place(activation)[1], self.token_of(activation) + 1)
         return reply
 
-    async def _save_at_once(self, activation: FencedContext, version: int, write: Write) -> bool:
-        """Save by one statement, if there are only values. False: nothing is written, for a reason that `write` finds.
+    async def _save_in_one_statement(self, activation: FencedContext, version: int, write: Write) -> bool:
+        """Fast path: save plain values in one statement. Return False, with nothing written, if `write` must decide.
 
-        So thousands of grains can save at the same moment, and no lock outlasts a member that stands still.
+        This lets thousands of grains save concurrently, and a paused member cannot hold a lock.
         """
         values = list(write.values.values())
         if not values or None in values or write.maps or write.reminders or write.forgets:
@@ -324,15 +324,12 @@ class PostgresStateStore(PostgresIndexes):
                         save, *place, token, version, _stored_id(write), list(write.values), values, *indexed
                     )
             except StorageUnavailableError as error:
-                error.was_sent = may_be_committed(error)  # the statement commits by itself
+                error.was_sent = may_be_committed(error)  # autocommit
                 raise
         return done != "INSERT 0 0"  # type: ignore[no-any-return]
 
     async def begin(self, activation: FencedContext) -> PostgresTransaction:
-        """Begin a transaction in which states are written, and whatever else is to take effect with them.
-
-        It has the isolation that the application has chosen for its database.
-        """
+        """Start a transaction for state and application writes, with the database's default isolation level."""
         return await self._begin(activation, None)
 
     async def _begin(self, activation: FencedContext, isolation: str | None) -> PostgresTransaction:
@@ -348,7 +345,7 @@ class PostgresStateStore(PostgresIndexes):
         return PostgresTransaction(self, connection, transaction, self._place(activation), self.token_of(activation))
 
     def keeps(self, reminders: Any) -> bool:
-        """True if the reminders in this ReminderStore are kept where the states are."""
+        """Return True if `reminders` is in this database, so that `write` can change it atomically."""
         return isinstance(reminders, PostgresReminderStore) and reminders.states is self
 
     async def read(self, activation: FencedContext, name: str, keys: Sequence[bytes]) -> Sequence[bytes | None]:
@@ -393,7 +390,7 @@ class PostgresStateStore(PostgresIndexes):
     # --- for commands -------------------------------------------------------------------------------------
 
     async def names(self, table: str, kind: str) -> AsyncIterator[Sequence[str]]:
-        """The grains of a kind, or of all kinds (''), in one of the tables."""
+        """List the grains of a kind, or of all kinds (''), that have rows in `table`."""
         prefix, last = kind and f"{encoded(kind)}/", ""
         while True:
             async with self.pool.connection() as connection:
@@ -407,7 +404,7 @@ class PostgresStateStore(PostgresIndexes):
                 )
             if rows:
                 yield [row["grain"] for row in rows]
-            if len(rows) < SCAN_MAX:  # an empty page may never come, if names of new grains ascend
+            if len(rows) < SCAN_MAX:  # don't wait for an empty page: new grains may keep being appended
                 return
             last = rows[-1]["grain"]
 
@@ -428,10 +425,10 @@ class PostgresStateStore(PostgresIndexes):
         return self._cluster, key_form(identity.kind, identity.identity)
 
     def token_of(self, activation: FencedContext) -> int:
-        """The token under which an activation writes.
+        """Return the fencing token that an activation writes with.
 
-        In a cluster of one process tokens may begin anew with each start, or come from a clock that was wrong. A larger
-        one in the table is then an earlier process's, and ours count on from it.
+        In a single-process cluster, tokens can restart with the process or come from a wrong clock. A higher stored
+        token then belongs to an earlier process, so an offset is added to continue above it.
         """
         if not self._added:
             return activation.token
@@ -439,9 +436,9 @@ class PostgresStateStore(PostgresIndexes):
 
     @asynccontextmanager
     async def reading(self, place: tuple[str, str]) -> AsyncIterator[Any]:
-        """A connection to read what belongs to a grain: within an atomic step of it, that of the step.
+        """Yield a connection for reading a grain's data: inside its `atomic` block, the transaction's connection.
 
-        Otherwise steps that hold all connections would wait for one more each.
+        Otherwise transactions could hold the whole pool and deadlock, each waiting for a second connection.
         """
         step = ATOMIC_STEP.get()
         transaction = None if step is None else step.transaction
@@ -466,39 +463,39 @@ def _check_options(options: Mapping[str, Any]) -> None:
 
 
 class _EmptyRows:
-    """Rows of grains for which nothing is stored: they were forgotten, or members of an earlier version have made them.
+    """Deletes the rows of grains without state, which remain after `forget` or were created by an earlier release.
 
-    Such a row keeps older activations from writing, so it is deleted when it was found empty twice, a minute apart.
-    Each member looks through the table for them, a piece at a time: the one that has left them may be gone.
+    Such a row still fences older activations, so it is deleted only after it has been empty for a minute. Every member
+    scans the table incrementally, because the member that left a row may be gone.
     """
 
     def __init__(self, store: PostgresStateStore) -> None:
         self._store = store
         self._found: dict[str, int] = {}
-        """The token in each row that was found lately."""
+        """The token of each recently found empty row."""
         self._last = ""
-        """The last grain that was looked at; empty to begin with the first one."""
-        self._looking: asyncio.Task[None] | None = None
+        """Scan cursor: the last grain scanned, or '' at the start."""
+        self._task: asyncio.Task[None] | None = None
 
     def begin(self) -> None:
-        self._looking = new_task(self._look_for_ever(), name="dbgrains empty rows")
+        self._task = new_task(self._run(), name="dbgrains empty rows")
 
     async def close(self) -> None:
-        if self._looking is not None:
-            self._looking.cancel()
-            await asyncio.wait((self._looking,))
-            self._looking = None
+        if self._task is not None:
+            self._task.cancel()
+            await asyncio.wait((self._task,))
+            self._task = None
 
     def add(self, grain: str, token: int) -> None:
         self._found[grain] = token
 
-    async def _look_for_ever(self) -> None:
+    async def _run(self) -> None:
         while True:
             before, self._found = self._found, {}
             await asyncio.sleep(EMPTY_ROWS_S)
-            with suppress(DbgrainsError):  # they are found again
+            with suppress(DbgrainsError):  # a later scan finds the rows again
                 await self._delete(before)
-                await self._look()
+                await self._scan_next_page()
 
     async def _delete(self, found: Mapping[str, int]) -> None:
         grains = list(found)
@@ -507,8 +504,7 @@ class _EmptyRows:
             async with self._store.pool.connection() as connection:
                 await connection.execute(_DELETE_EMPTY, self._store.cluster, some, [found[grain] for grain in some])
 
-    async def _look(self) -> None:
-        """Look at the next piece of the table."""
+    async def _scan_next_page(self) -> None:
         place = self._store.cluster, self._last
         async with self._store.pool.connection() as connection:
             last = await connection.fetchval(_PIECE_END, *place) or ""
@@ -525,15 +521,15 @@ class PostgresTransaction:
         self._pool = states.pool
         self._transaction = transaction
         self.place = place
-        """The cluster, and the grain whose state this is."""
+        """The row's primary key: (cluster, grain)."""
         self._token = token
         self.reading = asyncio.Lock()
-        """Held while something is read by the connection, which does one thing at a time."""
+        """Serializes reads, because a connection runs one statement at a time."""
         self.connection = connection
         """The `asyncpg.Connection`, for statements of the application."""
 
     async def check(self, version: int) -> SaveReply:
-        """Lock the grain's row until the transaction ends. The answer is that to a write over `version`."""
+        """Lock the row until the transaction ends, and return the result that a write at `version` would get."""
         with self._pool.translated(self.connection):
             token, found, _ = await self.connection.fetchrow(_OPEN, *self.place, self._token)
         if token != self._token:
@@ -541,7 +537,10 @@ class PostgresTransaction:
         return SaveReply(SaveCode.OK if found == version else SaveCode.CONFLICT, version=found)
 
     async def write(self, version: int, write: Write) -> SaveReply:
-        """Change values and maps, if the grain has this version and no newer activation has opened it."""
+        """Apply a write, unless a newer activation has opened the grain (FENCED) or the version differs (CONFLICT).
+
+        A retry of a write that was already applied is recognized by its ID and succeeds.
+        """
         with self._pool.translated(self.connection):
             token, found, write_id = await self.connection.fetchrow(_OPEN, *self.place, self._token)
             if token != self._token:
@@ -565,7 +564,7 @@ class PostgresTransaction:
         return SaveReply(SaveCode.OK, version=version + 1)
 
     async def _forget(self, write: Write) -> SaveReply:
-        """Remove all that is stored. The row stays for a while, with a token by which this activation can't write."""
+        """Delete the grain's data. The row remains for a while, with a higher token that fences this activation."""
         name = ""
         while (name := await self.connection.fetchval(_NEXT_MAP, *self.place, name)) is not None:
             await self._change_map(name, MapWrite(clears=True))
@@ -585,12 +584,12 @@ class PostgresTransaction:
         return savepoint
 
     async def end_part(self, part: Any, *, commits: bool) -> None:
-        """Keep what was done since the savepoint, or undo it."""
+        """Release or roll back a savepoint."""
         with self._pool.translated(self.connection):
             await (part.commit() if commits else part.rollback())
 
     async def end(self, *, commits: bool) -> None:
-        """Commit what was done, or undo it, and give the connection back. To undo it does not fail."""
+        """Commit or roll back, and release the connection. A rollback never raises."""
         try:
             if commits:
                 try:
@@ -600,7 +599,7 @@ class PostgresTransaction:
                     error.was_sent = may_be_committed(error)
                     raise
             else:
-                with suppress(DbgrainsError), self._pool.translated(self.connection):  # the server undoes it as well
+                with suppress(DbgrainsError), self._pool.translated(self.connection):  # the server rolls back anyway
                     await self._transaction.rollback()
         finally:
             await self._pool.give_back(self.connection, resets=True)

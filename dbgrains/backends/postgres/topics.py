@@ -1,9 +1,9 @@
-"""PostgresSubscriberStore: subscribers of topics in PostgreSQL, and the messages that topics keep.
+"""Topic subscriptions and retained messages in PostgreSQL.
 
     Topics(PostgresSubscriberStore("postgresql://localhost/shop"), keep={"orders": timedelta(days=7)})
 
-The row of a topic in `dbgrains_topics` has the epoch of its present activation. Each change reads it with a lock that
-lets other changes go on, and that `open` waits for. So nothing is written under an older epoch.
+Fencing: a topic's row in `dbgrains_topics` holds the epoch of its current activation. Each write checks it under a
+shared lock, and `open` needs an exclusive lock to raise it. So no write commits under an outdated epoch.
 """
 
 from __future__ import annotations
@@ -45,20 +45,20 @@ CREATE TABLE IF NOT EXISTS dbgrains_messages (
 )""",
 }
 
-TRIMMED_AT_ONCE: Final = 1_000
+TRIM_BATCH: Final = 1_000
 
-READ_AT_ONCE: Final = 1_000
+READ_BATCH: Final = 1_000
 
-MEASURED_AT_ONCE: Final = 20_000
-"""Rows whose sizes one statement adds up. A log may have millions, which would take longer than a statement may."""
+MEASURE_BATCH: Final = 20_000
+"""Rows whose sizes one statement sums. Summing a log with millions of rows would time out."""
 
 MEASURED_LOGS_MAX: Final = 10_000
-"""Logs whose sizes a member remembers."""
+"""Capacity of the cache of log sizes."""
 
 _OF_TOPIC: Final = "cluster = $1 AND topic = $2"
 
 _LOCKED: Final = f"known AS (SELECT epoch FROM dbgrains_topics WHERE {_OF_TOPIC} FOR SHARE)"
-"""The epoch of a topic, which stays as it is until the transaction ends."""
+"""Reads a topic's epoch and locks it until the transaction ends."""
 
 _OPEN: Final = """
 INSERT INTO dbgrains_topics AS known (cluster, topic, epoch)
@@ -100,7 +100,7 @@ WITH {_LOCKED}, last AS (
     SELECT epoch, sequence FROM dbgrains_messages WHERE {_OF_TOPIC} ORDER BY epoch DESC, sequence DESC LIMIT 1
 ), oldest AS (
     SELECT epoch, sequence, at_ms, octet_length(data) AS size FROM dbgrains_messages WHERE {_OF_TOPIC}
-    ORDER BY epoch, sequence LIMIT {TRIMMED_AT_ONCE}
+    ORDER BY epoch, sequence LIMIT {TRIM_BATCH}
 ), sized AS (
     SELECT *, sum(size) OVER (ORDER BY epoch, sequence) - size AS size_before FROM oldest
 ), old AS (
@@ -114,10 +114,10 @@ WITH {_LOCKED}, last AS (
 )
 SELECT count(*), sum(size) FROM removed
 """
-"""Removes the oldest rows: those from before the moment $4, and at least $5 bytes.
+"""Deletes the oldest rows: those from before the timestamp $4, and at least $5 bytes.
 
-They are deleted as a range of numbers, which grow through all epochs of a log. A join can run out of time when the
-statistics of the table are missing or old.
+It deletes a range of sequence numbers, which increase across epochs. A join can time out if the table's statistics are
+missing or stale.
 """
 
 _READ: Final = f"""
@@ -126,7 +126,7 @@ SELECT epoch, sequence, count, at_ms, data FROM (
         row_number() OVER (ORDER BY epoch, sequence) AS place
     FROM (
         SELECT * FROM dbgrains_messages WHERE {_OF_TOPIC} AND (epoch, sequence) > ($3, $4)
-        ORDER BY epoch, sequence LIMIT {READ_AT_ONCE}
+        ORDER BY epoch, sequence LIMIT {READ_BATCH}
     ) AS next
 ) AS page WHERE size <= $5 OR place = 1 ORDER BY epoch, sequence
 """
@@ -146,13 +146,13 @@ FROM (SELECT * FROM dbgrains_messages WHERE {_OF_TOPIC} ORDER BY epoch, sequence
 _MEASURE: Final = f"""
 SELECT max(ARRAY[epoch, sequence]), sum(size) FROM (
     SELECT epoch, sequence, octet_length(data) AS size FROM dbgrains_messages
-    WHERE {_OF_TOPIC} AND (epoch, sequence) > ($3, $4) ORDER BY epoch, sequence LIMIT {MEASURED_AT_ONCE}
+    WHERE {_OF_TOPIC} AND (epoch, sequence) > ($3, $4) ORDER BY epoch, sequence LIMIT {MEASURE_BATCH}
 ) AS next
 """
 
 
 class _Measured(NamedTuple):
-    """The size of the oldest rows of a log. It is right for as long as the log begins with `first` and has `last`."""
+    """The size of a log's oldest rows. Valid while the log starts at `first` and contains `last`."""
 
     first: Position
     last: Position
@@ -181,7 +181,7 @@ class PostgresSubscriberStore:
         self._connections = check_count("connections", connections)
         self._options = options
         self.log = PostgresMessageLog(self)
-        """The messages that topics keep."""
+        """The retained messages of persistent topics."""
 
     async def start(self, cluster: str) -> None:
         if self._pool is not None:
@@ -213,7 +213,7 @@ class PostgresSubscriberStore:
         return self._pool
 
     def place(self, topic: str) -> tuple[str, str]:
-        """The first two columns of a topic's rows."""
+        """Return the key of a topic's rows: (cluster, topic)."""
         return self._cluster, check_topic(topic)
 
     async def open(self, topic: str) -> OpenedTopic:
@@ -285,12 +285,12 @@ class PostgresSubscriberStore:
 
 
 class PostgresMessageLog:
-    """The MessageLog beside the lists of a PostgresSubscriberStore."""
+    """The MessageLog of a PostgresSubscriberStore."""
 
     def __init__(self, store: PostgresSubscriberStore) -> None:
         self._store = store
         self._measured: dict[str, _Measured] = {}
-        """Sizes by topic, so that only new rows have to be measured. The one that was used last is at the end."""
+        """LRU cache of sizes by topic, so that only new rows need measuring."""
 
     async def append(self, topic: str, epoch: int, batch: StoredBatch, keep_s: float) -> Changed:
         last = batch.last
@@ -299,7 +299,7 @@ class PostgresMessageLog:
                 _APPEND, topic, epoch, last.epoch, last.sequence, batch.count, batch.at_ms, batch.data
             )
         except StorageUnavailableError as error:
-            error.was_sent = may_be_committed(error)  # the statement commits by itself
+            error.was_sent = may_be_committed(error)  # autocommit
             raise
         return changed(found, epoch)
 
@@ -310,7 +310,7 @@ class PostgresMessageLog:
         [(count, size_bytes)] = await self._rows(_TRIM, topic, epoch, before_ms, measured.size_bytes - bytes_max)
         if count and (ends := await self._rows(_ENDS, topic, 0, 0)):
             self._remember(topic, _Measured(Position(*ends[0][:2]), measured.last, measured.size_bytes - size_bytes))
-        return bool(count == TRIMMED_AT_ONCE or measured.last < summary.last)
+        return bool(count == TRIM_BATCH or measured.last < summary.last)
 
     async def read(self, topic: str, after: Position, bytes_max: int) -> Sequence[StoredBatch]:
         rows = await self._rows(_READ, topic, after.epoch, after.sequence, bytes_max)
@@ -387,12 +387,9 @@ class PostgresMessageLog:
         rows = await self._rows(query, topic, *arguments)
         return rows[0][0] if rows else None
 
-    def __repr__(self) -> str:
-        return f"PostgresMessageLog({self._store!r})"
-
 
 def changed(found: int | None, epoch: int) -> Changed:
-    """The outcome of a change under `epoch`, when `found` is that of the present activation."""
+    """Return the outcome of a write under `epoch`, given the stored epoch `found`."""
     if found is None:
         return Changed.LOST
     return Changed.DONE if found == epoch else Changed.FENCED

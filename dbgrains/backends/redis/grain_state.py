@@ -1,15 +1,14 @@
-"""RedisGrainState: a value that a grain makes, loads and saves itself. `State` is the newer form, declared on a class.
+"""A grain's value with explicit load and save. Prefer `State`, which is declared on the class.
 
     state = RedisGrainState(context, int, default=0)
     await state.load()                 # in Started: the value outlives activations and members
     await state.save(state.value + 1)
 
-It is the unnamed value of the grain, saved by a `StateSession` as the declared ones are. The difference is what follows
-from a conflict: the grain goes on, and may `load` and save again.
+The value is the grain's unnamed state field, and a `StateSession` saves it like a declared field. The difference is
+that a conflict does not recreate the grain, which can `load` and save again.
 
-A write that was acknowledged can still be lost when a replica takes over that had not received it.
-`durability="replicated"` waits until a replica has the write. That costs one more round trip and makes the loss much
-less likely, but asynchronous replication cannot rule it out.
+A failover can lose an acknowledged write that the replica had not received. `durability="replicated"` waits for a
+replica. That costs a round trip and makes loss much less likely, but asynchronous replication cannot rule it out.
 """
 
 from __future__ import annotations
@@ -32,19 +31,19 @@ T = TypeVar("T")
 V = TypeVar("V")
 
 _BYTES_MAX: Final = 512 * 1024 * 1024
-"""Largest value that Redis takes. Declared states have a smaller limit, but programs of 0.1.0 may save more."""
+"""Redis's limit on a value. Declared state has a smaller limit, but applications written for 0.1.0 may save more."""
 
 
 class RedisGrainState(SavedValue[T]):
-    """A value of `type` for the grain of `context`: anything that a method may take as an argument.
+    """A persistent value for the grain of `context`. `type` can be any type that a grain method can take.
 
-    `default` is the value when nothing was saved or the value was cleared; each time it is copied. With
-    `durability="replicated"`, `save` waits for a replica. `storage` is that of the cluster's lookup unless given. Calls
-    may overlap; they take effect one after another. ConfigError when `type` cannot be stored, and when the members are
-    several processes whose lookup keeps no records to compare tokens with.
+    A copy of `default` is used if nothing was saved or the value was cleared. With `durability="replicated"`, `save`
+    waits for a replica. `storage` defaults to that of the cluster's lookup. Concurrent calls are applied one at a time.
+    Raises ConfigError if `type` cannot be stored, or if a multi-process cluster has no activation records to fence
+    with.
 
-    After StateConflictError the stored version is another one than the grain knows: `load` it, then save again. A
-    StateLostError says that it is older: the database has lost what it had acknowledged.
+    StateConflictError means that the stored version differs from the loaded one: `load`, then save again.
+    StateLostError means that it is older, because the database lost an acknowledged write.
     """
 
     @overload
@@ -106,7 +105,7 @@ class RedisGrainState(SavedValue[T]):
 
     @property
     def version(self) -> int:
-        """Number of the last write that is known; 0 before there was any."""
+        """The latest known version, or 0 before the first write."""
         return self._session.writer.version
 
     async def load(self) -> T:

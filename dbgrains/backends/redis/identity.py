@@ -1,10 +1,10 @@
-"""RedisIdentityStorage: leases and activation records in Redis or Valkey.
+"""Leases, activation records and grain state in Redis or Valkey.
 
-Each method runs one Lua script from `lua/identity/` on the keys of a shard. The scripts have the rules; this file only
-turns arguments into script arguments and replies into values. Start reading with `claim` here and `claim.lua` there.
+Each method runs a Lua script from `lua/identity/` on the keys of one shard. The scripts hold the logic; this module
+encodes arguments and decodes replies. Start with `claim.lua`, then `_writer.lua`, which fences state writes.
+`dbgrains.lookups.db.lookup` explains the protocol.
 
-`ShardKeys` has the names of the keys, and docs/redis-keys.md says what they hold. Connections and errors are in
-`dbgrains.backends.redis.client`.
+`ShardKeys` builds the key names, and docs/redis-keys.md describes their contents.
 """
 
 from __future__ import annotations
@@ -70,16 +70,16 @@ _SWEEP_BATCH: Final = 64
 _PAGE: Final = 256
 
 _SLOT_MOVES_S: Final = 0.25
-"""Pause before the next claim in a shard whose slot is being moved to another node of a Redis Cluster."""
+"""Retry delay for a claim in a shard whose Redis Cluster slot is migrating."""
 
 _ONE_VALUE: Final = 9
-"""Arguments of the script `write` for a single value, which is the usual write."""
+"""Argument count of the `write` script for a single value, the common case."""
 
-_SAVE_AGAIN_S: Final = 0.02
-_SAVES_WAIT_S: Final = 1.0
-"""Pause of a save that is refused for that reason, and the longest time until it fails."""
+_SAVE_RETRY_S: Final = 0.02
+_SAVE_DEADLINE_S: Final = 1.0
+"""Time after which a write stops retrying while its slot is migrating."""
 
-_LOOK_S: Final = 5.0
+_PROBE_TIMEOUT_S: Final = 5.0
 
 _SCRIPTS: Final = load_scripts(Path(__file__).parent / "lua" / "identity")
 
@@ -93,10 +93,10 @@ class RedisIdentityStorage:
         redis+sentinel://host-a,host-b,host-c/NAME
         redis+cluster://host-a:7000,host-b:7000
 
-    `shards` is fixed when a cluster is created; None takes the stored number. For a new cluster that is 1, or 64 on a
-    Redis Cluster. `password` may be a function that returns the present one: then it can change while members run.
-    `allow_eviction` accepts a server that may delete our keys. `continuity="strict"` refuses a server whose restarts
-    can't be noticed. `client_factory` makes the connections to a single server, for what the options do not cover.
+    `shards` is fixed when a cluster is created. None uses the stored number, or for a new cluster 1 (64 on a Redis
+    Cluster). `password` may be a function, so that it can be rotated while members run. `allow_eviction` accepts a
+    server that may evict keys. `continuity="strict"` rejects a server whose restarts cannot be detected.
+    `client_factory` creates the connections to a single server, for settings that the options do not cover.
 
     With `durability="replicated"`, a write of state, reminders or outbox calls is acknowledged only when a replica has
     it. Leases and activation records never wait for a replica.
@@ -105,7 +105,7 @@ class RedisIdentityStorage:
     forgets_grains = True
 
     batch_max: int = 256
-    """Largest batch. A claim of that many records takes the server 1 to 3 ms; larger batches are hardly cheaper."""
+    """A claim of this many records takes the server 1 to 3 ms. Larger batches are barely cheaper per record."""
 
     def __init__(
         self,
@@ -147,7 +147,7 @@ class RedisIdentityStorage:
             durability=durability,
         )
         self.operations = OperationCounts()
-        """Counts of what was asked of the server: `renew`, `claim`, `write`, ..."""
+        """Metrics by script name: `renew`, `claim`, `write`, ..."""
         self._cluster = ""
         self._shards = 0
         self._keys: list[ShardKeys] = []
@@ -157,12 +157,11 @@ class RedisIdentityStorage:
         self._kept: set[tuple[int, str, str]] = set()
         """Shards and kinds for which `keep_indexes` has been done."""
         self._sweeps: dict[tuple[int, str], tuple[int, list[Any]]] = {}
-        """Unfinished sweeps by shard and dead member: the cursor in its index, and the entries that were read already.
-        """
+        """Unfinished sweeps by (shard, dead member): the SSCAN cursor, and the entries read but not yet swept."""
 
     @property
     def deployment(self) -> Deployment:
-        """The servers that its URL names."""
+        """The servers in the URL."""
         return self._deployment
 
     @property
@@ -212,34 +211,34 @@ class RedisIdentityStorage:
         await self._redis.close()
 
     async def knows(self, cluster: str) -> bool:
-        """True if the database has something of a cluster. For a storage that isn't started."""
+        """Return True if the database has data for `cluster`. Works without starting the storage."""
         access = RedisAccess(self._deployment, connections=1, allow_eviction=True, factory=self._client_factory)
-        client = await access.open(cluster, timeout_s=_LOOK_S, reads_only=True)
+        client = await access.open(cluster, timeout_s=_PROBE_TIMEOUT_S, reads_only=True)
         try:
             return bool(await client.command("EXISTS", layout_key(check_cluster_name(cluster))))
         finally:
             await access.close()
 
     async def keys(self, part: str, pattern: str) -> AsyncIterator[Sequence[str]]:
-        """The keys of one sort, as `ShardKeys` names them, in all shards: what stands behind `S:`, say.
+        """List the keys of one type (`part`, such as `S`) in all shards, without their prefix.
 
-        Each that is there all the time comes at least once.
+        A key that exists throughout the scan is returned at least once.
         """
         async for keys in scan_keys(self._running(), self._cluster, part, pattern):
             yield keys
 
     async def sample_grains(self) -> Sequence[str]:
-        """Some grains that have stored state: those that one SCAN command finds."""
+        """Return the grains with stored state that one SCAN command finds."""
         pattern = f"{{dg:{self._cluster}:*}}:S:*"
         _, keys = await self._running().primaries()[0].command("SCAN", 0, "MATCH", pattern, "COUNT", SCAN_MAX)
         return [as_text(key).partition("}:S:")[2] for key in keys]
 
     async def maps_of(self, shard: int, key: str) -> Sequence[str]:
-        """Maps and lists in which a grain has had entries, as far as its members have noted that."""
+        """Return the recorded names of the maps and lists in which a grain has had entries."""
         return as_text(await self._command("HGET", self._keys[shard].cell(key), "m") or b"").split()
 
     def reminder_store(self) -> RedisReminderStore:
-        """A store for the reminders of the same cluster, on the same server. It joins a shared client."""
+        """Create a reminder store on the same server. It uses this storage's shared client, if there is one."""
         store = RedisReminderStore.beside(
             self._deployment,
             allow_eviction=self._allow_eviction,
@@ -251,9 +250,9 @@ class RedisIdentityStorage:
         return store
 
     async def join(self, shard: int, member: str, nonce: str, address: str, token_seen: int) -> LeaseReply:
-        # Everything may have been deleted since the start: store the layout again before another member chooses one.
+        # The database may have been flushed since `start`: store the layout before another member picks another one.
         await self._agree_on_layout(self._shards)
-        is_local = token_seen == 0 and is_loopback(self._deployment)  # a token proves an earlier history
+        is_local = token_seen == 0 and is_loopback(self._deployment)  # a token proves earlier use
         arguments = (member, nonce, self._ttl, self._quarantine, self._gap, address, token_seen, int(is_local))
         return lease_reply(await self._run("join", self._keys[shard].head, arguments, lease=True))
 
@@ -324,7 +323,7 @@ class RedisIdentityStorage:
         return [ReassertCode(code) for code in reply] or None
 
     async def records_of(self, shard: int, member: str, cursor: int) -> tuple[int, list[tuple[str, int]]]:
-        # The index lists what the member has ever claimed; the records say what it owns now.
+        # The index can list records that the member no longer owns, so check each one.
         following, ids = await self.keys_of(shard, member, cursor)
         owned = []
         for begin in range(0, len(ids), self.batch_max):
@@ -354,20 +353,19 @@ class RedisIdentityStorage:
         for member in map(as_text, unreadable):
             if member not in self._unreadable and len(self._unreadable) < _PAGE:
                 self._unreadable.add(member)
-                log.error("a lease is not readable and counts as ended", cluster=self._cluster, member=member)
+                log.error("unreadable lease is treated as expired", cluster=self._cluster, member=member)
         found = [*map(as_text, expired), *map(as_text, unreadable)]
         self._sweeps = {at: sweep for at, sweep in self._sweeps.items() if at[0] != shard or at[1] in found}
         return found
 
     async def sweep(self, shard: int, owner: str, grace_s: float) -> SweepReply:
         keys = self._keys[shard]
-        # A set that was much larger keeps its size for a while, and a command for any of its members makes the server
-        # look through all of it at once. So the set is scanned in steps, over several calls. While it shrinks, one
-        # step may return a thousand members.
+        # A set that has shrunk stays sparse for a while, and picking arbitrary members from it blocks the server. So
+        # scan it incrementally, across calls. One SSCAN of a shrinking set can return a thousand members.
         cursor, listed = self._sweeps.pop((shard, owner), (0, []))
         while len(listed) < _SWEEP_BATCH:
             following, more = await self._command("SSCAN", keys.index(owner), cursor, "COUNT", _SWEEP_BATCH)
-            listed = list(dict.fromkeys([*listed, *more]))  # a scan may name one twice
+            listed = list(dict.fromkeys([*listed, *more]))  # SSCAN can return duplicates
             if (cursor := int(following)) == 0:
                 break
         batch, rest = listed[:_SWEEP_BATCH], listed[_SWEEP_BATCH:]
@@ -402,7 +400,7 @@ class RedisIdentityStorage:
     async def write_replicated(
         self, shard: int, key: str, member: str, token: int, version: int, write: Write
     ) -> SaveReply:
-        """Write, and wait until a replica has it; StorageUnavailableError when none confirms it in time."""
+        """Write and wait for a replica. Raises StorageUnavailableError if none confirms in time."""
         return await self._write(shard, key, member, token, version, write, "replicated")
 
     async def wait_for_replica(self, shard: int) -> None:
@@ -417,19 +415,19 @@ class RedisIdentityStorage:
         script, keys, arguments = await self._writing(shard, key, member, token, version, write)
         weight = 1 + max(0, len(arguments) - _ONE_VALUE) // 4
         loop = asyncio.get_running_loop()
-        until = loop.time() + _SAVES_WAIT_S
+        until = loop.time() + _SAVE_DEADLINE_S
         while True:
             try:
                 return save_reply(await self._run(script, keys, arguments, weight=weight, confirmed=confirmed))
             except StorageUnavailableError as error:
                 if not slot_moves(error) or loop.time() > until:
                     raise
-            await asyncio.sleep(_SAVE_AGAIN_S)
+            await asyncio.sleep(_SAVE_RETRY_S)
 
     async def _writing(
         self, shard: int, key: str, member: str, token: int, version: int, write: Write
     ) -> tuple[str, list[str | bytes], list[str | bytes | int]]:
-        """The script that makes this write, its keys and its arguments."""
+        """Return the script name, keys and arguments for a write."""
         names = self._keys[shard]
         keys: list[str | bytes] = [names.record(key), names.cell(key)]
         arguments: list[str | bytes | int] = [member, token, version, write.id]
@@ -469,7 +467,7 @@ class RedisIdentityStorage:
         self, shard: int, key: str, name: str, key_range: KeyRange, count: int, *, backwards: bool = False
     ) -> Sequence[tuple[bytes, bytes]]:
         if key_range.until == b"":
-            return []  # no key is smaller; to the script this would mean no end
+            return []  # empty range, but the script would read b"" as unbounded
         arguments = (key_range.first, key_range.until or b"", min(count, SCAN_MAX), int(backwards))
         found = await self._run("scan", self._keys[shard].map(name, key), arguments)
         return list(zip(found[::2], found[1::2], strict=True))
@@ -576,7 +574,7 @@ class RedisIdentityStorage:
             raise await self._named(error, [str(words[1])]) from error
 
     async def _named(self, error: StorageCorruptError, keys: Sequence[str | bytes]) -> StorageCorruptError:
-        """Add the name of the key to an error, because the server leaves it out."""
+        """Add the offending key to a WRONGTYPE error, because the server does not name it."""
         for key in map(as_text, keys):
             expected = {"I": "set", "O": "zset", "X": "zset"}.get(key.partition("}:")[2][:1], "hash")
             found = as_text(await self._running().command("TYPE", key))
@@ -595,10 +593,10 @@ class RedisIdentityStorage:
 
 
 class ShardKeys:
-    """Names of the keys of one shard.
+    """Key names of one shard.
 
-    All of them have the same hash tag, so that a script touches one slot. Names that users choose come after the tag
-    and are percent-encoded, so that an identity can leave neither its slot nor its cluster.
+    They share a hash tag, so that a script touches only one slot. User-chosen names follow the tag and are
+    percent-encoded, so an identity cannot address another slot or cluster.
     """
 
     __slots__ = ("_cells", "_index", "_records", "_tag", "complete", "entries", "head", "history", "leases")
@@ -617,7 +615,7 @@ class ShardKeys:
         """The indexes that are complete."""
 
     def record(self, key: str) -> bytes:
-        """The key of a record, as bytes: a batch names hundreds, and redis-py sends bytes as they are."""
+        """Return a record's key as bytes, which saves redis-py from encoding hundreds of keys per batch."""
         return self._records + key.encode()
 
     def index(self, member: str) -> str:
@@ -627,7 +625,7 @@ class ShardKeys:
         return self._cells + key
 
     def map(self, name: str, key: str) -> tuple[str, str]:
-        """The keys of a map: its entries, and the order of their keys."""
+        """Return the keys of a map: the hash of entries and the sorted set of their keys."""
         return f"{self._tag}:E:{name}:{key}", f"{self._tag}:O:{name}:{key}"
 
 
@@ -650,11 +648,11 @@ def lease_reply(reply: list[Any]) -> LeaseReply:
                 waits_for=waits_for.decode(errors="replace"),
             )
         case other:
-            raise _not_understood("join or renew", other)
+            raise _invalid_reply("join or renew", other)
 
 
 def claim_reply(answer: int | list[Any], names: ShardKeys, key: str) -> ClaimReply:
-    if type(answer) is int:  # nearly always
+    if type(answer) is int:  # the common case
         return Claimed(answer, "")
     match answer:
         case [b"OK", int(token), bytes(previous)]:
@@ -668,7 +666,7 @@ def claim_reply(answer: int | list[Any], names: ShardKeys, key: str) -> ClaimRep
         case [b"BAD", text]:
             return _corrupt(names, key, text)
         case other:
-            raise _not_understood("claim", other)
+            raise _invalid_reply("claim", other)
 
 
 def lookup_reply(answer: list[Any], names: ShardKeys, key: str) -> Record | Corrupt | None:
@@ -686,7 +684,7 @@ def lookup_reply(answer: list[Any], names: ShardKeys, key: str) -> Record | Corr
                 lease_age_s=None if age_us < 0 else age_us / 1e6,
             )
         case other:
-            raise _not_understood("lookup", other)
+            raise _invalid_reply("lookup", other)
 
 
 def save_reply(reply: list[Any]) -> SaveReply:
@@ -696,7 +694,7 @@ def save_reply(reply: list[Any]) -> SaveReply:
         case [str(code), int(found)]:
             return SaveReply(SaveCode(code), version=found)
         case other:
-            raise _not_understood("save", other)
+            raise _invalid_reply("save", other)
 
 
 def sweep_reply(reply: list[Any]) -> SweepReply:
@@ -706,7 +704,7 @@ def sweep_reply(reply: list[Any]) -> SweepReply:
         case [str(code)]:
             return SweepReply(SweepCode(code))
         case other:
-            raise _not_understood("sweep", other)
+            raise _invalid_reply("sweep", other)
 
 
 def seconds(microseconds: int) -> float:
@@ -727,8 +725,8 @@ def _plain(value: Any) -> Any:
     return value.decode(errors="replace") if isinstance(value, bytes) else value
 
 
-def _not_understood(script: str, reply: object) -> StorageConfigError:
-    return StorageConfigError(f"redis: script {script} answered {reply!r:.120}, which is not one of its answers")
+def _invalid_reply(script: str, reply: object) -> StorageConfigError:
+    return StorageConfigError(f"redis: script {script} answered {reply!r:.120}, which is not a valid reply")
 
 
 def _corrupt(names: ShardKeys, key: str, text: object) -> Corrupt:
@@ -738,7 +736,7 @@ def _corrupt(names: ShardKeys, key: str, text: object) -> Corrupt:
 
 
 def _changes(changes: Mapping[Any, bytes | None]) -> list[Any]:
-    """The arguments of `write` for values or entries: their number, each with its name, then those to remove."""
+    """Encode changes for `write`: the count and (name, value) pairs to set, then the count and names to remove."""
     kept = [part for pair in changes.items() if pair[1] is not None for part in pair]
     removed = [name for name, value in changes.items() if value is None]
     return [len(kept) // 2, *kept, len(removed), *removed]

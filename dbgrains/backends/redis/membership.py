@@ -1,28 +1,26 @@
-"""RedisProvider: members find each other through a list in Redis, where each has a row that runs out.
+"""A cluster provider that keeps the membership list in Redis, with one expiring row per member.
 
-A member renews its row and reads the list in one round trip (`_renew`, `lua/membership/beat.lua`). A row that is not
-renewed runs out on the server's clock, and a member that leaves removes its row. Clients only read. While Redis is away
-the last list stays: that Redis can't be reached says nothing about members.
+A member renews its row and reads the list in one round trip (`_renew`, `lua/membership/beat.lua`). Rows expire by the
+server's clock, and a member deletes its row when it leaves. Clients only read. While Redis is unavailable the last list
+is kept, because an outage says nothing about the members.
 
-    what is found                               what happens
-    ------------------------------------------  --------------------------------------------------------------
-    Redis away, slow, its clock set forward     the last list stays; rows don't run out while no member could renew
-    no list could be read for a long time       if the lookup decides by views, we don't renew: our row runs out
-    the list, or a part of it, may be lost      members register again under their ids; the last list stays
-    (a restart, a fail-over, FLUSHALL)          for one quarantine, until all had the time to do so
-    the same, and we missed some renewals       if the lookup decides by views, our time is not extended until then
-    our row was removed, the list is intact     this incarnation is lost: `services.lost`; if the row had run out, and
-                                                the lookup doesn't decide by views, it registers again
-    the row of another member was deleted       the list has no number for one quarantine, in which that member stops
-    another process registered with our id      this process doesn't start, or is lost as above
-    another member registered our address       as above, for the older of the two; if the older one comes back
-                                                while the newer lives, it is refused
-    the majority has given this member up       as above; its row runs out before others take its place
-    this process was lost, and joins again      it registers when the majority reaches it
+The server numbers the lists, so they are totally ordered views (`OrderedProvider`). A list has no number for
+`quarantine_s` after its creation or possible data loss (`lua/membership/_history.lua`). Cases marked * apply only if
+the lookup relies on views for ownership (`uses_views`).
 
-The lists are numbered on the server, so they are views in one order (`OrderedProvider`). For one `quarantine_s` after
-the list was made, for the first time or because members may be missing, it has no number. `lua/membership/_history.lua`
-says when that is so.
+    Situation                                   Behavior
+    ------------------------------------------  ----------------------------------------------------------------
+    Redis down or slow, or its clock jumps      keep the last list; rows barely age while no member can renew
+    * no list was readable for a long time      stop renewing, so that our row expires
+    data loss (restart, failover, FLUSHALL)     re-register under the same ID; keep the last list for a quarantine
+    * data loss, and we missed renewals         do not extend our registration locally until the quarantine ends
+    our row was removed from an intact list     end this incarnation (`services.lost`). Without views, a member
+                                                whose row had merely expired re-registers
+    another member's row was deleted            no view number for a quarantine, during which that member stops
+    another process registered our ID           fail to start, or end this incarnation
+    another member registered our address       the older member ends, and is rejected while the newer one lives
+    * the majority blocked this member          end this incarnation; its row expires before others take over
+    * this process rejoins after eviction       register only when the majority can reach it
 """
 
 from __future__ import annotations
@@ -59,11 +57,11 @@ log = get_logger(__name__)
 
 
 class RedisProvider:
-    """The provider for Redis (6.2 or newer) and Valkey: registers this member and reports the list of members.
+    """The cluster provider for Redis (6.2 or newer) and Valkey.
 
-    `url` names one server, Sentinels or a Redis Cluster, as it does for `RedisIdentityStorage`. Renewal interval, ttl
-    and timeout are those of the cluster's `LeaseConfig`. The server may be that of the identity storage: the keys are
-    different. `allow_eviction` accepts a server that may delete our keys.
+    `url` names one server, Sentinels or a Redis Cluster, as for `RedisIdentityStorage`, and may be the same server. The
+    renewal interval, TTL and timeout come from the cluster's `LeaseConfig`. `allow_eviction` accepts a server that may
+    evict keys.
     """
 
     def __init__(
@@ -93,7 +91,7 @@ class RedisProvider:
 
     @property
     def deployment(self) -> Deployment:
-        """The servers that its URL names."""
+        """The servers in the URL."""
         return self._redis.deployment
 
     def _reset(self) -> None:
@@ -106,14 +104,14 @@ class RedisProvider:
         self._registered_until = math.inf
         self._has_withdrawn = False
         self._waits = False
-        """True while it is unknown whether others have gone on without this member."""
+        """True while it is unknown whether the cluster has moved to a view without this member."""
         self._refreshing = RefreshLoop()
 
     async def start(self, services: ClusterServices) -> None:
-        """Register and report the list once, then go on in the background.
+        """Register and report the list once, then keep renewing in the background.
 
-        Raises subclasses of StorageError when Redis can't be used, and ConfigError when this process was displaced by a
-        live member with the same address.
+        Raises a StorageError if Redis is unusable, and ConfigError if a live member with the same address has displaced
+        this process.
         """
         if self._redis.client is not None:
             raise AlreadyStartedError(f"the provider of cluster {services.cluster_name!r} is already started")
@@ -129,7 +127,7 @@ class RedisProvider:
             if services.uses_views and not services.is_client:
                 services.on_block(
                     lambda _: self._refreshing.refresh_soon()
-                )  # renew at once, so that the row of the blocked member runs out sooner
+                )  # renew now, so that our vote stops the blocked member's renewals sooner
                 await self._wait_until_reached(services, client)
             await self._renew(services, client)
         except BaseException:
@@ -165,24 +163,24 @@ class RedisProvider:
         return self._refreshing.trouble
 
     async def entry_left_s(self, member_id: str) -> float:
-        """Time for which a member stays registered if it doesn't renew; 0 or less when it is over, or has no row."""
+        """Return the time until a member's registration expires; 0 or less if it has expired or is missing."""
         if self._redis.client is None:
             raise ClusterNotRunningError("the provider is not started")
         left_us = await self._redis.client.run(_SCRIPTS["entry"], self._keys, (member_id,), lease=True)
         return 0.0 if left_us is None else int(left_us) / 1_000_000
 
     async def _wait_until_reached(self, services: ClusterServices, client: ScriptClient) -> None:
-        """Wait until members reach this process: if listed before, it would own grains and not answer."""
+        """Wait until the majority can reach this process. If listed earlier, it would own unreachable grains."""
         lease = services.config.lease
         ttl_us, gap_us = _microseconds(lease.ttl_s), _microseconds(lease.gap_s)
         waits = False
         while True:
-            # Strictly (1): don't wait for members whose rows have run out, also when no member is left that renews.
+            # Strict mode (1) skips expired rows even if no member is left to renew.
             match await self._run(client, "list", (ttl_us, gap_us, 1)):
                 case [b"OK", bytes(), bytes(), *rows]:
                     members = tuple(self._readable(services, rows).values())
                 case other:
-                    raise _no_answer(other)
+                    raise _invalid_reply(other)
             if await services.is_reached_by(members):
                 return
             if not waits:
@@ -198,7 +196,7 @@ class RedisProvider:
     async def _run(self, client: ScriptClient, script: str, arguments: Sequence[str | int]) -> Any:
         try:
             return await client.run(_SCRIPTS[script], self._keys, arguments, lease=True)
-        except StorageCorruptError as error:  # the server doesn't say which key it is
+        except StorageCorruptError as error:  # the server does not name the key
             raise StorageCorruptError(f"{error}. {' and '.join(self._keys)}: expected hashes, or no keys") from error
 
     async def _renew(self, services: ClusterServices, client: ScriptClient) -> bool:
@@ -226,7 +224,7 @@ class RedisProvider:
                 if not services.is_client:
                     match self._standing(services, generation.decode(), int(number), int(rows.pop(0))):
                         case Standing.IS_LOST:
-                            services.lost("others may have gone on without it while the list of members was lost")
+                            services.lost("it may have been evicted while the membership list was lost")
                             return False
                         case Standing.WAITS:
                             self._waits = True
@@ -248,7 +246,7 @@ class RedisProvider:
                     "RemoteConfig(advertised_host=..., advertised_port=...)"
                 )
             case [b"LOST", bytes(), b""] if not services.uses_views and began >= self._registered_until:
-                log.warning("the registration had run out; this member registers again", **log_fields(services))
+                log.warning("registration expired, registering again", **log_fields(services))
                 self._generation = ""
                 return await self._renew(services, client)
             case [b"LOST", bytes(), bytes(holder)]:
@@ -258,7 +256,7 @@ class RedisProvider:
                 services.lost("the majority of the members does not reach it, and has blocked it")
                 return False
             case other:
-                raise _no_answer(other)
+                raise _invalid_reply(other)
 
     def _standing(self, services: ClusterServices, generation: str, number: int, largest_before: int) -> Standing:
         is_anew = self._reported is not None and generation != self._generation
@@ -284,7 +282,7 @@ class RedisProvider:
 
     def _take_list(self, services: ClusterServices, generation: str, view: int, rows: list[Any]) -> None:
         now = services.clock.now()
-        if self._generation and generation != self._generation:  # empty: no member had registered yet
+        if self._generation and generation != self._generation:  # empty before the first registration
             log.warning("the member list may have lost members; they register again", **log_fields(services))
             self._keep_until = now + services.config.lease.quarantine_s
         self._generation = generation
@@ -298,7 +296,7 @@ class RedisProvider:
             }
         members = dict(sorted(members.items()))
         if len(members) < len(rows) // 2 or view < self._view:
-            view = 0  # a row that only newer members can read; a server that has not seen our lists, if we are a client
+            view = 0  # an unreadable row from a newer release, or (for a client) a server that is behind
         if members != self._reported or view > self._view:
             self._reported = members
             self._view = max(self._view, view)
@@ -335,5 +333,5 @@ def _microseconds(seconds: float) -> int:
     return round(seconds * 1_000_000)
 
 
-def _no_answer(reply: object) -> StorageConfigError:
-    return StorageConfigError(f"redis: the member list answered {reply!r:.120}, which is not an answer")
+def _invalid_reply(reply: object) -> StorageConfigError:
+    return StorageConfigError(f"redis: the member list answered {reply!r:.120}, which is not a valid reply")

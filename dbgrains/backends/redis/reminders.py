@@ -1,13 +1,12 @@
-"""RedisReminderStore: reminders in Redis or Valkey.
+"""Reminders in Redis or Valkey.
 
-A reminder lies in the shard of its grain, so that one script can write it together with the grain's record or state:
+A reminder is stored in its grain's shard, so one script can write it atomically with the grain's state:
 
     {dg:<cluster>:<shard>}:R:<key>      hash: the reminders of a grain by name
-    {dg:<cluster>:<shard>}:Q:<queue>    sorted set: the reminders of a queue by the moment to look at them next
-    {dg:<cluster>:<shard>}:F:<queue>    sorted set: those that have failed for good, by the moment of that
+    {dg:<cluster>:<shard>}:Q:<queue>    sorted set: the reminders of a queue, by next check time
+    {dg:<cluster>:<shard>}:F:<queue>    sorted set: permanently failed reminders, by failure time
 
-Each method runs one script from `lua/reminders/`; `due` runs a second one, because a script may only use keys that
-are named beforehand.
+Each method runs one script from `lua/reminders/`. `due` needs two, because a script must declare its keys in advance.
 """
 
 from __future__ import annotations
@@ -38,16 +37,16 @@ _LAYOUT: Final = load_scripts(Path(__file__).parent / "lua" / "identity")["layou
 _LAYOUT_VERSION: Final = "1"
 
 CHANGES_MAX: Final = 64
-"""Entries that one script changes: below a millisecond of the server's time."""
+"""Entries that one script changes, which takes the server less than a millisecond."""
 
 PAUSE_S: Final = 0.04
-"""Time between two looks at the queues that are not behind: what is due within it is read together."""
+"""Minimum interval between reads of a queue without a backlog. Reminders due within it are read together."""
 
 _SET_BACK_POLLS: Final = 8
 """Polls that wake every queue after the clock was set back. A queue needs two reads to confirm it."""
 
 POLL_S: Final = 0.25
-"""Interval at which a queue is looked at: a reminder that is set for the next second must not wait for a later one."""
+"""Polling interval of a queue, so that a newly set reminder does not wait for a later one."""
 
 
 class ReminderKeys:
@@ -59,7 +58,7 @@ class ReminderKeys:
         self._shards = shards
 
     def of(self, grain: str) -> list[str]:
-        """The keys for the reminders of one grain: they themselves, their queue, and the failed ones."""
+        """Return the keys for one grain: its reminders, its queue and the queue's failed reminders."""
         queue = shard_of(grain, self.queues)
         return [*self.reminders_of(queue, [grain]), self.queue(queue), self.failed(queue)]
 
@@ -69,11 +68,11 @@ class ReminderKeys:
         return [begin + grain for grain in grains]
 
     def queue(self, queue: int) -> str:
-        """The sorted set of the reminders that are to be called."""
+        """Return the key of a queue's scheduled reminders."""
         return f"{self._tag(queue)}:Q:{queue}"
 
     def failed(self, queue: int) -> str:
-        """The sorted set of those that have failed for good."""
+        """Return the key of a queue's permanently failed reminders."""
         return f"{self._tag(queue)}:F:{queue}"
 
     def _tag(self, queue: int) -> str:
@@ -81,16 +80,16 @@ class ReminderKeys:
 
 
 class RedisReminderStore:
-    """Reminders of a cluster, in Redis (6.2 or newer) or Valkey.
+    """The reminders of a cluster in Redis (6.2 or newer) or Valkey.
 
-    `Reminders()` makes one by itself for a cluster whose grains have their records in Redis. `url` names one server,
-    Sentinels or a Redis Cluster, as it does for `RedisIdentityStorage`. `shards` is fixed when a cluster is created.
-    `timeout_s` limits each operation. `allow_eviction` accepts a server that may delete our keys. With
+    `Reminders()` creates one automatically if the cluster's activation records are in Redis. `url` names one server,
+    Sentinels or a Redis Cluster, as for `RedisIdentityStorage`. `shards` is fixed when a cluster is created.
+    `timeout_s` limits each operation. `allow_eviction` accepts a server that may evict keys. With
     `durability="replicated"`, a write is acknowledged only when a replica has it.
     """
 
     requests_max: Final = 512
-    """Outbox requests are pipelined. This is half of what the client queues, so that the queues can still work."""
+    """Limit on pipelined outbox requests: half of the client's queue, leaving capacity for the reminder queues."""
 
     def __init__(
         self,
@@ -127,7 +126,7 @@ class RedisReminderStore:
         client_factory: ClientFactory | None,
         durability: Durability = "primary",
     ) -> RedisReminderStore:
-        """The store on the server of an identity storage."""
+        """Create a store on the server of an identity storage."""
         store = cls.__new__(cls)
         store._wanted_shards = None
         store._begin(deployment, 2.0, allow_eviction, client_factory, durability)
@@ -163,7 +162,7 @@ class RedisReminderStore:
 
     @property
     def place(self) -> str:
-        """The servers, as text without secrets."""
+        """The server addresses, without credentials."""
         return str(self._redis.deployment)
 
     @property
@@ -200,13 +199,13 @@ class RedisReminderStore:
         self, grain: str, name: str, plan: str, progress: str = "{}", *, due_us: int | None, delay_us: int, keep: bool
     ) -> StoredReminder:
         field = encoded(name)
-        note_answer = self._clock.begin_request()
+        record_reply = self._clock.begin_request()
         now, entry = await self._run(
             "set",
             self._keys.of(grain),
             [field, f"{grain}|{field}", plan, "" if due_us is None else due_us, delay_us, int(keep), progress],
         )
-        note_answer(int(now))
+        record_reply(int(now))
         return _entry(grain, field, entry)
 
     async def add(
@@ -237,9 +236,9 @@ class RedisReminderStore:
 
     async def due(self, queue: int, place: Place, count: int) -> DuePage:
         last = "" if place.last is None else f"{place.last[0]}|{encoded(place.last[1])}"
-        note_answer = self._clock.begin_request()
+        record_reply = self._clock.begin_request()
         now, next_us, *found = await self._run("due", [self._keys.queue(queue)], [place.at_us, last, count])
-        note_answer(int(now))
+        record_reply(int(now))
         members = [as_text(member) for member in found[::2]]
         moments = [int(moment) for moment in found[1::2]]
         entries = await self._read(queue, members)
@@ -262,8 +261,8 @@ class RedisReminderStore:
                 arguments += [field, f"{before.grain}|{field}", before.version, at_us, text]
             keys = [self._keys.queue(queue), self._keys.failed(queue)]
             keys += self._keys.reminders_of(queue, [change.before.grain for change in some])
-            note_answer = self._clock.begin_request()
-            note_answer(int(await self._run("change", keys, arguments, weight=len(some))))
+            record_reply = self._clock.begin_request()
+            record_reply(int(await self._run("change", keys, arguments, weight=len(some))))
 
     async def page(self, queue: int, begin: int, *, failed: bool) -> ListPage:
         key = self._keys.failed(queue) if failed else self._keys.queue(queue)
@@ -288,16 +287,16 @@ class RedisReminderStore:
 
         async def in_shard(shard: int) -> list[int]:
             some = [queue for queue in queues if queue % self._shards == shard]
-            note_answer = self._clock.begin_request()
+            record_reply = self._clock.begin_request()
             now, *flags = await self._run(script, [self._keys.queue(queue) for queue in some], arguments)
-            note_answer(int(now))
+            record_reply(int(now))
             return [queue for queue, flag in zip(some, flags, strict=True) if flag]
 
         found = await asyncio.gather(*map(in_shard, sorted({queue % self._shards for queue in queues})))
         return [queue for some in found for queue in some]
 
     async def grains(self, kind: str) -> AsyncIterator[Sequence[str]]:
-        """All grains of a kind, or of all kinds (''), that have reminders. Some may come twice."""
+        """List the grains of a kind, or of all kinds (''), that have reminders. May yield duplicates."""
         async for grains in scan_keys(self._client(), self._cluster, "R", f"{encoded(kind)}/*" if kind else "*"):
             yield grains
 
@@ -308,7 +307,7 @@ class RedisReminderStore:
             await asyncio.sleep(seconds + PAUSE_S - (asyncio.get_running_loop().time() + seconds) % PAUSE_S)
 
     async def _read(self, queue: int, members: Sequence[str]) -> list[StoredReminder | None]:
-        """The entries behind members of a queue. Members without an entry leave the queue."""
+        """Read the entries for members of a queue's sorted set, and remove members that have no entry."""
         if not members:
             return []
         named = [(grain, field) for grain, _, field in (member.rpartition("|") for member in members)]
@@ -338,10 +337,7 @@ class RedisReminderStore:
 
 
 async def scan_keys(client: ScriptClient, cluster: str, part: str, pattern: str) -> AsyncIterator[Sequence[str]]:
-    """List the ends of a cluster's keys in all shards, behind `<part>:`.
-
-    Each key that is there all the time comes at least once: see `scan`.
-    """
+    """List a cluster's keys of one type in all shards, without the prefix up to `<part>:`. See `scan`."""
     async for keys in scan(client, f"{{dg:{cluster}:*}}:{part}:{pattern}"):
         yield [key.partition(f"}}:{part}:")[2] for key in keys]
 
@@ -367,4 +363,4 @@ def _entry(grain: str, field: str, value: Any) -> StoredReminder:
         version, due_us, plan, progress = text.split("\n")
         return StoredReminder(grain, unquote(field), int(version), int(due_us), plan, progress)
     except ValueError:
-        return StoredReminder(grain, unquote(field), 0, 0, text.replace("\n", " "))  # can't be read, and is kept
+        return StoredReminder(grain, unquote(field), 0, 0, text.replace("\n", " "))  # unreadable, but not deleted

@@ -136,9 +136,9 @@ def next_step(
 
 def closed_for(seconds: float, waits_for: str = "") -> str:
     """Describe a quarantine for an error message. `waits_for` is the member whose lease must expire first, if any."""
-    reason = "the storage started anew, lost data or was away"
+    reason = "the storage is new, lost data or was unavailable"
     if waits_for:
-        reason = f"the lease of member {waits_for}, which ended without leaving or stands still, has to run out"
+        reason = f"the lease of member {waits_for}, which crashed or is paused, must expire first"
     return f"no new activations for up to {seconds:.1f} s: {reason}"
 
 
@@ -146,7 +146,7 @@ def _exhausted(outcome: NoLease | StaleRequest | StorageUnavailableError, attemp
     match outcome:
         case NoLease():
             return StorageUnavailableError(
-                f"claiming the identity: the storage does not know this member's lease (tried {attempt} times)"
+                f"claiming the identity: the storage has no valid lease for this member (tried {attempt} times)"
             )
         case StaleRequest():
             return StorageUnavailableError(

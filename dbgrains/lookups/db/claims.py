@@ -33,7 +33,7 @@ from dbgrains.lookups.db.storage import Corrupt, IdentityStorage, Record
 from dbgrains.util.failure_text import failure_fields
 from dbgrains.util.tasks import TaskSet
 
-QUESTIONS_WAITING_MAX: Final = 1_024
+QUEUED_REQUESTS_MAX: Final = 1_024
 """Limit on queued claims, and on queued reads, if `waiting_line` is not configured."""
 
 RELEASES_WAITING_MAX: Final = 1_000_000
@@ -242,9 +242,9 @@ class Claims:
         )
 
 
-def questions_waiting_max(config: ClusterConfig) -> int:
+def queued_requests_max(config: ClusterConfig) -> int:
     """Return the limit on queued claims or reads. Each has a caller, so the wait queue's limit applies if set."""
-    return QUESTIONS_WAITING_MAX if config.waiting_line is None else config.waiting_line.count_max
+    return QUEUED_REQUESTS_MAX if config.waiting_line is None else config.waiting_line.count_max
 
 
 class _Claim:
@@ -276,7 +276,7 @@ class Releases:
     def __init__(self, shard: Shard, storage: IdentityStorage, tasks: TaskSet) -> None:
         self._shard = shard
         self._storage = storage
-        self._failed_before: list[_Release] = []
+        self._to_retry: list[_Release] = []
         self._batcher: Batcher[_Release, None] = Batcher(
             "releases",
             tasks,
@@ -299,14 +299,14 @@ class Releases:
 
     def retry(self) -> None:
         """Retry the failed releases, now that the database is responding again."""
-        releases, self._failed_before = self._failed_before, []
+        releases, self._to_retry = self._to_retry, []
         for release in releases:
             self._add(release)
 
     def give_up(self) -> None:
         """Drop all queued releases. The lease has ended, so the records no longer block other members."""
         self._batcher.abandon(StorageUnavailableError("the lease of the records has ended"))
-        self._failed_before.clear()
+        self._to_retry.clear()
 
     def _add(self, release: _Release) -> None:
         try:
@@ -327,8 +327,8 @@ class Releases:
 
     def _failed(self, release: _Release, _: StorageError) -> None:
         release.attempt += 1
-        if release.attempt < RELEASE_ATTEMPTS_MAX and len(self._failed_before) < FAILED_RELEASES_MAX:
-            self._failed_before.append(release)
+        if release.attempt < RELEASE_ATTEMPTS_MAX and len(self._to_retry) < FAILED_RELEASES_MAX:
+            self._to_retry.append(release)
         self._end(release)
 
     def _end(self, release: _Release) -> None:

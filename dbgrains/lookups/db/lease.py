@@ -59,7 +59,7 @@ from dbgrains.config import LAPSED_WAIT_S, LeaseConfig
 
 NEVER: Final = float("-inf")
 
-FAILURES_UNTIL_AWAY: Final = 2
+FAILURES_UNTIL_UNAVAILABLE: Final = 2
 """Consecutive failed renewals after which the database is considered unavailable. One may be a bad connection."""
 
 
@@ -275,7 +275,7 @@ def broken(era: Era, now: float, confirm_by: float, stretch_until: float) -> Era
             return replace(era, standing=Busy(confirm_by, stretch_until, since))
         case _:
             # R2: this era had already lapsed. It is past its `confirm_by`, or still unverified.
-            return forfeited(era, "its permission had lapsed when the database's history broke")
+            return forfeited(era, "it was still unconfirmed when the database may have lost data")
 
 
 def lapsed(era: Era, now: float) -> Era:
@@ -417,8 +417,8 @@ class Step:
 
 
 _ENDINGS: Final = {
-    LeaseCode.KILLED: "the cluster decided that this member must end (its lease row is marked killed)",
-    LeaseCode.SWEPT: "its lease ran out so long ago that its row was removed",
+    LeaseCode.KILLED: "the cluster evicted this member (its lease row is marked killed)",
+    LeaseCode.SWEPT: "its lease expired so long ago that its row was removed",
     LeaseCode.DUPLICATE: "another process uses the same member id",
 }
 
@@ -461,7 +461,7 @@ def renewed(
     if has_broken:
         renewal = replace(renewal, first_token=reply.token_floor)
     if has_lapsed and has_broken:
-        reason = "the lease had lapsed when the database's history broke"
+        reason = "the lease had lapsed when the database may have lost data"
         return Step(_next_era(renewal, _forfeit_all(lease, now, reason), reconciling=True), (DropHeld(reason),))
     if has_broken:
         confirm_by, stretch_until = _confirm_window(lease, sent_at, reply, config)
@@ -532,7 +532,7 @@ def refusal(lease: ShardLease, now: float) -> str | None:
         return "this incarnation of the member has ended"
     if now >= lease.valid_until:
         return "the member could not renew its lease in time"
-    if lease.failures >= FAILURES_UNTIL_AWAY:
+    if lease.failures >= FAILURES_UNTIL_UNAVAILABLE:
         return f"the storage did not answer the last {lease.failures} renewals"
     return None
 
@@ -542,7 +542,7 @@ def refuses_at(lease: ShardLease) -> float:
 
     It is infinite while the database responds, because the activations are then resumed or dropped soon.
     """
-    if lease.phase is Phase.LEASED and lease.failures >= FAILURES_UNTIL_AWAY:
+    if lease.phase is Phase.LEASED and lease.failures >= FAILURES_UNTIL_UNAVAILABLE:
         return lease.valid_until + LAPSED_WAIT_S
     return float("inf")
 

@@ -34,7 +34,7 @@ from dbgrains.interfaces.plugins import Admission, Asker, ClusterServices, Place
 from dbgrains.logger import Logger, get_logger
 from dbgrains.lookups.db import lease as decide
 from dbgrains.lookups.db.claim_rules import closed_for
-from dbgrains.lookups.db.claims import Claims, RecordReads, Releases, questions_waiting_max
+from dbgrains.lookups.db.claims import Claims, RecordReads, Releases, queued_requests_max
 from dbgrains.lookups.db.cleanup import DeadProcessReaper, LeaseRevoker, Sweeper
 from dbgrains.lookups.db.lease import refusal
 from dbgrains.lookups.db.reconcile import ActivationsByGate, Auditor, Reconciler, batches, group_by_gate
@@ -448,7 +448,7 @@ class _ShardParts:
         requests = incarnation.requests
         self._incarnation = incarnation
         self.shard = shard
-        waiting_max = questions_waiting_max(services.config)
+        waiting_max = queued_requests_max(services.config)
         self.reads = RecordReads(shard.number, storage, tasks, waiting_max=waiting_max)
         self.releases = Releases(shard, storage, tasks)
         self.claims = Claims(

@@ -16,7 +16,7 @@ PROCESSES_MAX: Final = 256
 """Limit on members of one cluster on one host."""
 _CONTENT_MAX: Final = 1024
 
-_OF_ONE_HOST: Final = frozenset(
+_LOCAL_FILE_SYSTEMS: Final = frozenset(
     ("tmpfs", "ramfs", "ext2", "ext3", "ext4", "xfs", "btrfs", "zfs", "f2fs", "jfs", "bcachefs", "overlay")
 )
 """File systems that only one host can mount at a time. This is an allowlist because a list of shared file systems (nfs,
@@ -141,7 +141,7 @@ class ProcessLock:
         except OSError as error:
             raise ConfigError(f"process_lock_folder: cannot make {self._folder}: {error.strerror}") from error
         mount = _mount_of(self._folder)
-        if mount is not None and mount.file_system not in _OF_ONE_HOST:
+        if mount is not None and mount.file_system not in _LOCAL_FILE_SYSTEMS:
             raise ConfigError(
                 f"process_lock_folder: {self._folder} is on {mount.file_system} (mounted at {mount.point}), which "
                 "other hosts may share, and then two of them can hold one lock. Choose a folder on tmpfs or on a local "

@@ -104,7 +104,9 @@ class Reconciler:
 
         Returns None if the database has no valid lease for this member, or is in another generation.
         """
-        return await self._ask([(_key(activation), activation.token) for activation in activations], restore=restore)
+        return await self._send_reassert(
+            [(_key(activation), activation.token) for activation in activations], restore=restore
+        )
 
     async def confirm(self, key: str, token: int, gate: Gate) -> bool:
         """Check whether an activation under `gate` still owns its record, restoring the record if the rules allow.
@@ -120,14 +122,14 @@ class Reconciler:
                     mode = Mode.DROP if era is None else mode_of(era, shard.boottime(), self._config)
                     if mode is Mode.DROP:
                         return False
-                    codes = await self._ask([(key, token)], restore=mode is Mode.RESTORE)
+                    codes = await self._send_reassert([(key, token)], restore=mode is Mode.RESTORE)
                     if codes is None:
                         shard.wake.set()
                     elif (found := verdict(codes[0])) is not Verdict.WAIT:
                         return found is Verdict.KEEP
                     await shard.next_renewal()
         raise StorageUnavailableError(
-            f"{key}: the storage forgot that it is active here, and did not take it back within {wait_s:g} s",
+            f"{key}: the storage lost its activation record, which was not restored within {wait_s:g} s",
             retry_after_s=self._config.renew_interval_s,
         )
 
@@ -187,7 +189,7 @@ class Reconciler:
         try:
             await self._settle_everything()
         except StorageError as error:
-            self._log.info("reconciliation interrupted, it goes on after the next renewal", error=str(error))
+            self._log.info("reconciliation interrupted, resuming after the next renewal", error=str(error))
         finally:
             self._running = False
 
@@ -267,7 +269,7 @@ class Reconciler:
                     activation.change_gate(shard.gate_of(busy))
                 return False
 
-    async def _ask(self, tokens: Sequence[tuple[str, int]], *, restore: bool) -> list[ReassertCode] | None:
+    async def _send_reassert(self, tokens: Sequence[tuple[str, int]], *, restore: bool) -> list[ReassertCode] | None:
         shard = self._shard
         if not tokens:
             return []

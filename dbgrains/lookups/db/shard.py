@@ -172,7 +172,7 @@ class LeaseLoop:
         self._on_lost = on_lost
         self._log = log.bind(cluster=services.cluster_name, member=shard.member_id, shard=shard.number)
         self._stopping = False
-        self._told_lapsed = False
+        self._lapse_logged = False
         self._last_error: StorageError | None = None
         """The error of the latest renewal, if it failed."""
         self._refusal_timer: asyncio.TimerHandle | None = None
@@ -257,7 +257,7 @@ class LeaseLoop:
         shard.latency_s = shard.boottime() - sent_at
         shard.apply(step)
         self._last_error = None
-        self._told_lapsed = False
+        self._lapse_logged = False
         for action in step.actions:
             self._report(action)
         return True
@@ -274,11 +274,11 @@ class LeaseLoop:
         shard.change(decide.failed(shard.lease))
         failures = shard.lease.failures
         is_new = type(before) is not type(error) and not isinstance(error, StorageUnavailableError)
-        if failures == decide.FAILURES_UNTIL_AWAY or is_new:
+        if failures == decide.FAILURES_UNTIL_UNAVAILABLE or is_new:
             left_s = max(0.0, shard.lease.valid_until - shard.boottime())
             self._log.warning("lease not renewed", failures=failures, acts_for_s=round(left_s, 3), error=str(error))
-        if not self._told_lapsed and shard.boottime() >= shard.lease.valid_until:
-            self._told_lapsed = True
+        if not self._lapse_logged and shard.boottime() >= shard.lease.valid_until:
+            self._lapse_logged = True
             self._log.error("lease lapsed, grains are suspended", failures=failures, error=str(error))
             self._services.notify("lease lapsed", f"its grains are suspended: {error}")
 
@@ -306,7 +306,7 @@ class LeaseLoop:
 
     def _suspended(self) -> StorageUnavailableError:
         return StorageUnavailableError(
-            f"nothing was run: grains stand still on member {self._shard.member_id}, which could not renew its lease "
+            f"nothing was run: grains are suspended on member {self._shard.member_id}, which could not renew its lease "
             f"({self._last_error})",
             retry_after_s=self._config.renew_interval_s,
         )
@@ -316,7 +316,7 @@ class LeaseLoop:
             case Restore(confirm_by):
                 window_s = round(confirm_by - self._shard.boottime(), 3)
                 self._log.warning("storage history broke, re-asserting what runs", within_s=window_s)
-                self._services.notify("history broke", "the database lost data or was replaced; what runs is restored")
+                self._services.notify("history broke", "the database lost data or was replaced; restoring records")
             case Verify():
                 self._log.warning("lease had lapsed, verifying suspended grains")
                 self._services.notify("lease is back", "suspended grains are verified")

@@ -98,7 +98,7 @@ def test_two_who_ask_for_one_identity_share_a_claim():
 
 
 def test_more_claims_than_may_wait_are_refused_at_once_where_no_call_may_wait(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(claims_module, "QUESTIONS_WAITING_MAX", 20)
+    monkeypatch.setattr(claims_module, "QUEUED_REQUESTS_MAX", 20)
 
     async def story(world: World, member: TestMember) -> None:
         results = await asyncio.gather(

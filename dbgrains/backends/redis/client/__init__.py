@@ -1,9 +1,14 @@
-"""Redis connections: commands with a deadline, and the address of the server that is the primary now.
+"""A Redis client that runs scripts with deadlines and follows the current primary. It is unaware of leases and members.
 
-Start reading with `opening`, which checks a server and makes the client for it, and with `client`, which runs scripts
-on one server. `sentinel` and `cluster` follow servers that move. `url` reads where the server is, `errors` translates
-the exceptions of redis-py, and `acl` has the permissions that a cluster needs. `connection` and `refresher` look up
-names and servers beside the commands, so that no command waits for that.
-
-`storage` and `providers.redis` use this package. It knows nothing of leases, records or members.
+opening      creates the client for a URL and checks each server; start here
+client       command queues, pipelining and scripts for one server
+sentinel     follows the primary that Sentinels report
+cluster      routes by slot in a Redis Cluster
+refresher    background discovery for `sentinel` and `cluster`
+connection   redis-py connections that do not use asyncio's default executor
+url          parses URLs, with `url_options`
+errors       translates redis-py exceptions
+acl          the permissions that a cluster needs
+scan         lists keys across servers
+operations   counts operations for metrics
 """

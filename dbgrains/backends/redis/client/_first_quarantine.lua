@@ -1,4 +1,4 @@
--- How long a server that has nothing of a cluster stays closed.
+-- Shorten the quarantine of a server that has no data for a cluster, where that is safe.
 --
 -- The quarantine lets leases expire that the server may have lost. If this process has lost nothing, any such lease came
 -- from an earlier process, which had released the address before this one started. So the quarantine can be counted from

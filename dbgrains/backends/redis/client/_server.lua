@@ -1,26 +1,25 @@
--- Find out whether this server has all that was written about something, or a part of it may be missing.
+-- Detect whether this server may have lost acknowledged writes.
 --
--- The id to go by is `master_replid`. A server draws a new one when data may be missing: at each start, and when a
--- replica becomes the primary. But it also does when nothing is missing: when the first replica is attached or a backup
--- is taken (`redis-cli --rdb`), and when no replica has been there for `repl-backlog-ttl`. Two things tell these apart:
+-- `master_replid` changes whenever data may be missing: at each start and each promotion. It also changes harmlessly:
+-- when the first replica attaches, on a backup (`redis-cli --rdb`), and after `repl-backlog-ttl` without replicas. Two
+-- fields distinguish the cases:
 --
---   `run_id`           of the process: another one lacks what it did not load, or had not received
---   `master_replid2`   the id of before, which a promotion leaves there; only zeros after the harmless changes
+--   `run_id`           identifies the process; a different process may lack data
+--   `master_replid2`   the previous ID after a promotion; all zeros after a harmless change
 --
--- So nothing is missing if this is the process that had the id that is stored, and there is no id of before. The field
--- `run` names that process, after the id, because members of 0.1.0 write `rid` alone.
+-- So nothing is missing if the same process had the stored ID and there is no previous ID. The field `run` holds both
+-- the ID and the process, because 0.1.0 updates only `rid`.
 --
--- Not noticed: DEBUG RELOAD and DEBUG LOADAOF, which change no id; and a primary that became a replica and then a
--- primary again, if no script ran until `repl-backlog-ttl` had passed. That is an hour by default, and no lease lasts
--- so long.
+-- Not detected: DEBUG RELOAD and DEBUG LOADAOF, which change no ID, and a primary that was demoted and promoted again
+-- if no script ran for `repl-backlog-ttl`. That is an hour by default, far longer than any lease.
 
 local function run_id()
   local info = redis.pcall('INFO', 'server')
   return type(info) == 'string' and string.match(info, 'run_id:(%w+)') or '?'
 end
 
--- Compare this server with the fields `rid` and `run` that were stored with the data. Returns whether data may be
--- missing, or nil if scripts cannot call INFO; and then, if they have changed, the two fields to store.
+-- Compare this server with the stored `rid` and `run`. Returns true if data may be missing, false if not, or nil if
+-- scripts cannot call INFO. If the two fields changed, also returns their new values.
 local function compare_server(rid, run)
   local info = redis.pcall('INFO', 'replication')
   info = type(info) == 'string' and info or ''

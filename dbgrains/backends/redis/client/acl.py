@@ -18,7 +18,7 @@ ACL_COMMANDS: Final = (
     "+wait +asking +cluster|nodes +cluster|slots +client|setname +client|setinfo +zadd +zrem +zscore +zrank "
     "+zcount +zrange +zrangebyscore +zrangebylex +zrevrangebylex +zlexcount +xadd +xdel +xlen +xrange +xrevrange +pttl"
 )
-"""Commands that storages and provider run, inside of scripts and outside."""
+"""The commands that the stores and the provider run, inside or outside scripts."""
 
 _SINCE: Final[Mapping[str, Version]] = MappingProxyType(
     {"+eval_ro": (7, 0), "+evalsha_ro": (7, 0), "+client|setinfo": (7, 2)}
@@ -27,8 +27,8 @@ _SINCE: Final[Mapping[str, Version]] = MappingProxyType(
 
 
 def acl_rules(cluster: str, version: Version = NEWEST) -> str:
-    """The rules of a user that may do what `cluster` needs, for ACL SETUSER or an ACL file."""
-    # The `{` begins the hash tag of a key, which goes on after the cluster's name: `{dg:shop:T:news}`.
+    """Return the ACL rules that `cluster` needs, for ACL SETUSER or an ACL file."""
+    # The `{` is unclosed because the hash tag continues after the cluster name: `{dg:shop:T:news}`.
     return known_to(version, f"~{{dg:{cluster}:* ~dg:{cluster}:cfg resetchannels -@all {ACL_COMMANDS}")
 
 

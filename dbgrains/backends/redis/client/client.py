@@ -1,20 +1,17 @@
-"""ScriptClient: runs Lua scripts on Redis, each before a deadline. Start reading with `RedisClient`, for one server.
+"""Runs Lua scripts on Redis with deadlines. Start with `RedisClient`, the client for one server.
 
-A caller never runs redis-py itself. It leaves a command in a `CommandQueue` and awaits a plain future; tasks of the
-queue talk to the server. So a cancelled caller can't leave half a reply in a connection, and a command ends at its
-deadline, whatever the connection does. Commands before it in the queue don't count, as long as they are answered.
+Callers never use redis-py directly. They add a command to a `CommandQueue` and await a future, while the queue's tasks
+do the I/O. A cancelled caller therefore cannot leave a partial reply in a connection, and a command times out even if
+its connection hangs.
 
-A client has four queues, each with connections of its own, so that one sort of command never waits for another:
+Each client has four queues with separate connections, opened on demand, to avoid head-of-line blocking:
 
-    leases      renewals: sent also while the breaker is open, and their outcome opens and closes the breaker
-    rest        everything else: fails at once while the server is known not to answer
-    background  reminders and topics, where they share a member's client: a burst of jobs must not delay saves
+    leases      renewals: bypass the circuit breaker, and their outcome opens and closes it
+    rest        everything else: fails fast while the circuit breaker is open
+    background  reminders and topics on a shared client, so that a burst of jobs cannot delay state writes
     confirmed   writes that a replica must confirm
 
-A connection is opened when a queue first needs it.
-
-Scripts are files, which `load_scripts` reads. Sentinels and Redis Clusters have clients of their own: see `sentinel`
-and `cluster`.
+`load_scripts` reads the script files. `sentinel` and `cluster` have the clients for Sentinel and Redis Cluster.
 """
 
 from __future__ import annotations
@@ -61,18 +58,18 @@ _SHARED_WAITING_MAX: Final = 2048
 _READ_ONLY_SCRIPTS_SINCE: Final = (7, 0)
 
 _CONFIRMATION: Final = 0.6
-"""Share of an operation's time that replicas get to confirm a write."""
+"""Fraction of an operation's timeout that replicas get to confirm a write."""
 
 _PIPELINE_WEIGHT_MAX: Final = 512
 
 _PIPELINE_BYTES_MAX: Final = 1_000_000
-"""Size from which on a pipeline takes no more commands: their replies come together, after the last one."""
+"""A pipeline takes no more commands above this size, because no reply is delivered until the last one arrives."""
 
 _GRACE: Final = 0.05
-"""Share of the timeout by which the timer of a command is later than its deadline."""
+"""Fraction of the timeout by which a command's timer fires after its deadline."""
 
 _BYTES_PER_S: Final = 10_000_000
-"""Least speed at which a command must reach its server. A value of 30 MB gets three seconds more than others."""
+"""Assumed minimum upload rate. A 30 MB value extends the deadline by three seconds."""
 
 _ASKING: Final = ("ASKING",)
 
@@ -83,26 +80,23 @@ _READS_ONLY: Final = "-- reads only"
 _EMPTIES: Final = re.compile(r"^-- may empty and use again KEYS\[(\d+)\] and later ones$", re.MULTILINE)
 
 ClientFactory: TypeAlias = Callable[[], Redis]
-"""Makes a redis-py client with at most one connection and without retries; each call makes another one."""
+"""Creates a new redis-py client with at most one connection and no retries."""
 
 Check: TypeAlias = Callable[["RedisClient"], Awaitable[None]]
-"""Checks one server; raises the reason why it can't be used."""
+"""Checks one server, and raises if it is unusable."""
 
 log = get_logger(__name__)
 
 
 class ScriptClient(Protocol):
-    """Runs scripts, wherever the servers are. Raises only subclasses of StorageError."""
+    """Runs scripts on any Redis deployment. Raises only subclasses of StorageError."""
 
     def start(self) -> None: ...
 
     async def stop(self) -> None: ...
 
     async def connect(self, check: Check) -> None:
-        """Find the servers and have `check` look at each.
-
-        A server that is found later is checked then; what is wrong with it is logged.
-        """
+        """Discover the servers and run `check` on each. Servers found later are also checked, with failures logged."""
 
     async def run(
         self,
@@ -134,8 +128,7 @@ class ScriptClient(Protocol):
 class RedisClient:
     """The ScriptClient of one server.
 
-    `needed` names the permissions to grant, for the error text when one is missing. `in_cluster`: the server is a node
-    of a Redis Cluster.
+    `needed` lists the required permissions, for error messages. `in_cluster` is True for a node of a Redis Cluster.
     """
 
     def __init__(
@@ -151,7 +144,7 @@ class RedisClient:
         self.target = target
         self.in_cluster = in_cluster
         self.primary_may_move = in_cluster
-        """True if the primary may be elsewhere in a moment, so that meeting a replica is no wrong setting."""
+        """True if the primary can change, so that reaching a replica is not a configuration error."""
         self.version = OLDEST
         """Version of the server; the oldest supported one until it is known."""
         self._timeout_s = timeout_s
@@ -160,8 +153,7 @@ class RedisClient:
         self._last_failure = ""
         connect = factory or self._connect
         wait = ("WAIT", 1, max(1, round(timeout_s * _CONFIRMATION * 1000)))
-        # Two connections: where packets get lost, one may stand still for as long as a lease lasts, and beginning a new
-        # one takes several packets.
+        # Two connections: under packet loss one can stall for a whole lease, and reconnecting takes several packets.
         self._lease_queue = CommandQueue("leases", connect, self._record_outcome, connections=2, timeout_s=timeout_s)
         self._rest_queue = CommandQueue(
             "rest", connect, self._record_outcome, connections=connections, timeout_s=timeout_s
@@ -187,12 +179,12 @@ class RedisClient:
 
     @property
     def can_run_read_only(self) -> bool:
-        """True if scripts that only read may be sent as such."""
+        """True if the server supports EVAL_RO and EVALSHA_RO."""
         return self.version >= _READ_ONLY_SCRIPTS_SINCE
 
     @property
-    def is_away(self) -> bool:
-        """True if the server is known not to answer."""
+    def is_unavailable(self) -> bool:
+        """True while the circuit breaker is open."""
         return self._breaker.is_open
 
     def start(self) -> None:
@@ -203,7 +195,7 @@ class RedisClient:
         await asyncio.gather(*(queue.stop() for queue in self._queues))
 
     async def connect(self, check: Check) -> None:
-        """Wait until the server answers, and check it. Tried a few times, because the server may be starting."""
+        """Ping and check the server, with a few retries in case it is still starting."""
         for attempt in range(1, START_ATTEMPTS + 1):
             try:
                 await self.command("PING", lease=True)
@@ -256,7 +248,7 @@ class RedisClient:
         by_hash, by_text = ("EVALSHA", "EVAL")
         if script.reads_only and self.can_run_read_only:
             by_hash, by_text = ("EVALSHA_RO", "EVAL_RO")
-        if asking:  # in full at once: a second attempt would need another ASKING
+        if asking:  # send the full script: a retry after NOSCRIPT would need another ASKING
             return Command((by_text, script.text, *rest), weight=weight, asking=True)
         return Command((by_hash, script.sha, *rest), (by_text, script.text, *rest), weight=weight)
 
@@ -267,11 +259,11 @@ class RedisClient:
         if not lease:
             self._breaker, wait_s = self._breaker.admit(asyncio.get_running_loop().time())
             if wait_s > 0:
-                away = StorageUnavailableError(
+                unavailable = StorageUnavailableError(
                     f"redis: {self.target} does not answer: {self._last_failure}", retry_after_s=wait_s
                 )
-                away.was_sent = False
-                raise away
+                unavailable.was_sent = False
+                raise unavailable
         queue = self._background_queue if background else self._rest_queue
         queue = self._lease_queue if lease else self._confirmed_queue if confirmed else queue
         try:
@@ -280,7 +272,7 @@ class RedisClient:
             raise self.translated(error) from error
 
     def confirmation(self, answer: FollowedReply) -> Any:
-        """The reply to a command of the confirmed queue. Raises its error, or that no replica has confirmed it."""
+        """Unwrap a reply from the confirmed queue. Raises if the command failed or no replica confirmed it."""
         reply, replicas = answer
         if isinstance(reply, Exception):
             raise self.translated(reply) from reply
@@ -319,23 +311,20 @@ class RedisClient:
     def _connect(self) -> Redis:
         return connection_to(self.target, self._timeout_s)
 
-    def __repr__(self) -> str:
-        return f"RedisClient({self.target}, {'away' if self._breaker.is_open else 'ready'})"
-
 
 class CommandQueue:
-    """A bounded queue of commands, and the few connections that send them.
+    """A bounded queue of commands and the connections that send them.
 
-    Each connection has a task, which takes commands from the queue. What was queued while all connections were busy is
-    sent together, as one pipeline. A connection that failed is closed, never repaired. So is one whose server may not
-    be the primary any more: a new connection may lead to another server.
+    Each connection has a task that takes commands from the queue. Commands that accumulate while all connections are
+    busy are sent as one pipeline. A connection is discarded if it fails, or if its server may no longer be the primary,
+    because a new connection may reach the new primary.
 
-    A command fails when the server has sent nothing for `timeout_s`: no part of the answer, nor, while the command
-    waits, an answer to any other one of the queue. So thousands of commands at the same moment succeed, and so do large
-    answers, if slowly.
+    `timeout_s` is an inactivity timeout. A command fails if the server sends no part of its reply for that long or,
+    while it is still queued, no reply to any other command. Large bursts and large replies are therefore slow but
+    succeed.
 
-    `connect` makes a connection. `on_outcome` is called after each exchange, with None or with the reason why there was
-    no reply. With a `follow_up`, that command ends each pipeline, and each answer is a `FollowedReply`.
+    `connect` creates a connection. `on_outcome` is called after each exchange, with None or the connection error. If
+    `follow_up` is set, that command ends each pipeline and each result is a `FollowedReply`.
     """
 
     def __init__(
@@ -358,8 +347,8 @@ class CommandQueue:
         self._timeout_s = timeout_s
         self._waiting_max = waiting_max
         self._waiting: deque[Command] = deque()
-        self._moves_until = 0.0
-        """Time of the last answer, or a later one while large commands are on their way."""
+        self._progress_at = 0.0
+        """Time of the last reply, or a later time while large commands are being sent."""
         self._idle: deque[asyncio.Future[None]] = deque()
         self._tasks: list[asyncio.Task[None]] = []
         self._closing = TaskSet(log, "closing a redis connection failed")
@@ -373,7 +362,7 @@ class CommandQueue:
         return task
 
     def _replace_cancelled(self, _: object = None) -> None:
-        """Go on if commands wait. `asyncio.run` cancels all tasks at its end, and the member leaves after that."""
+        """Restart cancelled tasks if commands wait: `asyncio.run` cancels all tasks before the member leaves."""
         if any(not command.answer.done() for command in self._waiting):
             self._tasks = [
                 self._new_task(number) if task.done() and task.cancelling() else task
@@ -381,7 +370,7 @@ class CommandQueue:
             ]
 
     async def stop(self) -> None:
-        """End the tasks and close the connections. Commands that still wait fail."""
+        """Stop the tasks, close the connections and fail the queued commands."""
         tasks, self._tasks = self._tasks, []
         for task in tasks:
             task.cancel()
@@ -397,7 +386,7 @@ class CommandQueue:
         check_own_loop(self._tasks[0].get_loop(), "redis")
         if len(self._waiting) >= self._waiting_max:
             full = StorageUnavailableError(
-                f"redis: {len(self._waiting)} operations wait already", retry_after_s=self._timeout_s
+                f"redis: {len(self._waiting)} operations are already queued", retry_after_s=self._timeout_s
             )
             full.was_sent = False
             raise full
@@ -413,7 +402,7 @@ class CommandQueue:
         return command.answer
 
     def reconnect(self) -> None:
-        """Use new connections from now on: they may lead to another server."""
+        """Replace all connections before their next use, because the primary may have changed."""
         self._version += 1
 
     def _wake(self) -> None:
@@ -424,12 +413,12 @@ class CommandQueue:
                 return
 
     def _limit(self, command: Command, deadline: float) -> None:
-        # An exchange ends at the deadline by itself; the timer is for commands that are still in the queue.
+        # An exchange has its own timeout. This timer covers commands that are still queued.
         at = deadline + self._timeout_s * _GRACE
         command.timer = asyncio.get_running_loop().call_at(at, self._expire, command, 2 * ROUNDS)
 
     def _expire(self, command: Command, rounds: int) -> None:
-        """Fail a command after some iterations of the event loop, in which its answer may still be read."""
+        """Fail an overdue command, after a few event-loop iterations in which its reply can still be read."""
         loop = asyncio.get_running_loop()
         if not command.answer.done():
             deadline = command.deadline or self._waits_until(command)
@@ -442,8 +431,8 @@ class CommandQueue:
         command.fail(self._late())
 
     def _waits_until(self, command: Command) -> float:
-        """The time at which a command that wasn't sent has waited too long."""
-        return max(command.queued_at, self._moves_until) + self._timeout_s
+        """Return the deadline of a command that has not been sent."""
+        return max(command.queued_at, self._progress_at) + self._timeout_s
 
     def _late(self) -> redis_errors.TimeoutError:
         return redis_errors.TimeoutError(f"no answer within {self._timeout_s:g} s")
@@ -457,7 +446,7 @@ class CommandQueue:
         task = asyncio.current_task()
         assert task is not None
         try:
-            # Ask `cancelling`: redis-py may turn a cancellation that comes while it connects into another error.
+            # Check `cancelling`: redis-py can turn a cancellation during connect into another exception.
             while not task.cancelling():
                 commands = self._next_batch()
                 if not commands:
@@ -488,7 +477,7 @@ class CommandQueue:
                 self._discard(client)
 
     def _next_batch(self) -> list[Command]:
-        """Take the commands to send together. Drop those whose caller has left or that have waited too long."""
+        """Take the commands for the next pipeline, dropping those that were cancelled or have timed out."""
         taken: list[Command] = []
         weight, size, now = 0, 0, asyncio.get_running_loop().time()
         while self._waiting and (
@@ -508,7 +497,7 @@ class CommandQueue:
             sending_s = size / _BYTES_PER_S
             for command in taken:
                 command.deadline = self._waits_until(command) + sending_s
-            self._moves_until = max(self._moves_until, taken[0].queued_at) + sending_s
+            self._progress_at = max(self._progress_at, taken[0].queued_at) + sending_s
         if self._waiting:
             self._wake()
         return taken
@@ -518,7 +507,7 @@ class CommandQueue:
 
         def extended() -> float:
             heard_at = asyncio.get_running_loop().time() - silence_s(client)
-            self._moves_until = max(self._moves_until, heard_at)
+            self._progress_at = max(self._progress_at, heard_at)
             for command in commands:
                 command.deadline = max(command.deadline, heard_at + self._timeout_s)
             return heard_at + self._timeout_s
@@ -527,9 +516,9 @@ class CommandQueue:
             replies = await self._send_batch(client, commands)
             try:
                 await self._resend_unknown_scripts(client, commands, replies)
-            except NO_CONNECTION as error:  # a failure to connect again would be taken for "nothing was sent"
+            except NO_CONNECTION as error:  # a failed reconnect would otherwise be reported as "not sent"
                 raise redis_errors.ConnectionError("connection lost after the commands had been sent") from error
-        self._moves_until = asyncio.get_running_loop().time()
+        self._progress_at = asyncio.get_running_loop().time()
         self._on_outcome(None)
         for command, reply in zip(commands, replies, strict=True):
             command.finish(reply)
@@ -541,12 +530,12 @@ class CommandQueue:
         Between two pipelines redis-py may reconnect, and `WAIT` on a new connection would confirm nothing.
         """
         if self._follow_up is None:
-            return await _ask_each(client, commands)
-        *replies, after = await _ask_each(client, [*commands, Command(self._follow_up)])
+            return await _execute_commands(client, commands)
+        *replies, after = await _execute_commands(client, [*commands, Command(self._follow_up)])
         return [FollowedReply(reply, after) for reply in replies]
 
     async def _resend_unknown_scripts(self, client: Redis, commands: list[Command], replies: list[Any]) -> None:
-        """Send scripts in full that the server doesn't know by their hash, for example because it restarted."""
+        """Resend the full text of scripts that got NOSCRIPT, for example after a server restart."""
         unknown = {
             n: Command(command.unknown_script)
             for n, (command, reply) in enumerate(zip(commands, replies, strict=True))
@@ -569,18 +558,14 @@ class CommandQueue:
     def _discard(self, client: Redis) -> None:
         self._closing.spawn(_close(client), f"redis {self.name} close")
 
-    def __repr__(self) -> str:
-        return f"CommandQueue({self.name!r}, waiting={len(self._waiting)}, connections={len(self._tasks)})"
-
 
 class Command:
-    """A command that was not answered yet.
+    """A queued or in-flight command.
 
-    `unknown_script` is sent instead when the server doesn't know the script by its hash. `weight` is the number of
-    records that the command handles. `asking` sends it to a node of a Redis Cluster that is just taking over the slot.
+    `unknown_script` is the fallback to send after NOSCRIPT. `weight` is the number of records that the command handles.
+    `asking` prefixes it with ASKING, for a Redis Cluster node that is importing the slot.
 
-    The answer is whatever the server replied, which may be an exception object. The future itself fails only when there
-    is no reply.
+    `answer` resolves to the server's reply, which may be an exception object. It fails only if there is no reply.
     """
 
     __slots__ = ("answer", "asking", "deadline", "queued_at", "size", "timer", "unknown_script", "weight", "words")
@@ -598,10 +583,10 @@ class Command:
         self.weight = weight
         self.asking = asking
         self.size = 0
-        """Number of bytes of its long arguments."""
+        """Total size of its `bytes` arguments."""
         self.queued_at = 0.0
         self.deadline = 0.0
-        """The end of its exchange; 0 before it is sent."""
+        """0 until the command is sent."""
         self.answer: asyncio.Future[Any]
         self.timer: asyncio.Handle
 
@@ -613,7 +598,7 @@ class Command:
     def fail(self, error: BaseException) -> None:
         self.timer.cancel()
         if not self.answer.done():
-            self.answer.set_exception(error.again() if isinstance(error, DbgrainsError) else error)  # callers change it
+            self.answer.set_exception(error.again() if isinstance(error, DbgrainsError) else error)  # callers mutate it
 
 
 class FollowedReply(NamedTuple):
@@ -628,7 +613,7 @@ def own_reply(answer: Any) -> Any:
     return answer.reply if type(answer) is FollowedReply else answer
 
 
-async def _ask_each(client: Redis, commands: list[Command]) -> list[Any]:
+async def _execute_commands(client: Redis, commands: list[Command]) -> list[Any]:
     if not any(command.asking for command in commands):
         return await _ask(client, [command.words for command in commands])
     words: list[tuple[Any, ...]] = []
@@ -653,10 +638,7 @@ async def _ask(client: Any, words: list[tuple[Any, ...]]) -> list[Any]:
 
 
 def _may_be_replaced(reply: object) -> bool:
-    """True if the server is a replica, or a primary without its replicas.
-
-    One of the replicas may have taken over, and the address may lead there by now.
-    """
+    """Return True if the server is a replica, or a primary without replicas, so a failover may have happened."""
     return isinstance(reply, redis_errors.ReadOnlyError | redis_errors.MasterDownError) or (
         isinstance(reply, redis_errors.ResponseError) and str(reply).startswith("NOREPLICAS")
     )
@@ -671,25 +653,24 @@ async def _close(client: Redis) -> None:
 
 @dataclass(frozen=True, slots=True)
 class Script:
-    """A Lua script. With `reads_only` it can run where writing is not possible."""
+    """A Lua script. If `reads_only`, it can also run on a server that rejects writes."""
 
     name: str
     text: str
     sha: str
     reads_only: bool
     empties_from: int = 0
-    """Number of the first key that it may empty and then use again, counted from 1; 0 if there is none."""
+    """1-based index of the first key that the script may delete and then reuse, or 0."""
 
     def __repr__(self) -> str:
         return f"Script({self.name!r})"
 
 
 def load_scripts(folder: Path) -> Mapping[str, Script]:
-    """Read the scripts of a folder; the result has them by file name without suffix.
+    """Load the scripts in a directory, keyed by file name without suffix. Files named `_*.lua` are only included.
 
-    A line `-- include FILE` stands for the text of that file, whose path is relative to the file with the line. Files
-    that begin with an underscore are only included. A line `-- reads only` marks a script that writes nothing, and
-    `-- may empty and use again KEYS[n] and later ones` gives `Script.empties_from`.
+    Three comment lines are directives. `-- include FILE` inserts a file, relative to the including one. `-- reads only`
+    sets `Script.reads_only`. `-- may empty and use again KEYS[n] and later ones` sets `Script.empties_from`.
     """
     scripts = {}
     for path in sorted(folder.glob("[!_]*.lua")):
@@ -740,5 +721,5 @@ def _read(path: Path) -> str:
 
 
 def as_text(value: Any) -> str:
-    """Decode a name, an id or a number of a reply. Replies are bytes, because a payload may be anything."""
+    """Decode a name, ID or number in a reply. Replies are not decoded by default, because payloads are binary."""
     return value.decode(errors="replace") if isinstance(value, bytes) else str(value)

@@ -1,13 +1,13 @@
-"""ClusterClient: runs scripts on a Redis Cluster, where each slot belongs to one node.
+"""Runs scripts on a Redis Cluster.
 
-All keys of a shard are in one slot, so a script runs on one node. Each node has a client of its own, with its own
-connections and breaker: trouble with one node stops only the shards there.
+All keys of a shard are in one slot, so a script runs on one node. Each node has its own client, connections and circuit
+breaker, so a failing node affects only its own shards.
 
-A task reads the map of slots from any node that answers, every few seconds and after each redirection or failure.
-Redirections are followed. A failed command is not repeated here, because only the caller knows whether that is safe.
+A background task refreshes the slot map every few seconds and after each redirection or failure. Redirections are
+followed. Failed commands are not retried, because only the caller knows whether that is safe.
 
-Nodes may be behind, so their answers are compared: the larger configuration epoch of a slot's owner is the newer one
-(`SlotMap`). docs/design/redis.md says what happens when epochs begin again.
+A node's view may be stale, so the owner with the higher configuration epoch wins (`SlotMap`). docs/design/redis.md
+covers clusters whose epochs are reset.
 """
 
 from __future__ import annotations
@@ -43,10 +43,10 @@ REDIRECTIONS_MAX: Final = 4
 
 _REFRESH_EVERY_S: Final = 5.0
 
-_ASKED_TOGETHER: Final = 8
+_QUERY_GROUP_SIZE: Final = 8
 
-_REFUSED_FOR_S: Final = 60.0
-"""Pause before a command is tried again that was not permitted: each attempt is a line in the server's ACL log."""
+_ACL_RETRY_S: Final = 60.0
+"""Delay before retrying a command that the ACL denied. Each attempt adds a line to the server's ACL log."""
 
 _KNOWN_ANSWERS_MAX: Final = 64
 
@@ -55,7 +55,7 @@ Address: TypeAlias = tuple[str, int]
 NO_ENDPOINTS: Final[Mapping[str, Address]] = MappingProxyType({})
 
 NAMELESS: Final = "?"
-"""Host of a node that is to be reached by name and has none."""
+"""The host reported for a node that should be reached by hostname but has none."""
 
 log = get_logger(__name__)
 
@@ -71,7 +71,7 @@ class ClusterClient:
         self._seeds = [(seed.host, seed.port) for seed in nodes.seeds]
         self._slots = SlotMap()
         self._outdated_since: float | None = None
-        """Time since when no node confirms the map."""
+        """Time since which no node has confirmed the slot map."""
         self._endpoints_again_at = 0.0
         self._clients: dict[Address, RedisClient] = {}
         self._check: Check | None = None
@@ -114,7 +114,7 @@ class ClusterClient:
         background: bool = False,
     ) -> Any:
         """The script's reply, from the node that serves its keys."""
-        script, keys = _whole_or_refused(script, keys)
+        script, keys = _guard_against_migration(script, keys)
 
         def command(client: RedisClient, asking: bool) -> Command:
             return client.script_command(script, keys, arguments, weight=weight, asking=asking)
@@ -128,7 +128,9 @@ class ClusterClient:
         self, script: Script, keys: Sequence[str | bytes], arguments: Sequence[str | bytes | int] = (), weight: int = 1
     ) -> Any:
         """The script's reply, once a replica of its node has confirmed it."""
-        script, keys = with_marker(script, keys)  # the marker never exists, so it also acts as in `_whole_or_refused`
+        script, keys = with_marker(
+            script, keys
+        )  # the marker never exists, so it also acts as in `_guard_against_migration`
 
         def command(client: RedisClient, asking: bool) -> Command:
             return client.script_command(script, keys, arguments, weight=weight, asking=asking)
@@ -209,7 +211,7 @@ class ClusterClient:
             client.start()
         return client
 
-    # --- the map ------------------------------------------------------------------------------------------
+    # --- slot map ---
 
     async def _refresh(self) -> str:
         error = await self._read_map()
@@ -217,21 +219,21 @@ class ClusterClient:
         return "" if error is None else f"the map of the Redis Cluster is not refreshed: {error}"
 
     async def _read_map(self) -> StorageError | None:
-        """Read the map of slots; returns the last error when no node answers.
+        """Refresh the slot map. Return the last error if no node responds.
 
-        Nodes are asked until one answers that is not cut off and is as new as the known map. When there is none, the
-        cluster may have been made anew: after a while the other answers are taken over. Nodes that are cut off are
-        believed only about slots without a known owner.
+        Query nodes until one is neither partitioned nor behind the known map. If there is none, the cluster may have
+        been recreated, and the other replies are adopted after a delay. Partitioned nodes are used only while some
+        slots have no known owner.
         """
         problem: StorageError | None = None
         others: list[list[Primary]] = []
         cut_off: list[list[Primary]] = []
-        for group in self._asking_order():
+        for group in self._query_order():
             for answer in await asyncio.gather(*map(self._ask_node, group)):
                 if isinstance(answer, StorageError):
                     problem = answer
                     continue
-                if not reaches_most(answer):
+                if not reaches_majority(answer):
                     cut_off.append(answer)
                 elif self._slots.learn(answer):
                     self._outdated_since = None
@@ -256,7 +258,7 @@ class ClusterClient:
         self._slots = SlotMap()
         for answer in answers:
             self._slots.learn(answer)
-        log.warning("the redis cluster was made anew: its epochs began again", servers=str(self._deployment))
+        log.warning("the redis cluster was recreated: its epochs were reset", servers=str(self._deployment))
 
     async def _ask_node(self, address: Address) -> list[Primary] | StorageError:
         client = self._client(address)
@@ -271,10 +273,7 @@ class ClusterClient:
             return error
 
     async def _endpoints(self, client: RedisClient, address: Address) -> Mapping[str, Address]:
-        """Return how nodes want to be reached.
-
-        Empty where CLUSTER SLOTS is not permitted: the rules of older releases did not grant it.
-        """
+        """Return the preferred endpoint of each node. Empty if CLUSTER SLOTS is denied, as in older ACL rules."""
         now = asyncio.get_running_loop().time()
         if now < self._endpoints_again_at:
             return NO_ENDPOINTS
@@ -283,20 +282,19 @@ class ClusterClient:
         except StorageConfigError as error:
             if self._endpoints_again_at == 0.0:
                 log.info("redis nodes are reached by their addresses, not by their names", error=str(error))
-            self._endpoints_again_at = now + _REFUSED_FOR_S
+            self._endpoints_again_at = now + _ACL_RETRY_S
             return NO_ENDPOINTS
 
-    def _asking_order(self) -> Iterator[Sequence[Address]]:
-        """The nodes in the order in which they are asked: the first one alone, because it mostly answers, then groups.
+    def _query_order(self) -> Iterator[Sequence[Address]]:
+        """Yield the nodes to query: first a single node, which usually suffices, then groups.
 
-        Nodes that are known not to answer come last. The nodes of the URL are always included, in case all others are
-        gone.
+        Unresponsive nodes come last. The seed nodes are always included, in case all others are gone.
         """
         known = dict.fromkeys([*self._clients, *self._seeds])
-        order = sorted(known, key=lambda address: address in self._clients and self._clients[address].is_away)
+        order = sorted(known, key=lambda address: address in self._clients and self._clients[address].is_unavailable)
         yield order[:1]
-        for begin in range(1, len(order), _ASKED_TOGETHER):
-            yield order[begin : begin + _ASKED_TOGETHER]
+        for begin in range(1, len(order), _QUERY_GROUP_SIZE):
+            yield order[begin : begin + _QUERY_GROUP_SIZE]
 
     async def _update_clients(self) -> None:
         """Check new nodes, and close the clients of nodes without slots."""
@@ -318,37 +316,33 @@ class ClusterClient:
         except StorageUnavailableError:
             self._checked.discard(address)
         except StorageError as error:
-            log.error("a redis node is not fit for leases", server=str(client.target), error=str(error))
+            log.error("a redis node is not usable for leases", server=str(client.target), error=str(error))
         else:
             log.info("another redis node serves slots now", server=str(client.target))
 
-    def __repr__(self) -> str:
-        return f"ClusterClient({self._deployment}, nodes={len(self._clients)})"
-
 
 class SlotMap:
-    """The owner of each slot, put together from the answers of several nodes.
+    """The owner of each slot, merged from the replies of several nodes.
 
-    An owner with a larger configuration epoch replaces one with a smaller epoch, never the other way round. Only a
-    redirection is believed without an epoch: the node speaks of itself.
+    An owner with a higher configuration epoch replaces one with a lower epoch, never the reverse. Only a redirection is
+    accepted without an epoch, because a node is authoritative about the slots that it has given up.
 
-    When a cluster is made anew behind the old names, its epochs begin again, and no node confirms this map any more.
-    `ClusterClient` then begins a new map.
+    A cluster that is recreated under the same names restarts its epochs, so no node confirms this map. `ClusterClient`
+    then starts a new one.
     """
 
     def __init__(self) -> None:
         self._owners: list[Address | None] = [None] * SLOTS
         self._epochs = [-1] * SLOTS
         self._known_answers: dict[frozenset[Primary], bool] = {}
-        """Answers since the last change, and whether they were current. Comparing an answer takes milliseconds, and
-        while something is wrong many nodes are asked again and again."""
+        """Cached results of `learn` since the last change. A merge takes milliseconds, and outages trigger many."""
         self._all_owners: frozenset[Address] | None = None
 
     def owner(self, slot: int) -> Address | None:
         return self._owners[slot]
 
     def learn(self, primaries: Sequence[Primary]) -> bool:
-        """Take over what is not older than the map. Returns whether all of the answer was as new as the map."""
+        """Merge the entries that are not older than the map. Return True if none was older."""
         answer = frozenset(primaries)
         if answer not in self._known_answers:
             is_current = self._take_over(answer)
@@ -358,7 +352,7 @@ class SlotMap:
         return self._known_answers[answer]
 
     def redirected(self, slot: int, address: Address) -> None:
-        """Take over a redirection: the node at `address` serves the slot."""
+        """Apply a MOVED redirection."""
         self._owners[slot] = address
         self._epochs[slot] = -1
         self._changed()
@@ -419,16 +413,16 @@ def primaries_of(text: str, asked: Address, endpoints: Mapping[str, Address] = N
     return found
 
 
-def reaches_most(primaries: Sequence[Primary]) -> bool:
-    """True if the node that listed them can know what the cluster has decided. If it is cut off, it can't."""
+def reaches_majority(primaries: Sequence[Primary]) -> bool:
+    """Return True if the reporting node reaches a majority of the primaries, so that its view is current."""
     return 2 * sum(primary.is_failing for primary in primaries) < len(primaries)
 
 
 def endpoints_of(slots: Any, asked: Address) -> dict[str, Address]:
-    """Return how clients reach each node, by node id, from the reply to `CLUSTER SLOTS`.
+    """Return each node's endpoint by node ID, from the reply to `CLUSTER SLOTS`.
 
-    The reply has an address or a name, whichever the operator prefers. An empty host stands for the node that was
-    asked. A node without the name that it should have is a question mark in the reply, and left out here.
+    The reply has an IP address or a hostname, as configured. An empty host means the queried node. Nodes that lack a
+    required hostname are omitted.
     """
     found: dict[str, Address] = {}
     for _, _, *nodes in slots:
@@ -455,11 +449,11 @@ def _slot(key: str | bytes | int) -> int:
     return int(key_slot(raw))
 
 
-def _whole_or_refused(script: Script, keys: Sequence[str | bytes]) -> tuple[Script, Sequence[str | bytes]]:
-    """Add a key that never exists if the script may empty a key, so that it is refused while its slot moves.
+def _guard_against_migration(script: Script, keys: Sequence[str | bytes]) -> tuple[Script, Sequence[str | bytes]]:
+    """Add a nonexistent key to a script that may delete a key, so that Redis rejects it during a slot migration.
 
-    Otherwise Redis lets it begin when all keys are still there, takes the emptied key for one that has moved, and ends
-    the script in the middle, without undoing anything.
+    Otherwise Redis starts the script while all keys are present, mistakes the deleted key for a migrated one, and
+    aborts the script halfway without a rollback.
     """
     if not 0 < script.empties_from <= len(keys):
         return script, keys
@@ -468,4 +462,4 @@ def _whole_or_refused(script: Script, keys: Sequence[str | bytes]) -> tuple[Scri
 
 
 def _not_a_cluster(client: RedisClient) -> StorageConfigError:
-    return StorageConfigError(f"redis: {client.target} is no node of a Redis Cluster; use redis://host:port for it")
+    return StorageConfigError(f"redis: {client.target} is not a node of a Redis Cluster; use redis://host:port for it")

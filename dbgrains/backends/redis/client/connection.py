@@ -1,4 +1,4 @@
-"""Connections of redis-py that never wait for the worker threads of asyncio, where names would be looked up."""
+"""redis-py connections that resolve hostnames without asyncio's default executor, which may be saturated."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from dbgrains.remote.transport.certificates import STRICT
 from dbgrains.remote.transport.dialing import open_socket
 
 _LARGE: Final = 100_000
-"""Bytes from which on an argument is sent as it is."""
+"""Arguments above this size are sent without copying."""
 
 _TCP_INFO: Final = getattr(socket, "TCP_INFO", None)
 """Only Linux has it."""
@@ -32,14 +32,14 @@ _LAST_DATA_AT: Final = 52
 _LENIENT: Final[Mapping[str, Any]] = {
     name: [STRICT] for name in signature(SSLConnection).parameters if name == "ssl_exclude_verify_flags"
 }
-"""Option for TLS as `remote.certificates.trusting` has it. Older releases of redis-py don't know it."""
+"""Relaxes certificate checks as `certificates.trusting` does. Empty if redis-py is too old for the option."""
 
 
 def connection_to(target: RedisTarget, timeout_s: float) -> Redis:
-    """A redis-py client with one connection, which repeats no command by itself.
+    """Create a redis-py client with one connection and no retries.
 
-    The caller limits the time of each exchange. Limits of redis-py for each command and reply would cost more than the
-    rest of its work, and would throw answers away that have arrived (see `util/reading_timeout`).
+    The caller enforces timeouts per exchange. redis-py's per-command timeouts would cost more than the rest of its
+    work, and would discard replies that have already arrived (see `util/reading_timeout`).
     """
     client = Redis(
         **target.options(),
@@ -57,7 +57,7 @@ def connection_to(target: RedisTarget, timeout_s: float) -> Redis:
 
 
 def silence_s(client: Redis) -> float:
-    """The time since the server has last sent something to a client that waits for an answer; infinite if unknown."""
+    """Return the time since the client's busy connection last received data, or infinity if unknown."""
     for connection in getattr(getattr(client, "connection_pool", None), "_in_use_connections", ()):
         if _TCP_INFO is not None and isinstance(connection, _DialedConnection) and connection._socket is not None:
             with suppress(OSError, struct.error):  # a unix socket, or one that is closed
@@ -67,13 +67,12 @@ def silence_s(client: Redis) -> float:
 
 
 class _DialedConnection(Connection):
-    """A connection that opens the socket itself and hands it to redis-py.
+    """A connection that opens its own socket, to keep name resolution out of asyncio's default executor.
 
-    redis-py would look the name up in asyncio's default executor, which the application may keep busy. It has no public
-    way to take a socket: it opens a connection with the arguments that `_connection_arguments` returns.
+    redis-py has no public way to accept a socket, so this overrides `_connection_arguments`.
 
-    Commands are packed in Python also where hiredis is installed, which reads the replies then. It would copy each
-    argument twice, and that may take half a second for 30 MB.
+    Commands are packed in Python even if hiredis is installed. hiredis would copy each argument twice, which can take
+    half a second for 30 MB. It still parses the replies.
     """
 
     _socket: socket.socket | None = None

@@ -1,12 +1,10 @@
-"""Translate the exceptions of redis-py and the error replies of servers into StorageErrors.
+"""Translates redis-py exceptions and server error replies into StorageErrors.
 
-No other module knows redis-py's exceptions, or how servers word their errors. Start reading with `translated`. The
-order of its cases matters, because of two habits of redis-py: a wrong password is a ConnectionError, and several states
-of a server (BUSY, MISCONF, NOREPLICAS) are plain ResponseErrors that only their first word tells apart.
+Start with `translated`. The order of its cases matters: redis-py raises a ConnectionError for a wrong password, and
+plain ResponseErrors for server states (BUSY, MISCONF, NOREPLICAS) that differ only in their first word.
 
-A command that fails inside of a script gets another text than outside: Redis 6.2 puts words about the script before the
-error, and no release says NOPERM there. `as_outside_of_scripts` undoes that. `client` calls it for every reply, so that
-no other code needs to know.
+Errors inside a script are worded differently: Redis 6.2 adds a prefix, and no version uses NOPERM. `client` normalizes
+every reply with `as_outside_of_scripts`.
 """
 
 from __future__ import annotations
@@ -29,7 +27,7 @@ from dbgrains.errors import (
 FAILURES: Final = (redis_errors.RedisError, OSError, TimeoutError, RuntimeError)
 """Exceptions that redis-py raises. RuntimeError is what uvloop raises for a transport that was just closed."""
 
-_AWAY: Final = (
+_TRANSIENT: Final = (
     redis_errors.TimeoutError,
     redis_errors.ConnectionError,
     redis_errors.ReadOnlyError,
@@ -42,19 +40,19 @@ _AWAY: Final = (
     RuntimeError,
 )
 
-_AWAY_WORDS: Final = frozenset(
+_TRANSIENT_CODES: Final = frozenset(
     ("BUSY", "LOADING", "OOM", "MISCONF", "NOREPLICAS", "READONLY", "CLUSTERDOWN", "MASTERDOWN", "TRYAGAIN")
 )
 
-_AWAY_TEXTS: Final = (
+_TRANSIENT_PREFIXES: Final = (
     "Script killed by user",  # an operator ended it with SCRIPT KILL
-    "max number of clients",  # of a node of a cluster; redis-py knows how a single server says it
+    "max number of clients",  # from a cluster node; redis-py recognizes only the standalone wording
     "no upstream host",  # from Envoy in front of Redis, as is the next
     "upstream failure",
 )
-"""Beginnings of errors that have no word of their own."""
+"""Prefixes of transient errors that have no error code."""
 
-_AWAY_HINTS: Final = (
+_TRANSIENT_HINTS: Final = (
     (redis_errors.OutOfMemoryError, "its memory is full (OOM; raise maxmemory or free some): "),
     (redis_errors.ReadOnlyError, "it is a read-only replica (READONLY; connect to the primary): "),
     (redis_errors.BusyLoadingError, "it is loading its data (LOADING): "),
@@ -64,10 +62,10 @@ _AWAY_HINTS: Final = (
 NO_CONNECTION: Final = (redis_errors.ConnectionError, redis_errors.TimeoutError)
 
 NOTHING_ANSWERS: Final = "nothing answers at"
-"""Words of an error for a server to which no connection could be made."""
+"""Marks the message of a failed connection attempt."""
 
 _CONNECTING: Final = re.compile(r"^Error -?\d+ connecting to .+?\. (?=.)(.+)$")
-"""Text of redis-py: the number of the error, the address once more, and then the reason."""
+"""redis-py's message: error number, address, reason."""
 
 _AUTH: Final = (redis_errors.AuthenticationError, redis_errors.AuthenticationWrongNumberOfArgsError)
 
@@ -77,7 +75,7 @@ _IN_SCRIPT: Final = re.compile(
 """An error of Redis 6.2: where the script stopped, sometimes twice, and then the error of the command."""
 
 _FORBIDDEN_IN_SCRIPT: Final = ("The user executing the script can't", "ACL failure in script")
-"""Beginnings of the texts that Redis and Valkey use inside of scripts instead of NOPERM."""
+"""Prefixes that Redis and Valkey use inside scripts instead of NOPERM."""
 
 _KINDS: Final[dict[str, type[redis_errors.ResponseError]]] = {
     "READONLY": redis_errors.ReadOnlyError,
@@ -105,17 +103,21 @@ def translated(
         return StorageConfigError(f"redis: {where} is one node of a Redis Cluster, expected a single server: {text}")
     if isinstance(error, NO_CONNECTION) and " connecting to " in text:
         reason = _CONNECTING.sub(r"\1", text).rstrip(".")
-        away = StorageUnavailableError(f"redis: {NOTHING_ANSWERS} {where}: {reason}", retry_after_s=retry_after_s)
-        away.was_sent = False
-        return away
-    if isinstance(error, _AWAY) or _first_word(text) in _AWAY_WORDS or text.startswith(_AWAY_TEXTS):
-        reason = next((hint for kind, hint in _AWAY_HINTS if isinstance(error, kind)), "")
-        away = StorageUnavailableError(f"redis: {where} is not usable now: {reason}{text}", retry_after_s=retry_after_s)
-        away.was_sent = not isinstance(error, redis_errors.TryAgainError)  # refused before anything is run
-        return away
+        unavailable = StorageUnavailableError(
+            f"redis: {NOTHING_ANSWERS} {where}: {reason}", retry_after_s=retry_after_s
+        )
+        unavailable.was_sent = False
+        return unavailable
+    if isinstance(error, _TRANSIENT) or _first_word(text) in _TRANSIENT_CODES or text.startswith(_TRANSIENT_PREFIXES):
+        reason = next((hint for kind, hint in _TRANSIENT_HINTS if isinstance(error, kind)), "")
+        unavailable = StorageUnavailableError(
+            f"redis: {where} is not usable now: {reason}{text}", retry_after_s=retry_after_s
+        )
+        unavailable.was_sent = not isinstance(error, redis_errors.TryAgainError)  # refused before anything is run
+        return unavailable
     if _first_word(text) == "WRONGTYPE":
-        return StorageCorruptError(f"redis: a key of ours at {where} has another type than it must have: {text}")
-    return StorageConfigError(f"redis: {where} gave an answer that was not expected: {text}")
+        return StorageCorruptError(f"redis: a key of ours at {where} has the wrong type: {text}")
+    return StorageConfigError(f"redis: {where} sent an unexpected reply: {text}")
 
 
 def as_outside_of_scripts(error: redis_errors.ResponseError) -> redis_errors.ResponseError:
@@ -137,7 +139,7 @@ def is_missing_script(error: object) -> bool:
 
 
 def slot_moves(error: BaseException) -> bool:
-    """True if a script was refused, and has not run, because its slot is being moved: its keys lie on two nodes."""
+    """Return True if a script was rejected, without running, because its slot is migrating."""
     return isinstance(error.__cause__, redis_errors.TryAgainError)
 
 

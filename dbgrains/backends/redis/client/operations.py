@@ -1,4 +1,4 @@
-"""OperationCounts: how often a storage has asked its server, what failed, and how long that took, for monitoring."""
+"""Metrics for storage operations: successes, failures and total latency."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ class OperationCount:
     succeeded: int = 0
     failed: int = 0
     seconds: float = 0.0
-    """Time that all of them took together, waiting for a connection included."""
+    """Total latency, including the wait for a connection."""
 
 
 class OperationCounts(dict[str, OperationCount]):
     async def counted(self, operation: str, answer: Awaitable[T]) -> T:
-        """Await the answer to an operation, and count it. One whose caller gives up is not counted."""
+        """Await an operation and record its outcome. Cancelled operations are not counted."""
         count = self.get(operation)
         if count is None:
             count = self[operation] = OperationCount()

@@ -1,7 +1,7 @@
-"""scan: lists the keys of all servers of a deployment, or fails.
+"""Lists the keys on all servers of a deployment, and fails if the listing may be incomplete.
 
-A cursor of SCAN means something only to the server that gave it, and keys may move to a node that was listed already.
-Redis reports neither. So the servers and their slots are compared before and after.
+A SCAN cursor is valid only on the server that issued it, and keys can migrate to a node that was already scanned. Redis
+reports neither, so the servers and their slots are compared before and after the scan.
 """
 
 from __future__ import annotations
@@ -19,9 +19,9 @@ KEYS_PER_SCAN: Final = 1000
 
 
 async def scan(client: ScriptClient, match: str) -> AsyncIterator[Sequence[str]]:
-    """List the keys that match a pattern. Each key that is there all the time comes at least once.
+    """List the keys that match a pattern. A key that exists throughout the scan is returned at least once.
 
-    StorageUnavailableError, at the latest in place of the end, if a server was replaced or slots have moved.
+    Raises StorageUnavailableError, possibly after the last page, if a server was replaced or slots have moved.
     """
     servers = client.primaries()
     before = await _layout(servers)
@@ -34,11 +34,11 @@ async def scan(client: ScriptClient, match: str) -> AsyncIterator[Sequence[str]]
             if not (cursor := int(cursor)):
                 break
     if await _layout(servers) != before:
-        raise _incomplete("a server was replaced meanwhile, or slots have moved")
+        raise _incomplete("a server was replaced during the scan, or slots have moved")
 
 
 async def _layout(servers: Sequence[RedisClient]) -> list[object]:
-    """Data that change when keys go to another server. Without the right to call INFO, only slots are known."""
+    """Return a fingerprint that changes when keys move to another server. Without INFO it covers only slots."""
     layout: list[object] = []
     slots = 0
     for server in servers:
@@ -58,4 +58,4 @@ async def _layout(servers: Sequence[RedisClient]) -> list[object]:
 
 
 def _incomplete(reason: str) -> StorageUnavailableError:
-    return StorageUnavailableError(f"redis: keys could not be listed completely: {reason}. Repeat it when that is over")
+    return StorageUnavailableError(f"redis: keys could not be listed completely: {reason}. Retry later")

@@ -1,7 +1,7 @@
-"""SentinelClient: runs scripts on the primary that Redis Sentinels name, and follows it when it changes.
+"""Runs scripts on the primary that Redis Sentinels report, and follows failovers.
 
-A task asks all Sentinels every second, and after each failure. `choose_primary` decides which answer to follow. While
-no Sentinel answers, the primary stays the same. docs/design/redis.md tells why redis-py doesn't do this for us.
+A background task queries all Sentinels every second and after each failure, and `choose_primary` picks the primary.
+While no Sentinel responds, the primary is unchanged. docs/design/redis.md explains why redis-py's client is not used.
 """
 
 from __future__ import annotations
@@ -32,13 +32,13 @@ from dbgrains.errors import StorageConfigError, StorageError, StorageUnavailable
 from dbgrains.logger import get_logger
 from dbgrains.util.circuit_breaker import Breaker
 
-_LOOK_EVERY_S: Final = 1.0
+_REFRESH_EVERY_S: Final = 1.0
 
 log = get_logger(__name__)
 
 
 class SentinelClient(RedisClient):
-    """The ScriptClient of the server that is the primary now."""
+    """The ScriptClient of the current primary."""
 
     def __init__(self, watched: WatchedPrimary, *, timeout_s: float, needed: str, connections: int = 3) -> None:
         super().__init__(watched.primary, timeout_s=timeout_s, needed=needed, connections=connections)
@@ -47,7 +47,7 @@ class SentinelClient(RedisClient):
         self._choice = PrimaryChoice()
         self._rejected: NamedPrimary | None = None
         self._problems: dict[str, Exception] = {}
-        self._refresher = Refresher(self._ask_all, every_s=_LOOK_EVERY_S, where=str(watched))
+        self._refresher = Refresher(self._ask_all, every_s=_REFRESH_EVERY_S, where=str(watched))
         self._check: Check | None = None
         self._sentinels = [(target, self._queue_to(target, timeout_s)) for target in watched.sentinels]
 
@@ -63,7 +63,7 @@ class SentinelClient(RedisClient):
         await super().stop()
 
     async def connect(self, check: Check) -> None:
-        """Ask where the primary is, wait until it answers, and check it. Later primaries are checked as well."""
+        """Discover, ping and check the primary. Later primaries are also checked."""
         for attempt in range(1, START_ATTEMPTS + 1):
             await self._ask_all()
             if self._choice.followed is not None:
@@ -87,7 +87,7 @@ class SentinelClient(RedisClient):
         return reply
 
     async def _ask_all(self) -> str:
-        """Ask where the primary is, and follow it. Returns why no Sentinel has said so, or ""."""
+        """Query the Sentinels and follow their primary. Return an error message if none responded, else ""."""
         answers = await asyncio.gather(*(self._ask(target, queue) for target, queue in self._sentinels))
         now = asyncio.get_running_loop().time()
         choice = choose_primary(self._choice, [answer for answer in answers if answer is not None], now)
@@ -105,14 +105,14 @@ class SentinelClient(RedisClient):
                     reason=problem,
                 )
         self._follow(choice)
-        return "" if any(answers) else f"no Sentinel answers: {self._said()}"
+        return "" if any(answers) else f"no Sentinel answers: {self._describe_errors()}"
 
     async def _problem_with(self, candidate: NamedPrimary, queues: list[CommandQueue]) -> str:
-        """The reason why a primary without a newer epoch must not be followed; empty when it may.
+        """Return the reason not to follow a primary that lacks a newer epoch, or "" if it can be followed.
 
-        `queues` lead to the Sentinels that name it. One of them must reach most of the others: a Sentinel that is cut
-        off may not have heard of a fail-over. The others agree on a new primary only after the old one was away for
-        some time, and in that time a Sentinel notices that it is cut off.
+        `queues` connect to the Sentinels that report it. One of them must have a quorum, because a partitioned Sentinel
+        may have missed a failover. A failover starts only after the old primary has been down for a while, which gives
+        a partitioned Sentinel time to notice that it has lost its quorum.
         """
         name = self._watched.name
         replies = await asyncio.gather(*(_reply(queue, "SENTINEL", "CKQUORUM", name) for queue in queues))
@@ -128,7 +128,7 @@ class SentinelClient(RedisClient):
         if isinstance(info, redis_errors.NoPermissionError):
             return ""
         role = info.get("role") if isinstance(info, Mapping) else info
-        return "" if role == "master" else f"it is no primary: {role}"
+        return "" if role == "master" else f"it is not a primary: {role}"
 
     async def _ask(self, target: RedisTarget, queue: CommandQueue) -> NamedPrimary | None:
         try:
@@ -172,16 +172,16 @@ class SentinelClient(RedisClient):
         except StorageUnavailableError as error:
             log.info("the new redis primary could not be checked yet", server=str(self.target), error=str(error))
         except StorageError as error:
-            log.error("the new redis primary is not fit for leases", server=str(self.target), error=str(error))
+            log.error("the new redis primary is not usable for leases", server=str(self.target), error=str(error))
 
     def _connect(self) -> Redis:
         if self._choice.followed is None:
-            raise redis_errors.ConnectionError("no Sentinel has said yet where the primary is")
+            raise redis_errors.ConnectionError("no Sentinel has reported the primary yet")
         return super()._connect()
 
     def _queue_to(self, target: RedisTarget, timeout_s: float) -> CommandQueue:
         def ignore(_: BaseException | None) -> None:
-            """Do nothing: the answer to each question has its outcome."""
+            """Sentinels have no circuit breaker; each query reports its own failure."""
 
         return CommandQueue(
             "sentinel", lambda: connection_to(target, timeout_s), ignore, connections=1, timeout_s=timeout_s
@@ -199,22 +199,19 @@ class SentinelClient(RedisClient):
                 f"`sentinel monitor` line: {self._watched}"
             )
         return StorageUnavailableError(
-            f"redis: no Sentinel says where primary {self._watched.name!r} is: {self._said()} "
+            f"redis: no Sentinel says where primary {self._watched.name!r} is: {self._describe_errors()} "
             f"(attempt {attempts}/{START_ATTEMPTS})"
         )
 
-    def _said(self) -> str:
-        """The reason of each Sentinel that did not answer."""
+    def _describe_errors(self) -> str:
+        """Describe the error of each Sentinel that did not respond."""
         said = "; ".join(f"{target}: {problem}" for target, problem in self._problems.items())
         return self._watched.sentinels[0].without_secrets(said)
-
-    def __repr__(self) -> str:
-        return f"SentinelClient({self._watched}, {self.target if self._choice.followed else 'unknown'})"
 
 
 @dataclass(frozen=True, slots=True)
 class NamedPrimary:
-    """The address of the primary, as one Sentinel names it. `epoch` grows with each fail-over."""
+    """The primary's address as one Sentinel reports it. `epoch` increases with each failover."""
 
     epoch: int
     host: str
@@ -239,16 +236,15 @@ class PrimaryChoice:
 
 
 def choose_primary(choice: PrimaryChoice, answers: Sequence[NamedPrimary], now: float) -> PrimaryChoice:
-    """The choice after all Sentinels were asked; `answers` has one for each that answered.
+    """Choose the primary, given the reply of each Sentinel that responded.
 
-    Each fail-over gets a larger epoch than the one before, so the answer with the largest epoch is followed at once. A
-    Sentinel that was cut off during a fail-over still names the old primary, with the old epoch, and must not lead
-    members back there.
+    Each failover has a higher epoch than the last, so the highest epoch is followed immediately. A Sentinel that was
+    partitioned during a failover still reports the old primary with the old epoch, and must not send members back to
+    it.
 
-    But epochs also begin again: after SENTINEL REMOVE and SENTINEL MONITOR, and when new Sentinels replace all old
-    ones. So an answer that is not newer is followed as well, if more than half of the Sentinels that answer agree on it
-    for `AGREED_FOR_S`. `SentinelClient` then makes sure that these Sentinels are not cut off, and that the server is a
-    primary.
+    Epochs are reset by SENTINEL REMOVE and SENTINEL MONITOR, or by replacing all Sentinels. So a primary without a
+    newer epoch becomes a candidate if a majority of the responding Sentinels report it. After `AGREED_FOR_S`,
+    `SentinelClient` follows it if those Sentinels have a quorum and the server is a primary.
     """
     if not answers:
         return PrimaryChoice(choice.followed)
@@ -262,11 +258,11 @@ def choose_primary(choice: PrimaryChoice, answers: Sequence[NamedPrimary], now: 
 
 
 def named_primary(master: Any, address: Any) -> NamedPrimary:
-    """Read the answers of one Sentinel to `SENTINEL MASTER` and then `SENTINEL GET-MASTER-ADDR-BY-NAME`.
+    """Parse one Sentinel's replies to `SENTINEL MASTER` and then `SENTINEL GET-MASTER-ADDR-BY-NAME`.
 
-    The epoch is taken from the first answer. The address is taken from the second: in the middle of a fail-over the
-    first one has the new epoch with the old address. Asked in this order, the two may give the old epoch with the new
-    address, which does no harm: the next round finds both. ValueError when the answers are something else.
+    The epoch comes from the first reply and the address from the second, because during a failover the first pairs the
+    new epoch with the old address. In this order the result can only pair the old epoch with the new address, which the
+    next round corrects. Raises ValueError for a malformed reply.
     """
     words = [as_text(word) for word in master] if isinstance(master, list) else []
     fields = dict(zip(words[::2], words[1::2], strict=False))

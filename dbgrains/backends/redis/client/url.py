@@ -42,14 +42,14 @@ _SENTINEL: Final = "+sentinel"
 _CLUSTER: Final = "+cluster"
 
 _SECRET_LENGTH_MIN: Final = 4
-"""Shortest password that is removed from texts: a shorter one occurs in any text, and its gaps would show it."""
+"""Shortest password that is redacted. A shorter one also matches ordinary text, and the gaps would reveal it."""
 
 _PASSWORD_IN_URL: Final = re.compile(r"(://(?:[^\s/@:]*:)?)\S*@")
 
 _PASSWORD_IN_QUERY: Final = re.compile(r"([?&]\w*password=)\S*")
 
 Password: TypeAlias = str | Callable[[], str]
-"""A password, or a function that returns the present one for each new connection, so that it can be changed."""
+"""A password, or a function that is called for each new connection, which allows rotation."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,7 +65,7 @@ class RedisTarget:
     password: Password | None = field(repr=False)
     tls: RedisTls | None = None
     _used: deque[str] = field(default_factory=lambda: deque(maxlen=2), init=False, repr=False, compare=False)
-    """The latest passwords of the function: connections may have either while it is being changed."""
+    """The last two passwords from the function. Connections may use either during a rotation."""
 
     @classmethod
     def parse(
@@ -141,7 +141,7 @@ class RedisTarget:
         return where
 
     def secret(self) -> str | None:
-        """The present password, for a new connection."""
+        """Return the current password, for a new connection."""
         if not callable(self.password):
             return self.password
         try:
@@ -155,9 +155,9 @@ class RedisTarget:
         return password
 
     def without_secrets(self, text: str) -> str:
-        """`text` without the passwords of connections, in case a server or a library has put one there.
+        """Redact passwords from `text`, in case a server or library has echoed one.
 
-        It asks no function for the password: that may take long, and thousands of commands fail together.
+        This does not call the password function, which may be slow, because thousands of commands can fail together.
         """
         for password in self._used if callable(self.password) else [self.password or self.username or ""]:
             if len(password) >= _SECRET_LENGTH_MIN:
@@ -319,10 +319,7 @@ def _without_name(rest: str) -> tuple[str, str]:
 
 
 def _each_host(scheme: str, servers: str, rest: str, default_port: int) -> list[str]:
-    """The URL of each host.
-
-    They are separated here, because `urllib` takes several hosts for an IPv6 address that is broken.
-    """
+    """Return one URL per host. `urllib` would reject a host list as a malformed IPv6 address."""
     credentials, at, hosts = servers.rpartition("@")
     urls = []
     for host in hosts.split(","):

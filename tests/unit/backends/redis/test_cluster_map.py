@@ -86,7 +86,7 @@ def test_a_cluster_that_was_made_anew_is_taken_over_when_no_node_has_known_the_o
         assert logs == []
         assert owner_after({"a": NEW}, *[{"b": ANEW}] * (patient + 1)) == ("other", 1)
 
-    assert [log["event"] for log in logs] == ["the redis cluster was made anew: its epochs began again"]
+    assert [log["event"] for log in logs] == ["the redis cluster was recreated: its epochs were reset"]
 
 
 def test_a_rest_of_the_old_cluster_does_not_hide_the_new_one():

@@ -314,7 +314,7 @@ async def test_a_full_queue_refuses_the_newest():
     async with world.queue(waiting_max=3) as queue:
         waiting = [queue.send(Command((n,), weight=512)) for n in range(3)]
 
-        with pytest.raises(StorageUnavailableError, match="3 operations wait already"):
+        with pytest.raises(StorageUnavailableError, match="3 operations are already queued"):
             queue.send(Command((4,)))
         await queue.stop()
 

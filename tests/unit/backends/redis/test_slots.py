@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dbgrains.backends.redis.client.cluster import Primary, SlotMap, endpoints_of, primaries_of, reaches_most
+from dbgrains.backends.redis.client.cluster import Primary, SlotMap, endpoints_of, primaries_of, reaches_majority
 
 NODES = """\
 a1 127.0.0.1:7000@17000,host-a myself,master - 0 0 3 connected 0-8191 [93-<-b1] [77->-b1]
@@ -83,6 +83,6 @@ def test_a_node_that_misses_most_primaries_is_cut_off():
         lines = [f"n{slot} h:1@2 {flag} - 0 0 1 connected {slot}" for slot, flag in enumerate(flags)]
         return primaries_of("\n".join(lines), ("h", 1))
 
-    assert reaches_most(listed("myself,master", "master", "master,fail?"))
-    assert not reaches_most(listed("myself,master", "master,fail", "master,fail?"))
-    assert not reaches_most(listed())
+    assert reaches_majority(listed("myself,master", "master", "master,fail?"))
+    assert not reaches_majority(listed("myself,master", "master,fail", "master,fail?"))
+    assert not reaches_majority(listed())

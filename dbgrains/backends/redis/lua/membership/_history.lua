@@ -1,33 +1,31 @@
--- Find out whether members may be missing in the list, or time has jumped. The leases do the same (_history.lua of
--- the storage), and for the same reasons.
+-- Detect data loss and clock jumps in the membership list, as ../identity/_history.lua does for leases.
 --
---   nothing stored                       first use, or everything was deleted     made anew
---   another server                       restarted, or promoted from a replica    made anew
---   the member has seen a later list     restored from a backup                   made anew
---   a list, and no rows                  their key was deleted                    made anew
---   a list, and a row is missing         it was deleted; its member is lost       closed for `quarantine`
---   made in the future                   the clock was set back                   made anew
---   closed for less than `quarantine`,   who made it had other settings, which    closed for `quarantine`
---   and the member is from before        the members refuse
---   silent for over `gap`                no member renewed, or the clock jumped   rows and a quarantine get older by `gap` only
---   clock behind `last`                  set back                                 no row lasts for more than one ttl,
---                                                                                 and none comes back that had run out
+--   nothing stored                     first use or flush                       new generation
+--   different server                   restart or failover                      new generation
+--   the member has seen a later list   restored from a backup                   new generation
+--   a list but no rows                 their key was deleted                    new generation
+--   created in the future              the clock stepped back                   new generation
+--   a listed row is missing            it was deleted; its member is evicted    closed for `quarantine`
+--   closed for less than an earlier    the creator had other settings, which    closed for `quarantine`
+--     member's `quarantine`              the members reject
+--   idle for over `gap`                no member renewed, or the clock jumped   rows and quarantine age by `gap` only
+--   clock before `last`                the clock stepped back                   rows last at most one ttl, and
+--                                                                                 expired rows stay expired
 --
--- A list that is made anew has another generation, so that members that are missing register again instead of being
--- lost. For one `quarantine` it has no number: a member that is not on it may act for so long, and a server that was
--- replaced may go on renewing registrations for a part of it. `seen` is the largest number that a member had from
--- before: who knows a smaller one may have been left out.
+-- In a new generation, members without a row re-register instead of being evicted. The list has no number for one
+-- `quarantine`, because an unlisted member may still be running that long, and a replaced primary may keep renewing
+-- registrations for part of it. `seen` is the highest number that any member had before; a member with a lower number
+-- may have been excluded from a view.
 --
--- Rows get older in a silence too: the last member may always renew as slowly, and the dead ones must go. `gap` is less
--- than the margin, so no row runs out while its member may act.
+-- Rows still age during a gap, or dead rows would never expire if the last member always renews that slowly. `gap` is
+-- less than the margin, so no row expires while its member may still run grains.
 --
--- `terms` are the ttl, gap and quarantine of the members. A process that comes new goes by them: it may have other
--- settings, and be refused by the members.
+-- `terms` are the members' ttl, gap and quarantine. A joining process uses them instead of its own settings, which the
+-- members may reject.
 -- include ../../client/_server.lua
 -- include ../../client/_first_quarantine.lua
 
--- `known` and `seen` are generation and number of the last list that the member has had. Changes `rows`, and returns
--- the generation.
+-- `known` and `seen` are the generation and number of the member's last list. Updates `rows`; returns the generation.
 local function history(rows, ttl, gap, quarantine, known, seen, is_local)
   local stored = redis.call('HMGET', KEYS[1], 'gen', 'last', 'view', 'list', 'rid', 'run', 'seen', 'made', 'terms')
   local generation, last, number, list = stored[1], int(stored[2]), int(stored[3]), stored[4] or ''
@@ -49,7 +47,7 @@ local function history(rows, ttl, gap, quarantine, known, seen, is_local)
       row.ends = row.ends + silence - gap
       write_row(id, row)
     elseif silence < 0 then
-      local latest = row.ends > last and now + ttl or now -- a row that had run out stays so: others went on without it
+      local latest = row.ends > last and now + ttl or now -- never revive an expired row: others have taken over
       if row.ends > latest then
         row.ends = latest
         write_row(id, row)
@@ -58,7 +56,7 @@ local function history(rows, ttl, gap, quarantine, known, seen, is_local)
   end
 
   local newest, opens = math.max(number, seen), opening(generation, ttl)
-  -- `made` is "generation time". Members of e41f445 don't write it when they make the list anew.
+  -- `made` is "generation time". Releases before 0.2.0 do not write it.
   local made_as, made_at = string.match(stored[8] or '', '^(%d+) (%d+)$')
   local made = made_as == generation and int(made_at) or opens - quarantine
   if known ~= '' and known ~= generation and now < opens and made <= now and made + quarantine > opens then
@@ -73,30 +71,30 @@ local function history(rows, ttl, gap, quarantine, known, seen, is_local)
   end
   local before = int(stored[7])
   local may_lack_members = not generation
-    -- Members of 0.1.0 note no server, and the last one that leaves does not change `list`.
+    -- 0.1.0 does not record the server, and its last member to leave does not update `list`.
     or (stored[5] and (may_lack_data or (list ~= '' and not next(rows))))
     or (known == generation and seen > number)
     or made > now
   local closes = may_lack_members or lacks_a_host(list, rows)
   if closes then
     if generation and last >= opens then
-      before = number -- otherwise no member has had this number
+      before = number -- otherwise no member has seen this number
     end
     local is_first_use = is_local and known == '' and not generation and not next(rows)
     opens = now + (is_first_use and first_quarantine(quarantine, gap) or quarantine)
     if may_lack_members then
       generation = dec(opens - ttl) ~= generation and dec(opens - ttl) or dec(opens - ttl - 1)
     end
-    newest = math.max(newest, math.floor(opens / 1000)) -- no less than a replaced server gives until then
+    newest = math.max(newest, math.floor(opens / 1000)) -- at least what a replaced primary can reach by then
     redis.call('HSET', KEYS[1], 'gen', generation, 'opens', dec(opens), 'seen', dec(before),
       'made', generation .. ' ' .. dec(now))
   end
   if known ~= generation and seen > before then
     redis.call('HSET', KEYS[1], 'seen', dec(seen))
   end
-  -- A member from before may know the present number for another list: both servers have counted on from the same one.
+  -- An earlier member may have seen this number with a different list, if both servers counted on from the same one.
   if closes or newest > number or (known ~= generation and seen == number) then
-    redis.call('HSET', KEYS[1], 'view', dec(newest), 'list', '') -- the present list gets the next number
+    redis.call('HSET', KEYS[1], 'view', dec(newest), 'list', '') -- the current list gets the next number
   end
   return generation
 end

@@ -1,4 +1,4 @@
--- The members of one cluster. KEYS[1] has facts about the list (M), KEYS[2] is the list (R):
+-- The members of one cluster. KEYS[1] is the list's metadata (M), KEYS[2] its rows (R):
 -- member id -> "ends|address|data". Times are microseconds on this server's clock.
 
 local function int(text)
@@ -25,7 +25,7 @@ local function write_row(member, row)
   redis.call('HSET', KEYS[2], member, dec(row.ends) .. '|' .. row.address .. '|' .. row.data)
 end
 
--- The present list as one text, to compare it with another one.
+-- Serialize the live rows in sorted order, for comparison with the stored list.
 local function written_out(rows)
   local live = {}
   for member, row in pairs(rows) do
@@ -37,9 +37,8 @@ local function written_out(rows)
   return table.concat(live, '\n')
 end
 
--- True if a member of `list` that may run grains has no row: it hosts kinds, or still ends its grains. Members that
--- leave, and rows that have run out, are taken off the list: so somebody has deleted this one, and its member may not
--- know.
+-- True if a member in `list` that may have grains (it hosts kinds, or is draining) has no row. Leaving and expiry also
+-- update `list`, so the row was deleted externally and its member may still be running.
 local function lacks_a_host(list, rows)
   for member, data in string.gmatch(list, '([^|\n]+)|([^\n]*)') do
     if not rows[member] and (string.find(data, '"kinds":["', 1, true) or string.find(data, '"withdrawn":true', 1, true)) then
@@ -49,8 +48,8 @@ local function lacks_a_host(list, rows)
   return false
 end
 
--- The number of the present list. If the list has changed it gets the next one: the time in milliseconds, or one more
--- than the last where that is larger.
+-- Return the view number of the current list. A changed list gets the time in milliseconds, or the last number plus one
+-- if that is higher.
 local function number_list(rows)
   local past, present = redis.call('HMGET', KEYS[1], 'view', 'list'), written_out(rows)
   local number = int(past[1])
@@ -61,8 +60,8 @@ local function number_list(rows)
   return number
 end
 
--- A list that was made anew may lack members that had no time yet to register again. It is open, and has a number, one
--- ttl after the time that its generation names, or later if no member could renew meanwhile.
+-- A new generation may lack members that have not re-registered yet. It opens, and gets a number, one ttl after the
+-- time in its generation, or later if no member could renew in that time.
 local function opening(generation, ttl)
   return math.max(int(generation) + ttl, int(redis.call('HGET', KEYS[1], 'opens')))
 end
@@ -71,7 +70,7 @@ local function is_open(generation, ttl)
   return now >= opening(generation, ttl)
 end
 
--- {code, generation, number, id1, data1, ...} of the members whose row runs
+-- Returns {code, generation, number, id1, data1, ...} for the unexpired rows.
 local function answer(code, generation, number, rows)
   local reply = { code, generation, dec(number) }
   for member, row in pairs(rows) do

@@ -1,12 +1,12 @@
--- Count which members the others have blocked. Of M, `votes` has lines "voter|member", and `revoked` has the members,
--- one a line, that may not renew: more than half of all members voted against them, or the half with the oldest member
--- did.
+-- Majority voting on blocked members. In M, `votes` has lines "voter|member", and `revoked` lists the members that may
+-- not renew. A member is revoked by more than half of the members, or by the half that includes the oldest member, so
+-- the two sides of a partition cannot revoke each other.
 
 local function has_line(text, line)
   return text and string.find('\n' .. text .. '\n', '\n' .. line .. '\n', 1, true) ~= nil
 end
 
--- Ids end with the time when they were made.
+-- IDs end with their creation time.
 local function birth_of(member)
   return string.match(member, '[^.]*$')
 end
@@ -25,7 +25,7 @@ local function is_majority(voters, rows)
   return 2 * votes > count or (2 * votes == count and voters[oldest] == true)
 end
 
--- Put the votes of `voter` in the place of its former ones, and revoke what the majority wants revoked.
+-- Replace the votes of `voter`, and revoke the members that a majority has voted against.
 local function vote(voter, unwanted, rows, votes, revoked)
   local voters_by_member, kept, out = {}, {}, {}
   local function count(by, member)

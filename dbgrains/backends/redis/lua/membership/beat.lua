@@ -1,23 +1,21 @@
 -- Register or renew a member, and list all members.
 -- KEYS M R   ARGV member ttl generation address data yields_to uses_views unwanted gap quarantine seen is_local
 -- `is_local` is 1 for a single server on loopback.
--- `generation` and `seen`, a number, are those of the last list that the member has had; '' and 0 at first. If the list
--- has another generation, it was made anew: the member registers again. If it has the same one without the member's
--- row, other members have removed it.
--- A new member displaces the one with the same address: that one is dead, or configured wrongly. It doesn't displace
--- `yields_to`, the member that has displaced it before.
--- With `uses_views`, 1 or 0, a member whose row has run out is lost as well: others may have gone on without it.
--- `unwanted` has the members, one a line, that this one has blocked. A member that the majority blocks may not renew
--- any more. It learns so from its next call, and its row runs out, so no member takes its place while it may still act.
--- (Members of releases that send no `unwanted` don't ask for permission to renew either.)
--- Answers {OK, generation, number, largest number of before the list was made, id, data, ...}, {LOST, generation, member with this address or ''},
--- {TAKEN, generation, by}, {REVOKED, generation}.
+-- `generation` and `seen` are the generation and number of the member's last list; '' and 0 at first. If the generation
+-- changed, the member re-registers. If it did not and the row is missing, other members removed it.
+-- A new member displaces one with the same address, which is dead or misconfigured. It does not displace `yields_to`,
+-- the member that displaced it earlier.
+-- With `uses_views` (1 or 0), a member whose row expired is also evicted, because others may have taken over.
+-- `unwanted` lists the members that this one has blocked, one per line. A member blocked by the majority cannot renew.
+-- Its row expires normally, so no member takes over while it may still run grains. (Releases that do not send
+-- `unwanted` do not check for revocation either.)
+-- Returns {OK, generation, number, highest number before this generation, id, data, ...}, {LOST, generation, member
+-- with this address or ''}, {TAKEN, generation, by} or {REVOKED, generation}.
 -- include _members.lua
 -- include _history.lua
 -- include _votes.lua
 
--- A server whose memory is full refuses a script whose first write takes memory. This one takes none (there is no such
--- field), so members stay registered.
+-- Let this script write when the server is out of memory: see ../identity/_full_memory.lua.
 redis.call('HDEL', KEYS[1], '')
 
 local member, ttl, known, address, data, yields_to = ARGV[1], int(ARGV[2]), ARGV[3], ARGV[4], ARGV[5], ARGV[6]
@@ -59,7 +57,7 @@ end
 rows[member] = { ends = now + ttl, address = address, data = data }
 write_row(member, rows[member])
 
--- While members may be missing, the few that have registered again are no majority.
+-- Do not vote during a quarantine: the members that have re-registered so far may be a minority.
 if uses_views and is_open(generation, ttl) and (voted[1] or voted[2] or unwanted ~= '') then
   vote(member, unwanted, rows, voted[1] or '', voted[2] or '')
 end

@@ -1,6 +1,6 @@
 -- reads only
 --
--- Read some of the active topics. KEYS: the active topics. ARGV: where to go on. Returns {where to go on, topic, topic, ...}.
+-- Read a page of the active topics. KEYS: the active topics. ARGV: cursor. Returns {cursor, topic, topic, ...}.
 local found = redis.call('SSCAN', KEYS[1], ARGV[1], 'COUNT', 1000)
 local reply = {found[1]}
 for i, topic in ipairs(found[2]) do

@@ -1,7 +1,7 @@
 -- reads only
 --
--- Find the last batch from before a moment, by halves: times never fall from one batch to the next.
--- KEYS: the log. ARGV: the moment in ms. Returns its position; '0-0' if there is none.
+-- Binary-search for the last batch before a timestamp. Batch timestamps never decrease.
+-- KEYS: the log. ARGV: the timestamp in ms. Returns the batch's position, or '0-0' if there is none.
 local first = redis.call('XRANGE', KEYS[1], '-', '+', 'COUNT', 1)[1]
 if not first or tonumber(first[2][2]) >= tonumber(ARGV[1]) then
     return '0-0'
@@ -11,7 +11,7 @@ if tonumber(last[2][2]) < tonumber(ARGV[1]) then
     return last[1]
 end
 local found = first[1]
--- Returns the largest number from `low` to `high` at whose position, or next after it, there is a batch from before the moment.
+-- Returns the highest number in `low`..`high` for which the first batch at or after it is before the timestamp.
 local function search(form, low, high)
     while low < high do
         local middle = math.floor((low + high + 1) / 2)

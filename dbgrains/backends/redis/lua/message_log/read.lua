@@ -4,7 +4,7 @@
 -- KEYS: the log. ARGV: the position, largest size in bytes.
 -- Returns {position of the last message, time in ms, number of messages, messages, the same of the next batch, ...}.
 --
--- One batch is read if there is any. The next ones are read by pieces that are about as large as what is left of the size.
+-- Always returns at least one batch, if there is one. Later reads are sized by the average batch to fit the limit.
 local reply, size, count, after = {}, 0, 1, ARGV[1]
 local max = tonumber(ARGV[2])
 while true do

@@ -1,6 +1,6 @@
 -- reads only
 --
--- Read how much is kept of a topic's messages.
+-- Summarize a topic's log.
 -- KEYS: the log, the positions. Returns {position of the first batch, its number of messages, position of the last batch,
 -- its time in ms, size in bytes}. A log that has expired counts as an empty batch at its end; nothing if that is unknown.
 local first = redis.call('XRANGE', KEYS[1], '-', '+', 'COUNT', 1)[1]

@@ -1,6 +1,6 @@
 -- An entry is a field of the grain's hash. Its value has four lines: version, due time, plan (JSON), progress (JSON).
 -- The same reminder is a member of its queue, as `<grain>|<field>`.
--- Moments are microseconds on this server's clock; a Lua number holds them exactly until the year 2255.
+-- Times are microseconds on this server's clock; a Lua number holds them exactly until the year 2255.
 
 local function int(text)
   return tonumber(text) or 0
@@ -17,8 +17,8 @@ local function version_of(entry)
   return int(entry and string.match(entry, '^(%d+)\n'))
 end
 
--- Write an entry, and have its reminder looked at at a moment. One that has passed becomes the present one: the queue is
--- read forwards, and must not miss it.
+-- Write an entry and schedule it for `at_us`. A past time is raised to now, because the queue's cursor only moves
+-- forward and would miss it.
 local function put(reminders, queue, failed, field, member, entry, at_us)
   redis.call('HSET', reminders, field, entry)
   redis.call('ZREM', failed, member)

@@ -1,7 +1,7 @@
--- Write what became of reminders that were called.
+-- Record the outcome of reminders that were called.
 -- KEYS queue, failed ones, reminders of the grain per entry   ARGV per entry: field, member, version that was read,
--- moment ('' to remove the entry, 'F' to keep it among the failed ones), entry
--- An entry with another version is left alone. One that is gone leaves its queue.
+-- next check time ('' to remove the entry, 'F' to mark it as failed), entry
+-- An entry with another version is unchanged. An entry that no longer exists is removed from its queue.
 -- may empty and use again KEYS[1] and later ones
 -- include _entry.lua
 local queue, failed = KEYS[1], KEYS[2]

@@ -1,10 +1,10 @@
 -- reads only
--- Find reminders whose moment has passed. One that is written in this very microsecond comes with the next page: it
--- might stand before those that were read.
--- KEYS queue   ARGV first moment, the member with this moment that was read last or '', largest number
--- Answers {now, next moment or -1, member, moment, member, moment, ...}. The next moment is only told on the last page.
--- Members with one moment are in a fixed order, so the next ones follow the last one. If that one has left the moment,
--- all members that still have it are read again.
+-- Find due reminders. Those scheduled for the current microsecond wait for the next page, because another one could
+-- still be inserted before them.
+-- KEYS queue   ARGV cursor time, the last member read at that time or '', count
+-- Returns {now, next time or -1, member, time, member, time, ...}. The next time is set only on the last page.
+-- Members with equal times have a fixed order, so reading resumes after the last one. If that member has been
+-- rescheduled, all members with the cursor time are read again.
 -- include _entry.lua
 local at, last, count = ARGV[1], ARGV[2], int(ARGV[3])
 local skip = 0

@@ -1,5 +1,5 @@
 -- reads only
--- Read entries. KEYS reminders of a grain, once per entry   ARGV field of each. Answers each entry, or false.
+-- Read entries. KEYS reminders of a grain, once per entry   ARGV field of each. Returns each entry, or false.
 local entries = {}
 for i = 1, #KEYS do
   entries[i] = redis.call('HGET', KEYS[i], ARGV[i])

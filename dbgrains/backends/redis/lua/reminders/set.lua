@@ -1,6 +1,6 @@
 -- Write a reminder and put it in its queue.
 -- KEYS reminders of the grain, queue, failed ones   ARGV field, member, plan, due or '', delay, keep (1 or 0), progress
--- Answers {now, entry as stored}. With keep, an entry with the same plan that still stands in the queue is left alone.
+-- Returns {now, stored entry}. With `keep`, a queued entry with the same plan is left unchanged.
 -- include _entry.lua
 local field, member, plan = ARGV[1], ARGV[2], ARGV[3]
 local stored = redis.call('HGET', KEYS[1], field)

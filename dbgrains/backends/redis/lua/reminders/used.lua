@@ -1,5 +1,5 @@
 -- reads only
--- Find out in which queues reminders stand. KEYS queues. Answers {now, 1 or 0 for each}.
+-- Find the non-empty queues. KEYS queues. Returns {now, 1 or 0 for each}.
 -- include _entry.lua
 local answer = { now }
 for i = 1, #KEYS do

@@ -19,6 +19,6 @@ for i = 3 + removed, #ARGV, 2 do
     redis.call('HSET', KEYS[1], ARGV[i], ARGV[i + 1])
 end
 if #ARGV > 2 + removed then
-    redis.call('PERSIST', KEYS[1]) -- the topic may have closed the list, empty, while this was under way
+    redis.call('PERSIST', KEYS[1]) -- the topic may have closed the empty list while this request was in flight
 end
 return 'done'

@@ -1,7 +1,7 @@
--- Store the last message number of a topic that ended in good order.
+-- Store the last sequence number of a topic that was deactivated gracefully.
 -- KEYS[1] the list; ARGV: epoch, last sequence, how long a list without subscribers is kept in ms.
 --
--- Not deleted at once: the next epoch must be larger also if the server's clock was set back a little.
+-- An empty list expires instead of being deleted, so the next epoch is higher even if the clock steps back a little.
 if redis.call('HGET', KEYS[1], '@e') ~= ARGV[1] then
     return 'fenced'
 end

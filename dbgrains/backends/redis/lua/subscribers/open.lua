@@ -1,8 +1,8 @@
 -- Take over a topic's list of subscribers.
 -- KEYS[1] the list. Returns {epoch, last sequence or '0', field, value, field, value, ...}.
 --
--- The epoch grows also when the list was lost, because the clock does. The last sequence is used once: an
--- activation that takes over after a crash finds none.
+-- The epoch is a fencing token. It follows the clock, so it increases even if the list was lost. The last sequence
+-- number is consumed here, so an activation that takes over after a crash finds none.
 local time = redis.call('TIME')
 local now_ms = tonumber(time[1]) * 1000 + math.floor(tonumber(time[2]) / 1000)
 local old = tonumber(redis.call('HGET', KEYS[1], '@e') or '0')

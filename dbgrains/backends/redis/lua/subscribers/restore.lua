@@ -1,8 +1,8 @@
--- Write subscribers of a lost list again, in several calls if there are many.
+-- Restore a lost subscriber list, over several calls if it is long.
 -- KEYS[1] the list; ARGV: epoch, 'more' or 'last', then field and value of each.
 -- Returns 'done', or 'fenced' when it was opened since.
 --
--- Until the last call the list counts as lost: after an interruption, all of it is written again.
+-- The list stays marked as lost until the last call, so an interrupted restore is repeated in full.
 local epoch = redis.call('HGET', KEYS[1], '@e')
 if epoch and epoch ~= ARGV[1] then
     return 'fenced'
