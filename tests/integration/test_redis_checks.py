@@ -143,7 +143,7 @@ async def test_a_replica_that_does_not_reach_its_primary_may_soon_be_the_primary
         await asyncio.to_thread(primary.kill)
         await until(lambda: "master_link_status:down" in replica.reply_to("INFO", "replication"))
 
-        with pytest.raises(StorageUnavailableError, match="a fail-over may be under way"):
+        with pytest.raises(StorageUnavailableError, match="a fail-over may be in progress"):
             await start_on(replica.url)
 
 

@@ -198,7 +198,7 @@ async def test_too_many_waiting_operations_are_refused(server: RedisServer):
         waiting = [asyncio.create_task(storage.lookup(0, [f"k/{n}"])) for n in range(3000)]
 
         def refused() -> int:
-            return sum(task.done() and "wait already" in str(task.exception()) for task in waiting)
+            return sum(task.done() and "already queued" in str(task.exception()) for task in waiting)
 
         await until(lambda: refused() > 1000)
         server.resume()

@@ -184,7 +184,7 @@ class RedisIdentityStorage:
                 detail=f"quarantine_s is {terms.quarantine_s:g}, ttl_s {terms.ttl_s:g}; expected some seconds more",
             )
         if terms.quarantine_s <= FOLLOWED_AFTER_S and not isinstance(self._deployment, SingleServer):
-            # No error: it matters only after an operator has set up the Sentinels or the cluster anew.
+            # No error: it matters only after an operator has recreated the Sentinels or the cluster.
             log.warning(
                 "quarantine is shorter than members may need to find a new redis",
                 server=str(self._deployment),

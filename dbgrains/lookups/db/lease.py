@@ -218,7 +218,7 @@ class Era:
 
 
 class Mode(Enum):
-    """How the activations of an era are reconciled."""
+    """The way to reconcile the activations of an era."""
 
     RESTORE = "restore"
     VERIFY = "verify"

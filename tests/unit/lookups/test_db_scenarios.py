@@ -314,7 +314,7 @@ def test_a_record_that_cannot_be_confirmed_soon_is_the_storages_fault():
         one.wire.losing.add("renew")
         world.database.flush()
 
-        with pytest.raises(StorageUnavailableError, match=r"counter/x: the storage forgot .* within 1\.5 s"):
+        with pytest.raises(StorageUnavailableError, match=r"counter/x: the storage lost .* within 1\.5 s"):
             await one.lookup.confirm(identity("x"), grain.token, grain.gate)
 
     play(story)
