@@ -14,7 +14,7 @@ from dbgrains.errors import NotHereError, UnreachableError
 from dbgrains.remote.watch import PeerKey
 
 REPLACED_S: Final = 60.0
-"""Time for which an incarnation is not dialled after another one has responded at its address."""
+"""The TTL of an entry whose address now leads to another incarnation."""
 
 GONE_MAX: Final = 10_000
 """The size limit. The oldest entries are evicted."""

@@ -28,7 +28,7 @@ from dbgrains.remote.transport.certificates import POLL_INTERVAL_S, CertificateF
 from dbgrains.util.tasks import TaskSet, new_task
 
 OVERLAP_S: Final = 2.0
-"""Time for which the old server keeps listening after the new one has started."""
+"""Duration of the overlap in which the old and the new server both listen."""
 
 STOPPING_S: Final = 0.5
 """Time for a server to stop listening. gRPC does not report that, and at most two may listen (see `_NEWEST`)."""
