@@ -65,7 +65,7 @@ class MemoryNetwork:
                 end.read()
 
     def break_streams(self, name: str) -> None:
-        """Break all streams of one transport. New ones can be opened at once."""
+        """Break all streams of one transport. New ones can be opened immediately."""
         for stream in self._between(name, name):
             stream.break_off(f"a stream of {name} was broken")
 

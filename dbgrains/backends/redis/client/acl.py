@@ -23,7 +23,7 @@ ACL_COMMANDS: Final = (
 _SINCE: Final[Mapping[str, Version]] = MappingProxyType(
     {"+eval_ro": (7, 0), "+evalsha_ro": (7, 0), "+client|setinfo": (7, 2)}
 )
-"""The version that introduced a command. Older servers refuse a rule for a command that they don't know."""
+"""The version that introduced a command. Older servers reject ACL rules for unknown commands."""
 
 
 def acl_rules(cluster: str, version: Version = NEWEST) -> str:
@@ -33,7 +33,7 @@ def acl_rules(cluster: str, version: Version = NEWEST) -> str:
 
 
 def known_to(version: Version, rules: str) -> str:
-    """Drop the rules that a server of this version refuses."""
+    """Drop the rules that a server of this version rejects."""
     return " ".join(rule for rule in rules.split(" ") if _SINCE.get(rule, OLDEST) <= version)
 
 

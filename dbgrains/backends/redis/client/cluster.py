@@ -398,7 +398,7 @@ class Primary:
 
 
 def primaries_of(text: str, asked: Address, endpoints: Mapping[str, Address] = NO_ENDPOINTS) -> list[Primary]:
-    """The primaries with slots, as listed by the node at `asked`. `endpoints` say how clients reach them."""
+    """The primaries with slots, as listed by the node at `asked`. `endpoints` override their addresses."""
     found = []
     for line in text.splitlines():
         words = line.split()

@@ -134,7 +134,7 @@ def as_outside_of_scripts(error: redis_errors.ResponseError) -> redis_errors.Res
 
 
 def is_missing_script(error: object) -> bool:
-    """True if the server doesn't know the script by its hash: it restarted, or its script cache was flushed."""
+    """True for NOSCRIPT: the server restarted, or its script cache was flushed."""
     return isinstance(error, redis_errors.NoScriptError)
 
 

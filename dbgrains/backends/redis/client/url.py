@@ -188,7 +188,7 @@ class SingleServer:
 
 @dataclass(frozen=True, slots=True)
 class WatchedPrimary:
-    """The primary that Sentinels know as `name`.
+    """The primary that Sentinels monitor as `name`.
 
     `primary` has the credentials for it; its address is known only after a Sentinel was asked.
     """
@@ -239,7 +239,7 @@ def parse_deployment(
     sentinel_username: str | None = None,
     sentinel_password: Password | None = None,
 ) -> Deployment:
-    """Read a Redis URL; ConfigError says what is wrong with it.
+    """Parse a Redis URL. Raises ConfigError if it is invalid.
 
     `username` and `password` are for the server. Sentinels have credentials of their own, or none.
     """
