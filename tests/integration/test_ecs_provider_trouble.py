@@ -166,7 +166,7 @@ def test_outside_of_a_task_the_missing_variable_is_named(monkeypatch: pytest.Mon
     monkeypatch.delenv(METADATA_VARIABLE, raising=False)
 
     for make in (EcsProvider, ecs_address):
-        with pytest.raises(ConfigError, match=f"{METADATA_VARIABLE} is not set.*no task"):
+        with pytest.raises(ConfigError, match=f"{METADATA_VARIABLE} is not set.*not in an Amazon ECS task"):
             make()
 
 
