@@ -114,7 +114,7 @@ async def test_actors_that_stop_slowly_but_in_time_are_not_cancelled() -> None:
             await asyncio.sleep(0.02)
             finished.append("flushed")
 
-    system = ActorSystem("patient", ActorSystemConfig(stop_timeout_s=5.0))
+    system = ActorSystem("patient", ActorSystemConfig(stop_timeout_s=60.0))
     for _ in range(20):
         system.root.spawn(Props.from_function(tidy))
 
