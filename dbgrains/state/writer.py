@@ -159,6 +159,9 @@ class StateWriter:
 
     _pending_commit: PendingCommit | None = None
 
+    _has_turn_records = False
+    """False until a reply is lost, so that ordinary writes need not look up their turn."""
+
     def __init__(self, context: GrainCell, store: StateStore) -> None:
         self.context = context
         self.store = store
@@ -276,7 +279,7 @@ class StateWriter:
             self.index = IndexWrite(self.index.versions)
 
     async def _committed(self, changes: Changes) -> None:
-        if (record := self._record_of(method_turn(self.context))) is not None:
+        if self._has_turn_records and (record := self._record_of(method_turn(self.context))) is not None:
             record.may_have_written = False
         changes.saved()
         await self._report_first_save()
@@ -354,7 +357,7 @@ class StateWriter:
         gate = self.context.gate
         if gate is not None and not gate.is_open:
             raise StateFencedError(f"Cannot save {self.what}: this activation has no valid lease. Nothing was written")
-        record = self._record_of(running_turn(self.context)) if self.corrections else None
+        record = self._record_of(running_turn(self.context)) if self._has_turn_records else None
         if record is not None and record.has_stale_read and not self._is_safe_while_stopping(changes):
             raise StateConflictError(
                 f"Cannot save {self.what}: this turn read the state before an earlier write with an unknown outcome "
@@ -520,6 +523,7 @@ class StateWriter:
         return None if turn is None or turn.is_over or turn.extensions is None else turn.extensions.get(self)
 
     def _ensure_record(self, turn: Turn) -> _TurnRecord:
+        self._has_turn_records = True
         if turn.extensions is None:
             turn.extensions = {}
         record: _TurnRecord = turn.extensions.setdefault(self, _TurnRecord())
@@ -537,7 +541,7 @@ class StateWriter:
             raise
 
     def _check_no_duplicate(self, changes: Changes) -> None:
-        record = self._record_of(method_turn(self.context))
+        record = self._record_of(method_turn(self.context)) if self._has_turn_records else None
         if record is not None and (duplicates := record.applied_additions & changes.additions()):
             record.applied_additions -= duplicates
             raise StateError(
