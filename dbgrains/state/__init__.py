@@ -1,7 +1,17 @@
 """Persistent state: the values, maps and lists that a grain class declares.
 
-class Hall(Grain):
-    sold = State(int, default=0)
-    seats = StateMap(str, Seat)
-    lines = StateList(str, maxlen=200)
+    class Hall(Grain):
+        sold = State(int, default=0)
+        seats = StateMap(str, Seat)
+        lines = StateList(str, maxlen=200)
+
+Start with `writer`, which sends the fenced writes and handles lost replies.
+
+    declaration, value, map, list   what a class declares
+    session                         the loaded state of one activation, and its rollback
+    transaction, atomic, block      several changes in one write; `block` is their shared commit path
+    changes, writer, write_lock     the content of a write, and how it is sent
+    store_selection, memory         which store a cluster uses, and the in-memory one
+    expiry, forgetting              deleting a grain's data
+    encoding/, search/, workflows/  stored formats, secondary indexes, and the journals of jobs
 """

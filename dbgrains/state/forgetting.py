@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 
 
 async def forget(grain: Any) -> None:
-    """See `GrainBase.forget`."""
+    """See `Grain.forget`."""
 
     def mark_forgotten() -> None:
         grain.__dbgrains_is_forgotten__ = True
