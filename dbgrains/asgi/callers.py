@@ -120,9 +120,11 @@ def caller_of(request: Request, names: Caller) -> Caller:
     if names:
         return names
     host = request.client.host if request.client else ""
+    if ":" not in host:  # not IPv6
+        return NO_NAME, host
     try:
         address = ip_address(host)
-    except ValueError:  # no IP address, as on a Unix socket
+    except ValueError:  # not an IP address
         return NO_NAME, host
     if isinstance(address, IPv6Address) and address.ipv4_mapped is None:
         return NO_NAME, f"{IPv6Address(int(address) >> NETWORK_BITS << NETWORK_BITS)}/{NETWORK_BITS}"

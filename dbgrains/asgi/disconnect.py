@@ -6,6 +6,8 @@ import asyncio
 from collections.abc import Awaitable
 from typing import TYPE_CHECKING, Final, TypeVar
 
+from dbgrains.util.tasks import new_task
+
 if TYPE_CHECKING:
     from starlette.requests import Request
 
@@ -16,6 +18,9 @@ T = TypeVar("T")
 CLIENT_GONE: Final = 499
 """nginx's status for a client that disconnected. Middleware expects a response to every request."""
 
+WATCH_AFTER_S: Final = 0.1
+"""Delay before a task starts to watch for a disconnect. Most calls finish sooner, and need no task."""
+
 
 async def while_connected(request: Request, call: Awaitable[T]) -> T:
     """Await `call`, and cancel it if the client of `request` disconnects.
@@ -23,18 +28,36 @@ async def while_connected(request: Request, call: Awaitable[T]) -> T:
     After a disconnect, the request ends with status 499. The request body must already have been read, as it is in
     FastAPI endpoints that take the body as a parameter.
     """
+    watcher: asyncio.Task[None] | None = None
+
+    async def cancel_on_disconnect() -> None:
+        await client_gone(request.receive)
+        cancel_scope.reschedule(0)
+
+    def start_watching() -> None:
+        nonlocal watcher
+        watcher = new_task(cancel_on_disconnect(), name="dbgrains disconnect watcher")
+
+    timer = asyncio.get_running_loop().call_later(WATCH_AFTER_S, start_watching)
+    cancel_scope = asyncio.timeout(None)
+    try:
+        async with cancel_scope:
+            return await call
+    except TimeoutError:
+        if not cancel_scope.expired():  # raised by the call
+            raise
+        raise client_gone_error() from None
+    finally:
+        timer.cancel()
+        if watcher is not None:
+            watcher.cancel()
+
+
+def client_gone_error() -> Exception:
+    """Return the exception that ends a request with status 499."""
     from starlette.exceptions import HTTPException
 
-    answering = asyncio.ensure_future(call)
-    gone = asyncio.ensure_future(client_gone(request.receive))
-    try:
-        await asyncio.wait((answering, gone), return_when=asyncio.FIRST_COMPLETED)
-        if answering.done():
-            return answering.result()
-        raise HTTPException(CLIENT_GONE, "Client Closed Request")  # older Starlette has no phrase for this status
-    finally:
-        gone.cancel()
-        answering.cancel()
+    return HTTPException(CLIENT_GONE, "Client Closed Request")  # older Starlette has no phrase for this status
 
 
 async def client_gone(receive: Receive) -> None:

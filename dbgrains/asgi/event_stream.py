@@ -17,7 +17,8 @@ from dbgrains.asgi.disconnect import client_gone
 from dbgrains.asgi.grains import http_body
 from dbgrains.errors import DbgrainsError, GrainError, Outcome
 from dbgrains.json_api.method import to_json
-from dbgrains.util.tasks import new_task
+from dbgrains.util.awaitables import as_coroutine
+from dbgrains.util.tasks import new_task, with_lazy_timeout
 
 if TYPE_CHECKING:
     from dbgrains.asgi.protocols import Receive, Send
@@ -140,8 +141,8 @@ class EventStream:
 
 async def send_part(send: Send, part: bytes, *, more: bool) -> None:
     """Send a chunk of the response body. Raises TimeoutError if the client reads nothing for `UNREAD_S`."""
-    async with asyncio.timeout(UNREAD_S):
-        await send({"type": "http.response.body", "body": part, "more_body": more})
+    message = {"type": "http.response.body", "body": part, "more_body": more}
+    await with_lazy_timeout(UNREAD_S, as_coroutine(send(message)))
 
 
 def _failed(error: DbgrainsError) -> bytes:

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 
 from dbgrains.telemetry.request_context import VALUES_BYTES_MAX, request_values
 
 
-@contextmanager
-def incoming_trace(headers: Mapping[str, str]) -> Iterator[None]:
+def incoming_trace(headers: Mapping[str, str]) -> AbstractContextManager[None]:
     """Make the calls in this block part of the trace in the W3C `headers`, if there is one.
 
     Other headers are ignored, as are headers that exceed the size limit of the request context. If the server's
@@ -23,8 +22,13 @@ def incoming_trace(headers: Mapping[str, str]) -> Iterator[None]:
         if value is not None and (size := len(name) + len(value.encode())) <= left:
             trace[name] = value
             left -= size
+    return _continue_trace(trace) if trace else nullcontext()
+
+
+@contextmanager
+def _continue_trace(trace: Mapping[str, str]) -> Iterator[None]:
     with request_values(trace):
-        if not trace or "opentelemetry.trace" not in sys.modules:  # OpenTelemetry is not in use
+        if "opentelemetry.trace" not in sys.modules:  # OpenTelemetry is not in use
             yield
             return
         from opentelemetry.context import attach, detach

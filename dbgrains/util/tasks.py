@@ -148,6 +148,22 @@ class TaskSet:
             self._log.error(self._failed, task=task.get_name(), **failure_fields(error))
 
 
+async def with_lazy_timeout(seconds: float, work: Coroutine[Any, Any, T]) -> T:
+    """Await `work` under `asyncio.timeout(seconds)`, but set the timer only if `work` suspends.
+
+    Use it on hot paths for I/O that is usually ready, where the timer would cost more than the work.
+    """
+    try:
+        rest: Any = _rest(work, work.send(None))
+    except StopIteration as end:
+        result: T = end.value
+    else:
+        rest.send(None)
+        async with asyncio.timeout(seconds):
+            result = await rest
+    return result
+
+
 async def _result(value: T) -> T:
     return value
 

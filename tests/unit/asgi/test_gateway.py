@@ -35,6 +35,7 @@ from dbgrains import (
     RequestTimeoutError,
     StorageConfigError,
     StorageUnavailableError,
+    cancellable,
     idempotent,
     internal,
 )
@@ -416,6 +417,74 @@ async def test_an_endpoint_cancels_the_call_of_a_client_that_hangs_up():
 
         assert asked.is_set()
         assert (await client.post("/quick", json="why?")).json() == 4
+
+
+async def call_directly(app: Any, path: str, messages: asyncio.Queue[dict[str, Any]]) -> int:
+    """POST to an application without a server, and return the status. The client sends `messages`."""
+    sent: asyncio.Queue[Any] = asyncio.Queue()
+    scope = {"type": "http", "method": "POST", "path": path, "headers": [JSON_TYPE], "query_string": b""}
+    await app(scope, messages.get, sent.put)
+    return sent.get_nowait()["status"]
+
+
+async def test_a_disconnect_cancels_a_cancellable_method_and_frees_its_slot():
+    started, cancelled = asyncio.Event(), asyncio.Event()
+
+    class Waiter(Grain):
+        @cancellable
+        async def wait(self) -> None:
+            started.set()
+            try:
+                await asyncio.Event().wait()
+            finally:
+                cancelled.set()
+
+        async def ping(self) -> None: ...
+
+    async with Cluster("shop", kinds=[Waiter]) as cluster:
+        app = gateway(cluster, kinds=[Waiter], calls_max=1, timeout=600)
+        messages: asyncio.Queue[dict[str, Any]] = asyncio.Queue()
+        messages.put_nowait({"type": "http.request"})
+        request = asyncio.create_task(call_directly(app, "/waiter/a/wait", messages))
+        await until(started.is_set)
+
+        messages.put_nowait({"type": "http.disconnect"})
+
+        assert await request == 499
+        await until(cancelled.is_set)
+        messages.put_nowait({"type": "http.request"})
+        assert await call_directly(app, "/waiter/a/ping", messages) == 200
+
+
+async def test_an_incomplete_body_times_out(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr("dbgrains.asgi.gateway_app.BODY_S", 0.01)
+    messages: asyncio.Queue[dict[str, Any]] = asyncio.Queue()
+    messages.put_nowait({"type": "http.request", "body": b"{", "more_body": True})
+
+    async with Cluster("shop", kinds=[Shop]) as cluster:
+        assert await call_directly(gateway(cluster, kinds=[Shop]), "/shop/a/name", messages) == 408
+
+
+async def test_a_timeout_or_cancellation_is_not_mistaken_for_a_disconnect():
+    is_watching = asyncio.Event()
+
+    async def receive() -> Any:
+        is_watching.set()
+        try:
+            await asyncio.Event().wait()
+        finally:
+            is_watching.clear()
+
+    request = Request({"type": "http"}, receive)
+    with pytest.raises(TimeoutError):
+        await while_connected(request, asyncio.wait_for(asyncio.Event().wait(), 0))
+
+    waiting = asyncio.create_task(while_connected(request, asyncio.Event().wait()))
+    await until(is_watching.is_set)
+    waiting.cancel()
+    with pytest.raises(asyncio.CancelledError):
+        await waiting
+    await until(lambda: not is_watching.is_set())
 
 
 async def test_a_client_that_hangs_up_makes_no_error_in_a_middleware(caplog: pytest.LogCaptureFixture):
