@@ -17,7 +17,7 @@ from typing import Final
 
 from redis.asyncio import Redis
 
-from benchmarks.counter import QUICK, Increment, ProcessorTime, QuickCounter, kinds
+from benchmarks.counter import QUICK, SUSPENDING, Increment, ProcessorTime, QuickCounter, kinds
 from benchmarks.member import Site, a_site, cluster_of
 from benchmarks.questions import Effort
 from benchmarks.redis_floor import BareClaims
@@ -122,7 +122,7 @@ async def _measure(
 
         async def caller(numbers: Iterator[int]) -> None:
             for number in numbers:
-                await cluster.request(identities[number], QUICK, message, TIMEOUT_S)
+                await cluster.request(identities[number], SUSPENDING, message, TIMEOUT_S)
 
         return await measured(callers(CALLERS, operations, caller), operations, peer_cpu_s=peer if across else None)
 

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from benchmarks.loop_probe import LoopLag, LoopProbe
+from dbgrains import State
 from dbgrains.actor.props import Props
 from dbgrains.api.cluster import Cluster
 from dbgrains.api.grain import Grain
@@ -109,6 +110,19 @@ class TypedCounter(Grain, kind="typed"):
         """Add to the sum, and answer with it."""
         self.value += count
         return self.value
+
+
+class SavingCounter(Grain, kind="saving"):
+    """Persists each increment before it responds."""
+
+    count = State(int, default=0)
+
+    async def increment(self) -> int:
+        await self.count.save(self.count.value + 1)
+        return self.count.value
+
+    async def get(self) -> int:
+        return self.count.value
 
 
 async def done() -> None:

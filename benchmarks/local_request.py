@@ -24,7 +24,7 @@ TIMEOUT_S: Final = 30.0
 
 
 async def rows(effort: Effort) -> list[Row]:
-    """The four local budgets."""
+    """The local budgets."""
     results = await measure(effort)
     quick, waiting, many, contended = (
         results[name] for name in ("one caller, quick", "one caller, waiting", "many callers", "one contended actor")
@@ -52,7 +52,14 @@ async def rows(effort: Effort) -> list[Row]:
             Target(at_least=100_000),
             floor=pool.rate,
             ratio=waiting.ratio_to(pool),
-            note=f"{results['one caller, suspending'].rate / 1000:.0f} k/s when it really waits",
+        ),
+        Row.of(
+            "local, 1 caller, method that suspends",
+            results["one caller, suspending"].rate,
+            "/s",
+            Target(),
+            floor=pool.rate,
+            ratio=results["one caller, suspending"].ratio_to(pool),
         ),
         Row.of(
             f"local, {CALLERS} callers × {GRAINS:,} grains",

@@ -1,7 +1,7 @@
 """How fast is a call to a grain of another process, when its place is known?
 
 One client, one member, loopback. The floor is one bare gRPC stream between two processes, batched the same way. Then
-the same with three members, which should not cost much more per call.
+the same with three members, which should not cost much more per call. The grain suspends once in each call.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from time import perf_counter
 from typing import Final
 
 from benchmarks.bare_link import BareLink, start_server
-from benchmarks.counter import QUICK, Increment, ProcessorTime
+from benchmarks.counter import QUICK, SUSPENDING, Increment, ProcessorTime
 from benchmarks.member import a_site
 from benchmarks.questions import Effort
 from benchmarks.report import Row, Target
@@ -98,7 +98,7 @@ async def measure(effort: Effort) -> dict[str, Result]:
 
             async def caller(numbers: Iterator[int]) -> None:
                 for number in numbers:
-                    await client.request(identities[number % grains], QUICK, message, TIMEOUT_S)
+                    await client.request(identities[number % grains], SUSPENDING, message, TIMEOUT_S)
 
             return await measured(callers(count, operations, caller), operations, peer_cpu_s=peer_cpu_s)
 
@@ -117,12 +117,14 @@ async def measure(effort: Effort) -> dict[str, Result]:
                 if floor:
                     await link.request(SMALL)
                 else:
-                    await client.request("one", QUICK, message, TIMEOUT_S)
+                    await client.request("one", SUSPENDING, message, TIMEOUT_S)
                 latencies.append(perf_counter() - before)
             return Sample(operations, perf_counter() - started, latencies_s=latencies)
 
         for each in (client, wide.client):
-            await asyncio.gather(*(each.request(identity, QUICK, Increment(), TIMEOUT_S) for identity in identities))
+            await asyncio.gather(
+                *(each.request(identity, SUSPENDING, Increment(), TIMEOUT_S) for identity in identities)
+            )
         few, some, many = effort.operations(2_000), effort.operations(30_000), effort.operations(60_000)
         return await interleave(
             [

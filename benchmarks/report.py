@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import sys
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -98,6 +99,11 @@ def quantity(value: float, unit: str) -> str:
         return f"{value / 1e3:.0f} k/s"
     digits = 0 if value >= 100 or value == int(value) else 1 if value >= 10 else 2
     return f"{value:,.{digits}f} {unit}"
+
+
+def report_skipped(name: str, reason: str) -> None:
+    """Report a benchmark or a peer that cannot run on this machine."""
+    print(f"skipped {name}: {reason}", file=sys.stderr, flush=True)
 
 
 def write_json(path: Path, rows: Sequence[Row]) -> None:

@@ -2,6 +2,8 @@
 
 LONG_RUNS := chaos collector compose-test matrix mutants orders packages peers proof registries reminders rolling sim \
     soak states twins workflows
+PEERS ?= remote_peers durable_http outbox
+PEERS_ENV ?= .matrix/peers
 PEERS_PYTHON ?= python3.12
 
 .PHONY: $(LONG_RUNS)
@@ -28,11 +30,14 @@ orders: $(VENV)/.dev  ## check every order of four events around one grain for a
 packages: $(VENV)/.dev  ## install wheel, sdist and git URL on every CPython found, and run the README's first program
 	$(BIN)/python -m tests.matrix.packages $(ARGS)
 
-peers:  ## benchmark calls and jobs against other actor libraries and Celery; PEERS_PYTHON=python3.13
-	@$(PEERS_PYTHON) -m venv .matrix/peers
-	@.matrix/peers/bin/python -m pip install --quiet --upgrade --editable ".[cli,embedded,hiredis]" \
-	    rich psutil casty celery lapinbeam thespian xoscar
-	.matrix/peers/bin/python -m benchmarks remote_peers outbox --peers $(ARGS)
+peers:  ## benchmark against other actor libraries, Celery, Restate and DBOS; PEERS=durable_http PEERS_PYTHON=python3.13
+	@test -x $(PEERS_ENV)/bin/python || $(PEERS_PYTHON) -m venv $(PEERS_ENV)
+	@$(PEERS_ENV)/bin/python -m pip install --quiet --upgrade --editable ".[cli,embedded,hiredis,postgres,web]" \
+	    rich psutil casty celery lapinbeam thespian xoscar dbos restate-sdk hypercorn
+	-@npm install --silent --ignore-scripts --prefix $(PEERS_ENV) @restatedev/restate-server && \
+	    ln -sf $(abspath $(PEERS_ENV))/node_modules/@restatedev/restate-server-*/bin/restate-server $(PEERS_ENV)/bin/
+	-@command -v wrk >/dev/null || apt-get install --yes --quiet wrk
+	PATH="$(abspath $(PEERS_ENV))/bin:$$PATH" $(PEERS_ENV)/bin/python -m benchmarks $(PEERS) --peers $(ARGS)
 
 proof: $(VENV)/.dev  ## check call histories under random faults for linearizability; ARGS="--minutes 60"
 	@$(BIN)/python -m tests.chaos.proof $(ARGS)

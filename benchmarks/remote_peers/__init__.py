@@ -2,7 +2,10 @@
 
 Each library has a module here with the same counters. `python -m benchmarks.remote_peers.NAME` runs them in a process
 of their own, and `connect` calls them from this one, both as the library's documentation shows first. Those that are
-not installed are left out; `make peers` installs all of them, for a Python that all of them accept.
+not installed are skipped; `make peers` installs all of them, for a Python that all of them accept.
+
+Each call awaits: `asyncio.sleep(0)` in dbgrains, lapinbeam and xoscar, a write to Redis in `dbgrains_saving`, and a
+write of its in-memory state in casty. The handlers of thespian cannot await.
 """
 
 from __future__ import annotations
@@ -15,20 +18,27 @@ from functools import partial
 from typing import Final, TypeAlias
 
 from benchmarks.questions import Effort
-from benchmarks.report import Row, Target
-from benchmarks.runner import Case, Sample, callers, interleave, measured
+from benchmarks.report import Row, Target, report_skipped
+from benchmarks.runner import Case, Result, Sample, callers, interleave, measured
 from dbgrains.testing.member_process import MemberProcess
 from dbgrains.testing.redis_server import free_port
 
 CALLERS: Final = 256
 COUNTERS: Final = 1000
+FIRST_CALLERS: Final = 64
 
-LIBRARIES: Final = ("dbgrains", "casty", "lapinbeam", "thespian", "xoscar")
+ONE: Final = "1 in flight"
+MANY: Final = f"{CALLERS} × {COUNTERS:,}"
+FIRST: Final = f"first calls of {FIRST_CALLERS} callers"
+RATIO_TARGETS: Final = {ONE: 1.6, MANY: 2.5, FIRST: 0.9}
+
+OURS: Final = ("dbgrains", "dbgrains_saving")
+PEERS: Final = ("casty", "lapinbeam", "thespian", "xoscar")
 
 ONE_CALLER_ONLY: Final = ("thespian",)
 """Libraries whose calls block their thread."""
 
-VIRTUAL: Final = ("dbgrains", "casty")
+VIRTUAL: Final = (*OURS, "casty")
 """Libraries whose actors start with their first call. Their `connect` reaches any number of counters."""
 
 Increment: TypeAlias = Callable[[int], Awaitable[object]]
@@ -40,25 +50,42 @@ Connect: TypeAlias = Callable[[int], AbstractAsyncContextManager[Increment]]
 
 async def rows(effort: Effort) -> list[Row]:
     """Calls per second of each library: one at a time, from 256 callers, and the first calls of new actors."""
-    names = [name for name in LIBRARIES if importlib.util.find_spec(name) is not None]
+    names = list(OURS)
+    for name in PEERS if effort.peers else ():
+        if importlib.util.find_spec(name) is None:
+            report_skipped(name, "it is not installed")
+        else:
+            names.append(name)
     async with AsyncExitStack() as stack:
         cases: list[Case] = []
-        for name in names if effort.peers else ["dbgrains"]:
+        for name in names:
             port = free_port()
             await stack.enter_async_context(await MemberProcess.start(f"benchmarks.remote_peers.{name}", str(port)))
             connect: Connect = importlib.import_module(f"benchmarks.remote_peers.{name}").connect
             increment = await stack.enter_async_context(connect(port))
             for number in range(COUNTERS):
                 await increment(number)
-            cases.append(Case(f"{name}, 1 in flight", partial(call, increment, 1, effort.operations(2_000))))
+            cases.append(Case(f"{name}, {ONE}", partial(call, increment, 1, effort.operations(2_000))))
             if name not in ONE_CALLER_ONLY:
-                many = partial(call, increment, CALLERS, effort.operations(20_000))
-                cases.append(Case(f"{name}, {CALLERS} × {COUNTERS:,}", many))
+                cases.append(Case(f"{name}, {MANY}", partial(call, increment, CALLERS, effort.operations(20_000))))
             if name in VIRTUAL:
                 first = partial(call_first, increment, itertools.count(COUNTERS), effort.operations(3_000))
-                cases.append(Case(f"{name}, first calls of {CALLERS} callers", first))
+                cases.append(Case(f"{name}, {FIRST}", first))
         results = await interleave(cases, rounds=effort.rounds)
-    return [Row.of(f"to another process: {name}", result.rate, "/s", Target()) for name, result in results.items()]
+    return [_row(results, name, load) for load in RATIO_TARGETS for name in names if f"{name}, {load}" in results]
+
+
+def _row(results: dict[str, Result], name: str, load: str) -> Row:
+    """The row of one library. For dbgrains, the floor is the fastest peer under the same load."""
+    result = results[f"{name}, {load}"]
+    title = f"to another process: {result.name}"
+    peers = [results[key] for peer in PEERS if (key := f"{peer}, {load}") in results]
+    if name in PEERS or not peers:
+        return Row.of(title, result.rate, "/s", Target())
+    best = max(peers, key=lambda peer: peer.rate)
+    target = Target(ratio_at_least=RATIO_TARGETS[load] if name == "dbgrains" else None)
+    ratio = result.ratio_to(best)
+    return Row.of(title, result.rate, "/s", target, floor=best.rate, ratio=ratio, note=f"floor: {best.name}")
 
 
 async def call(increment: Increment, count: int, operations: int) -> Sample:
@@ -78,4 +105,4 @@ async def call_first(increment: Increment, fresh: Iterator[int], operations: int
         for _ in numbers:
             await increment(next(fresh))
 
-    return await measured(callers(CALLERS, operations, caller), operations)
+    return await measured(callers(FIRST_CALLERS, operations, caller), operations)

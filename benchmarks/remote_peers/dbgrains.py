@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 import uvloop
 
+from benchmarks.counter import SavingCounter
 from benchmarks.remote_peers import COUNTERS, Increment
 from dbgrains import Cluster, Grain
 from dbgrains.testing.member_process import announce, parent_gone
@@ -19,24 +21,26 @@ class Counter(Grain):
         self.value = 0
 
     async def increment(self) -> int:
+        await asyncio.sleep(0)
         self.value += 1
         return self.value
 
 
 @asynccontextmanager
-async def connect(port: int) -> AsyncIterator[Increment]:
-    async with Cluster("peers", kinds=[Counter], redis=f"redis://127.0.0.1:{port}", client=True) as cluster:
-        counters = [cluster.grain(Counter, str(number)) for number in range(COUNTERS)]
+async def connect(port: int, kind: type[Counter | SavingCounter] = Counter) -> AsyncIterator[Increment]:
+    async with Cluster("peers", kinds=[kind], redis=f"redis://127.0.0.1:{port}", client=True) as cluster:
+        counters = [cluster.grain(kind, str(number)) for number in range(COUNTERS)]
 
         async def increment(number: int) -> object:
-            counter = counters[number] if number < COUNTERS else cluster.grain(Counter, str(number))
+            counter = counters[number] if number < COUNTERS else cluster.grain(kind, str(number))
             return await counter.increment()
 
         yield increment
 
 
-async def main() -> None:
-    async with EmbeddedRedis(port=int(sys.argv[1])) as redis, Cluster("peers", kinds=[Counter], redis=redis.url):
+async def main(kind: type[Counter | SavingCounter] = Counter) -> None:
+    redis = EmbeddedRedis(port=int(sys.argv[1]), skip_quarantine=True)
+    async with redis, Cluster("peers", kinds=[kind], redis=redis.url):
         announce()
         await parent_gone()
 

@@ -19,6 +19,7 @@ class Counter:
         self.value = 0
 
     async def receive(self, amount: int) -> None:
+        await asyncio.sleep(0)
         self.value += amount
         await current_message().reply(self.value)
 

@@ -19,6 +19,7 @@ class Counter(xoscar.Actor):
         self.value = 0
 
     async def increment(self) -> int:
+        await asyncio.sleep(0)
         self.value += 1
         return self.value
 

@@ -10,6 +10,7 @@ import os
 import shutil
 import subprocess
 import tempfile
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Final, Self
 
@@ -26,7 +27,9 @@ def binaries() -> Path | None:
 class PostgresServer:
     """A PostgreSQL server that runs for the duration of a `with` block."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, settings: Sequence[str] = ()) -> None:
+        """`settings` override the defaults, which favor speed over durability: `settings=["fsync=on"]`."""
+        self._settings = (*_SETTINGS, *settings)
         self._home = Path(tempfile.mkdtemp(prefix="dbgrains-postgres-"))
         self.as_user: dict[str, Any] = {"user": "postgres", "group": "postgres"} if os.geteuid() == 0 else {}
         """`subprocess` arguments that run a command as the owner of the data directory."""
@@ -42,7 +45,7 @@ class PostgresServer:
 
     def start(self) -> None:
         """Start the server, and wait until it accepts connections."""
-        settings = " ".join(f"-c {setting}" for setting in (*_SETTINGS, f"unix_socket_directories={self._home}"))
+        settings = " ".join(f"-c {setting}" for setting in (*self._settings, f"unix_socket_directories={self._home}"))
         self._run("pg_ctl", "-D", "data", "-o", settings, "-l", "log", "-w", "start")
 
     def _run(self, program: str, *arguments: str) -> None:

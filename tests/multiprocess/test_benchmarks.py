@@ -4,22 +4,29 @@ from __future__ import annotations
 
 import asyncio
 import json
+import shutil
 import subprocess
 import sys
+from contextlib import closing, suppress
 from pathlib import Path
 
 import pytest
 
+from benchmarks.durable_http.service import Service
+from benchmarks.durable_http.wrk import Load
+
 pytestmark = [pytest.mark.multiprocess, pytest.mark.timeout(120)]
 
 ROWS = {
-    "local_request": 4,
+    "local_request": 5,
     "remote_request": 5,
     "activation": 3,
     "memory": 1,
     "pubsub": 22,
     "identity": 6,
     "typed_calls": 8,
+    "gateway": 4,
+    "scaling": 3,
 }
 FLOORS = {"identity": 3}
 """How many rows have one, where that isn't all."""
@@ -54,3 +61,30 @@ async def test_an_unknown_benchmark_is_refused_with_those_that_there_are():
     assert done.returncode == 2
     assert "no such benchmark: speed; there are local_request, " in done.stderr
     assert ", remote_request, " in done.stderr
+
+
+@pytest.mark.skipif(shutil.which("wrk") is None, reason="wrk is not installed")
+async def test_the_http_load_counts_every_response_and_fails_on_an_error():
+    paths: list[bytes] = []
+    status = b"200 OK"
+
+    async def respond(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with closing(writer), suppress(asyncio.IncompleteReadError, ConnectionError):
+            while True:
+                paths.append((await reader.readuntil(b"\r\n\r\n")).split()[1])
+                writer.write(b"HTTP/1.1 %s\r\nContent-Length: 1\r\n\r\n1" % status)
+
+    async def stored_total() -> int:
+        return len(paths)
+
+    async with await asyncio.start_server(respond, "127.0.0.1", 0) as server:
+        load = Load(Service(server.sockets[0].getsockname()[1], "/%d", stored_total))
+        await load.run(8, seconds=60, requests_max=1000)
+        assert sorted(paths) == sorted(b"/%d" % number for number in range(1000))
+
+        await load.run(8, seconds=0.1)
+        assert load.acknowledged == len(paths) > 1000
+
+        status = b"503 Service Unavailable"
+        with pytest.raises(RuntimeError, match="status 503"):
+            await load.run(1, seconds=0.1)

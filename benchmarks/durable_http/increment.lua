@@ -1,0 +1,54 @@
+-- wrk script for one thread: increment counters for some seconds, wait for every response, and print the count.
+--
+-- wrk itself abandons the requests that are in flight when its time is up. They would make the stored total
+-- unpredictable, and take CPU from the next round. So this script stops sending first, and exits when all are done.
+
+local ffi = require("ffi")
+ffi.cdef("typedef struct { long s; long ns; } instant; int clock_gettime(int clock, instant *result);")
+
+local MONOTONIC = ffi.os == "OSX" and 6 or 1
+local instant = ffi.new("instant")
+
+local function now()
+  ffi.C.clock_gettime(MONOTONIC, instant)
+  return tonumber(instant.s) + tonumber(instant.ns) / 1e9
+end
+
+local requests, first, seconds, requests_max, started = {}, nil, nil, nil, nil
+local sent, acknowledged = -1, 0 -- wrk calls request() once to validate it, and does not send the result
+
+function init(args)
+  for number = 0, tonumber(args[2]) - 1 do
+    requests[number + 1] = wrk.format("POST", args[1]:format(number), { ["Content-Length"] = "0" })
+  end
+  first, seconds, requests_max = tonumber(args[3]), tonumber(args[4]), tonumber(args[5])
+end
+
+local function is_finished()
+  return sent >= requests_max or (started and now() - started >= seconds)
+end
+
+local function exit_if_drained()
+  if acknowledged == sent then
+    print(string.format('{"acknowledged": %d, "seconds": %f}', acknowledged, now() - started))
+    os.exit(0)
+  end
+end
+
+function request()
+  if is_finished() then
+    exit_if_drained()
+    return "" -- leaves the connection idle
+  end
+  if sent == 0 then started = now() end
+  sent = sent + 1
+  return requests[(first + sent) % #requests + 1]
+end
+
+function response(status, headers, body)
+  if status ~= 200 then
+    print("status " .. status .. ": " .. body)
+    os.exit(1)
+  end
+  acknowledged = acknowledged + 1
+end
