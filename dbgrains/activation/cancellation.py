@@ -1,8 +1,7 @@
 """Cancels a running method: after its kind's `turn_timeout_s`, or when the caller of a `@cancellable` method has gone.
 
-Both cases use one `asyncio.timeout` around the method, which gets a CancelledError at its current await. A caller can
-be cancelled, time out or disconnect, and its retries can join the same run, so there is no single event to wait for.
-`_CallerWatch` polls instead, and expires the timeout.
+Both cases use one `asyncio.timeout` around the method, which gets a CancelledError at its current await. When the
+`CallerSweep` finds that the caller has gone, it expires that timeout early, but never inside a transaction.
 """
 
 from __future__ import annotations
@@ -12,16 +11,16 @@ from collections.abc import Awaitable, Callable, Mapping
 from typing import TYPE_CHECKING, Any, Final
 
 from dbgrains.activation.effects import has_effects
-from dbgrains.activation.turn import CURRENT_TURN, Turn
+from dbgrains.activation.turn import CURRENT_TURN
 from dbgrains.errors import CallAbandonedError, GrainError
 
 if TYPE_CHECKING:
     from dbgrains.activation.invoker import MethodHandler
 
-POLL_S_MIN: Final = 0.05
-POLL_S_MAX: Final = 0.5
-POLL_FRACTION: Final = 0.1
-"""The poll interval as a fraction of the time that the method has run, so that long methods cost little."""
+CHECK_INTERVAL_S: Final = 0.05
+"""How often the caller is checked at first. The interval grows by this much per second, so long methods cost little."""
+
+CHECK_INTERVAL_MAX_S: Final = 0.5
 
 
 def end_early(handlers: Mapping[type, MethodHandler], turn_timeout_s: float | None) -> None:
@@ -53,50 +52,36 @@ def _cancellable(handler: MethodHandler, turn_timeout_s: float | None) -> Callab
         turn = CURRENT_TURN.get()
         assert turn is not None
         limit = asyncio.timeout(turn_timeout_s)
-        watch = _CallerWatch(turn, limit)
+        system = turn.cell.system
+        began_at, has_gone = system.now(), False
+
+        def check_caller() -> None:
+            nonlocal has_gone
+            if turn is None or limit.expired():
+                return
+            has_gone = turn.has_lost_caller and not turn.cancel_shields
+            if has_gone:
+                limit.reschedule(system.loop.time())
+            else:
+                interval_s = CHECK_INTERVAL_S * max(1, int(system.now() - began_at))
+                system.caller_sweep.add(check_caller, min(interval_s, CHECK_INTERVAL_MAX_S))
+
+        system.caller_sweep.add(check_caller, CHECK_INTERVAL_S)
         try:
             async with limit:
                 return await invoke(grain, call)
         except TimeoutError as cause:
-            if watch.has_gone:
+            if has_gone:
                 error = GrainError if has_effects(turn) else CallAbandonedError
                 raise error(f"{name} was cancelled: its caller no longer waits") from cause
             if limit.expired():
                 raise _turn_timed_out(turn_timeout_s) from None
             raise
         finally:
-            watch.stop()
+            turn = None  # ends the checks
 
     return run
 
 
 def _turn_timed_out(turn_timeout_s: float | None) -> TimeoutError:
     return TimeoutError(f"the turn was cancelled after {turn_timeout_s:g} s, the turn_timeout_s of its kind")
-
-
-class _CallerWatch:
-    """Expires `limit` when the caller of `turn` has gone, but never inside a transaction."""
-
-    __slots__ = ("_began_at", "_handle", "_limit", "_loop", "_turn", "has_gone")
-
-    def __init__(self, turn: Turn, limit: asyncio.Timeout) -> None:
-        self.has_gone = False
-        self._turn = turn
-        self._limit = limit
-        self._loop = asyncio.get_running_loop()
-        self._began_at = self._loop.time()
-        self._handle = self._loop.call_later(POLL_S_MIN, self._poll)
-
-    def _poll(self) -> None:
-        now = self._loop.time()
-        if self._limit.expired():  # `turn_timeout_s` has already cancelled the method
-            return
-        if self._turn.has_lost_caller and not self._turn.cancel_shields:
-            self.has_gone = True
-            self._limit.reschedule(now)
-        else:
-            wait_s = min(max((now - self._began_at) * POLL_FRACTION, POLL_S_MIN), POLL_S_MAX)
-            self._handle = self._loop.call_later(wait_s, self._poll)
-
-    def stop(self) -> None:
-        self._handle.cancel()

@@ -19,7 +19,15 @@ from weakref import WeakSet
 
 import msgspec
 
-from dbgrains.errors import ActorFailedError, CallCycleError, DbgrainsError, MessageError, Outcome, SerializationError
+from dbgrains.errors import (
+    ActorFailedError,
+    CallCycleError,
+    DbgrainsError,
+    MessageError,
+    Outcome,
+    RequestTimeoutError,
+    SerializationError,
+)
 from dbgrains.grains.reentrancy import TurnMode
 from dbgrains.model.contract import MethodShape
 
@@ -259,7 +267,7 @@ class GrainMethod:
         if isinstance(error, ActorFailedError | CallCycleError) or called in text or text.startswith(self.full_name):
             return
         about = "the answer of " if isinstance(error, MessageError) and error.outcome is Outcome.RAN else ""
-        verb = " got" if text.startswith("no response") else ":"
+        verb = " got" if isinstance(error, RequestTimeoutError) and error.outcome is Outcome.MAY_HAVE_RUN else ":"
         error.args = (f"{about}{called}{verb} {text}", *error.args[1:])
 
     # --- the caller's side --------------------------------------------------------------------------------

@@ -360,7 +360,7 @@ class SendQueue:
         if delivery is None:
             return
         if self.cancel(request_id):
-            error = RequestTimeoutError(f"No response from {delivery.target} at {self.peer} within the deadline.")
+            error = RequestTimeoutError(f"no response from {delivery.target} at {self.peer} within the deadline.")
         else:
             error = RequestTimeoutError(
                 f"The request to {delivery.target} was not sent to {self.peer} within the deadline; nothing was run.",

@@ -213,7 +213,7 @@ class ActivationStopper:
             for item in pending.take_unexpired(now):
                 deliver(item, cell, self._activator.config)
         poll = partial(self._poll_drain, pending, cell, min(2 * interval_s, DRAIN_POLL_MAX_S), parked_since)
-        self._system.loop.call_later(interval_s, self._slices.add, poll)
+        self._system.caller_sweep.add(poll, interval_s)
 
     # --- STOPPING and FENCED ------------------------------------------------------------------------------
 

@@ -6,8 +6,8 @@ System messages bypass the mailbox.
 `props.with_mailbox(bounded(100, Overflow.DROP_OLDEST))` sets a capacity and an overflow policy. With `always=True`, the
 actor keeps its mailbox and no message bypasses it. `SeesAll` factories, such as `batching` and `observed`, imply that.
 
-This file has the basic mailboxes. `backpressure.py` has the wait queue for `Overflow.WAIT`, `abandoned.py` purges
-timed-out requests, and `batching.py` and `statistics.py` wrap other mailboxes.
+This file has the basic mailboxes. `backpressure.py` has the wait queue for `Overflow.WAIT`, and `batching.py` and
+`statistics.py` wrap other mailboxes.
 """
 
 from __future__ import annotations

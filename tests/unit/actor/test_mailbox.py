@@ -10,7 +10,6 @@ import pytest
 from dbgrains.actor.context import Context
 from dbgrains.actor.dead_letter import DeadLetter
 from dbgrains.actor.mailbox import BoundedMailbox, Mailbox, MailboxFactory, Overflow, WaitingMailbox, bounded
-from dbgrains.actor.mailbox import abandoned as given_up
 from dbgrains.actor.mailbox.batching import MessageBatch, batching
 from dbgrains.actor.messages import POISON_PILL, Lifecycle
 from dbgrains.actor.pid import PID
@@ -65,7 +64,7 @@ async def test_a_full_mailbox_refuses_requests_at_once_and_keeps_what_it_has(sys
 async def test_messages_that_no_caller_waits_for_leave_a_mailbox_before_their_turn(
     system: ActorSystem, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(given_up, "INTERVAL_S", 0.01)
+    monkeypatch.setattr("dbgrains.actor.turns.PURGE_INTERVAL_S", 0.01)
     actor, pid = await blocked(system, "wait", 10)
     cell = cell_of(system, pid)
 
