@@ -23,7 +23,7 @@ from benchmarks.questions import Effort
 from benchmarks.report import Row, Target
 from dbgrains.lookups.handover.rules import Ownership
 from dbgrains.model.topology import Member, Topology, View
-from dbgrains.util.time_slice import in_steps
+from dbgrains.util.time_slice import paced
 
 MANY: Final = 100_000
 PROBES: Final = 16
@@ -131,10 +131,9 @@ async def _leaving(effort: Effort, lookup: str) -> Leaving:
 async def _owners(members: Sequence[Member], identities: Sequence[str]) -> dict[str, str]:
     """Identity to the id of its owner among `members`."""
     ownership, owners = Ownership(View(0, Topology(members))), dict[str, str]()
-    async for part in in_steps(identities, 1_000):
-        for identity in part:
-            owner = ownership.owner_of(NEAR, identity)
-            owners[identity] = "" if owner is None else owner.id
+    async for identity in paced(identities, 1_000):
+        owner = ownership.owner_of(NEAR, identity)
+        owners[identity] = "" if owner is None else owner.id
     return owners
 
 

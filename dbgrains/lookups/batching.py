@@ -22,9 +22,6 @@ ANSWERS_PER_STEP: Final = 64
 """Results delivered per event-loop iteration. Each may activate a grain."""
 
 
-ACTIVATIONS_PER_STEP: Final = 32
-"""Activations or deactivations started per event-loop iteration. Each may run a turn."""
-
 Item = TypeVar("Item")
 
 Answer = TypeVar("Answer")

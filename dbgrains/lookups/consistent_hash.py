@@ -16,7 +16,6 @@ from typing import Final
 from dbgrains.errors import ClusterNotRunningError
 from dbgrains.interfaces.plugins import Activation, Admission, ClusterServices, Elsewhere, Granted, Placement
 from dbgrains.logger import get_logger
-from dbgrains.lookups.batching import ACTIVATIONS_PER_STEP
 from dbgrains.lookups.handover.codec import HeldIdentity
 from dbgrains.lookups.handover.exchange import Handover
 from dbgrains.lookups.handover.lookup import NOT_STARTED, HandoverLookup, new_handover
@@ -25,7 +24,7 @@ from dbgrains.model.identity import ClusterIdentity
 from dbgrains.model.placement import SLOTS
 from dbgrains.model.topology import Member
 from dbgrains.util.periodic import wait_for_event
-from dbgrains.util.time_slice import in_steps
+from dbgrains.util.time_slice import TURNS_PER_STEP, paced
 
 DRAIN_TIMEOUT_S: Final = 5.0
 """Time that a running turn may continue when its grain has to move. It is then cancelled."""
@@ -94,11 +93,10 @@ class ConsistentHashIdentityLookup(HandoverLookup):
         if services is None:
             return
         to_move: list[Activation] = []
-        async for activations in in_steps(list(services.activations())):
-            for activation in activations:
-                name = activation.cluster_identity
-                if not tenure.owns(name.kind, name.identity):
-                    to_move.append(activation)
+        async for activation in paced(list(services.activations())):
+            name = activation.cluster_identity
+            if not tenure.owns(name.kind, name.identity):
+                to_move.append(activation)
         if to_move:
             log.info(
                 "grains move to their new owners",
@@ -113,7 +111,7 @@ class ConsistentHashIdentityLookup(HandoverLookup):
             # Clear first, so that the wait below cannot miss a deactivation.
             self._progress.clear()
             now = services.clock.now()
-            for _ in range(min(len(to_move), DEACTIVATING_MAX - len(deactivating), ACTIVATIONS_PER_STEP)):
+            for _ in range(min(len(to_move), DEACTIVATING_MAX - len(deactivating), TURNS_PER_STEP)):
                 activation = to_move.pop()
                 deactivating[activation] = now + DRAIN_TIMEOUT_S
                 services.passivate(activation)

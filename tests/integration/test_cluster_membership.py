@@ -38,7 +38,6 @@ from dbgrains import (
     SingleNodeIdentityLookup,
     TopologyChanged,
 )
-from dbgrains.activation.lifecycle.drain import STOPS_PER_STEP
 from dbgrains.backends.memory.identity import MemoryIdentityStorage
 from dbgrains.backends.redis.membership import RedisProvider
 from dbgrains.errors import NotHereError, UnreachableError
@@ -46,6 +45,7 @@ from dbgrains.remote.handshake import Hello
 from dbgrains.remote.transport.health import NOT_SERVING, SERVING
 from dbgrains.testing.cluster_fixture import MemorySite, cluster_of
 from dbgrains.testing.redis_server import RedisServer
+from dbgrains.util.time_slice import TURNS_PER_STEP
 from tests.integration.grains import MESSAGES, Diary, Grain, Say, Self, Wait, kinds
 from tests.integration.worlds import LEASE, fixture_in
 from tests.waiting import until
@@ -365,7 +365,7 @@ class TestMembers:
                     steps += 1
                     await asyncio.sleep(0)
 
-            assert steps >= len(grains) // STOPS_PER_STEP, "the loop was not held up"
+            assert steps >= len(grains) // TURNS_PER_STEP, "the loop was not held up"
             assert [line["activations"] for line in logged if line["event"] == "lost"] == [len(grains)]
             assert 1 <= sum(line["event"] == "activation dropped" for line in logged) <= 10
 

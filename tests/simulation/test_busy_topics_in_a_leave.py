@@ -71,7 +71,7 @@ def test_topics_that_are_cut_off_leave_dead_letters(seed, monkeypatch, caplog):
     monkeypatch.setattr("dbgrains.activation.lifecycle.deactivate.ActivationStopper.working_count", 1_000)
     monkeypatch.setattr("dbgrains.activation.lifecycle.drain.CUT_OFF_SHARE", 0)
     monkeypatch.setattr("dbgrains.activation.lifecycle.drain.CUT_OFF_MIN_S", -0.001)
-    monkeypatch.setattr("dbgrains.activation.lifecycle.drain.STOPS_PER_STEP", 1)
+    monkeypatch.setattr("dbgrains.activation.lifecycle.drain.TURNS_PER_STEP", 1)
 
     assert dead_letters_of_a_leave(seed, ["t0", "t1", "t2"]) == ["t0", "t1", "t2"]
     assert "grains did not stop" in caplog.text

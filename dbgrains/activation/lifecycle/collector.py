@@ -10,6 +10,8 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Final
 
+from dbgrains.util.time_slice import SCANS_PER_STEP, paced
+
 if TYPE_CHECKING:
     from dbgrains.activation.catalog import Activator
     from dbgrains.activation.hosted_kind import HostedKind
@@ -19,9 +21,6 @@ SCANS_PER_TIMEOUT: Final = 8
 SCAN_INTERVAL_MIN_S: Final = 0.01
 
 SCAN_INTERVAL_MAX_S: Final = 60.0
-
-CELLS_PER_STEP: Final = 2_000
-"""Activations that are checked in one event-loop iteration."""
 
 
 async def collect_idle(activator: Activator, hosted: HostedKind, idle_timeout_s: float) -> None:
@@ -33,10 +32,8 @@ async def collect_idle(activator: Activator, hosted: HostedKind, idle_timeout_s:
         # Without jitter, a grain with a periodic timer could be busy during every scan.
         await asyncio.sleep(interval_s * activator.system.random.uniform(0.5, 1.0))
         used_before = coarse.refresh() - idle_timeout_s - interval_s
-        for number, (identity, cell) in enumerate(list(hosted.active.items()), start=1):
+        async for identity, cell in paced(list(hosted.active.items()), SCANS_PER_STEP):
             is_idle = cell.idle_since < used_before and cell.is_idle and not cell.has_pending_replies
             # A grain without a valid lease stays, because it could not save in `on_stopping`.
             if is_idle and cell.may_act and identity not in hosted.kind.always:
                 activator.passivate(cell)
-            if number % CELLS_PER_STEP == 0:
-                await asyncio.sleep(0)

@@ -19,11 +19,11 @@ from collections import deque
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
-from dbgrains.activation.lifecycle.collector import CELLS_PER_STEP
 from dbgrains.actor.fence import Gate
 from dbgrains.actor.messages import Stopped, Stopping
 from dbgrains.errors import Outcome, RequestCancelledError
 from dbgrains.logger import get_logger
+from dbgrains.util.time_slice import SCANS_PER_STEP, TURNS_PER_STEP, paced
 
 if TYPE_CHECKING:
     from dbgrains.activation.activation import GrainCell
@@ -33,9 +33,6 @@ if TYPE_CHECKING:
 STOPPING_MAX: Final = 256
 """Concurrent deactivations, to spread out their last writes and releases. After `FOLLOW_UPS_S`, busy grains are exempt.
 """
-
-STOPS_PER_STEP: Final = 32
-"""Deactivations that start in one event-loop iteration, so that the member stays responsive."""
 
 FOLLOW_UPS_S: Final = 1.0
 """Short, because topics that leave with the member must still reach these grains at their next location. Messages of a
@@ -92,7 +89,7 @@ async def drain(
         if now() >= stop_busy_at:
             stop_busy_at = now() + FOLLOW_UPS_S
             queue = await _stop_busy(activator, queue, replies_until)
-        for _ in range(min(len(queue), STOPPING_MAX - stopping.working_count, STOPS_PER_STEP)):
+        for _ in range(min(len(queue), STOPPING_MAX - stopping.working_count, TURNS_PER_STEP)):
             activator.passivate(queue.popleft(), replies_until)
         if queue and stopping.working_count < STOPPING_MAX:
             await asyncio.sleep(0)
@@ -113,13 +110,11 @@ async def _stop_busy(activator: Activator, cells: deque[GrainCell], replies_unti
     Otherwise a busy grain would keep starting calls while it waits its turn, and have no time left to finish them.
     """
     idle: deque[GrainCell] = deque()
-    for number, cell in enumerate(cells, 1):
+    async for cell in paced(cells, STOPPING_MAX):
         if cell.is_idle:
             idle.append(cell)
         else:
             activator.passivate(cell, replies_until)
-        if number % STOPPING_MAX == 0:
-            await asyncio.sleep(0)
     return idle
 
 
@@ -148,15 +143,13 @@ async def _cut_off_all(activator: Activator, reason: str, until: float) -> int:
     closed = Gate(activator.system.clock.boottime)
     busy: list[GrainCell] = []
     idle: list[GrainCell] = []
-    for number, cell in enumerate((cell for cells in by_kind.values() for cell in cells), 1):
+    async for cell in paced((cell for cells in by_kind.values() for cell in cells), SCANS_PER_STEP):
         cell.change_gate(closed)  # all of them first, because the loop below may run out of time
         (idle if cell.is_idle else busy).append(cell)
-        if number % CELLS_PER_STEP == 0:
-            await asyncio.sleep(0)
     for number, cell in enumerate(busy + idle, 1):
         activator.drop(cell, reason)
         cell.cut_off()
-        if number % STOPS_PER_STEP == 0:
+        if number % TURNS_PER_STEP == 0:
             await asyncio.sleep(0)
             if activator.system.clock.now() > until:
                 break
@@ -176,9 +169,6 @@ def fence(activator: Activator, reason: str) -> int:
 async def drop(activator: Activator, reason: str) -> None:
     """Fence all activations, then stop them in batches without releasing their grants."""
     fence(activator, reason)
-    cells = activator.cells()
-    for start in range(0, len(cells), STOPS_PER_STEP):
-        for cell in cells[start : start + STOPS_PER_STEP]:
-            activator.drop(cell, reason)
-        await asyncio.sleep(0)
+    async for cell in paced(activator.cells(), TURNS_PER_STEP):
+        activator.drop(cell, reason)
     activator.stopping.summary.close()

@@ -24,7 +24,7 @@ from dbgrains.model.identity import ClusterIdentity, from_key_form, key_form
 from dbgrains.util.log_summary import LogSummary
 from dbgrains.util.periodic import StopSignal
 from dbgrains.util.tasks import TaskSet
-from dbgrains.util.time_slice import in_steps
+from dbgrains.util.time_slice import SCANS_PER_STEP, TURNS_PER_STEP, paced
 
 AUDIT_PERIOD_S: Final = 60.0
 """Target time for auditing every record: half between rounds, half for a round. A member with more than about 15,000
@@ -36,12 +36,6 @@ AUDITED_PER_S_MAX: Final = 1_000
 
 PAGE_PAUSE_S: Final = 0.1
 """Delay between pages of a few hundred keys, to limit CPU use."""
-
-ACTIVATIONS_PER_STEP: Final = 2_000
-"""Activations grouped before yielding to the event loop: about half a millisecond of work."""
-
-DROPS_PER_STEP: Final = 32
-"""Activations dropped before yielding to the event loop. They are already fenced, so other tasks take priority."""
 
 ActivationsByGate: TypeAlias = Mapping[int, Sequence[Activation]]
 """Activations by the `id` of the strict gate of their era. See `group_by_gate`."""
@@ -229,10 +223,9 @@ class Reconciler:
                 return False
             mode = mode_of(known, shard.boottime(), self._config)
             if mode is Mode.DROP:
-                async for few in in_steps(batch, DROPS_PER_STEP):
-                    for activation in few:
-                        if is_under(activation, gate):
-                            self._services.drop(activation, _reason(known))
+                async for activation in paced(batch, TURNS_PER_STEP):
+                    if is_under(activation, gate):
+                        self._services.drop(activation, _reason(known))
                 continue
             asked_in = shard.gate
             asked = [each for each in batch if is_under(each, gate) and _is_live(self._services, each)]
@@ -348,11 +341,10 @@ class Auditor:
         without = [
             each for gate, activations in activations_by_gate.items() if gate not in known for each in activations
         ]
-        async for few in in_steps(without, DROPS_PER_STEP):
-            for activation in few:
-                gate = activation.gate
-                if gate is not None and all(shard.era_of(gate) is None for shard in self._shards):
-                    self._services.drop(activation, "the lease era in which it was granted is over")
+        async for activation in paced(without, TURNS_PER_STEP):
+            gate = activation.gate
+            if gate is not None and all(shard.era_of(gate) is None for shard in self._shards):
+                self._services.drop(activation, "the lease era in which it was granted is over")
 
     async def _audit(self, shard: Shard, reconciler: Reconciler, batch: Sequence[Activation]) -> None:
         gate = shard.gate
@@ -386,12 +378,10 @@ async def group_by_gate(activations: Iterable[Activation]) -> ActivationsByGate:
     A member can have a million activations, so this yields to the event loop periodically.
     """
     by_gate: dict[int, list[Activation]] = {}
-    for position, activation in enumerate(activations, 1):
+    async for activation in paced(activations, SCANS_PER_STEP):
         gate = activation.gate
         if gate is not None:
             by_gate.setdefault(id(gate.origin), []).append(activation)
-        if position % ACTIVATIONS_PER_STEP == 0:
-            await asyncio.sleep(0)
     return by_gate
 
 

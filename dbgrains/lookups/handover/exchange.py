@@ -24,7 +24,6 @@ from google.protobuf.message import Message
 from dbgrains.errors import MessageError, RequestError, SerializationError
 from dbgrains.interfaces.plugins import ClusterServices, Later
 from dbgrains.logger import Logger, get_logger
-from dbgrains.lookups.batching import ACTIVATIONS_PER_STEP
 from dbgrains.lookups.handover.codec import (
     RPC_TIMEOUT_S,
     SERVICE,
@@ -48,6 +47,7 @@ from dbgrains.lookups.handover.rules import (
 from dbgrains.lookups.handover.sender import BACKOFF_MAX_S, BACKOFF_MIN_S, Holdings, ReportSender, jittered
 from dbgrains.model.topology import NO_VIEW, Member, View, ViewTag
 from dbgrains.util.tasks import TaskSet
+from dbgrains.util.time_slice import TURNS_PER_STEP
 from dbgrains.wire.lookup_pb2 import Chunk, ChunkReply, Find, Pull, PullReply
 
 PULL_AFTER_S: Final = 0.1
@@ -368,11 +368,11 @@ class WaitingRequests:
             future.cancel()
 
     def _wake_batch(self) -> None:
-        for future in list(itertools.islice(self._futures, min(self._to_wake, ACTIVATIONS_PER_STEP))):
+        for future in list(itertools.islice(self._futures, min(self._to_wake, TURNS_PER_STEP))):
             del self._futures[future]
             if not future.done():
                 future.set_result(None)
-        self._to_wake = max(0, self._to_wake - ACTIVATIONS_PER_STEP)
+        self._to_wake = max(0, self._to_wake - TURNS_PER_STEP)
         self._is_waking = self._to_wake > 0
         if self._is_waking:
             asyncio.get_running_loop().call_soon(self._wake_batch)

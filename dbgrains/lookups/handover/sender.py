@@ -26,7 +26,7 @@ from dbgrains.lookups.handover.rules import (
 from dbgrains.model.identity import NAME_BYTES_MAX
 from dbgrains.model.topology import Member, View, ViewTag
 from dbgrains.util.tasks import TaskSet
-from dbgrains.util.time_slice import in_steps
+from dbgrains.util.time_slice import paced
 from dbgrains.wire.lookup_pb2 import ChunkReply
 
 BACKOFF_MIN_S: Final = 0.02
@@ -127,12 +127,11 @@ class ReportSender:
             return self._holdings.held_for(member.id, everything=True)
         # This may be a repeated report, which must include the activations that started after `prepare`.
         held: list[Activation] = []
-        async for activations in in_steps(list(self._services.activations())):
-            for activation in activations:
-                name = activation.cluster_identity
-                owner = tenure.now.owner_of(name.kind, name.identity)
-                if owner is not None and owner.id == member.id:
-                    held.append(activation)
+        async for activation in paced(list(self._services.activations())):
+            name = activation.cluster_identity
+            owner = tenure.now.owner_of(name.kind, name.identity)
+            if owner is not None and owner.id == member.id:
+                held.append(activation)
         return held
 
     async def _send_chunk(self, member: Member, header: ChunkHeader, activations: Sequence[Activation]) -> NextStep:

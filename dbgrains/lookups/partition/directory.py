@@ -18,7 +18,7 @@ from dbgrains.logger import get_logger
 from dbgrains.lookups.handover.codec import HeldIdentity
 from dbgrains.lookups.handover.exchange import Handover
 from dbgrains.lookups.handover.rules import DirectoryEntry, Ownership, Tenure, merge, next_token
-from dbgrains.util.time_slice import in_steps
+from dbgrains.util.time_slice import paced
 
 log = get_logger(__name__)
 
@@ -110,14 +110,11 @@ class Directory:
             layer, newest = self._layers[-2], self._layers[-1]
             view = newest.ownership.view
             for kind, entries in list(layer.by_kind.items()):
-                async for identities in in_steps(list(entries)):
-                    for identity in identities:
-                        entry = self._get(kind, identity)
-                        if entry is not None and (
-                            entry.member_id in view or entry.member_id in self._handover.departed
-                        ):
-                            newest.put(kind, identity, entry)
-                        entries.pop(identity, None)
+                async for identity in paced(list(entries)):
+                    entry = self._get(kind, identity)
+                    if entry is not None and (entry.member_id in view or entry.member_id in self._handover.departed):
+                        newest.put(kind, identity, entry)
+                    entries.pop(identity, None)
             self._layers.remove(layer)
 
     def merge_report(self, source: str, rows: Sequence[HeldIdentity]) -> list[Superseded]:

@@ -32,7 +32,7 @@ from dbgrains.model.placement import SLOTS
 from dbgrains.model.topology import Member
 from dbgrains.util.periodic import StopSignal
 from dbgrains.util.tasks import TaskSet
-from dbgrains.util.time_slice import in_steps
+from dbgrains.util.time_slice import paced
 from dbgrains.wire.lookup_pb2 import Supersede, SupersedeReply
 
 SUPERSEDE_ATTEMPTS: Final = 60
@@ -175,9 +175,10 @@ class _PartitionMember:
     async def prepare(self, tenure: Tenure, before: Ownership) -> None:
         """Group the local activations by their new owners, and record those that this member owns itself."""
         await self._by_owner.sort(tenure.now, before)
-        async for own in in_steps(self._by_owner.share_of(tenure.me, everything=True)):
-            names = [(a, a.cluster_identity) for a in own if self._runs(a)]
-            self.merge_report(tenure.me, [HeldIdentity(name.kind, name.identity, a.token) for a, name in names])
+        async for own in paced(self._by_owner.share_of(tenure.me, everything=True)):
+            if self._runs(own):
+                name = own.cluster_identity
+                self.merge_report(tenure.me, [HeldIdentity(name.kind, name.identity, own.token)])
         self._by_owner.forget(tenure.me)
         await self.directory.update_entries()
 
@@ -278,14 +279,13 @@ class _ActivationsByOwner:
 
     async def sort(self, now: Ownership, before: Ownership) -> None:
         moved, kept = self._moved, self._kept
-        async for activations in in_steps(list(self._services.activations())):
-            for activation in activations:
-                name = activation.cluster_identity
-                owner = now.owner_of(name.kind, name.identity)
-                if owner is not None:
-                    last = before.owner_of(name.kind, name.identity)
-                    shares = kept if last is not None and last.id == owner.id else moved
-                    shares.setdefault(owner.id, []).append(activation)
+        async for activation in paced(list(self._services.activations())):
+            name = activation.cluster_identity
+            owner = now.owner_of(name.kind, name.identity)
+            if owner is not None:
+                last = before.owner_of(name.kind, name.identity)
+                shares = kept if last is not None and last.id == owner.id else moved
+                shares.setdefault(owner.id, []).append(activation)
 
     def share_of(self, member_id: str, *, everything: bool) -> Sequence[Activation]:
         """The activations that `member_id` owns. Unless `everything`, only those whose owner has changed."""

@@ -11,7 +11,6 @@ import pytest
 
 from dbgrains.activation.lifecycle.deactivate import ActivationStopper
 from dbgrains.errors import RequestError
-from dbgrains.lookups.batching import ACTIVATIONS_PER_STEP
 from dbgrains.lookups.consistent_hash import ConsistentHashIdentityLookup
 from dbgrains.lookups.handover.rules import CHUNK_COUNT_MAX, Ownership
 from dbgrains.lookups.partition.lookup import PartitionIdentityLookup
@@ -19,7 +18,7 @@ from dbgrains.model.identity import ClusterIdentity
 from dbgrains.testing.cluster_fixture import MemorySite, cluster_of
 from dbgrains.testing.conformance.lookup_grains import MESSAGES, Add, Nap, Witness, grain_kind
 from dbgrains.testing.waiting import until
-from dbgrains.util.time_slice import ITEMS_PER_STEP, in_steps
+from dbgrains.util.time_slice import ITEMS_PER_STEP, TURNS_PER_STEP, paced
 
 MANY = 1_500
 LOOKUPS = [PartitionIdentityLookup, ConsistentHashIdentityLookup]
@@ -60,7 +59,7 @@ async def test_everything_comes_in_its_order_and_others_get_their_turn_between_t
     visit = steps.counted(lambda item: item)
 
     async with steps.watched():
-        seen = [visit(item) async for part in in_steps(range(1_000), 64) for item in part]
+        seen = [visit(item) async for item in paced(range(1_000), 64)]
 
     assert seen == list(range(1_000))
     assert steps.most <= 64
@@ -89,7 +88,7 @@ async def test_a_member_that_joins_or_leaves_blocks_nobodys_loop(make: type, mon
             owners_most, ends_most = owners.most, ends.most
 
     members = 4
-    assert 0 < ends_most <= members * ACTIVATIONS_PER_STEP
+    assert 0 < ends_most <= members * TURNS_PER_STEP
     assert 0 < owners_most <= members * (2 * ITEMS_PER_STEP + 2 * CHUNK_COUNT_MAX)
 
 
@@ -109,7 +108,7 @@ async def test_a_member_that_is_left_out_ends_its_grains_in_steps(make: type, mo
             site.agent.deregister("test", was)
             await until(lambda: left_out.member_id != was and cluster.members[1].member_id in left_out._node.view)
 
-    assert 0 < drops.most <= ACTIVATIONS_PER_STEP
+    assert 0 < drops.most <= TURNS_PER_STEP
 
 
 async def test_a_member_that_is_left_out_while_it_leaves_lets_nothing_act():

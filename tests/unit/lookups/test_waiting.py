@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import asyncio
 
-from dbgrains.lookups.batching import ACTIVATIONS_PER_STEP
 from dbgrains.lookups.handover.exchange import WaitingRequests
+from dbgrains.util.time_slice import TURNS_PER_STEP
 
-MANY = 3 * ACTIVATIONS_PER_STEP
+MANY = 3 * TURNS_PER_STEP
 
 
 async def test_those_who_wait_are_woken_in_order_and_some_at_a_time():
@@ -16,9 +16,7 @@ async def test_those_who_wait_are_woken_in_order_and_some_at_a_time():
 
     waiting.wake()
 
-    assert [future.done() for future in futures] == [True] * ACTIVATIONS_PER_STEP + [False] * (
-        MANY - ACTIVATIONS_PER_STEP
-    )
+    assert [future.done() for future in futures] == [True] * TURNS_PER_STEP + [False] * (MANY - TURNS_PER_STEP)
     await asyncio.wait(futures, timeout=1.0)
     assert all(future.done() for future in futures)
 
