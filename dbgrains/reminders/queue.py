@@ -352,6 +352,3 @@ class QueueActor:
         """True for a job of a grain that has state, or whose class this member does not have."""
         kind = self._reminders.cluster.kinds.get(call.receiver.kind)
         return call.plan.call is not None and (kind is None or getattr(kind, "class_with_states", None) is not None)
-
-    def __repr__(self) -> str:
-        return f"QueueActor({self._queue}, calls={len(self._calls)})"

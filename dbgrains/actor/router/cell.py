@@ -246,9 +246,6 @@ class RouterCell(ActorCell):
         here = (one for one in self.routees.pids if self._key_of(one) == key)
         return tuple(one for one in here if not address or may_be_of_one_process(one, pid))
 
-    def __repr__(self) -> str:
-        return f"RouterCell({self.id}, {self._strategy!r}, {self.routees!r})"
-
 
 class _SharedRequest:
     """A request that was broadcast to several routees."""
