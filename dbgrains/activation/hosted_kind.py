@@ -82,6 +82,8 @@ class HostedKind:
         self.starts_without_turn: dict[str, StartsWithoutTurn] = {}
         self.idempotency_caches: dict[str, IdempotencyCache] = {}
         self.parked = QueueLimit(system, config, f"for activations of kind {kind.name!r}")
+        self.empty_queue: RequestQueue[Queued] = RequestQueue(self.parked)
+        """Shared by the pending identities that have never had a parked request. Nothing is added to it."""
         self.started_count = 0
         self.failed_count = 0
         self.ended = {"released": 0, "handed over": 0, "member left": 0, "lease lost": 0}
@@ -265,7 +267,8 @@ class PendingActivation:
         self.identity = identity
         self.phase = phase
         self.cell = cell
-        self.parked: RequestQueue[Queued] = RequestQueue(hosted.parked)
+        self.parked = hosted.empty_queue
+        """Add requests only with `park` or `park_first`, which allocate the queue."""
         self.timer: asyncio.TimerHandle | None = None
         """The timeout of the current phase."""
         self.error: DbgrainsError | None = None
@@ -297,11 +300,14 @@ class PendingActivation:
     def park(self, item: Queued) -> None:
         if isinstance(item[1], ReplyTo):
             item[1].queued()
+        if self.parked is self.hosted.empty_queue:
+            self.parked = RequestQueue(self.hosted.parked)
         self.parked.add(item, item[0])
 
     def park_first(self, items: list[Queued]) -> None:
         """Queue older requests ahead of the parked ones. Their senders already know that they are queued."""
-        for item in (*items, *self.parked.take_all()):
+        newer, self.parked = self.parked.take_all(), RequestQueue(self.hosted.parked)
+        for item in (*items, *newer):
             self.parked.add(item, item[0])
 
     def take_parked(self) -> list[Queued]:

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Generic, TypeVar
 
+from dbgrains.actor.mailbox.backpressure import held_bytes
 from dbgrains.errors import OverloadedError
 
 if TYPE_CHECKING:
@@ -34,13 +35,13 @@ class QueueLimit:
         self._count_max = config.parked_requests_max if config.waiting_line is None else None
         self._reason = reason
 
-    def add(self, message: object) -> None:
+    def add(self, size: int) -> None:
         self.count += 1
-        self._lines.enter(message)
+        self._lines.enter(size)
 
-    def remove(self, message: object) -> None:
+    def remove(self, size: int) -> None:
         self.count -= 1
-        self._lines.leave(message)
+        self._lines.leave(size)
 
     def refusal(self, kind: str, identity: str) -> OverloadedError | None:
         """The error for a new request to this grain if the limit is reached, otherwise None."""
@@ -63,14 +64,16 @@ class RequestQueue(Generic[T]):
 
     def __init__(self, limit: QueueLimit) -> None:
         self.limit = limit
-        self._entries: dict[int, tuple[T, object]] = {}
+        self._entries: dict[int, tuple[T, int]] = {}
+        """By `id`: the request, and the size of its message when it was queued."""
 
     def add(self, request: T, message: object) -> None:
         """Append `request` unless it is already queued. The size of `message` counts against the limit."""
         key = id(request)
         if key not in self._entries:
-            self._entries[key] = request, message
-            self.limit.add(message)
+            size = held_bytes(message)
+            self._entries[key] = request, size
+            self.limit.add(size)
 
     def remove(self, request: T) -> bool:
         """Remove `request`, and return whether it was queued."""
@@ -82,12 +85,17 @@ class RequestQueue(Generic[T]):
     def take_all(self) -> list[T]:
         """Empty the queue, and return its requests in order."""
         entries, self._entries = self._entries.values(), {}
-        for _, message in entries:
-            self.limit.remove(message)
-        return [request for request, _ in entries]
+        requests = []
+        for request, size in entries:
+            self.limit.remove(size)
+            requests.append(request)
+        return requests
 
     def __iter__(self) -> Iterator[T]:
         return (request for request, _ in self._entries.values())
+
+    def __bool__(self) -> bool:
+        return bool(self._entries)
 
     def __len__(self) -> int:
         return len(self._entries)

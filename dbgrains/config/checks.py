@@ -41,7 +41,7 @@ def names_its_settings(cls: type[T]) -> type[T]:
 
 def check_positive(name: str, value: object, *, maximum: float = math.inf) -> float:
     """Return `value` as a float if it is a number > 0 and <= `maximum`. Raise ConfigError otherwise."""
-    if isinstance(value, bool) or not isinstance(value, int | float):
+    if type(value) is bool or not isinstance(value, (int, float)):
         raise ConfigError(f"{name}: got {value!r} ({type(value).__name__}); expected a number > 0")
     if not 0 < value <= maximum:  # false for nan as well
         limit = f" and <= {maximum:g}" if maximum != math.inf else ""

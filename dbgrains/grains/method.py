@@ -398,7 +398,7 @@ class GrainMethod:
         calls: dict[type, Callable[[Any], bytes]] = {
             self.bytes_call: _payload_of,
             **({} if self.decoded_call is None else {self.decoded_call: _payload_of}),
-            **dict.fromkeys(self.shared_calls.values(), self._pack_shared_call),
+            **{cls: self._pack_shared_call if count else _no_payload for count, cls in self.shared_calls.items()},
         }
         serializers.register_call(name, calls, self.bytes_call)
         if not self.is_stream:
@@ -437,6 +437,10 @@ class GrainMethod:
     def _pack_shared_reply(self, reply: SharedReply) -> bytes:
         assert self.result is not None
         return self.result.pack(reply.value)
+
+
+def _no_payload(message: SharedCall) -> bytes:
+    return b""
 
 
 def _payload_of(message: BytesCall | DecodedCall | BytesReply) -> bytes:

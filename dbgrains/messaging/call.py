@@ -57,6 +57,7 @@ class ClusterCall(Future):
         "request_id",
         "timeout_s",
         "unknown_outcome",
+        "via_activator",
     )
 
     def __init__(
@@ -74,6 +75,8 @@ class ClusterCall(Future):
         self.message = message
         self.call_headers = headers
         self.has_key = headers is not None and IDEMPOTENCY_HEADER in headers
+        self.via_activator = self.has_key or type(message) is Activate
+        """True if the request must pass through the activator even if the grain is active."""
         self.is_of_last_turn = dispatcher.activator.starts_during_drain and _is_in_turn(dispatcher)
         """True if a turn made the call while this member was deactivating its grains to leave."""
         self.timeout_s = timeout_s
@@ -107,11 +110,6 @@ class ClusterCall(Future):
     def repeatable(self) -> bool:
         """True if the call's idempotency key or method allows a retry even if it may have run."""
         return self.has_key or (isinstance(self.message, CallMessage) and self.message.method.repeatable)
-
-    @property
-    def via_activator(self) -> bool:
-        """True if the request must pass through the activator even if the grain is active."""
-        return self.has_key or type(self.message) is Activate
 
     def local_message(self) -> object:
         """The message for a grain in this process. A call with a key gets a copy, because a retry must not see the

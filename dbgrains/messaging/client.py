@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine, Mapping
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from dbgrains.activation.deduplication import DIGEST_HEADER
 from dbgrains.activation.delivery import Activate
@@ -41,6 +41,8 @@ if TYPE_CHECKING:
     from dbgrains.activation.hosted_kind import HostedKind
     from dbgrains.actor.system import ActorSystem
     from dbgrains.messaging.dispatcher import Dispatcher
+
+_NOTHING_CACHED: Final[Mapping[str, Mapping[str, object]]] = {}
 
 
 class Requests:
@@ -222,9 +224,12 @@ class RequestPath(Requests):
         A component that starts thousands of calls can use each call's `asyncio_future` instead of a task. `failed` is
         the error of a first attempt on the fast path.
         """
-        if type(kind) is not str or kind not in self._hosted:  # names of hosted kinds are already validated
+        # Hosted kinds, and the names in the location cache, have been validated before.
+        cached = _NOTHING_CACHED if self._dispatcher is None else self._dispatcher.cache.locations
+        if type(kind) is not str or not (kind in self._hosted or kind in cached):
             check_name("kind", kind)
-        check_name("identity", identity)
+        if type(identity) is not str or kind not in cached or identity not in cached[kind]:
+            check_name("identity", identity)
         dispatcher = self._dispatcher or self._dispatcher_while_joining()
         if dispatcher is None:
             raise self._not_running(f"request to {kind}/{identity:.80}")

@@ -336,7 +336,7 @@ class Dispatcher:
     @property
     def is_someone_leaving(self) -> bool:
         """True while a member that is leaving may still own grains."""
-        return self.system.clock.now() < self._leaves_until
+        return self.system.now() < self._leaves_until
 
     def _follow_calls(self, endpoint: Endpoint, *, takes_calls: bool = False) -> None:
         """Open a route for each grain with calls in flight to `endpoint`, so that new calls are ordered after them."""

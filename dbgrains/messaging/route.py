@@ -70,6 +70,8 @@ if TYPE_CHECKING:
 RETRY_BATCH_MAX: Final = 1_000
 """Number of calls that are retried together at an overloaded member: the default capacity of a mailbox."""
 
+_NO_CALLS: Final[Iterator[ClusterCall]] = iter(())
+
 _OVER_BUDGET: Final = RequestError(
     "this process is starting so many calls that they are queued", outcome=Outcome.NOT_STARTED
 )
@@ -129,7 +131,7 @@ class Route:
         """In BACKOFF: cancelling it ends the delay."""
         self._trial: ClusterCall | None = None
         self._followed: ClusterCall | None = None
-        self._earlier: Iterator[ClusterCall] = iter(())
+        self._earlier: Iterator[ClusterCall] = _NO_CALLS
         """The calls in flight before `_followed`, latest first."""
 
     @property

@@ -24,6 +24,8 @@ _CLUSTER_NAME: Final = re.compile(r"[a-z0-9][a-z0-9._-]{0,47}")
 
 _UNRESERVED: Final = re.compile(r"[A-Za-z0-9_.~-]*")
 
+_UNRESERVED_KEY: Final = re.compile(f"{_UNRESERVED.pattern}/{_UNRESERVED.pattern}")
+
 _CROCKFORD: Final = "0123456789ABCDEFGHJKMNPQRSTVWXYZ"
 
 
@@ -89,6 +91,8 @@ def key_form(kind: str, identity: str) -> str:
     Redis keys contain names only in this form. Without raw braces, an identity cannot choose its hash slot. With only
     one raw slash, it cannot impersonate another identity.
     """
+    if _UNRESERVED_KEY.fullmatch(kind + "/" + identity):  # the usual case, with one match instead of two
+        return f"{kind}/{identity}"
     return f"{encoded(kind)}/{encoded(identity)}"
 
 

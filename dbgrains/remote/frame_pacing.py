@@ -51,7 +51,7 @@ class FramePacing:
             self.wanted = 0
         if self.watched is not None:
             after_id, last_id, sent_at = self.watched
-            first = min((request_id for request_id in request_ids if request_id > after_id), default=None)
+            first = min([request_id for request_id in request_ids if request_id > after_id], default=None)
             if first is not None:
                 self.watched = None
                 if first <= last_id:

@@ -84,7 +84,7 @@ class ActivationStarter:
         self._system = activator.system
         self._timeout_s = activator.config.activation_timeout_s
         self._lookup = lookup
-        self.now = activator.system.clock.now
+        self.now = activator.system.now
         self.claims_inline = handling_of(lookup.admit) is Handling.ASYNC_CANNOT_WAIT
         """True if the lookup's `admit` never suspends."""
         self._ask = lookup.ask if isinstance(lookup, BulkLookup) else None

@@ -190,15 +190,15 @@ class WaitingLines:
             return ""
         return f", and {self.count} calls with {self.bytes} bytes are already waiting (ClusterConfig.waiting_line)"
 
-    def enter(self, message: object) -> None:
-        """Count a call that waits somewhere else, with its own deadline, against the limit."""
+    def enter(self, size: int) -> None:
+        """Count a call of `size` bytes that waits somewhere else, with its own deadline, against the limit."""
         self.count += 1
-        self.bytes += held_bytes(message)
+        self.bytes += size
 
-    def leave(self, message: object) -> None:
+    def leave(self, size: int) -> None:
         """Undo `enter`."""
         self.count -= 1
-        self.bytes = max(0, self.bytes - held_bytes(message))  # it may have been encoded during the wait
+        self.bytes -= size
 
     def now(self) -> float:
         return self._system.now()

@@ -112,7 +112,7 @@ def run_inline(cell: TurnCell, message: object, sender: Sender, headers: Headers
         runner.renew()
     system.in_turn = False
     if type(cell._sender) is not InlineCaller:
-        later = system.caller.take_future()
+        later = system.caller.take_future() if sender is system.caller else None
         if cell._sender is not None or cell._rare is not None:
             cell._settle(result)
         cell._end_turn()
@@ -152,7 +152,7 @@ def call_inline(cell: TurnCell, message: object, headers: Headers | None, timeou
     workers = system.workers
     if status > MAY_WAIT or system.in_turn or not ENABLED or not workers.may_begin or not system.home._is_owned():
         return NOT_INLINE
-    if type(message) is PoisonPill or cell._is_shut():
+    if type(message) is PoisonPill or (cell.gate is not None and cell._is_shut()):
         return NOT_INLINE
     if cell._rare is not None or type(headers) is GatedHeaders:
         cell._track_activity(message, headers)
@@ -171,7 +171,7 @@ def call_inline(cell: TurnCell, message: object, headers: Headers | None, timeou
         if result is not WAITS:
             cell._settle(result)
             cell._end_turn()
-    return answer.result() if answer.done else answer
+    return answer.result() if answer.asyncio_future.done() else answer
 
 
 async def call_inline_and_yield(cell: TurnCell, message: object, headers: Headers | None, timeout_s: float) -> Any:

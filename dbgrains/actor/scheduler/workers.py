@@ -65,7 +65,7 @@ class Runnable(Protocol):
 class Worker:
     """A task that runs turns. While it is parked, it waits for `wakeup`."""
 
-    __slots__ = ("begun", "is_awake", "runner", "task", "wakeup", "yielded")
+    __slots__ = ("begun", "is_awake", "loop", "runner", "task", "wakeup", "yielded")
 
     def __init__(self, pool: WorkerPool, loop: asyncio.AbstractEventLoop, start: StartContext) -> None:
         self.begun: Runnable | None = None
@@ -74,6 +74,7 @@ class Worker:
         """The future that this turn awaits, or None if it has only yielded to the event loop."""
         self.is_awake = False
         """True if this worker is serving the ready queue, or will in this event-loop iteration."""
+        self.loop = loop
         self.wakeup: asyncio.Future[None] = loop.create_future()
         self.runner = WaitingTurnRunner(start)
         work = pool._work(self)
@@ -169,8 +170,7 @@ class WorkerPool:
         Returns the result, or `WAITS`. In that case a worker takes over, and calls `cell.resume` at the end.
         """
         worker = self._next_worker()
-        task, runner = worker.task, worker.runner
-        loop = task.get_loop()
+        task, runner, loop = worker.task, worker.runner, worker.loop
         caller = current_task(loop)
         if caller is not None:
             _leave_task(loop, caller)
@@ -217,7 +217,7 @@ class WorkerPool:
         return self._waiting.get(cell)
 
     def move(self, loop: asyncio.AbstractEventLoop) -> None:
-        self._parked = [worker for worker in self._parked if worker.task.get_loop() is loop]
+        self._parked = [worker for worker in self._parked if worker.loop is loop]
 
     def renew_contexts(self) -> None:
         """Give each parked worker a fresh context for its next turn."""
@@ -365,7 +365,7 @@ class WorkerPool:
                 return
             if len(self._parked) >= PARKED_MAX or self.is_closed:
                 return
-            worker.wakeup = worker.task.get_loop().create_future()
+            worker.wakeup = worker.loop.create_future()
             self._parked.append(worker)
             self._mark_unavailable(worker)
             if worker.wakeup.done():  # woken again immediately, because cells are still ready
