@@ -91,25 +91,29 @@ _HOOKS: Final[dict[type, str]] = {Started: "on_started", Stopping: "on_stopping"
 class GrainCell(ActorCell):
     """One activation of a grain."""
 
-    __slots__ = ("_activator", "_running_turns", "created_at", "hosted", "identity", "token")
+    # With one more slot, a cell would be in the allocator's next size class: 208 bytes instead of 192.
+    __slots__ = ("_running_turns", "created_at", "hosted", "identity", "token")
 
     _message_turn: Turn | None  # pyright: ignore[reportIncompatibleVariableOverride]
 
-    def __init__(self, activator: Catalog, hosted: HostedKind, identity: str, granted: Granted) -> None:
+    def __init__(self, hosted: HostedKind, identity: str, granted: Granted) -> None:
         # Set first: the watchdog reads `describe()` from another thread, at any moment.
         self.hosted = hosted
         self.identity = identity
-        self._activator = activator
         self._running_turns: RunningTurns | None = None
         """Created on first use: see `running_turns`."""
         self.token = granted.token
         """The fencing token: larger than that of every earlier activation of the grain."""
-        gate = granted.gate
-        super().__init__(activator.system, hosted.props, gate=None if gate is None else gate_for(hosted.kind, gate))
+        gate = None if granted.gate is None else gate_for(hosted.kind, granted.gate)
+        super().__init__(hosted.activator.system, hosted.props, gate=gate)
         self.created_at = self.last_used
         """On the system's coarse clock."""
         if identity in hosted.starts_without_turn:
             self._rare_state()  # so that `_track_activity` is called before each turn
+
+    @property
+    def _activator(self) -> Catalog:
+        return self.hosted.activator
 
     # --- the grain's context --------------------------------------------------------------------------------
 
@@ -457,7 +461,7 @@ class GrainCell(ActorCell):
             self.hosted.turn_begins(self.identity, message)
 
     def _on_cell_started(self) -> None:
-        self._activator.starting.cell_started(self)
+        self.hosted.activator.starting.cell_started(self)
 
     def _failed(self, error: BaseException) -> RequestError:
         turn = self._message_turn

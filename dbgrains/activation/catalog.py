@@ -69,7 +69,7 @@ class Activator:
     ) -> None:
         self.system = system
         self.config = config
-        self.kinds = {kind.name: HostedKind(kind, system, config) for kind in kinds}
+        self.kinds = {kind.name: HostedKind(kind, self) for kind in kinds}
         self.count = 0
         """Activations in any phase after CLAIMING."""
         self.closed: str | None = None

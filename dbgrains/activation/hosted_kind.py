@@ -33,9 +33,8 @@ from dbgrains.util.tasks import TaskSet
 
 if TYPE_CHECKING:
     from dbgrains.activation.activation import GrainCell
+    from dbgrains.activation.protocols import Catalog
     from dbgrains.actor.mailbox import Queued
-    from dbgrains.actor.system import ActorSystem
-    from dbgrains.config import ClusterConfig
     from dbgrains.grains.kind import ClusterKind
 
 BACKOFF_MIN_S: Final = 0.2
@@ -65,7 +64,9 @@ log = get_logger(__name__)
 class HostedKind:
     """The activations of one kind on one member."""
 
-    def __init__(self, kind: ClusterKind, system: ActorSystem, config: ClusterConfig) -> None:
+    def __init__(self, kind: ClusterKind, activator: Catalog) -> None:
+        system, config = activator.system, activator.config
+        self.activator = activator
         self.kind = kind
         self.name = kind.name
         self.props = kind.props

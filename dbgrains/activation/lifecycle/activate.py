@@ -282,7 +282,7 @@ class ActivationStarter:
         activator, hosted = self._activator, pending.hosted
         activator.count += 1
         cell_class = GrainCell if hosted.kind.contract is None else TypedCell
-        cell = pending.cell = cell_class(activator, hosted, pending.identity, granted)
+        cell = pending.cell = cell_class(hosted, pending.identity, granted)
         if pending.during_drain:
             activator.reactivated.add(cell)
         elif activator.closed is not None:
