@@ -297,7 +297,7 @@ def test_two_kinds_of_one_name_are_refused():
     serializers = Serializers()
     One.contract().register(serializers)
     One.contract().register(serializers)
-    with pytest.raises(ConfigError, match="Two: kind 'cart' means two things in one process"):
+    with pytest.raises(ConfigError, match=r"Two: .* another class in this process already uses the kind 'cart'"):
         Two.contract().register(serializers)
 
 
