@@ -74,7 +74,7 @@ class Activator:
         """Activations in any phase after CLAIMING."""
         self.closed: str | None = None
         """The reason why this member activates no more grains; None while it does."""
-        self.starts_during_drain = False
+        self.starts_during_drain: bool = False
         """True while the stopping grains of a draining member may still activate the grains that they call."""
         self.reactivated: set[GrainCell] = set()
         """The grains that were activated for that reason. They stop after their callers."""

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from dbgrains import ActorFailedError, ConnectionLostError, NotHereError, Outcome
-from dbgrains.errors import RequestTimeoutError
+from dbgrains.errors import InvalidIdentityError, RequestTimeoutError
 from tests.unit.messaging.dispatcher_fakes import Caller, call_of, running
 from tests.waiting import until
 
@@ -153,3 +153,19 @@ async def test_a_caller_that_is_cancelled_while_its_call_is_placed_anew_withdraw
     await until(lambda: again.abandoned)
     assert again.request_id in caller.sent.cancelled
     assert not caller.dispatcher.routes
+
+
+@pytest.mark.parametrize(
+    ("kind", "identity", "error"),
+    [
+        ("user", "", InvalidIdentityError),
+        ("user", "1\n", InvalidIdentityError),
+        ("user\n", "1", InvalidIdentityError),
+        ("user", ["1"], TypeError),
+        (["user"], "1", TypeError),
+    ],
+)
+async def test_names_are_validated_unless_both_are_cached(caller, kind, identity, error):
+    with pytest.raises(error, match=r"^(kind|identity)\b"):
+        await caller.request(identity, kind, "hello")
+    assert not caller.sent.sent
