@@ -137,7 +137,7 @@ class ForgettingSuite:
         ada = cluster.grain(Customer, "ada")
         await ada.register("ada@example.org")
 
-        with pytest.raises(GrainError, match="the grain was deleted. Nothing was written"):
+        with pytest.raises(GrainError, match=r"the grain was deleted\. Nothing was written"):
             await ada.delete_and_save()
 
         assert await ada.known() == NEW
