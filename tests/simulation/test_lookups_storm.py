@@ -105,7 +105,7 @@ def _accept_gaps(
         [
             (Handover, "is_current", lambda *_: True, changes_while_many_start),
             (exchange, "receive_chunk", _accept_gaps, guest_whom_one_member_never_saw),
-            (MemberRequests, "_ways", lambda *_: [None], newcomer_whom_one_member_never_reaches),
+            (MemberRequests, "_paths", lambda *_: [None], newcomer_whom_one_member_never_reaches),
         ]
     ),
     ids=["grants that outlive their view", "what changed, taken for everything", "nobody relays"],
