@@ -13,7 +13,7 @@ and `dbgrains/backends/postgres/state` for PostgreSQL. Test a custom store with 
 
 from __future__ import annotations
 
-import uuid
+import os
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum
@@ -137,12 +137,19 @@ class Write:
     """
     index: IndexWrite | None = None
     """Changes to the kind's indexes, or None if it has none. Only for stores that implement `IndexedStore`."""
-    id: str = field(default_factory=lambda: uuid.uuid4().hex, compare=False)
+    id: str = field(default_factory=lambda: os.urandom(16).hex(), compare=False)
     """Identifies the write, so that a store can recognize a retry."""
     done_calls: Sequence[tuple[str, str]] = ()
     """Outbox calls to delete together with a `forgets` write, as (grain, number). Only in a transaction of a
     `TransactionalStore` that also stores reminders.
     """
+
+    @property
+    def only_sets_values(self) -> bool:
+        """True if this sets values, removes none, and changes nothing else except their index entries."""
+        if self.maps or self.reminders or self.forgets or not self.values:
+            return False
+        return None not in self.values.values()
 
 
 @dataclass(frozen=True, slots=True)

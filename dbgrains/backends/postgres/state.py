@@ -19,20 +19,22 @@ The check is in `PostgresTransaction.write`, and for single-statement saves in t
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Mapping, Sequence
-from contextlib import asynccontextmanager, suppress
+from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
+from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import replace
 from inspect import signature
 from typing import TYPE_CHECKING, Any, Final
 
 from dbgrains.activation.atomic_step import ATOMIC_STEP
+from dbgrains.backends.group_commit import Batch, GroupCommit
+from dbgrains.backends.postgres.batch import ValueWrite, save_batch
 from dbgrains.backends.postgres.indexes import INDEX_TABLES, REMOVE_GRAIN, PostgresIndexes, change_entries
 from dbgrains.backends.postgres.pool import PostgresPool, may_be_committed
 from dbgrains.backends.postgres.reminders import REMINDER_TABLES, PostgresReminderStore, write_with_states
 from dbgrains.backends.postgres.url import parse_url
 from dbgrains.config import check_count, check_positive
 from dbgrains.config.checks import check_installed
-from dbgrains.errors import ConfigError, DbgrainsError, StorageUnavailableError
+from dbgrains.errors import ConfigError, DbgrainsError, StateError, StorageConfigError, StorageUnavailableError
 from dbgrains.interfaces.state_index import entry_of, split_write_id
 from dbgrains.interfaces.state_store import (
     PAGE_BYTES,
@@ -204,6 +206,7 @@ class PostgresStateStore(PostgresIndexes):
             optional=INDEX_TABLES,
         )
         self._empty = _EmptyRows(self)
+        self._group: GroupCommit[ValueWrite, bool] = GroupCommit("postgres", self._send_batch)
         self.passed_us = 0
         """Time that `Reminders.pass_time` has added to the server's clock, for the reminders in this database."""
 
@@ -303,30 +306,48 @@ class PostgresStateStore(PostgresIndexes):
 
         This lets thousands of grains save concurrently, and a paused member cannot hold a lock.
         """
-        values = list(write.values.values())
-        if not values or None in values or write.maps or write.reminders or write.forgets:
+        if not write.only_sets_values:
             return False
-        place = self._place(activation)
+        grain, values = self._place(activation)[1], list(write.values.values())
+        one = ValueWrite(grain, self.token_of(activation), version, _stored_id(write), list(write.values), values)
         save, indexed = _SAVE if version else _SAVE_FIRST, list[object]()
         if write.index is not None and write.index.values:
             if None in write.index.values.values():
                 return False
             save = _SAVE_WITH_INDEX if version else _SAVE_FIRST_WITH_INDEX
-            entries = [entry_of(place[1], name, value or b"") for name, value in write.index.values.items()]
+            entries = [entry_of(grain, name, value or b"") for name, value in write.index.values.items()]
             indexed = [list(write.index.values), entries]
+        elif version and self.pool.reads_committed:  # a first save inserts the row, and cannot skip a lock on it
+            is_saved = await self._group.write(one, values=len(values), size=sum(map(len, one.values)))
+            if is_saved is not None:
+                return is_saved
         async with self.pool.connection() as connection:
-            if not self.pool.reads_committed:
-                return False
+            return self.pool.reads_committed and await self._save_alone(connection, save, *one, *indexed)
+
+    async def _save_alone(self, connection: Any, statement: str, *arguments: object) -> bool:
+        with self._autocommit(connection):
+            return bool(await connection.execute(statement, self._cluster, *arguments) != "INSERT 0 0")
+
+    async def _send_batch(self, batch: Batch[ValueWrite]) -> Sequence[bool | None]:
+        async with self.pool.connection() as connection:
+            writes = batch.seal()
+            if len(writes) <= 1:
+                return [await self._save_alone(connection, _SAVE, *one) for one in writes]
             try:
-                with self.pool.translated(connection):
-                    token = self.token_of(activation)
-                    done = await connection.execute(
-                        save, *place, token, version, _stored_id(write), list(write.values), values, *indexed
-                    )
-            except StorageUnavailableError as error:
-                error.was_sent = may_be_committed(error)  # autocommit
-                raise
-        return done != "INSERT 0 0"  # type: ignore[no-any-return]
+                with self._autocommit(connection):
+                    return await save_batch(connection, self._cluster, writes)
+            except (StateError, StorageConfigError):  # rolled back, perhaps because of a single write
+                return [None] * len(writes)
+
+    @contextmanager
+    def _autocommit(self, connection: Any) -> Iterator[None]:
+        """Translate the errors of a statement outside a transaction. Without a reply, it may have committed."""
+        try:
+            with self.pool.translated(connection):
+                yield
+        except StorageUnavailableError as error:
+            error.was_sent = may_be_committed(error)
+            raise
 
     async def begin(self, activation: FencedContext) -> PostgresTransaction:
         """Start a transaction for state and application writes, with the database's default isolation level."""

@@ -12,14 +12,17 @@ from __future__ import annotations
 import asyncio
 import socket
 from collections import defaultdict
-from collections.abc import AsyncIterator, Collection, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Collection, Mapping, Sequence
+from functools import partial
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, TypeAlias
 
+from dbgrains.backends.group_commit import Batch, GroupCommit
 from dbgrains.backends.redis.client.client import ClientFactory, ScriptClient, as_text, load_scripts
 from dbgrains.backends.redis.client.errors import slot_moves
 from dbgrains.backends.redis.client.opening import Continuity, RedisAccess, check_scripts
 from dbgrains.backends.redis.client.operations import OperationCounts
+from dbgrains.backends.redis.client.packing import as_bytes
 from dbgrains.backends.redis.client.refresher import FOLLOWED_AFTER_S
 from dbgrains.backends.redis.client.url import (
     ClusterNodes,
@@ -82,6 +85,9 @@ _SAVE_DEADLINE_S: Final = 1.0
 _PROBE_TIMEOUT_S: Final = 5.0
 
 _SCRIPTS: Final = load_scripts(Path(__file__).parent / "lua" / "identity")
+
+_Call: TypeAlias = tuple[Sequence[str | bytes], Sequence[str | bytes | int]]
+"""The keys and the arguments of a script."""
 
 log = get_logger(__name__)
 
@@ -153,6 +159,8 @@ class RedisIdentityStorage:
         self._keys: list[ShardKeys] = []
         self._reminder_keys = ReminderKeys("", 1)
         self._ttl = self._gap = self._quarantine = 0
+        self._groups: dict[tuple[int, bool], GroupCommit[_Call, Any]] = {}
+        """By shard, and by whether a replica must confirm the writes."""
         self._unreadable: set[str] = set()
         self._kept: set[tuple[int, str, str]] = set()
         """Shards and kinds for which `keep_indexes` has been done."""
@@ -410,22 +418,63 @@ class RedisIdentityStorage:
     async def _write(
         self, shard: int, key: str, member: str, token: int, version: int, write: Write, durability: Durability
     ) -> SaveReply:
-        """Run the script. A script that is rejected because its slot is migrating has not run, and is retried."""
         confirmed = durability == "replicated"
-        script, keys, arguments = await self._writing(shard, key, member, token, version, write)
+        maps = await self.maps_of(shard, key) if write.forgets else ()
+        script, keys, arguments = self._writing(shard, key, member, token, version, write, maps)
+        # Other writes may take long, or start with a removal, which lets the rest of a script exceed `maxmemory`.
+        if write.only_sets_values:
+            sending = self._write_in_batch(shard, keys, arguments, confirmed)
+        else:
+            sending = self._write_alone(script, keys, arguments, confirmed)
+        return save_reply(await self.operations.counted(script, sending))
+
+    async def _write_in_batch(
+        self, shard: int, keys: Sequence[str | bytes], arguments: Sequence[str | bytes | int], confirmed: bool
+    ) -> Any:
+        if (shard, confirmed) not in self._groups:
+            self._groups[shard, confirmed] = GroupCommit("redis", partial(self._send_batch, confirmed=confirmed))
+        words = as_bytes(arguments)  # here, so that an invalid argument fails only this write
+        reply = await self._groups[shard, confirmed].write(
+            (keys, words), values=1 + (len(words) - _ONE_VALUE) // 2, size=sum(map(len, words))
+        )
+        return await self._write_alone("write", keys, words, confirmed) if reply is None else reply
+
+    async def _send_batch(self, batch: Batch[_Call], *, confirmed: bool) -> Sequence[Any]:
+        calls = batch.seal()
+        if len(calls) <= 1:
+            return [await self._write_alone("write", *call, confirmed) for call in calls]
+        all_keys: list[str | bytes] = []
+        all_arguments: list[str | bytes | int] = []
+        for keys, arguments in calls:
+            all_keys += keys
+            all_arguments += (len(keys), len(arguments), *arguments)
+        try:
+            replies: Sequence[Any] = await self._call("write_batch", all_keys, all_arguments, batch.values, confirmed)
+        except StorageUnavailableError as error:
+            if not slot_moves(error):
+                raise
+            return [None] * len(calls)
+        return replies
+
+    async def _write_alone(
+        self, script: str, keys: Sequence[str | bytes], arguments: Sequence[str | bytes | int], confirmed: bool
+    ) -> Any:
+        """Run the script. A script that is rejected because its slot is migrating has not run, and is retried."""
         weight = 1 + max(0, len(arguments) - _ONE_VALUE) // 4
         loop = asyncio.get_running_loop()
         until = loop.time() + _SAVE_DEADLINE_S
         while True:
             try:
-                return save_reply(await self._run(script, keys, arguments, weight=weight, confirmed=confirmed))
+                return await self._call(script, keys, arguments, weight, confirmed)
+            except StorageCorruptError as error:
+                raise await self._named(error, keys[:4]) from error
             except StorageUnavailableError as error:
                 if not slot_moves(error) or loop.time() > until:
                     raise
             await asyncio.sleep(_SAVE_RETRY_S)
 
-    async def _writing(
-        self, shard: int, key: str, member: str, token: int, version: int, write: Write
+    def _writing(
+        self, shard: int, key: str, member: str, token: int, version: int, write: Write, stored_maps: Sequence[str]
     ) -> tuple[str, list[str | bytes], list[str | bytes | int]]:
         """Return the script name, keys and arguments for a write."""
         names = self._keys[shard]
@@ -436,7 +485,7 @@ class RedisIdentityStorage:
         arguments += write_arguments(key, write.reminders)
         if write.forgets:
             keys.append(names.entries)
-            for name in dict.fromkeys([*write.maps, *await self.maps_of(shard, key)]):
+            for name in dict.fromkeys([*write.maps, *stored_maps]):
                 keys += names.map(name, key)
             return "forget", keys, arguments
         arguments += _changes(write.values)
@@ -557,15 +606,23 @@ class RedisIdentityStorage:
         lease: bool = False,
         confirmed: bool = False,
     ) -> Any:
-        client = self._running()
         try:
-            if confirmed:
-                answer = client.run_confirmed(_SCRIPTS[script], keys, arguments, weight)
-            else:
-                answer = client.run(_SCRIPTS[script], keys, arguments, weight=weight, lease=lease)
-            return await self.operations.counted(script, answer)
+            return await self.operations.counted(script, self._call(script, keys, arguments, weight, confirmed, lease))
         except StorageCorruptError as error:
             raise await self._named(error, keys[:4]) from error
+
+    def _call(
+        self,
+        script: str,
+        keys: Sequence[str | bytes],
+        arguments: Sequence[str | bytes | int],
+        weight: int,
+        confirmed: bool,
+        lease: bool = False,
+    ) -> Awaitable[Any]:
+        if confirmed:
+            return self._running().run_confirmed(_SCRIPTS[script], keys, arguments, weight)
+        return self._running().run(_SCRIPTS[script], keys, arguments, weight=weight, lease=lease)
 
     async def _command(self, *words: str | bytes | int) -> Any:
         try:
@@ -687,7 +744,9 @@ def lookup_reply(answer: list[Any], names: ShardKeys, key: str) -> Record | Corr
             raise _invalid_reply("lookup", other)
 
 
-def save_reply(reply: list[Any]) -> SaveReply:
+def save_reply(reply: int | list[Any]) -> SaveReply:
+    if isinstance(reply, int):
+        return SaveReply(SaveCode.OK, reply)
     match [_plain(part) for part in reply]:
         case ["FENCED", str(owner)]:
             return SaveReply(SaveCode.FENCED, owner=owner)

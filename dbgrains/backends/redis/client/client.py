@@ -392,7 +392,7 @@ class CommandQueue:
             raise full
         loop = asyncio.get_running_loop()
         command.answer = loop.create_future()
-        command.size = sum(len(word) for word in command.words if type(word) is bytes)
+        command.size = sum(map(len, [word for word in command.words if type(word) is bytes]))
         command.queued_at = loop.time()
         self._limit(command, command.queued_at + self._timeout_s)
         self._waiting.append(command)

@@ -14,14 +14,11 @@ from redis.asyncio import Redis
 from redis.asyncio.connection import Connection, SSLConnection
 from redis.asyncio.retry import Retry
 from redis.backoff import NoBackoff
-from redis.connection import PythonRespSerializer
 
+from dbgrains.backends.redis.client.packing import pack
 from dbgrains.backends.redis.client.url import RedisTarget
 from dbgrains.remote.transport.certificates import STRICT
 from dbgrains.remote.transport.dialing import open_socket
-
-_LARGE: Final = 100_000
-"""Arguments above this size are sent without copying."""
 
 _TCP_INFO: Final = getattr(socket, "TCP_INFO", None)
 """Only Linux has it."""
@@ -79,7 +76,7 @@ class _DialedConnection(Connection):
     """None until the first connection is made."""
 
     def pack_command(self, *args: Any) -> list[bytes]:
-        return PythonRespSerializer(_LARGE, self.encoder.encode).pack(*args)  # type: ignore[no-any-return, no-untyped-call]
+        return pack(args)
 
     async def _connect(self) -> None:
         assert self.socket_connect_timeout is not None  # `connection_to` sets it

@@ -1,0 +1,123 @@
+"""Group commit: the writes of different grains that are ready together share one database request.
+
+The first write opens a batch and starts the task that sends it. Later writes join until the batch is full or the task
+seals it: in the next event-loop iteration, or when it has got a connection. So no write waits for a timer or for
+another batch, and the timeout of the batch's request is the deadline of each write in it.
+
+A batch never retries. If its request fails, each write gets a copy of the error, and is in doubt like a lone write.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine, Sequence
+from functools import partial
+from itertools import compress
+from typing import Any, Final, Generic, TypeVar
+
+from dbgrains.errors import DbgrainsError, StorageUnavailableError
+from dbgrains.util.own_loop import check_own_loop
+from dbgrains.util.tasks import new_task
+
+W = TypeVar("W")
+R = TypeVar("R")
+
+VALUES_MAX: Final = 64
+"""Values and index entries in one batch. With `BYTES_MAX`, this keeps a batch well below 5 ms of Redis's time."""
+
+BYTES_MAX: Final = 256_000
+"""Payload of one batch. A write that exceeds a limit by itself is a batch of one."""
+
+PENDING_MAX: Final = 100_000
+"""Writes without a result. Further ones are rejected."""
+
+
+class Batch(Generic[W]):
+    """Writes that share a request, and the futures of their results."""
+
+    __slots__ = ("is_sealed", "results", "size", "task", "values", "writes")
+
+    def __init__(self) -> None:
+        self.writes: list[W] = []
+        self.results: list[asyncio.Future[Any]] = []
+        self.values = self.size = 0
+        self.is_sealed = False
+        self.task: asyncio.Task[Sequence[Any]]
+
+    def seal(self) -> list[W]:
+        """Accept no more writes, and return those that were not cancelled. There may be none."""
+        self.is_sealed = True
+        live = [not result.cancelled() for result in self.results]
+        self.writes, self.results = list(compress(self.writes, live)), list(compress(self.results, live))
+        return self.writes
+
+
+class GroupCommit(Generic[W, R]):
+    """Collects writes into batches. `name` is the database's, for errors.
+
+    `send` seals a batch and returns a result for each of its writes. None means that the write was not applied as part
+    of the batch: its caller then sends it alone, and so gets an error that is its own.
+    """
+
+    def __init__(self, name: str, send: Callable[[Batch[W]], Coroutine[Any, Any, Sequence[R | None]]]) -> None:
+        self._name = name
+        self._send = send
+        self._newest: Batch[W] | None = None
+        self._batches: set[Batch[W]] = set()  # asyncio holds only weak references to their tasks
+        self._pending = 0
+
+    async def write(self, write: W, *, values: int, size: int) -> R | None:
+        """Add a write of so many values and bytes, and wait for its result."""
+        if self._pending >= PENDING_MAX:
+            full = StorageUnavailableError(f"{self._name}: {self._pending} writes are pending; nothing was sent")
+            full.was_sent = False
+            raise full
+        loop = asyncio.get_running_loop()
+        batch = self._newest
+        if batch is None or batch.is_sealed or batch.values + values > VALUES_MAX or batch.size + size > BYTES_MAX:
+            batch = self._open(loop)
+        elif (own := batch.task.get_loop()) is not loop:
+            check_own_loop(own, self._name)
+            batch = self._open(loop)
+        result: asyncio.Future[R | None] = loop.create_future()
+        batch.writes.append(write)
+        batch.results.append(result)
+        batch.values += values
+        batch.size += size
+        self._pending += 1
+        try:
+            return await result
+        except asyncio.CancelledError:
+            if all(other.cancelled() for other in batch.results):
+                batch.is_sealed = True
+                batch.task.cancel()
+            raise
+        finally:
+            self._pending -= 1
+
+    def _open(self, loop: asyncio.AbstractEventLoop) -> Batch[W]:
+        batch: Batch[W] = Batch()
+        self._newest = batch
+        batch.task = new_task(self._send(batch), name="dbgrains group commit", loop=loop)
+        batch.task.add_done_callback(partial(self._deliver, batch))
+        self._batches.add(batch)
+        return batch
+
+    def _deliver(self, batch: Batch[W], task: asyncio.Task[Sequence[Any]]) -> None:
+        self._batches.remove(batch)
+        if self._newest is batch:
+            self._newest = None
+        if not task.cancelled():
+            error = task.exception()
+        elif batch.is_sealed:
+            error = StorageUnavailableError(f"{self._name}: the request was cancelled before its reply arrived")
+        else:  # `asyncio.run` cancels all tasks at its end, and grains still save after that
+            error = None
+        replies = [None] * len(batch.results) if error is not None or task.cancelled() else task.result()
+        for result, reply in zip(batch.results, replies, strict=True):
+            if result.done():
+                continue
+            if error is None:
+                result.set_result(reply)
+            else:
+                result.set_exception(error.again() if isinstance(error, DbgrainsError) else error)  # callers modify it
