@@ -70,7 +70,7 @@ class Changes:
         """`saved` is called when the changes are known to be applied. `forgets` deletes the grain's stored data."""
         self.forgets = forgets
         self.values = dict(values or {})
-        self.maps = {name: MapChange(write) for name, write in (maps or {}).items()}
+        self.maps = {name: MapChange(write) for name, write in maps.items()} if maps else {}
         self.lists = dict(lists or {})
         self.reminders = dict(reminders or {})
         self.index = dict(index or {})
@@ -82,13 +82,10 @@ class Changes:
         self.done_calls: Sequence[tuple[str, str]] = ()
         """See `Write.done_calls`."""
         self._saved = [] if saved is None else [saved]
-        self.size = (
-            len(self.values)
-            + len(self.reminders)
-            + sum(len(change.entries) + change.clears for change in self.maps.values())
-            + sum(len(change.payloads) + change.clears for change in self.lists.values())
-            + forgets
-        )
+        self.size = len(self.values) + len(self.reminders) + forgets
+        if maps or lists:
+            self.size += sum(len(change.entries) + change.clears for change in self.maps.values())
+            self.size += sum(len(change.payloads) + change.clears for change in self.lists.values())
 
     def add(self, later: Changes) -> None:
         """Merge later changes into these. The cost depends only on the size of `later`."""
@@ -137,8 +134,10 @@ class Changes:
     def write(self, index: IndexWrite | None) -> Write:
         """Build the write. `index` has the index entries that the grain lacks."""
         self._drop_overtaken()
-        maps = {name: MapWrite(change.entries, clears=change.clears) for name, change in self.maps.items()}
-        maps |= {name: change.of.written(change) for name, change in self.lists.items()}
+        maps: dict[str, MapWrite] = {}
+        if self.maps or self.lists:
+            maps = {name: MapWrite(change.entries, clears=change.clears) for name, change in self.maps.items()}
+            maps |= {name: change.of.written(change) for name, change in self.lists.items()}
         if self.forgets:
             index = None
         elif index is not None and self.index:

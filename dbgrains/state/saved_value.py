@@ -7,7 +7,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from typing import Any, NamedTuple, TypeVar
+from types import MappingProxyType
+from typing import Any, Final, NamedTuple, TypeVar
 
 from dbgrains.activation.atomic_step import ATOMIC_STEP
 from dbgrains.activation.turn import CURRENT_TURN, Turn, method_turn
@@ -20,6 +21,8 @@ from dbgrains.state.session import StateSession
 from dbgrains.state.value_in_memory import UNCHANGED, ValueInMemory, ValueSave
 
 T = TypeVar("T")
+
+NO_METADATA: Final[Mapping[str, bytes]] = MappingProxyType({})
 
 
 class Encoded(NamedTuple):
@@ -187,15 +190,15 @@ class SavedValue(ValueInMemory[T]):
 
     def changes(self, save: ValueSave[T], encoded: Encoded) -> Changes:
         """The changes that write `save`."""
-
-        def saved() -> None:
-            self._metadata = {}
-
         index = {} if self._index is None else {self._index.name: encoded.index_key}
         save.payload, save.storage_key, save.index = encoded.payload, self._storage_key, index
-        return Changes(
-            values={self._storage_key: save.payload, **self._metadata}, index=index, saves=[save], saved=saved
-        )
+        values = {self._storage_key: save.payload}
+        if not self._metadata:
+            return Changes(values=values, index=index, saves=[save])
+        return Changes(values={**values, **self._metadata}, index=index, saves=[save], saved=self._metadata_saved)
+
+    def _metadata_saved(self) -> None:
+        self._metadata = NO_METADATA
 
     def keep_default(self) -> None:
         """Persist a default that a factory made, such as an id, with the grain's next write."""

@@ -48,6 +48,8 @@ SUBSCRIBED: Final = "@subscribed "
 
 SESSION: Final = "_dbgrains_states"
 
+_NO_TOPICS: Final[frozenset[str]] = frozenset()
+
 
 class StateSession:
     def __init__(self, writer: StateWriter) -> None:
@@ -57,12 +59,13 @@ class StateSession:
         self.values: list[SavedValue[Any]] = []
         self.open_changes: dict[Changes, None] = {}
         """The changes of open blocks, and of plain saves that wait behind a transaction."""
-        self.journal = Journal(self, {})
-        self.signals = SignalInbox(self, {})
-        self.messages = HandledMessages(self, {})
-        self.topics: frozenset[str] = frozenset()
+        # Created on first use: most grains need none of the three, and they take 900 bytes.
+        self._journal: Journal | None = None
+        self._signals: SignalInbox | None = None
+        self._messages: HandledMessages | None = None
+        self.topics = _NO_TOPICS
         """The topics to which the grain has subscribed itself."""
-        self.topics_of_blocks: frozenset[str] = frozenset()
+        self.topics_of_blocks = _NO_TOPICS
         """The topics to which it has subscribed inside a block. Such a subscription survives a rollback."""
         self.keeps_unnamed = False
         """True if a declared state uses the stored value that `RedisGrainState` would read."""
@@ -75,6 +78,24 @@ class StateSession:
     def what(self) -> str:
         """The grain's name, for error messages."""
         return self.writer.what
+
+    @property
+    def journal(self) -> Journal:
+        if self._journal is None:
+            self._journal = Journal(self, {})
+        return self._journal
+
+    @property
+    def signals(self) -> SignalInbox:
+        if self._signals is None:
+            self._signals = SignalInbox(self, {})
+        return self._signals
+
+    @property
+    def messages(self) -> HandledMessages:
+        if self._messages is None:
+            self._messages = HandledMessages(self, {})
+        return self._messages
 
     def keeps(self, reminders: Any) -> bool:
         """True if one write can change both the state and this ReminderStore."""
@@ -90,13 +111,20 @@ class StateSession:
             stored = await self.store.open(self.context)
         check_complete(self.what, stored)
         self.writer.version = stored.version
-        self.journal = Journal(self, stored.values)
-        self.signals = SignalInbox(self, stored.values)
-        self.messages = HandledMessages(self, stored.values)
-        self.topics = frozenset(
-            unquote(name.removeprefix(SUBSCRIBED)) for name in stored.values if name.startswith(SUBSCRIBED)
-        )
+        records = {name: value for name, value in stored.values.items() if " " in name}  # no state name has a space
+        self._journal = Journal(self, records) if records else None
+        self._signals = SignalInbox(self, records) if records else None
+        self._messages = HandledMessages(self, records) if records else None
+        topics = [unquote(name.removeprefix(SUBSCRIBED)) for name in records if name.startswith(SUBSCRIBED)]
+        self.topics = frozenset(topics) if topics else _NO_TOPICS
         return stored
+
+    async def prune(self) -> None:
+        """Delete a backlog of journal records, and expired signals."""
+        if self._journal is not None:
+            await self._journal.prune_backlog()
+        if self._signals is not None:
+            await self._signals.prune()
 
     async def reload(self) -> StoredValues:
         """Read the stored values again. A write in doubt is settled first, so that it cannot arrive after the read."""

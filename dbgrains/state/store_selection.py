@@ -131,6 +131,9 @@ class DatabaseStateStore:
     def __init__(self, storage: ValueStorage, durability: Durability = "primary") -> None:
         self._storage = storage
         self._write = storage.write
+        self._writer: FencedContext | None = None
+        """The activation to which `_shard` and `_key` belong. Each activation has its own store object."""
+        self._shard, self._key = 0, ""
         self.durability: Durability = "replicated" if is_replicated(storage) else durability
         if durability == "replicated":
             if not isinstance(storage, _Replicated):
@@ -153,11 +156,13 @@ class DatabaseStateStore:
         return await self._storage.open(*_shard_and_key(self._storage, identity))
 
     async def write(self, activation: FencedContext, version: int, write: Write) -> SaveReply:
-        location = _shard_and_key(self._storage, activation)
-        member, token = activation.system.id, activation.token
-        reply = await self._write(*location, member, token, version, write)
+        if activation is not self._writer:
+            self._shard, self._key = _shard_and_key(self._storage, activation)
+            self._writer = activation
+        arguments = self._shard, self._key, activation.system.id, activation.token, version, write
+        reply = await self._write(*arguments)
         if reply.code is SaveCode.FENCED and await _is_confirmed(activation):
-            reply = await self._write(*location, member, token, version, write)
+            reply = await self._write(*arguments)
         return reply
 
     async def sample_grains(self) -> Sequence[str]:

@@ -213,7 +213,7 @@ class StateWriter:
         `corrections` is the count when they were computed; by default, now. `is_locked`: the caller holds `lock`.
         """
         corrections = self.corrections if corrections is None else corrections
-        with Operation(responsible_turns(self.context)), self._reporting_doubt():
+        with Operation(responsible_turns(self.context)):
             if not is_locked:
                 await self.lock.acquire()
             try:
@@ -222,6 +222,9 @@ class StateWriter:
                 with around_step(self.context, "save state"):
                     await self._write(changes)
                 await self._committed(changes)
+            except StorageUnavailableError as error:
+                self._report_doubt(error)
+                raise
             finally:
                 if not is_locked:
                     self.lock.release()
@@ -529,15 +532,18 @@ class StateWriter:
         record: _TurnRecord = turn.extensions.setdefault(self, _TurnRecord())
         return record
 
+    def _report_doubt(self, error: StorageUnavailableError) -> None:
+        """Report `MAY_HAVE_RUN` for a failed retry, even an unsent one, if the first attempt may have been applied."""
+        record = self._record_of(method_turn(self.context))
+        if record is not None and record.may_have_written:
+            error.outcome = Outcome.MAY_HAVE_RUN
+
     @contextmanager
     def _reporting_doubt(self) -> Iterator[None]:
-        """Report `MAY_HAVE_RUN` for a failed retry, even an unsent one, if the first attempt may have been applied."""
         try:
             yield
         except StorageUnavailableError as error:
-            record = self._record_of(method_turn(self.context))
-            if record is not None and record.may_have_written:
-                error.outcome = Outcome.MAY_HAVE_RUN
+            self._report_doubt(error)
             raise
 
     def _check_no_duplicate(self, changes: Changes) -> None:

@@ -482,7 +482,7 @@ class RedisIdentityStorage:
         arguments: list[str | bytes | int] = [member, token, version, write.id]
         if write.reminders or write.forgets:
             keys += self._reminder_keys.of(key)
-        arguments += write_arguments(key, write.reminders)
+        arguments += write_arguments(key, write.reminders) if write.reminders else (0,)
         if write.forgets:
             keys.append(names.entries)
             for name in dict.fromkeys([*write.maps, *stored_maps]):

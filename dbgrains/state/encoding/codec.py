@@ -7,6 +7,7 @@ release, except that a value of type `bytes` is stored unchanged. `versioned` ad
 from __future__ import annotations
 
 import gc
+import sys
 from contextlib import suppress
 from functools import cached_property, lru_cache
 from typing import Any, Final
@@ -17,6 +18,9 @@ from dbgrains.serialization.changes import changes, first_lost, first_untyped, s
 from dbgrains.serialization.codec import AnnotationCodec
 from dbgrains.serialization.references import in_name_of
 from dbgrains.state.encoding.unknown_fields import has_unknown_fields, with_unknown_fields
+
+_SCALARS: Final = (int, str, bool)
+"""A value of exactly such a declared type is immutable and always round-trips, so it needs no decoding."""
 
 _LARGE: Final = 1_000_000
 """Larger values are decoded with garbage collection disabled. It took half of the time, and freed nothing."""
@@ -34,7 +38,7 @@ class StateCodec:
     def __init__(self, what: str, annotation: Any, caller: Any = None) -> None:
         self._what = what
         self._caller = caller
-        self._name = annotation.__name__ if isinstance(annotation, type) else str(annotation)
+        self._name = sys.intern(annotation.__name__ if isinstance(annotation, type) else str(annotation))
         try:
             self._codecs = _codecs_of(annotation)
         except TypeError as error:
@@ -52,6 +56,8 @@ class StateCodec:
                 raise TypeError(f"{self._what} must be bytes, got {type(value).__name__}")
             return value, value
         try:
+            if type(value) is self._codecs.scalar:
+                return self._codec.pack(value), value
             payload, back = self._packed(value)
         except ValueError as error:
             raise TypeError(f"{self._what} must be {self._name}, got {value!r:.80}: {error}") from error
@@ -151,6 +157,7 @@ class _Codecs:
 
     def __init__(self, annotation: Any) -> None:
         self.annotation = annotation
+        self.scalar = annotation if annotation in _SCALARS else None
         self.default = AnnotationCodec(annotation, is_stored=True, writes_defaults=True)
         self.fill_defaults: Step | None = default_filler(self.default.node)
         self.is_sample = sampler()
