@@ -28,6 +28,8 @@ from dbgrains.interfaces.state_index import IndexWrite
 from dbgrains.interfaces.state_store import SaveCode, SaveReply, Write
 from dbgrains.model.identity import ClusterIdentity
 from dbgrains.testing.postgres_server import PostgresServer, binaries
+from dbgrains.testing.redis_deployments import SentinelServers
+from dbgrains.testing.redis_server import Redis62
 from tests.chaos.proxy import Proxy, Way
 from tests.claiming import claim
 from tests.conformance.test_state_store import Activation
@@ -183,6 +185,19 @@ class TestRedis:
         assert removed == SAVED
         assert all(isinstance(error, StorageUnavailableError) and "OOM" in str(error) for error in errors)
 
+    async def test_a_primary_that_refuses_writes_applies_nothing(self, server, grains):
+        if isinstance(server, Redis62):
+            pytest.skip("Redis 6.2 ignores min-replicas-to-write in scripts")
+        await grains.create(2)
+        server.reply_to("CONFIG", "SET", "min-replicas-to-write", "1")
+        try:
+            errors = await together(grains.write(0), grains.write(1))
+        finally:
+            server.reply_to("CONFIG", "SET", "min-replicas-to-write", "0")
+
+        assert all(isinstance(error, StorageUnavailableError) and "NOREPLICAS" in str(error) for error in errors)
+        assert await grains.values() == [b"old", b"old"]
+
     async def test_a_lost_reply_leaves_each_write_in_doubt(self, server):
         async with (
             Proxy(server.port) as proxy,
@@ -220,6 +235,12 @@ async def test_a_replicated_batch_needs_a_replica():
             errors = await together(grains.write(1), grains.write(2))
 
         assert all("no replica has confirmed" in str(error) and error.was_sent for error in errors)
+
+
+@pytest.mark.thorough
+async def test_batches_work_behind_sentinels():
+    async with SentinelServers() as servers, storage_on(servers.url) as storage:
+        await check_independent_outcomes(RedisGrains(storage))
 
 
 @pytest.mark.thorough

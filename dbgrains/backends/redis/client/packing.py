@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final
 
-from redis.connection import Encoder
+from redis.connection import Encoder  # type: ignore[attr-defined]
 
 _LARGE: Final = 100_000
 """Arguments of this size are sent without a copy."""
 
-_encode: Final = Encoder("utf-8", "strict", False).encode  # type: ignore[no-untyped-call]
+_encode: Final[Callable[[Any], bytes]] = Encoder("utf-8", "strict", False).encode  # type: ignore[no-untyped-call]
 
 
 def as_bytes(words: Iterable[Any]) -> list[bytes]:
