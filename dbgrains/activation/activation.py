@@ -3,7 +3,7 @@
 `GrainCell` is an actor cell with an identity and a fencing token. Kinds built from `Props` use it directly. It differs
 from a plain actor in three ways:
 
-- It reports its start and stop to the catalog.
+- It reports its start and stop to the activator.
 - A failed start is not retried. The activation stops, and the waiting callers get the error.
 - Messages that are still queued when it stops go to the next activation.
 
@@ -37,7 +37,7 @@ from dbgrains.activation.turn import (
     responsible_turns,
 )
 from dbgrains.actor.actor_cell import ActorCell
-from dbgrains.actor.fence import with_header
+from dbgrains.actor.gate import with_header
 from dbgrains.actor.mailbox import NO_HEADERS, Mailbox, Queued, WaitingMailbox
 from dbgrains.actor.mailbox.backpressure import WaitEntry
 from dbgrains.actor.mailbox.batching import BatchReply
@@ -73,10 +73,10 @@ from dbgrains.util.awaitables import is_awaitable
 
 if TYPE_CHECKING:
     from dbgrains.activation.hosted_kind import HostedKind, PendingActivation
-    from dbgrains.activation.protocols import ActivationClient, Catalog
+    from dbgrains.activation.protocols import ActivationClient, ActivationHost
     from dbgrains.actor.context import CapturedContext
-    from dbgrains.actor.fence import Gate
     from dbgrains.actor.future import Future
+    from dbgrains.actor.gate import Gate
     from dbgrains.actor.props import Props, ReceiveMiddleware
     from dbgrains.grains.context import TypedGrain
     from dbgrains.grains.kind import ClusterKind
@@ -112,7 +112,7 @@ class GrainCell(ActorCell):
             self._rare_state()  # so that `_track_activity` is called before each turn
 
     @property
-    def _activator(self) -> Catalog:
+    def _activator(self) -> ActivationHost:
         return self.hosted.activator
 
     # --- the grain's context --------------------------------------------------------------------------------

@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Any, Final, Self
 import msgspec
 
 from dbgrains.activation.effects import record_failure
-from dbgrains.actor.fence import GatedHeaders
+from dbgrains.actor.gate import GatedHeaders
 from dbgrains.actor.process import CHAIN_HEADER, Headers
 from dbgrains.errors import Outcome, RequestTimeoutError
 

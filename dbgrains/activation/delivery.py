@@ -1,4 +1,4 @@
-"""The last step of a request in the catalog: it is delivered to its activation, or rejected.
+"""The last step of a request in the activator: it is delivered to its activation, or rejected.
 
 Plain requests from other members skip this module when their grain is active: they find the activation by its name.
 """

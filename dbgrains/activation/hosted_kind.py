@@ -33,7 +33,7 @@ from dbgrains.util.tasks import TaskSet
 
 if TYPE_CHECKING:
     from dbgrains.activation.activation import GrainCell
-    from dbgrains.activation.protocols import Catalog
+    from dbgrains.activation.protocols import ActivationHost
     from dbgrains.actor.mailbox import Queued
     from dbgrains.grains.kind import ClusterKind
 
@@ -64,7 +64,7 @@ log = get_logger(__name__)
 class HostedKind:
     """The activations of one kind on one member."""
 
-    def __init__(self, kind: ClusterKind, activator: Catalog) -> None:
+    def __init__(self, kind: ClusterKind, activator: ActivationHost) -> None:
         system, config = activator.system, activator.config
         self.activator = activator
         self.kind = kind

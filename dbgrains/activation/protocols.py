@@ -1,7 +1,7 @@
 """The interfaces through which an activation uses the rest of its member.
 
-`activation.catalog` and `activation.lifecycle` implement `Catalog`, `Starter` and `Stopper`, and document their
-methods. `messaging.grain_client` implements the interfaces for sending calls.
+`activation.activator` and `activation.lifecycle` implement `ActivationHost`, `Starter` and `Stopper`, and document
+their methods. `messaging.grain_client` implements the interfaces for sending calls.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 G = TypeVar("G", bound="TypedGrain")
 
 
-class Catalog(Protocol):
+class ActivationHost(Protocol):
     system: ActorSystem
     config: ClusterConfig
     outbound: Outbound
@@ -92,7 +92,7 @@ class Outbound(Protocol):
     @property
     def one_way_calls(self) -> OnewayBuffer: ...
 
-    def client_of(self, cell: GrainCell, catalog: Catalog, /) -> ActivationClient:
+    def client_of(self, cell: GrainCell, activator: ActivationHost, /) -> ActivationClient:
         """Return `context.cluster` for an activation."""
 
     def resend(self, kind: str, identity: str, message: object, headers: Headers) -> None:

@@ -24,7 +24,7 @@ import msgspec
 
 from dbgrains.activation.call_chain import calls_made_by, chain_entries, short_name, waits_for_any
 from dbgrains.activation.effects import SharedEffects
-from dbgrains.actor.fence import GatedHeaders
+from dbgrains.actor.gate import GatedHeaders
 from dbgrains.actor.process import CHAIN_HEADER, Headers, ReplyTo, Sender
 from dbgrains.actor.status import RUNNING
 from dbgrains.errors import (

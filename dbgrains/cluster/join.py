@@ -18,7 +18,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
-from dbgrains.activation.catalog import serve_grain_names
+from dbgrains.activation.activator import serve_grain_names
 from dbgrains.activation.delivery import Activate
 from dbgrains.cluster.health import LoopStalled, Watchdog
 from dbgrains.cluster.phase import MEMBER_PHASES, JoinPolicy, Phase

@@ -16,7 +16,7 @@ from dbgrains.interfaces.plugins import StoredProvider
 from dbgrains.util.clock import SHORTEST_TIMER_S
 
 if TYPE_CHECKING:
-    from dbgrains.actor.fence import Gate
+    from dbgrains.actor.gate import Gate
     from dbgrains.interfaces.plugins import ClusterProvider, ClusterServices
 
 

@@ -18,7 +18,7 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from dbgrains.activation.catalog import stop_serving_grain_names
+from dbgrains.activation.activator import stop_serving_grain_names
 from dbgrains.activation.lifecycle.drain import drain, drop, fence
 from dbgrains.cluster.phase import JoinPolicy, Phase
 from dbgrains.logger import get_logger

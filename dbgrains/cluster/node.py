@@ -19,11 +19,11 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from dbgrains.activation.activation import GrainCell
-from dbgrains.activation.catalog import Activator
+from dbgrains.activation.activator import Activator
 from dbgrains.activation.lifecycle.drain import fence
 from dbgrains.actor.cell import Cell
-from dbgrains.actor.fence import Gate
 from dbgrains.actor.future import Future
+from dbgrains.actor.gate import Gate
 from dbgrains.cluster.health import HardFence, Heartbeat, MemberNotice
 from dbgrains.cluster.join import JoinProcedure
 from dbgrains.cluster.lapsed_registration import LapsedRegistration
@@ -39,7 +39,7 @@ from dbgrains.membership.gossiper import Gossiper
 from dbgrains.membership.heartbeat import GossipKeys
 from dbgrains.membership.member_list import MemberList
 from dbgrains.messaging.grain_client import GrainMessaging
-from dbgrains.messaging.location_cache import PidCache
+from dbgrains.messaging.location_cache import LocationCache
 from dbgrains.messaging.placement import MemberChooser
 from dbgrains.messaging.relay import MemberRequests, relay_name
 from dbgrains.model.contract import Fingerprints
@@ -83,7 +83,7 @@ class Node:
         self.listener = TopologyListener(self)
         self.members = MemberList(system.clock.now, self.listener.topology_changed, self.listener.unreachable)
         self.flapping = FlappingMembers()
-        self.cache = PidCache(config.pid_cache_max, config.pid_cache_ttl_s, system.now)
+        self.cache = LocationCache(config.pid_cache_max, config.pid_cache_ttl_s, system.now)
         outbound = GrainMessaging(system, config, cluster, cluster._grain_client)
         self.activator = Activator(system, config, self.kinds.values(), cluster.lookup, outbound)
         self.dispatcher: Dispatcher | None = None

@@ -20,7 +20,7 @@ from dbgrains.grains.method import CallMessage, InvalidValue
 from dbgrains.renamed import moved_to_top_level
 
 if TYPE_CHECKING:
-    from dbgrains.actor.fence import Gate
+    from dbgrains.actor.gate import Gate
     from dbgrains.actor.system import ActorSystem
     from dbgrains.grains.contract import GrainContract
     from dbgrains.interfaces.state_index import FindGrains, FoundGrains, IndexProgress

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeAlias, TypeVar, runtime_che
 
 import msgspec
 
-from dbgrains.actor.fence import Gate
+from dbgrains.actor.gate import Gate
 from dbgrains.model.identity import ClusterIdentity
 from dbgrains.model.topology import Member, Topology, View
 from dbgrains.renamed import moved_to_top_level

@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, runtime_checkable
 from dbgrains.interfaces.state_index import IndexWrite
 
 if TYPE_CHECKING:
-    from dbgrains.actor.fence import Gate
+    from dbgrains.actor.gate import Gate
     from dbgrains.model.identity import ClusterIdentity
 
 UNNAMED: Final = ""

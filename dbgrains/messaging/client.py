@@ -1,4 +1,4 @@
-"""The entry point of every grain call: `RequestPath.send_request`.
+"""The entry point of every grain call: `MessagingClient.send_request`.
 
 A call to an idle grain on this member takes the fast path (`actor.scheduler.inline`): its turn starts inline, and if
 the turn suspends, the caller awaits a plain `Future`. Every other call, and every call with an idempotency key, becomes
@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 from dbgrains.activation.deduplication import DIGEST_HEADER
 from dbgrains.activation.delivery import Activate
-from dbgrains.actor.fence import with_header
 from dbgrains.actor.future import Future
+from dbgrains.actor.gate import with_header
 from dbgrains.actor.pid import PID
 from dbgrains.actor.process import Headers, passed_on
 from dbgrains.actor.scheduler.inline import INLINE_BUDGET, NOT_INLINE, call_inline, call_inline_and_yield
@@ -104,7 +104,7 @@ class Requests:
         return StreamChannel(self.system)
 
 
-class RequestPath(Requests):
+class MessagingClient(Requests):
     """The caller's side of a cluster. `Cluster` extends it, and connects it to each new incarnation."""
 
     # Every call reads these, and slots keep that fast on a wide class: see `ActorSystem.__slots__`.
@@ -170,7 +170,7 @@ class RequestPath(Requests):
             return None  # the call must not overtake earlier ones
         hosted = self._hosted[kind]
         if hosted.has_max_active:
-            return None  # the catalog must record the use, for LRU eviction
+            return None  # the activator must record the use, for LRU eviction
         if identity in hosted.active:
             return hosted.active[identity]
         dispatcher = self._dispatcher

@@ -19,7 +19,7 @@ from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Final, TypeAlias, cast
 
 from dbgrains.activation.request_queue import QueueLimit, RequestQueue
-from dbgrains.actor.fence import refusal
+from dbgrains.actor.gate import refusal
 from dbgrains.actor.scheduler.budget import Slices
 from dbgrains.errors import (
     ActorFailedError,
@@ -40,13 +40,13 @@ from dbgrains.util.tasks import TaskSet
 
 if TYPE_CHECKING:
     from dbgrains.activation.activation import GrainCell
-    from dbgrains.activation.catalog import Activator
+    from dbgrains.activation.activator import Activator
     from dbgrains.activation.hosted_kind import HostedKind
     from dbgrains.actor.system import ActorSystem
     from dbgrains.config import ClusterConfig
     from dbgrains.interfaces.plugins import IdentityLookup
     from dbgrains.membership.member_list import MemberList
-    from dbgrains.messaging.location_cache import PidCache
+    from dbgrains.messaging.location_cache import LocationCache
     from dbgrains.model.topology import Member
     from dbgrains.remote.endpoint import Endpoint
     from dbgrains.remote.remote import Remote
@@ -75,7 +75,7 @@ class Dispatcher:
         *,
         lookup: IdentityLookup,
         members: MemberList,
-        cache: PidCache,
+        cache: LocationCache,
         activator: Activator,
         remote: Remote | None,
         hosting_hints: Mapping[str, str] = MappingProxyType({}),

@@ -13,7 +13,7 @@ from dbgrains.activation.call_chain import begin_call, end_reading, grace_deadli
 from dbgrains.activation.effects import Operation
 from dbgrains.activation.one_way import TOLD_BY_HEADER
 from dbgrains.activation.turn import responsible_turns
-from dbgrains.actor.fence import GatedHeaders
+from dbgrains.actor.gate import GatedHeaders
 from dbgrains.actor.pid import PID
 from dbgrains.actor.process import Headers, Sender
 from dbgrains.grains.idempotency_key import IDEMPOTENCY_HEADER
@@ -26,12 +26,12 @@ from dbgrains.messaging.store_and_forward import OnewayCall, StoreAndForward, ma
 
 if TYPE_CHECKING:
     from dbgrains.activation.activation import GrainCell
-    from dbgrains.activation.protocols import Catalog
+    from dbgrains.activation.protocols import ActivationHost
     from dbgrains.actor.system import ActorSystem
     from dbgrains.config import ClusterConfig
     from dbgrains.grains.contract import GrainContract
     from dbgrains.grains.method import GrainMethod
-    from dbgrains.messaging.client import RequestPath
+    from dbgrains.messaging.client import MessagingClient
 
 _POLL_MIN_S: Final = 0.02
 """Shortest wait for stream items, so that a reader does not busy-poll just before the deadline of its turn."""
@@ -43,7 +43,7 @@ class GrainRequests(Requests, GrainCalls):
     __slots__ = ("_activator", "_cell", "_cluster", "_one_way_calls")
 
     def __init__(
-        self, cell: GrainCell, cluster: RequestPath, activator: Catalog, one_way_calls: StoreAndForward
+        self, cell: GrainCell, cluster: MessagingClient, activator: ActivationHost, one_way_calls: StoreAndForward
     ) -> None:
         self._one_way_calls = one_way_calls
         self._cell = cell
@@ -160,14 +160,14 @@ class GrainMessaging:
         self,
         system: ActorSystem,
         config: ClusterConfig,
-        requests: RequestPath,
+        requests: MessagingClient,
         client: type[GrainRequests] = GrainRequests,
     ) -> None:
         self._requests = requests
         self._client = client
         self.one_way_calls = StoreAndForward(system, requests, config.mailbox_count_max)
 
-    def client_of(self, cell: GrainCell, activator: Catalog) -> GrainRequests:
+    def client_of(self, cell: GrainCell, activator: ActivationHost) -> GrainRequests:
         return self._client(cell, self._requests, activator, self.one_way_calls)
 
     def resend(self, kind: str, identity: str, message: object, headers: Headers) -> None:

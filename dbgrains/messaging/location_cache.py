@@ -21,7 +21,7 @@ TOUCH_INTERVAL_S: Final = 1.0
 """An entry's LRU position is updated at most this often, or every tenth of the TTL if that is shorter."""
 
 
-class PidCache:
+class LocationCache:
     """An LRU cache of locations, with a TTL since the last use."""
 
     def __init__(self, count_max: int, ttl_s: float, now: Callable[[], float]) -> None:
@@ -177,7 +177,7 @@ class CachedLocation:
 def place_name(kind: str, identity: str, host_id: str = "", *, via_activator: bool = False) -> str:
     """The target name under which a member accepts requests for a grain, or relays them to `host_id`.
 
-    `catalog.serve_grain_names` describes the forms of the name.
+    `activator.serve_grain_names` describes the forms of the name.
     """
     name = f"{'@enter' if via_activator else '@place'}/{key_form(kind, identity)}"
     return relay_name(host_id, name) if host_id else name

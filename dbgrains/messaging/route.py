@@ -35,7 +35,7 @@ from typing import TYPE_CHECKING, Final
 
 from dbgrains.activation.delivery import Activate
 from dbgrains.activation.request_queue import RequestQueue
-from dbgrains.actor.fence import refusal
+from dbgrains.actor.gate import refusal
 from dbgrains.actor.process import CHAIN_HEADER
 from dbgrains.errors import (
     DbgrainsError,

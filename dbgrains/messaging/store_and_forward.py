@@ -50,7 +50,7 @@ if TYPE_CHECKING:
     from dbgrains.activation.activation import GrainCell
     from dbgrains.actor.process import Headers
     from dbgrains.actor.system import ActorSystem
-    from dbgrains.messaging.client import RequestPath
+    from dbgrains.messaging.client import MessagingClient
 
 CHECK_INTERVAL_S: Final = 0.01
 """Interval between checks of the waiting callers."""
@@ -115,7 +115,7 @@ class _Receiver:
 class StoreAndForward:
     """The buffered one-way calls of one member's grains."""
 
-    def __init__(self, system: ActorSystem, requests: RequestPath, count_max: int) -> None:
+    def __init__(self, system: ActorSystem, requests: MessagingClient, count_max: int) -> None:
         """`count_max` limits the buffered messages per receiver."""
         self._system = system
         self._requests = requests

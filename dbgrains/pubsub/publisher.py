@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, TypeAlias, ca
 from weakref import WeakSet
 
 from dbgrains.activation.deduplication import DIGEST_HEADER
-from dbgrains.actor.fence import with_header
+from dbgrains.actor.gate import with_header
 from dbgrains.actor.messages import Lifecycle, PoisonPill
 from dbgrains.config import REQUEST_TIMEOUT_S_MAX, check_positive
 from dbgrains.errors import (

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 from msgspec.structs import replace
 
 from dbgrains.activation.job_attempt import SUSPENDED
-from dbgrains.actor.fence import GatedHeaders
+from dbgrains.actor.gate import GatedHeaders
 from dbgrains.errors import (
     DbgrainsError,
     GrainError,

@@ -15,7 +15,7 @@ from dbgrains.interfaces.state_store import KeyRange, ReadableStore, StateStore,
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from dbgrains.actor.fence import Gate
+    from dbgrains.actor.gate import Gate
     from dbgrains.model.identity import ClusterIdentity
     from dbgrains.state.encoding.versioned import VersionedCodec
 

@@ -43,7 +43,7 @@ from dbgrains import (
     Started,
     StateLostError,
 )
-from dbgrains.actor.fence import Gate
+from dbgrains.actor.gate import Gate
 from dbgrains.backends.redis.grain_state import RedisGrainState
 from dbgrains.backends.redis.identity import RedisIdentityStorage
 from dbgrains.backends.redis.membership import RedisProvider

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from dbgrains.actor.fence import Gate
+from dbgrains.actor.gate import Gate
 from dbgrains.backends.redis.identity import RedisIdentityStorage
 from dbgrains.interfaces.state_index import Index, IndexWrite
 from dbgrains.interfaces.state_store import UNNAMED, FencedContext, KeyRange, Write

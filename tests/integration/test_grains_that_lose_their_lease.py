@@ -27,7 +27,7 @@ from dbgrains import (
 )
 from dbgrains.activation.activation import GrainCell
 from dbgrains.activation.lifecycle import deactivate as stopping
-from dbgrains.actor.fence import Gate
+from dbgrains.actor.gate import Gate
 from dbgrains.actor.status import PARKED
 from dbgrains.api.cluster import Extension
 from dbgrains.interfaces.plugins import Admission, Granted

@@ -213,7 +213,7 @@ def no_token_floor(patch: pytest.MonkeyPatch) -> None:
 
 def no_gossiped_floor(patch: pytest.MonkeyPatch) -> None:
     """Nobody learns from others which tokens were used: each knows what it has seen itself."""
-    patch.setattr(token_floor, "learned", lambda told, shards: (0,) * shards)
+    patch.setattr(token_floor, "merge_floors", lambda published, shards: (0,) * shards)
 
 
 def no_fenced_writes(patch: pytest.MonkeyPatch) -> None:

@@ -19,7 +19,7 @@ from collections.abc import Callable, Coroutine
 from dataclasses import replace
 from typing import Any
 
-from dbgrains.actor.fence import Gate
+from dbgrains.actor.gate import Gate
 from dbgrains.config import ClusterConfig, LeaseConfig
 from dbgrains.errors import NotHereError, RequestError, RequestTimeoutError, UnreachableError
 from dbgrains.interfaces.plugins import Admission, Answer, BulkLookup, Elsewhere, Granted, IdentityLookup, Later

@@ -45,7 +45,7 @@ from dbgrains.util.failure_text import failure_fields, summary_of
 from dbgrains.util.rate_limit import budget_of, by_demand
 
 if TYPE_CHECKING:
-    from dbgrains.activation.catalog import Activator
+    from dbgrains.activation.activator import Activator
     from dbgrains.activation.hosted_kind import HostedKind, PendingActivation
     from dbgrains.actor.system import ActorSystem
     from dbgrains.config import ActivationBudgetConfig

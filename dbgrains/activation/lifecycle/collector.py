@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final
 from dbgrains.util.time_slice import SCANS_PER_STEP, paced
 
 if TYPE_CHECKING:
-    from dbgrains.activation.catalog import Activator
+    from dbgrains.activation.activator import Activator
     from dbgrains.activation.hosted_kind import HostedKind
 
 SCANS_PER_TIMEOUT: Final = 8

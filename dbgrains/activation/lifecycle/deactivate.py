@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Final
 from dbgrains.activation.activation import GrainCell
 from dbgrains.activation.delivery import deliver, refuse
 from dbgrains.activation.hosted_kind import ACTIVATING, PendingActivation, Phase
-from dbgrains.actor.fence import Gate
+from dbgrains.actor.gate import Gate
 from dbgrains.actor.messages import POISON_PILL, PoisonPill
 from dbgrains.actor.process import ReplyTo
 from dbgrains.actor.scheduler.budget import Slices
@@ -34,7 +34,7 @@ from dbgrains.util.can_wait import Handling, handling_of
 from dbgrains.util.log_summary import LogSummary
 
 if TYPE_CHECKING:
-    from dbgrains.activation.catalog import Activator
+    from dbgrains.activation.activator import Activator
     from dbgrains.actor.mailbox import Queued
     from dbgrains.interfaces.plugins import Activation, IdentityLookup
 

@@ -19,7 +19,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
-from dbgrains.actor.fence import Gate
+from dbgrains.actor.gate import Gate
 from dbgrains.actor.messages import Stopped, Stopping
 from dbgrains.errors import Outcome, RequestCancelledError
 from dbgrains.logger import get_logger
@@ -27,7 +27,7 @@ from dbgrains.util.time_slice import SCANS_PER_STEP, TURNS_PER_STEP, paced
 
 if TYPE_CHECKING:
     from dbgrains.activation.activation import GrainCell
-    from dbgrains.activation.catalog import Activator
+    from dbgrains.activation.activator import Activator
     from dbgrains.model.topology import Member
 
 STOPPING_MAX: Final = 256

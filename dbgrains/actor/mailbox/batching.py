@@ -11,8 +11,8 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
-from dbgrains.actor.fence import GatedHeaders
 from dbgrains.actor.future import Future
+from dbgrains.actor.gate import GatedHeaders
 from dbgrains.actor.mailbox import Envelope, Mailbox, MailboxFactory, Queued, SeesAll
 from dbgrains.actor.mailbox.wrapper import MailboxWrapper
 from dbgrains.actor.messages import Lifecycle, PoisonPill

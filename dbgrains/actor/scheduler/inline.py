@@ -16,8 +16,8 @@ import os
 from enum import Enum
 from typing import TYPE_CHECKING, Any, Final
 
-from dbgrains.actor.fence import GatedHeaders
 from dbgrains.actor.future import Future
+from dbgrains.actor.gate import GatedHeaders
 from dbgrains.actor.messages import PoisonPill
 from dbgrains.actor.process import Headers, ReplyTo, Sender
 from dbgrains.actor.scheduler.workers import WAITS

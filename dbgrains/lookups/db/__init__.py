@@ -6,7 +6,7 @@ Where fencing happens:
 
     state writes  in the database, atomically with the write: `check_writer` in backends/redis/lua/identity/_writer.lua,
                   backends/postgres/state.py, backends/memory/database.py
-    turns, sends  in the process: actor/fence.py compares the clock with the lease expiry, which `shard` sets
+    turns, sends  in the process: actor/gate.py compares the clock with the lease expiry, which `shard` sets
 
 Decisions, without I/O:
 

@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 
-from dbgrains.actor.fence import Gate
+from dbgrains.actor.gate import Gate
 from dbgrains.config import ClusterConfig, LeaseConfig
 from dbgrains.errors import DbgrainsError, OverloadedError, StorageCorruptError, StorageError, StorageUnavailableError
 from dbgrains.interfaces.plugins import Admission, Asker, Elsewhere, Granted, Later

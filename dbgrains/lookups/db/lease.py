@@ -1,6 +1,6 @@
 """The lease state machine: decides which activations of this member may run. Pure functions, no I/O.
 
-A member holds and renews one lease per database shard. The expiry time is stored in a gate (`actor/fence.py`). When the
+A member holds and renews one lease per database shard. The expiry time is stored in a gate (`actor/gate.py`). When the
 lease expires:
 
     * No new turn starts. Messages wait, and requests are rejected if the database stays unavailable (`refuses_at`).

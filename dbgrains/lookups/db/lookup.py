@@ -3,7 +3,7 @@
 1. Each member holds a *lease* on every shard of the database and renews it (`shard`).
 2. Before activating a grain, a member *claims* the identity's record (`claims`). The database grants the claim unless
    another member with a valid lease owns the record. Each grant has a higher *fencing token* than the last.
-3. Before each turn and each outgoing message, the member checks its clock against the lease expiry (`actor/fence.py`).
+3. Before each turn and each outgoing message, the member checks its clock against the lease expiry (`actor/gate.py`).
 4. A process can be paused between that check and a write. So every state write carries its token, and the database
    rejects it if the record has changed (`ValueStorage.write`).
 5. A database that may have lost data grants nothing during a *quarantine*, which outlasts the leases that it may have
@@ -19,7 +19,7 @@ import asyncio
 import itertools
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 
-from dbgrains.actor.fence import Gate
+from dbgrains.actor.gate import Gate
 from dbgrains.cluster.health import HardFence
 from dbgrains.config import LeaseConfig, check_part
 from dbgrains.errors import (

@@ -11,7 +11,7 @@ from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Se
 from contextlib import suppress
 from typing import Any, Final, TypeAlias, TypeVar, cast
 
-from dbgrains.actor.fence import Gate
+from dbgrains.actor.gate import Gate
 from dbgrains.errors import StorageError, StorageUnavailableError
 from dbgrains.interfaces.plugins import Activation, ClusterServices
 from dbgrains.logger import get_logger

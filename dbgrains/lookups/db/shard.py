@@ -11,7 +11,7 @@ import math
 from collections.abc import Callable
 from typing import Final
 
-from dbgrains.actor.fence import Gate
+from dbgrains.actor.gate import Gate
 from dbgrains.errors import HandshakeError, StorageError, StorageUnavailableError
 from dbgrains.interfaces.plugins import ClusterServices
 from dbgrains.logger import get_logger

@@ -20,7 +20,7 @@ from typing import Any, Protocol, runtime_checkable
 import pytest
 import pytest_asyncio
 
-from dbgrains.actor.fence import Gate
+from dbgrains.actor.gate import Gate
 from dbgrains.config import ClusterConfig, LeaseConfig
 from dbgrains.errors import DbgrainsError
 from dbgrains.interfaces.plugins import Activation, Answer, ClusterProvider

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from dbgrains import ActivationFailedError, ActorSystem, ClusterConfig, ClusterKind, NotHereError, Props
-from dbgrains.activation.catalog import Activator
+from dbgrains.activation.activator import Activator
 from dbgrains.actor.future import Future
 from dbgrains.errors import MovedError, StorageUnavailableError
 from dbgrains.interfaces.plugins import Asker, Elsewhere, Granted, Later

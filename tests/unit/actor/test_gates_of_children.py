@@ -9,7 +9,7 @@ import pytest
 
 from dbgrains.actor.actor_cell import ActorCell
 from dbgrains.actor.context import Context
-from dbgrains.actor.fence import Gate
+from dbgrains.actor.gate import Gate
 from dbgrains.actor.messages import Lifecycle, Started, Stopped
 from dbgrains.actor.pid import PID
 from dbgrains.actor.process import ReplyTo

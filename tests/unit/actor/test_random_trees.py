@@ -18,7 +18,7 @@ import pytest
 
 from dbgrains.actor.actor_cell import ActorCell, start_cell
 from dbgrains.actor.context import Context
-from dbgrains.actor.fence import Gate
+from dbgrains.actor.gate import Gate
 from dbgrains.actor.mailbox import Overflow, bounded
 from dbgrains.actor.messages import Restarting, Started, Stopped, Stopping, Terminated
 from dbgrains.actor.pid import PID

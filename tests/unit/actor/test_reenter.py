@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from dbgrains.actor.context import Context
-from dbgrains.actor.fence import Gate
+from dbgrains.actor.gate import Gate
 from dbgrains.actor.messages import Lifecycle
 from dbgrains.actor.pid import PID
 from dbgrains.actor.props import Props

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from dbgrains.actor.context import Context
-from dbgrains.actor.fence import Gate
+from dbgrains.actor.gate import Gate
 from dbgrains.actor.mailbox import bounded
 from dbgrains.actor.messages import Lifecycle, NotInfluenceReceiveTimeout, ReceiveTimeout
 from dbgrains.actor.pid import PID

@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable
 import pytest
 from structlog.testing import capture_logs
 
-from dbgrains.actor.fence import Gate
+from dbgrains.actor.gate import Gate
 from dbgrains.errors import StorageUnavailableError
 from dbgrains.interfaces.plugins import Later
 from dbgrains.lookups.db.lease import Era

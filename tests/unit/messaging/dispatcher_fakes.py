@@ -22,9 +22,9 @@ from dbgrains import (
 )
 from dbgrains.membership.member_list import MemberList
 from dbgrains.messaging.call import ClusterCall
-from dbgrains.messaging.client import RequestPath
+from dbgrains.messaging.client import MessagingClient
 from dbgrains.messaging.dispatcher import Dispatcher
-from dbgrains.messaging.location_cache import PidCache
+from dbgrains.messaging.location_cache import LocationCache
 
 ME, A, B = (Member(name, f"{name}:1", frozenset({"user"})) for name in ("me.0", "a.0", "b.0"))
 CONFIG = ClusterConfig(retry_min_s=0.001, retry_max_s=0.01)
@@ -126,14 +126,14 @@ def call_of(method: str) -> object:
     return Till.contract().methods[method].call(())
 
 
-class Caller(RequestPath):
+class Caller(MessagingClient):
     """Calling side alone, which remembers `user/1` on b.0."""
 
     def __init__(self) -> None:
         super().__init__(request_timeout_s=5.0)
         self.sent = FakeRemote()
         self.actors = self.system = ActorSystem("test")
-        self.cache = PidCache(100, 60.0, self.actors.clock.now)
+        self.cache = LocationCache(100, 60.0, self.actors.clock.now)
         self._dispatcher = self.dispatcher = Dispatcher(
             self.actors, ME, CONFIG, lookup=FakeLookup(), cache=self.cache,
             members=MemberList(self.actors.clock.now, lambda change: None),

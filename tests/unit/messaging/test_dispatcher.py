@@ -25,7 +25,7 @@ from dbgrains.grains.idempotency_key import with_key
 from dbgrains.membership.member_list import MemberList
 from dbgrains.messaging.call import ClusterCall
 from dbgrains.messaging.dispatcher import Dispatcher
-from dbgrains.messaging.location_cache import PidCache
+from dbgrains.messaging.location_cache import LocationCache
 from tests.unit.messaging.dispatcher_fakes import CONFIG, ME, A, B, FakeLookup, FakeRemote, NobodyHere, Sent, SlowLookup
 from tests.waiting import until
 
@@ -36,7 +36,7 @@ class Scene:
         self.remote = FakeRemote()
         self.lookup = lookup
         self.members = MemberList(self.system.clock.now, lambda change: None)
-        self.cache = PidCache(100, 60.0, self.system.clock.now)
+        self.cache = LocationCache(100, 60.0, self.system.clock.now)
         self.dispatcher = Dispatcher(
             self.system, ME, config, lookup=lookup, members=self.members, cache=self.cache,
             activator=NobodyHere(), remote=self.remote,

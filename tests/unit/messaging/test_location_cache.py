@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dbgrains.messaging.location_cache import PidCache
+from dbgrains.messaging.location_cache import LocationCache
 
 
 class Now:
@@ -23,8 +23,8 @@ def now() -> Now:
 
 
 @pytest.fixture
-def cache(now: Now) -> PidCache:
-    return PidCache(count_max=3, ttl_s=10.0, now=now)
+def cache(now: Now) -> LocationCache:
+    return LocationCache(count_max=3, ttl_s=10.0, now=now)
 
 
 def test_what_was_put_is_found(cache):
@@ -94,7 +94,7 @@ def test_a_newer_place_is_not_forgotten_for_an_older_members_sake(cache):
 )
 def test_its_indexes_agree_whatever_happens(operations):
     now = Now()
-    cache = PidCache(count_max=4, ttl_s=5.0, now=now)
+    cache = LocationCache(count_max=4, ttl_s=5.0, now=now)
     for operation, kind, identity, member in operations:
         match operation:
             case "put":

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from dbgrains import ActivationBudgetConfig, ActorSystem, ClusterConfig, ClusterKind, ConfigError, NotHereError, Props
-from dbgrains.activation.catalog import Activator
+from dbgrains.activation.activator import Activator
 from dbgrains.actor.future import Future
 from dbgrains.interfaces.plugins import Granted
 from dbgrains.messaging.grain_client import GrainMessaging

@@ -11,7 +11,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from dbgrains.actor.fence import Gate
+from dbgrains.actor.gate import Gate
 from dbgrains.actor.messages import Started
 from dbgrains.actor.props import Props
 from dbgrains.api.cluster import Cluster

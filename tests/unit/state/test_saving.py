@@ -30,7 +30,7 @@ from dbgrains import (
     atomic,
     reentrant,
 )
-from dbgrains.actor.fence import NEVER
+from dbgrains.actor.gate import NEVER
 from dbgrains.backends.memory.database import MemoryDatabase
 from dbgrains.interfaces.state_store import Write
 from dbgrains.model.identity import key_form

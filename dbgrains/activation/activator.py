@@ -1,8 +1,8 @@
-"""The catalog of this member's activations. Requests for grains that are not active arrive here.
+"""Activator: the activations of this member. Requests for grains that are not active arrive here.
 
 Start with `Activator.post_request`. The first request for an inactive identity activates it; later ones queue behind
 that request and share its result. `hosted_kind` holds the activations and describes their phases, and `lifecycle`
-starts and stops them. `serve_grain_names` connects the catalog to requests from other processes.
+starts and stops them. `serve_grain_names` connects the activator to requests from other processes.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from dbgrains.activation.lifecycle.activate import ActivationStarter, MigrationH
 from dbgrains.activation.lifecycle.collector import collect_idle
 from dbgrains.activation.lifecycle.deactivate import ActivationStopper
 from dbgrains.activation.one_way import SENT_ON_HEADER
-from dbgrains.actor.fence import GatedHeaders
+from dbgrains.actor.gate import GatedHeaders
 from dbgrains.actor.process import Headers, Process, ReplyTo, Sender
 from dbgrains.actor.propagation import queued
 from dbgrains.errors import (
