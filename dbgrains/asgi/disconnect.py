@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable
+from contextlib import suppress
 from typing import TYPE_CHECKING, Final, TypeVar
 
 from dbgrains.util.tasks import new_task
@@ -31,7 +32,8 @@ async def while_connected(request: Request, call: Awaitable[T]) -> T:
     watcher: asyncio.Task[None] | None = None
 
     async def cancel_on_disconnect() -> None:
-        await client_gone(request.receive)
+        with suppress(Exception):  # some servers and middleware raise instead of reporting a disconnect
+            await client_gone(request.receive)
         cancel_scope.reschedule(0)
 
     def start_watching() -> None:

@@ -487,6 +487,14 @@ async def test_a_timeout_or_cancellation_is_not_mistaken_for_a_disconnect():
     await until(lambda: not is_watching.is_set())
 
 
+async def test_an_error_from_receive_counts_as_a_disconnect():
+    async def receive():
+        raise ConnectionResetError
+
+    with pytest.raises(Exception, match="499"):
+        await while_connected(Request({"type": "http"}, receive), asyncio.Event().wait())
+
+
 async def test_a_client_that_hangs_up_makes_no_error_in_a_middleware(caplog: pytest.LogCaptureFixture):
     Shop.is_slow = asyncio.Event()
     statuses: list[int] = []
