@@ -107,16 +107,20 @@ async def test_a_turn_that_ignores_its_cancellation_cannot_keep_the_system_from_
 
 
 async def test_actors_that_stop_slowly_but_in_time_are_not_cancelled() -> None:
+    started: list[PID] = []
     finished: list[str] = []
 
     async def tidy(context: Context) -> None:
-        if isinstance(context.message, Stopping):
+        if isinstance(context.message, Started):
+            started.append(context.self)
+        elif isinstance(context.message, Stopping):
             await asyncio.sleep(0.02)
             finished.append("flushed")
 
-    system = ActorSystem("patient", ActorSystemConfig(stop_timeout_s=60.0))
+    system = ActorSystem("patient", ActorSystemConfig(stop_timeout_s=5.0))
     for _ in range(20):
         system.root.spawn(Props.from_function(tidy))
+    await until(lambda: len(started) == 20)  # an actor that never got Started gets no Stopping
 
     await system.shutdown()
 
