@@ -40,7 +40,7 @@ format: $(VENV)/.dev  ## format the code, and apply ruff's fixes
 	$(BIN)/ruff format .
 
 docs: $(VENV)/.dev  ## regenerate the generated pages, run the examples in README.md and docs/, and check links
-	$(BIN)/python -m tests.architecture.configuration_page
+	$(BIN)/python -m tests.architecture.settings_page
 	$(BIN)/python -m tests.architecture.metrics_page
 	$(BIN)/python -m tests.simulation.stories
 	$(BIN)/python -m pytest -q tests/architecture/test_documentation.py
@@ -75,6 +75,7 @@ check: lint
 	$(BIN)/python -m pytest -q tests/architecture --ignore-glob '*_documentation.py'
 
 site: $(VENV)/.dev
+	$(BIN)/python docs/hooks/diagrams.py
 	NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build --strict
 
 ci:

@@ -4,7 +4,7 @@ Each name ends in its unit. Settings are validated on construction, so an invali
 starts. Class methods provide profiles, such as `ClusterConfig.for_wan` and `LeaseConfig.failover`.
 
 To add a setting, add a field with a docstring, a check in `__post_init__` and a test in `tests/unit/config`. Then
-regenerate docs/configuration.md with `python -m tests.architecture.configuration_page`. List limits in docs/limits.md.
+regenerate docs/reference/settings.md with `make docs`. List limits in docs/reference/limits.md.
 
 If all members must use the same value, the handshake has to compare it: add a lease setting to `LeaseConfig.describe`,
 and a lookup setting to the lookup's `settings`. Include it only if it differs from the default, because members of

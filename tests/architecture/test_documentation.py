@@ -9,12 +9,14 @@ from pathlib import Path
 import pytest
 
 from dbgrains import config, errors
-from tests.architecture import configuration_page, metrics_page
+from tests.architecture import metrics_page, settings_page
 from tests.architecture.pages import examples, run_examples
 from tests.architecture.source import PACKAGE, ROOT, listed, sources
 
 PAGES = [*sorted(ROOT.glob("*.md")), *sorted((ROOT / "docs").rglob("*.md"))]
 TIMEOUT_S = 60
+COLUMNS_MAX = 88
+"""The longest line of code that the website shows without scrolling."""
 
 
 def name_of(page: Path) -> str:
@@ -26,6 +28,18 @@ def name_of(page: Path) -> str:
 @pytest.mark.short_lease
 def test_the_examples_of_a_page_run_in_order(page: Path, request: pytest.FixtureRequest):
     run_examples(page, request)
+
+
+def test_python_examples_fit_the_width_of_the_website():
+    too_long = [
+        f"{name_of(page)}:{number}"
+        for page in PAGES
+        for block in examples(page)
+        for number, line in enumerate(block.text.splitlines(), start=block.line + 1)
+        if len(line) > COLUMNS_MAX
+    ]
+
+    assert not too_long, listed(f"longer than {COLUMNS_MAX} columns:", too_long)
 
 
 def test_the_links_of_a_page_lead_somewhere():
@@ -46,15 +60,15 @@ def test_alert_rules_use_metrics_that_exist():
     assert set(re.findall(r"\bdbgrains_\w+", rules)) <= metrics_page.names()
 
 
-def test_the_configuration_page_is_what_the_settings_say():
-    sections = set(re.findall(r"^## `(\w+)`$", configuration_page.render(), flags=re.MULTILINE))
+def test_the_settings_page_is_up_to_date():
+    sections = set(re.findall(r"^### `(\w+)`$", settings_page.render(), flags=re.MULTILINE))
 
-    assert sections == {name for name in config.__all__ if name.endswith(configuration_page.ENDINGS)}
-    assert configuration_page.PAGE.read_text(encoding="utf-8") == configuration_page.render(), "run: make docs"
+    assert sections == {name for name in config.__all__ if name.endswith(settings_page.ENDINGS)}
+    assert settings_page.PAGE.read_text(encoding="utf-8") == settings_page.render(), "run: make docs"
 
 
-def test_every_setting_has_a_reason():
-    assert re.findall(r"^\| (`\w+`) \|.*\|  \|$", configuration_page.render(), flags=re.MULTILINE) == []
+def test_every_setting_has_a_description():
+    assert re.findall(r"^\| (`\w+`) \|.*\|  \|$", settings_page.render(), flags=re.MULTILINE) == []
 
 
 def test_the_page_of_errors_has_each_error_that_is_raised():

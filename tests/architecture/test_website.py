@@ -1,7 +1,8 @@
-"""The docs as a website."""
+"""The documentation website: its menu, its API reference and its build."""
 
 from __future__ import annotations
 
+import importlib
 import re
 import subprocess
 import sys
@@ -9,58 +10,103 @@ from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 
+import griffe
 import pytest
 import yaml
 
+from dbgrains.cli.application import COMMANDS
 from tests.architecture.source import ROOT, listed
 
-MADE_FROM_OTHER_FILES = ["index.md", "reference.md"]
-"""The pages that docs/site.py adds."""
+DOCS = ROOT / "docs"
+PAGES = sorted(page.relative_to(DOCS).as_posix() for page in DOCS.rglob("*.md"))
+MENU = yaml.safe_load((ROOT / "mkdocs.yml").read_text(encoding="utf-8"))["nav"]
+API = yaml.safe_load((DOCS / "api.yml").read_text(encoding="utf-8"))
+
+GENERATED = {"reference/settings.md", "reference/metrics.md", "reference/benchmarks.md"}
+"""Generated pages that are committed."""
+
+ADDED_BY_HOOKS = [
+    *("index.md" if page.name == "README.md" else page.name for page in ROOT.glob("*.md")),
+    *(f"reference/api/{name}.md" for name in API),
+    "reference/cli-options.md",
+    "examples/README.md",
+    "deploy/README.md",
+]
 
 
-def test_each_page_of_the_docs_is_in_the_menu_once_and_nothing_else_is():
-    menu = yaml.safe_load((ROOT / "mkdocs.yml").read_text(encoding="utf-8"))["nav"]
-    files = [page.relative_to(ROOT / "docs").as_posix() for page in (ROOT / "docs").rglob("*.md")]
-
-    there, shown = Counter(files + MADE_FROM_OTHER_FILES), Counter(_pages(menu))
+def test_the_menu_lists_each_page_once():
+    there = Counter(PAGES + ADDED_BY_HOOKS)
+    shown = Counter(target for _, target in _menu_entries(MENU) if isinstance(target, str))
 
     missing, surplus = sorted((there - shown).elements()), sorted((shown - there).elements())
     assert not missing, listed("add to `nav` in mkdocs.yml:", missing)
     assert not surplus, listed("in `nav` of mkdocs.yml, but no such file, or twice:", surplus)
 
 
-def test_the_readme_names_the_pages_in_the_order_of_the_menu():
-    menu = yaml.safe_load((ROOT / "mkdocs.yml").read_text(encoding="utf-8"))["nav"]
-    groups = [(name, list(_pages(pages))) for entry in menu if isinstance(entry, dict) for name, pages in entry.items()]
-    tables = re.findall(r"^\| ([\w ]+) \| \|\n\|---\|---\|\n((?:\|.*\n)+)", _more(), flags=re.MULTILINE)
+def test_no_title_is_in_the_menu_twice():
+    titles = Counter(title for title, _ in _menu_entries(MENU))
 
-    assert [name for name, _ in tables] == [name for name, _ in groups if name != "Inside"]
-    for (name, pages), (_, table) in zip(groups, tables, strict=False):
-        linked = [page for page in re.findall(r"\(docs/([\w./-]+\.md)\)", table) if page != "design/README.md"]
-        assert linked == [page for page in pages if page != "reference.md"], name
+    assert [title for title, count in titles.items() if count > 1] == []
+
+
+def test_the_readme_links_every_hand_written_page():
+    section = (ROOT / "README.md").read_text(encoding="utf-8").partition("\n## Documentation\n")[2].split("\n## ")[0]
+    linked = set(re.findall(r"\]\(docs/([^)#]+)", section))
+
+    missing = [page for page in PAGES if page not in linked | GENERATED and not page.startswith("design/")]
+
+    assert not missing, listed("link under `## Documentation` in README.md:", missing)
+
+
+@pytest.mark.parametrize("package", ["dbgrains", "dbgrains.asgi", "dbgrains.grpc_server", "dbgrains.actor.router"])
+def test_the_api_reference_lists_each_exported_name_once(package: str):
+    counts = Counter(f"dbgrains.{name}".replace("run.run", "run") for name, _ in _api_entries())
+
+    wrong = [name for name in importlib.import_module(package).__all__ if counts[f"{package}.{name}"] != 1]
+
+    assert not wrong, listed("list exactly once in docs/api.yml:", wrong)
+
+
+def test_everything_in_the_api_reference_exists_and_has_a_docstring():
+    package = griffe.load("dbgrains", search_paths=[ROOT], allow_inspection=False)
+    paths = [name for name, _ in _api_entries()]
+    paths += [f"{name}.{member}" for name, members in _api_entries() for member in members if member != "__init__"]
+
+    undocumented = [path for path in paths if not package[path].docstring]  # KeyError: no such name or member
+
+    assert not undocumented, listed("write a docstring:", undocumented)
 
 
 @pytest.mark.thorough
-def test_the_website_has_no_broken_link_and_a_reference_of_all_public_names(tmp_path: Path):
+def test_the_website_builds_without_warnings(tmp_path: Path):
     built = subprocess.run(
-        [sys.executable, "-m", "mkdocs", "build", "--strict", "--quiet", "--site-dir", tmp_path],
+        [sys.executable, "-m", "mkdocs", "build", "--strict", "--site-dir", tmp_path],
         cwd=ROOT, capture_output=True, text=True, timeout=170, check=False,
     )  # fmt: skip
 
     assert built.returncode == 0, built.stderr
-    reference = (tmp_path / "reference.html").read_text(encoding="utf-8")
-    assert all(f'id="dbgrains.{name}"' in reference for name in ("Cluster", "Grain", "Topics", "run"))
+    pages = {page.relative_to(tmp_path).as_posix(): page.read_text("utf-8") for page in tmp_path.rglob("*.html")}
+    anchors = set(re.findall(r'id="dbgrains\.([\w.]+)"', "".join(pages.values())))
+    assert {"Cluster.grain", "Cluster.subscribe", "Grain.on_started", "asgi.gateway"} <= anchors
+    assert "Cluster.misfit" not in anchors
+    assert all(f'id="dbgrains-{command}"' in pages["reference/cli-options.html"] for command in COMMANDS)
+    assert "examples/chat/chat.py.html" in pages
+    for name, html in pages.items():
+        assert not re.search(r'<(script|img|link)\b[^>]*(src|href)="(https?:)?//', html), f"{name} uses a third party"
+        assert ('<pre class="mermaid">' in html) == ("javascripts/mermaid-" in html), name
 
 
-def _more() -> str:
-    return (ROOT / "README.md").read_text(encoding="utf-8").partition("## More\n")[2]
+def _menu_entries(menu: list) -> Iterator[tuple[str, str | list]]:
+    """The title of each entry at any depth, with its page or submenu."""
+    for entry in menu:
+        ((title, target),) = entry.items()
+        yield title, target
+        if isinstance(target, list):
+            yield from _menu_entries(target)
 
 
-def _pages(menu: object) -> Iterator[str]:
-    """The pages of a menu and of the menus within it."""
-    match menu:
-        case str():
-            yield menu
-        case list() | dict():
-            for entry in menu.values() if isinstance(menu, dict) else menu:
-                yield from _pages(entry)
+def _api_entries() -> Iterator[tuple[str, list[str]]]:
+    """Each name in docs/api.yml, with its members."""
+    for page in API.values():
+        for names in page["sections"].values():
+            yield from names.items()
